@@ -125,7 +125,7 @@ def test_the_order_of_the_sources_changes_nothing(method: MergeMethod, seed: int
 
 
 @given(seed=st.integers(0, 2**32), shape=st.sampled_from(SHAPES))
-def test_a_frozen_tensor_comes_through_bit_for_bit(method: MergeMethod, seed: int, shape: tuple[int, ...]) -> None:
+def test_a_frozen_tensor_is_unchanged_bit_for_bit(method: MergeMethod, seed: int, shape: tuple[int, ...]) -> None:
     base, sources = generate_inputs(method, seed, shape)
     frozen = sources[0]
     tensor, treatment = merge_tensor(
@@ -149,7 +149,7 @@ def test_merging_copies_of_a_model_returns_it(method: MergeMethod, seed: int, sh
 
 
 @given(seed=st.integers(0, 2**32), dtype=st.sampled_from([torch.float32, torch.bfloat16, torch.float16]))
-def test_a_merge_is_the_one_in_float64_rounded_once(method: MergeMethod, seed: int, dtype: torch.dtype) -> None:
+def test_the_result_equals_the_float64_merge_rounded_once(method: MergeMethod, seed: int, dtype: torch.dtype) -> None:
     base, sources = cast_inputs(*generate_inputs(method, seed, (40, 50)), dtype)
     exact = run_merge(method, *cast_inputs(base, sources, torch.float64))
     tensor = run_merge(method, base, sources)
@@ -171,25 +171,25 @@ def test_integers_are_copied_and_statistics_averaged_whatever_the_method(method:
     assert torch.allclose(tensor, torch.stack(variances).mean(0))
 
 
-def test_its_options_have_defaults_that_it_takes(method: MergeMethod) -> None:
+def test_default_options_are_valid(method: MergeMethod) -> None:
     defaults = method.options({})
     assert defaults.keys() == method.schema.keys()
     assert method.options(defaults) == defaults
 
 
-def test_an_option_that_it_does_not_have_is_refused_by_name(method: MergeMethod) -> None:
+def test_an_unknown_option_is_rejected_by_name(method: MergeMethod) -> None:
     with pytest.raises(OptionInvalid, match=rf"{method.name}\.alhpa: unknown"):
         method.options({"alhpa": 1.0})
 
 
 @pytest.mark.parametrize("value", ["many", float("nan"), float("inf"), None, [0.5], 1e9])
-def test_a_value_that_an_option_cannot_take_is_refused(method: MergeMethod, value: object) -> None:
+def test_an_invalid_option_value_is_rejected(method: MergeMethod, value: object) -> None:
     for option in method.schema:
         with pytest.raises(OptionInvalid, match=rf"{method.name}\.{option}: "):
             method.options({option: value})
 
 
-def test_it_says_how_many_sources_it_needs(method: MergeMethod) -> None:
+def test_too_few_sources_or_a_missing_base_are_rejected(method: MergeMethod) -> None:
     method.require_sources(max(method.fewest, 2), with_base=True)
     with pytest.raises(MethodNeeds, match=rf"{method.name} needs (at least|exactly) "):
         method.require_sources(method.fewest - 1, with_base=True)
@@ -198,10 +198,10 @@ def test_it_says_how_many_sources_it_needs(method: MergeMethod) -> None:
             method.require_sources(2, with_base=False)
 
 
-def test_it_says_where_it_is_published(method: MergeMethod) -> None:
+def test_the_method_cites_its_paper(method: MergeMethod) -> None:
     assert method.source.startswith(("arXiv:", "doi:"))
 
 
-def test_a_misspelt_method_is_answered_with_the_nearest_one() -> None:
+def test_a_misspelled_method_suggests_the_nearest_name() -> None:
     with pytest.raises(MethodUnknown, match="'tise' is not a merge method; did you mean 'ties'"):
         method_of("tise")

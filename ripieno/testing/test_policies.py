@@ -63,7 +63,7 @@ def _advance_job(job: Job, allocation: Gpus, now_s: float) -> Job:
 
 @pytest.mark.parametrize("name", POLICIES)
 @given(st.integers(0, 10**6))
-def test_no_node_gives_more_than_it_has_and_a_gang_is_whole_or_absent(name: str, seed: int) -> None:
+def test_no_node_is_oversubscribed_and_gangs_are_placed_atomically(name: str, seed: int) -> None:
     for state, placed in simulate_cluster(POLICIES[name](), seed):
         used = Counter[int]()
         for allocation in placed.values():
@@ -80,7 +80,7 @@ def test_no_node_gives_more_than_it_has_and_a_gang_is_whole_or_absent(name: str,
 
 @pytest.mark.parametrize("name", POLICIES)
 @given(st.integers(0, 10**6), st.integers(1, 8))
-def test_a_node_that_has_less_than_before_gives_no_more_than_that(name: str, seed: int, left: int) -> None:
+def test_a_node_that_lost_gpus_is_not_oversubscribed(name: str, seed: int, left: int) -> None:
     for state, _ in simulate_cluster(POLICIES[name](), seed, max_nodes=1):
         gpus = min(left, state.gpus)
         jobs = [
@@ -98,7 +98,7 @@ def test_a_node_that_has_less_than_before_gives_no_more_than_that(name: str, see
 
 @pytest.mark.parametrize("name", POLICIES)
 @given(st.integers(0, 10**6))
-def test_equal_states_are_decided_alike_whatever_was_decided_before(name: str, seed: int) -> None:
+def test_placement_does_not_depend_on_earlier_calls(name: str, seed: int) -> None:
     used = POLICIES[name]()
     for state, placed in simulate_cluster(used, seed, cycles=10):
         assert POLICIES[name]().place(state) == placed

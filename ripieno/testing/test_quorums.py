@@ -53,7 +53,7 @@ def test_decisions_are_feasible_explained_and_deterministic(quorum: Quorum, hist
 
 
 @given(history=histories, exponent=st.integers(-10, 10))
-def test_neither_the_order_of_workers_nor_the_unit_of_time_means_anything(
+def test_decisions_are_invariant_to_worker_order_and_time_unit(
     quorum: Quorum, history: list[Evidence], exponent: int
 ) -> None:
     unit = 2.0**exponent
@@ -82,7 +82,7 @@ def test_neither_the_order_of_workers_nor_the_unit_of_time_means_anything(
 
 
 @given(evidence=evidences)
-def test_asked_again_in_the_same_round_it_says_the_same(quorum: Quorum, evidence: Evidence) -> None:
+def test_deciding_twice_in_a_round_gives_the_same_decision(quorum: Quorum, evidence: Evidence) -> None:
     first = quorum.decide(evidence)
     assert quorum.decide(evidence._replace(memory=first.memory)) == first
 

@@ -57,7 +57,7 @@ def test_the_order_of_arrival_changes_no_bit(name: str) -> None:
     assert results[0] == results[1] == results[2]
 
 
-def test_a_single_clients_weights_come_through_bit_for_bit(name: str) -> None:
+def test_aggregating_one_client_returns_its_weights_bit_for_bit(name: str) -> None:
     if RULES[name].control in ("feddyn", "custom"):
         pytest.skip("client state may move the model beyond its clients")
     federation = Federation(averaging(name), architecture="batch norm")
@@ -66,7 +66,7 @@ def test_a_single_clients_weights_come_through_bit_for_bit(name: str) -> None:
     assert fingerprint(outputs["weights"]) == fingerprint(sent[2][2])
 
 
-def test_clients_that_did_not_move_leave_the_weights_where_they_are(name: str) -> None:
+def test_zero_updates_leave_the_weights_unchanged(name: str) -> None:
     federation = Federation(averaging(name), architecture="batch norm")
     zero_update = {PARAMETERS: torch.zeros_like(federation.weights[PARAMETERS])}
     sent: Sent = {number: (str(number), 10.0 * number, federation.weights) for number in (1, 2, 3)}
@@ -76,7 +76,7 @@ def test_clients_that_did_not_move_leave_the_weights_where_they_are(name: str) -
     assert metrics["update_norm"] <= 1e-5
 
 
-def test_inputs_are_not_modified_and_outputs_are_the_callers(name: str) -> None:
+def test_inputs_are_not_modified_and_outputs_are_not_aliased(name: str) -> None:
     federation = Federation(rule(name), architecture="batch norm")
     sent, extra_inputs = train_clients(federation, 3)
     sent = {number: (client, n, decode(b"".join(encode(value)))) for number, (client, n, value) in sent.items()}
@@ -91,7 +91,7 @@ def test_inputs_are_not_modified_and_outputs_are_the_callers(name: str) -> None:
     assert {key: fingerprint(value) for key, value in outputs.items()} == after
 
 
-def test_float_buffers_lie_between_the_clients_and_others_come_from_the_lowest_work_id(name: str) -> None:
+def test_float_buffers_stay_in_the_clients_range_and_integers_are_copied(name: str) -> None:
     federation = Federation(rule(name), architecture="batch norm")
     sent, extra_inputs = train_clients(federation, 4)
     outputs, _ = federation.combine(sent, extra_inputs)
@@ -126,7 +126,7 @@ def test_an_update_that_is_not_finite_is_left_out(name: str, bad: float) -> None
         assert fingerprint(outputs[key]) == fingerprint(value)
 
 
-def test_an_update_of_no_countable_samples_is_left_out(name: str) -> None:
+def test_an_update_with_an_invalid_sample_count_is_dropped(name: str) -> None:
     federation = Federation(rule(name))
     sent, extra_inputs = train_clients(federation, 2)
     client, _, value = sent[2]
@@ -136,7 +136,7 @@ def test_an_update_of_no_countable_samples_is_left_out(name: str) -> None:
         assert isfinite(metrics["update_norm"])
 
 
-def test_a_round_without_a_finite_update_leaves_all_as_it_is(name: str) -> None:
+def test_a_round_without_a_finite_update_changes_nothing(name: str) -> None:
     federation = Federation(rule(name), architecture="batch norm")
     federation.round([0, 1])
     broken = {
@@ -157,7 +157,7 @@ def test_an_update_of_another_model_is_refused(name: str) -> None:
         federation.combine({9: ("0", 9.0, foreign)}, {})
 
 
-def test_it_counts_clients_samples_and_how_far_the_weights_went(name: str) -> None:
+def test_metrics_report_clients_samples_and_update_norm(name: str) -> None:
     federation = Federation(rule(name))
     sent, extra_inputs = train_clients(federation, 3)
     outputs, metrics = federation.combine(sent, extra_inputs)
@@ -169,11 +169,11 @@ def test_it_counts_clients_samples_and_how_far_the_weights_went(name: str) -> No
     assert all(isfinite(value) for value in metrics.values())
 
 
-def test_an_unknown_rule_is_refused_with_the_nearest() -> None:
+def test_an_unknown_rule_suggests_the_nearest_name() -> None:
     with pytest.raises(RuleUnknown, match="did you mean 'fedavg'"):
         make_rule({"name": "fedavgg"})
 
 
-def test_an_option_that_a_rule_does_not_have_is_refused(name: str) -> None:
+def test_an_unknown_option_is_rejected(name: str) -> None:
     with pytest.raises(msgspec.ValidationError, match="shrink"):
         make_rule({"name": name, "shrink": 0.5})

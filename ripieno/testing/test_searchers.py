@@ -37,7 +37,7 @@ def whole(make: Make) -> SimulatedSearch:
 
 
 @given(scope=scopes, seed=seeds, **rough)
-def test_any_order_of_results_ends_and_no_trial_runs_twice_at_once(
+def test_the_search_ends_in_any_result_order_and_no_trial_runs_twice_at_once(
     make: Make, scope: Scope, seed: int, slots: int, diverge: float, fail: float
 ) -> None:
     search = SimulatedSearch(make(scope), score_bowl, Random(seed), slots, diverge, fail).run()
@@ -65,7 +65,7 @@ def test_every_config_lies_in_the_space(make: Make, scope: Scope, space: Space, 
 
 
 @given(scope=scopes, seed=seeds, at=st.integers(0, 30), **rough)
-def test_a_searcher_out_of_its_state_has_the_same_future(
+def test_a_restored_searcher_continues_identically(
     make: Make, scope: Scope, seed: int, at: int, slots: int, diverge: float, fail: float
 ) -> None:
     whole = SimulatedSearch(make(scope), score_bowl, Random(seed), slots, diverge, fail)
@@ -78,20 +78,20 @@ def test_a_searcher_out_of_its_state_has_the_same_future(
 
 
 @given(scope=scopes, seed=seeds)
-def test_while_something_runs_or_is_left_to_do_it_is_not_finished(make: Make, scope: Scope, seed: int) -> None:
+def test_a_searcher_is_not_finished_while_trials_are_running(make: Make, scope: Scope, seed: int) -> None:
     search = SimulatedSearch(make(scope), score_bowl, Random(seed), slots=2)
     while search.step():
         if search.running:
             assert not search.searcher.finished
 
 
-def test_it_trains_for_about_as_many_epochs_as_it_says(whole: SimulatedSearch) -> None:
+def test_the_epoch_estimate_is_close_to_the_epochs_trained(whole: SimulatedSearch) -> None:
     trained = sum(segment.end - segment.start for segment in whole.started)
     assert trained == pytest.approx(whole.searcher.epochs, rel=0.5)
 
 
 @given(scope=scopes)
-def test_with_every_trial_diverging_or_failing_it_ends_too(make: Make, scope: Scope) -> None:
+def test_the_search_ends_if_all_trials_diverge_or_fail(make: Make, scope: Scope) -> None:
     assert SimulatedSearch(make(scope), score_bowl, Random(0), diverge=1.0).run().searcher.finished
     assert SimulatedSearch(make(scope), score_bowl, Random(0), fail=1.0).run().searcher.finished
 
@@ -101,6 +101,6 @@ def test_the_best_trial_is_trained_for_the_whole_budget(whole: SimulatedSearch) 
     assert best.epochs == 9.0
 
 
-def test_no_configuration_is_begun_twice(whole: SimulatedSearch) -> None:
+def test_no_configuration_is_started_twice(whole: SimulatedSearch) -> None:
     configs = [repr(sorted(segment.config.items())) for segment in whole.started if segment.source is None]
     assert len(configs) == len(set(configs))

@@ -57,5 +57,5 @@ def require_a_sound_run(spec: Spec, draw: Random) -> None:
 @pytest.mark.parametrize(
     ("section", "options"), [(Train, TRAIN), (Federate, FEDERATE), (Search, SEARCH), (Merge, MERGE)]
 )
-def test_a_new_option_is_drawn_too(section: type[VerbSection], options: Options) -> None:
+def test_random_specs_cover_every_option(section: type[VerbSection], options: Options) -> None:
     assert section.model_fields.keys() - NOT_VARIED == options.keys()

@@ -79,7 +79,7 @@ def test_documented_imports_take_the_same_calls(release: str) -> None:
 @pytest.mark.parametrize("release", RECORDED)
 @pytest.mark.parametrize("kind", LISTS)
 @pytest.mark.usefixtures("project")
-def test_names_are_kept(release: str, kind: str) -> None:
+def test_released_public_names_still_exist(release: str, kind: str) -> None:
     list_names: Callable[[], Iterable[str]] = LISTS[kind]
     missing = set(RECORDED[release][kind]) - set(list_names())
     assert sorted(name for name in missing if not takes_null(name)) == []

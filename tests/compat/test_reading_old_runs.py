@@ -53,7 +53,7 @@ def test_a_loaded_model_scores_what_its_run_reported(unpack: Unpack, release: st
         assert loss.item() == pytest.approx(run.metrics["test_loss"], rel=1e-4), run.name
 
 
-def test_a_run_is_a_start(unpack: Unpack, release: str) -> None:
+def test_an_old_run_can_provide_initial_weights(unpack: Unpack, release: str) -> None:
     state = unpack(release, "federate")
     train = {"workers": 1, "start": "run:federate", "optimizer": {"name": "sgd", "lr": 1e-9}}
     Path("spec.json").write_text(json.dumps({**SHARED, "train": train}))

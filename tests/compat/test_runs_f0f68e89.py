@@ -44,7 +44,7 @@ def check_replay(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", list_runs(SECOND, finished=True))
-def test_a_finished_run_explains_itself_and_replays(unpack: Unpack, name: str) -> None:
+def test_a_finished_run_shows_its_decisions_and_replays(unpack: Unpack, name: str) -> None:
     folder = unpack(SECOND, name) / name
     assert read_run(folder).spec.behavior == 1
     assert all(span["why"] for span in read_json("show", name, "--why"))

@@ -179,7 +179,7 @@ def test_a_client_update_equals_that_of_one_process(gang: Worker, alone: Worker,
         assert metrics == pytest.approx({**reference, "ranks": gang.ranks}, rel=1e-4)
 
 
-def test_a_trial_whose_model_does_not_fit_is_a_result(fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_out_of_memory_trial_is_a_result(fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(fork_server)))
     gang = make_gang_executor(TaskSettings("tests.support.gpt_task:Greedy", seed=1, ranks=2), MemoryValues())
     params = {**TRIAL, "start": 0.0, "end": 0.2, "trainer": {"engine": "ddp"}}
@@ -191,7 +191,7 @@ def test_evaluation_equals_that_of_one_process(gang: Worker, alone: Worker, weig
     assert found == pytest.approx(expected, rel=1e-5)
 
 
-def test_passes_of_few_samples_add_up(gang: Worker, weights: Tensors) -> None:
+def test_micro_batches_give_the_full_batch_gradient(gang: Worker, weights: Tensors) -> None:
     whole, _ = gang.execute("local_steps", FIRST, weights=weights)
     parts, _ = gang.execute("local_steps", {**FIRST, "micro_batch_size": 2}, weights=weights)
     assert_close(parts["gradient"], whole["gradient"], buffers=False)

@@ -195,7 +195,7 @@ class TestFaultyVirtualPool:
             VirtualPool(WORKERS, noop, seed=request.param, latency=Latency(ShiftedExponential(0.7)), faults=faults)
         )
 
-    def test_each_attempt_is_answered_and_repeats_are_equal(self, history: History) -> None:
+    def test_all_work_gets_a_result_and_duplicates_are_equal(self, history: History) -> None:
         for number in range(60):
             history.give(work(number))
         history.until(lambda: {result.work_id for result in history.results} == set(range(60)))
@@ -244,7 +244,7 @@ class TestVirtualFaults:
         others.until(lambda: bool(others.results))
         assert others.results[0].failure is None
 
-    def test_aggregators_may_die_alone(self) -> None:
+    def test_an_aggregator_crash_does_not_affect_workers(self) -> None:
         pool = VirtualPool(1, noop, faults=Faults(aggregator_crash=1.0))
         first = pool.wait(None)
         assert len(first.events) == 2

@@ -14,7 +14,7 @@ from tests.unit.quorum.sgd_simulation import Cluster, NoisyQuadratic, shifted_ex
 
 
 @pytest.mark.parametrize("through_json", [False, True], ids=["in memory", "through snapshots"])
-def test_a_run_repeats_itself(quorum: Quorum, through_json: bool) -> None:
+def test_a_run_is_reproducible(quorum: Quorum, through_json: bool) -> None:
     cluster = Cluster(NoisyQuadratic(), shifted_exponential(0.7), learning_rate=0.1, n=8)
     again = Cluster(NoisyQuadratic(), shifted_exponential(0.7), learning_rate=0.1, n=8, through_json=through_json)
     assert list(islice(again.rounds(quorum), 60)) == list(islice(cluster.rounds(quorum), 60))

@@ -124,7 +124,7 @@ def test_fifo_with_shares_is_as_fair_as_whole_gpus_allow(users: list[tuple[int, 
             )
 
 
-def test_a_share_is_the_same_for_one_wide_run_and_many_small_ones() -> None:
+def test_a_fair_share_does_not_depend_on_the_number_of_runs() -> None:
     bens = [Job(f"ben-{number}", "ben", 0.0, (1,), (1.0,), 60.0) for number in range(30)]
     wide = Job("wide", "ann", 0.0, (1, 2, 4), (1.0, 1.9, 3.5), 9000.0)
     placed = Goodput().place(State(0.0, 1, 8, [*bens, wide], {"ann": 1.0, "ben": 1.0}))

@@ -222,7 +222,7 @@ class SessionContract:
         assert events.next() == PeerLeft(peer, "its process died")
         assert session.take() is None
 
-    def test_the_newest_process_with_a_name_wins(self, dial: Dial, events: Recorder) -> None:
+    def test_a_new_process_replaces_the_older_one_of_the_same_name(self, dial: Dial, events: Recorder) -> None:
         older = dial()
         first = events.next().peer
         newer = dial()

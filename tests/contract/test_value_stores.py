@@ -61,7 +61,7 @@ class ValuesContract:
         assert values.get(A)["x"].view(torch.int32).tolist() == special.view(torch.int32).tolist()
         values.put(A, {"x": special.clone()})  # equal bytes are accepted, even with NaN
 
-    def test_the_first_wins(self, values: TieredValues) -> None:
+    def test_a_conflicting_second_write_is_rejected(self, values: TieredValues) -> None:
         values.put(A, tensors(1))
         values.put(A, tensors(1))
         with pytest.raises(ValueConflict, match=r"1\.weights"):
@@ -70,7 +70,7 @@ class ValuesContract:
             values.put(A, {"x": torch.tensor([0.0])})
         assert same(values.get(A), tensors(1))
 
-    def test_minus_zero_is_not_zero(self, values: TieredValues) -> None:
+    def test_negative_zero_conflicts_with_zero(self, values: TieredValues) -> None:
         values.put(A, {"x": torch.tensor([0.0])})
         with pytest.raises(ValueConflict):
             values.put(A, {"x": torch.tensor([-0.0])})
@@ -182,7 +182,7 @@ class ValuesContract:
         with pytest.raises(ValueMissing, match=r"1\.weights"):
             values.keep([A])
 
-    def test_an_empty_value_is_a_value(self, values: TieredValues) -> None:
+    def test_an_empty_value_round_trips(self, values: TieredValues) -> None:
         values.put(A, {})
         assert dict(values.get(A)) == {}
 
@@ -200,7 +200,7 @@ class TestSharedValues(ValuesContract):
         yield SharedValues(folder, PersistedValues(Storage(str(tmp_path / "values"))))
         folder.close()
 
-    def test_two_processes_hold_one_value(self, values: TieredValues, tmp_path: Path) -> None:
+    def test_a_value_is_shared_between_processes(self, values: TieredValues, tmp_path: Path) -> None:
         other = SharedValues(SharedFolder(Path("/dev/shm") / f"ripieno-test-{tmp_path.name}", create=False))
         values.put(A, tensors(1))
         assert same(other.get(A), tensors(1))
@@ -228,7 +228,7 @@ class TestPersisted:
         with pytest.raises(ValueConflict):
             second.put(A, tensors(2))
 
-    def test_a_damaged_copy_is_never_handed_out(self, tmp_path: Path) -> None:
+    def test_a_corrupt_copy_is_never_returned(self, tmp_path: Path) -> None:
         values = MemoryValues(PersistedValues(Storage(str(tmp_path))))
         values.put(A, tensors())
         values.persist([A])
@@ -247,7 +247,7 @@ class TestPersisted:
         (tmp_path / f"{A}.0123.safetensors.tmp").write_bytes(b"half")
         assert A not in PersistedValues(Storage(str(tmp_path)))
 
-    def test_the_file_is_one_that_safetensors_reads(self, tmp_path: Path) -> None:
+    def test_safetensors_can_read_the_file(self, tmp_path: Path) -> None:
         from safetensors.torch import load_file
 
         values = MemoryValues(PersistedValues(Storage(str(tmp_path))))

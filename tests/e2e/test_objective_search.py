@@ -91,7 +91,7 @@ def test_no_finished_trial_runs_again_after_the_engine_is_killed(tmp_path):
 
 
 @pytest.mark.soak
-def test_scikit_learn_with_tpe(project):
+def test_a_tpe_search_tunes_scikit_learn(project):
     run_ripieno(project, "run", "svm.yaml")
     outcome, rows = read_result(project)
     best = max(rows, key=lambda row: row["value"])
@@ -102,7 +102,7 @@ def test_scikit_learn_with_tpe(project):
 
 
 @pytest.mark.soak
-def test_a_command_with_asha(project):
+def test_an_asha_search_tunes_a_command(project):
     run_ripieno(project, "run", "fit.yaml")
     _, rows = read_result(project)
     assert {row["status"] for row in rows} == {"done", "stopped"}
@@ -142,7 +142,7 @@ def test_a_submitted_search_is_paused_and_repeats_no_finished_trial(tmp_path):
 
 
 @pytest.mark.soak
-def test_the_ray_train_loop_as_a_command(project):
+def test_the_ray_train_loop_runs_as_a_command(project):
     run_ripieno(project, "run", "ddp.yaml")
     (run,) = ripieno.runs(state=project / "runs")
     assert MlflowClient(run.outcome.tracking_uri).get_run(run.outcome.mlflow_run_id).data.metrics["loss"] < 0.1
@@ -150,7 +150,7 @@ def test_the_ray_train_loop_as_a_command(project):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("script", [name for name in EXAMPLES if name.startswith(("with_", "from_"))])
-def test_a_script_of_the_migration_guide(script, project):
+def test_each_script_of_the_migration_guide_runs(script, project):
     environment = {**os.environ, "HOME": str(project), "RAY_ADDRESS": "local"} if script.startswith("with_") else None
     done = subprocess.run(
         [sys.executable, script], cwd=project, env=environment, capture_output=True, text=True, check=False

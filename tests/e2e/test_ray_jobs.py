@@ -135,7 +135,7 @@ def test_a_state_folder_inside_the_jobs_working_directory_is_rejected(head: Head
 
 
 @pytest.mark.parametrize("token", ["0" * 64, None], ids=["another", "none"])
-def test_a_wrong_token_reads_as_a_wrong_token(head: Head, token: str | None, tmp_path: Path) -> None:
+def test_a_wrong_token_is_reported_as_an_authentication_error(head: Head, token: str | None, tmp_path: Path) -> None:
     (tmp_path / "token").write_text(token or "")
     environment = {
         "RAY_ADDRESS": head.address,

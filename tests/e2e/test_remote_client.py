@@ -189,7 +189,7 @@ def test_submit_read_logs_fix_continue_merge_and_download(laptop):
 @needs_git
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_commands_about_stored_runs(laptop):
+def test_commands_on_stored_runs_work_remotely(laptop):
     folder = laptop.folder
     exportable = TASK.replace("return torch.nn.Linear(4, 2)", "import extra; return extra.Model(4, 2)")
     source = (
@@ -222,7 +222,7 @@ def test_commands_about_stored_runs(laptop):
 @needs_git
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_searches_of_a_function_and_a_command(laptop):
+def test_function_and_command_searches_work_remotely(laptop):
     search = {
         "metric": "loss",
         "trials": 6,

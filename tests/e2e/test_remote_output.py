@@ -32,7 +32,7 @@ class T(ripieno.Task):
 """
 
 
-def test_a_remote_worker_s_last_words_and_files_arrive(tmp_path):
+def test_a_crashed_remote_workers_output_and_artifacts_arrive(tmp_path):
     spec = {"task": "task:T", "train": {"workers": 1, "epochs": 2}, "tracking": {"enabled": False}}
     (tmp_path / "task.py").write_text(TASK)
     (tmp_path / "spec.json").write_text(json.dumps(spec))

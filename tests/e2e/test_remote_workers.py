@@ -54,7 +54,7 @@ def test_a_two_host_worker_takes_the_same_steps_as_on_one_host(hosts: Hosts, tmp
         assert apart.read_output().splitlines()[-1] == together.read_output().splitlines()[-1] != ""
 
 
-def test_values_cross_between_hosts_and_a_cable_may_be_pulled(hosts: Hosts, tmp_path: Path) -> None:
+def test_a_run_across_hosts_survives_a_network_outage(hosts: Hosts, tmp_path: Path) -> None:
     stage = RemoteWorkersRun(tmp_path, "apart")
     stage.namespaces = hosts[0].list_namespaces("net")
     with stage:

@@ -52,7 +52,7 @@ def test_weights_equal_the_replay_after_sites_and_server_are_killed(ray_cluster:
 
 
 @pytest.mark.timeout(600)
-def test_a_secure_sum_survives_a_site_and_its_server(ray_cluster: str, tmp_path: Path) -> None:
+def test_secure_aggregation_survives_killing_a_site_and_the_server(ray_cluster: str, tmp_path: Path) -> None:
     """Both are killed while a site masks its update, and the server resumes with the results that it had."""
     names = (*SITES, "east")
     stage = BlockingSites(

@@ -63,7 +63,7 @@ def begin(folder: Path) -> Command:
     return start_command("run", "train.yaml", "--name", "followed", output=folder / "run", folder=folder)
 
 
-def test_a_page_follows_a_run_from_before_its_beginning_to_its_end(tmp_path: Path, url: str, window: Any) -> None:
+def test_a_page_updates_live_from_a_runs_start_to_its_end(tmp_path: Path, url: str, window: Any) -> None:
     window.goto(url)
     with begin(tmp_path) as run:
         window.get_by_role("link", name="followed").click()

@@ -9,7 +9,7 @@ from benchmarks.method_accuracy.hyperparameter_grid import grid_cost, load_accur
 
 
 @pytest.mark.soak
-def test_the_pick_is_one_of_the_three_best_at_a_fifth_of_the_cost() -> None:
+def test_autohas_finds_a_top_three_config_at_a_fifth_of_the_grid_cost() -> None:
     """One seed; `python -m benchmarks method_accuracy --part autohas` runs the others."""
     accuracies = load_accuracies()
     search = autohas("fresh", seed=100)  # a seed that the benchmark does not use

@@ -89,7 +89,7 @@ def test_sites_of_an_earlier_release_train_but_do_not_evaluate(old):
     assert sum(one.work.kind == "local_update" for one in results) == 12
 
 
-def test_one_dishonest_site_changes_neither_the_median_nor_the_names_nor_the_model():
+def test_forged_site_metrics_do_not_affect_the_median_metric_names_or_model():
     forged = {"samples": 1e100, "metric.accuracy": 1e100, "metric.invented": 1.0}
     honest, _, _ = run_federation(lambda client, metrics: metrics, clients="sites")
     values, _, _ = run_federation(lambda client, metrics: forged if client[-1] == "0" else metrics, clients="sites")

@@ -203,7 +203,7 @@ def test_a_missing_network_interface_is_reported_before_training(tmp_path):
 
 
 @pytest.mark.soak
-def test_bfloat16_on_the_wire_trains_and_promises_only_decisions(tmp_path):
+def test_a_bfloat16_exchange_trains_and_replays_decisions_only(tmp_path):
     watcher = Watcher()
     spec = make_spec(tmp_path, exchange_dtype="bfloat16")
     outcome = start(spec, open_pool=Workers().open_pool, observers=[watcher])

@@ -64,7 +64,7 @@ def test_a_resumed_run_draws_the_same_transforms(tmp_path):
     torch.testing.assert_close(load_file(cut.folder / "model.safetensors"), expected, rtol=0, atol=0)
 
 
-def test_with_a_straggler_nearly_every_batch_was_announced_and_none_is_lost(tmp_path):
+def test_batches_are_prefetched_and_none_is_lost_despite_a_straggler(tmp_path):
     class Observer:
         def observe(self, events, actions):
             for assignment in actions.submit:

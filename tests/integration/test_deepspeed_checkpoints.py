@@ -14,7 +14,7 @@ from ripieno.orchestrator.models.model_reference_resolution import SourceMissing
 
 
 @pytest.mark.soak
-def test_a_checkpoint_of_any_stage_has_the_weights_of_all_processes(tmp_path: Path) -> None:
+def test_a_checkpoint_of_any_zero_stage_loads_all_ranks_weights(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "-m"]
     environment = os.environ | {"DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1"}
     subprocess.run(
@@ -27,7 +27,7 @@ def test_a_checkpoint_of_any_stage_has_the_weights_of_all_processes(tmp_path: Pa
         assert all(torch.equal(found[name], tensor) for name, tensor in trained.items())
 
 
-def test_a_universal_checkpoint_is_its_parameters_and_buffers(tmp_path: Path) -> None:
+def test_a_universal_checkpoint_loads_parameters_and_buffers(tmp_path: Path) -> None:
     weight, mean = torch.randn(3, 2), torch.randn(2)
     saved(tmp_path, {"module": {"norm.mean": mean, "weight": torch.empty(0)}, "param_shapes": [{"weight": (3, 2)}]})
     (tmp_path / "step" / "zero" / "weight").mkdir(parents=True)
@@ -38,7 +38,7 @@ def test_a_universal_checkpoint_is_its_parameters_and_buffers(tmp_path: Path) ->
     assert torch.equal(found["norm.mean"], mean)
 
 
-def test_a_checkpoint_that_would_run_something_is_refused(tmp_path: Path) -> None:
+def test_a_checkpoint_with_pickled_code_is_rejected(tmp_path: Path) -> None:
     saved(tmp_path, {"module": {}, "param_shapes": None, "more": RunsCodeWhenUnpickled(tmp_path / "touched")})
     with pytest.raises(SourceMissing, match=r"\w+\.mkdir.*zero_to_fp32"):
         find_model_file(str(tmp_path), tmp_path)

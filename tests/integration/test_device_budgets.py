@@ -203,7 +203,7 @@ def test_a_step_of_the_collective_exchange_moves_only_the_batch(tmp_path, option
     assert on_device.weights_sha256 == train(tmp_path / "runs", 0, **options, exchange="collective").weights_sha256
 
 
-def test_faults_that_are_read_with_the_all_reduce_never_reach_the_weights(tmp_path):
+def test_faults_detected_at_the_all_reduce_never_reach_the_weights(tmp_path):
     os.environ[FAULTS] = str(tmp_path)
     options = {"workers": 3, "gradients_per_round": 3, "model": WIDE, "epochs": 0.7}
     faulty = train(tmp_path / "runs", 1, "tests.support.device_usage_task:Faulty", **options)
@@ -211,7 +211,7 @@ def test_faults_that_are_read_with_the_all_reduce_never_reach_the_weights(tmp_pa
     assert faulty.weights_sha256 == train(tmp_path / "runs", 0, **options, exchange="collective").weights_sha256
 
 
-def test_an_announced_gradient_that_is_not_finite_fails_the_all_reduce():
+def test_a_non_finite_streamed_gradient_fails_the_all_reduce():
     weights, _, _, context = prepare({}, Layers)
     replica, layout = Replica.load({"weights": weights}, context.device), context.model({}).layout
     context.model({}).trained[0].register_hook(lambda gradient: gradient * torch.inf)
@@ -223,7 +223,7 @@ def test_an_announced_gradient_that_is_not_finite_fails_the_all_reduce():
         average(layout, replica.weights, {0: gradient}, [1.0], [1.0], Group(context.device))
 
 
-def test_a_measured_step_does_not_wait_and_reports_its_rate_one_step_late():
+def test_step_statistics_need_no_sync_and_lag_by_one_step():
     weights, _, on_cpu, on_device = prepare({})
     params = {"gradients": [0], "samples": [BATCH], "optimizer": ADAMW, "keep_mean": True, "model": {}}
     step, found = msgspec.convert({**params, "clip_norm": 1.0}, StepParams), {}

@@ -56,7 +56,7 @@ def test_violations_equal_those_of_an_in_process_dry_run(tmp_path: Path) -> None
     assert raised.value.problems == in_process.value.problems
 
 
-def test_a_task_that_kills_the_process_is_a_problem_of_the_task(tmp_path: Path) -> None:
+def test_a_crash_in_the_dry_run_is_reported_as_a_task_error(tmp_path: Path) -> None:
     with pytest.raises(SpecInvalid, match="status -9") as invalid:
         check(
             {"task": "dry_run_task:Exiting", "train": {"workers": 1}, "state": str(tmp_path)},

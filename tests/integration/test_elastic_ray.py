@@ -148,9 +148,7 @@ def test_a_run_waits_for_capacity_grows_loses_a_node_and_equals_its_replay(
 
 
 @pytest.mark.soak
-def test_a_small_member_is_placed_although_the_large_one_lost_with_it_does_not_fit(
-    cluster: Any, tmp_path: Path
-) -> None:
+def test_an_unplaceable_large_member_does_not_block_a_small_one(cluster: Any, tmp_path: Path) -> None:
     """The large one would fit the other node if that were empty, so Ray keeps trying and grants no other group."""
 
     def count_starts(name: str) -> int:
@@ -179,7 +177,7 @@ def test_a_small_member_is_placed_although_the_large_one_lost_with_it_does_not_f
 
 
 @pytest.mark.soak
-def test_no_healthy_member_is_ended_to_replace_a_lost_one_like_it(cluster: Any, tmp_path: Path) -> None:
+def test_no_healthy_member_is_evicted_to_replace_an_equivalent_one(cluster: Any, tmp_path: Path) -> None:
     def add_node() -> Any:
         return cluster.add_node(num_cpus=2, object_store_memory=100 << 20, include_log_monitor=False)
 

@@ -18,7 +18,7 @@ from tests.support.digits_runs import open_inline_pool
 
 @pytest.mark.soak
 @pytest.mark.usefixtures("hub")
-def test_a_few_steps_make_a_trained_model_better_at_its_new_text(tmp_path: Path) -> None:
+def test_fine_tuning_lowers_the_loss_on_the_new_text(tmp_path: Path) -> None:
     from peft import PeftModel
 
     from examples.fine_tuning.task import BASE, AutoModelForCausalLM, Reference

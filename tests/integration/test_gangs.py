@@ -157,7 +157,7 @@ class Steps:
 
 
 @pytest.mark.parametrize("trainer", [None, pytest.param("ddp", marks=pytest.mark.soak)])
-def test_at_the_bell_a_slow_worker_returns_its_steps_so_far(
+def test_a_partial_step_quorum_interrupts_a_slow_gang(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trainer: str | None
 ) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))

@@ -236,7 +236,7 @@ def test_numeric_labels_choose_the_head_and_the_loss(tasks: Any, labels: Any, ou
         (("1 star", "2 stars"), [1, 0], [1, 0]),
     ],
 )
-def test_integer_labels_are_names_if_the_classes_are_integers(tasks, classes, labels, ids):
+def test_integer_labels_map_to_class_ids_if_classes_are_integers(tasks, classes, labels, ids):
     rows = [{"text": "good", "label": label} for label in labels]
     task = make_task(tasks.Films, rows, classes=classes)
     model, batch = task.model(), task.collate(rows)
@@ -261,7 +261,7 @@ def test_a_label_that_is_no_class_id_is_named(tasks, labels, config):
         ("right", "bad " * 9, [2, 7, 7, 4, 4, 4], 3),
     ],
 )
-def test_a_long_prompt_leaves_room_for_its_completion(tasks, caplog, side, completion, ids, prompt_length):
+def test_a_long_prompt_is_truncated_to_fit_its_completion(tasks, caplog, side, completion, ids, prompt_length):
     task = make_task(tasks.Speech, target="summary", max_length=6)
     task.tokenizer.truncation_side = side
     batch = task.collate([{"text": f"good {'film ' * 9} a", "summary": completion}] * 2)
@@ -324,7 +324,7 @@ def test_words_get_the_tokens_that_a_pipeline_gives_them(tasks: Any) -> None:
     assert batch["labels"].tolist() == [[-100, 0, 1, -100, 0, -100]]
 
 
-def test_no_is_not_passed_to_from_pretrained_as_true(tasks: Any, tmp_path: Path) -> None:
+def test_the_string_no_is_rejected_for_trust_remote_code(tasks: Any, tmp_path: Path) -> None:
     with pytest.raises(SpecInvalid, match=r"train\.model\.trust_remote_code"):
         train("Films", tmp_path, model={"trust_remote_code": "no"})
 
@@ -351,7 +351,7 @@ def test_an_adapter_is_stored_without_its_base(tasks: Any, tmp_path: Path) -> No
 @pytest.mark.parametrize(
     "name", ["Films", "Topics", "Tags", "Answers", "Masked", "Summaries", "SpeechAdapter", "FilmsAdapter"]
 )
-def test_mlflow_opens_the_model_and_takes_texts(tasks: Any, tmp_path: Path, name: str) -> None:
+def test_the_mlflow_model_loads_and_accepts_text(tasks: Any, tmp_path: Path, name: str) -> None:
     import mlflow.pyfunc
     from mlflow.entities import LoggedModel, LoggedModelStatus
 
@@ -376,7 +376,7 @@ def test_mlflow_opens_the_model_and_takes_texts(tasks: Any, tmp_path: Path, name
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("hub")
-def test_from_a_csv_to_a_pipeline_and_the_registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_csv_fine_tune_is_exported_and_registered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs the task and the spec of the manual."""
     import mlflow.pyfunc
     from transformers import pipeline

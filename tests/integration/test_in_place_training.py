@@ -86,7 +86,7 @@ class FirstWeights:
         pass
 
 
-def test_the_first_weights_leave_shared_memory_and_a_resume_reads_them_from_storage(tmp_path, monkeypatch):
+def test_initial_weights_are_evicted_and_reloaded_from_storage_on_resume(tmp_path, monkeypatch):
     monkeypatch.setattr(garbage_collection_roots, "LARGE_REPLICA_BYTES", 0)
     spec, watcher = digits_spec(tmp_path, workers=1, model=LARGE, epochs=0.05, batch_size=15), FirstWeights(tmp_path)
     monkeypatch.setattr(

@@ -249,7 +249,7 @@ def mutated(message: bytes, rng: Random) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_no_bytes_of_a_site_harm_the_engine_or_another_site(shared_place: SitePool, seed: int) -> None:
+def test_fuzzed_site_messages_harm_neither_the_engine_nor_other_sites(shared_place: SitePool, seed: int) -> None:
     place, rng = shared_place, Random(seed)
     value = chunk("0.out")
     result = make_result(
@@ -288,7 +288,7 @@ HEADERS: list[Any] = [
 
 
 @pytest.mark.parametrize("header", HEADERS, ids=lambda header: str(header)[:50].encode("unicode_escape").decode())
-def test_the_reason_of_a_refusal_can_be_journalled_and_is_short(place: SitePool, north: RawWorker, header: Any) -> None:
+def test_a_rejection_reason_is_short_and_can_be_journaled(place: SitePool, north: RawWorker, header: Any) -> None:
     place.pool.folder.write("given.start", encode(WEIGHTS))
     work = Work(0, 0, "local_update", {"weights": Ref("given.start")}, {}, Place("north"))
     place.pool.submit([Assignment(work, "north", 1)])

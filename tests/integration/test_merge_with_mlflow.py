@@ -56,7 +56,7 @@ def parents(state: Path) -> list[Outcome]:
     ]
 
 
-def test_a_model_in_mlflow_is_a_source_and_the_merge_knows_its_parents(state: Path, parents: list[Outcome]) -> None:
+def test_an_mlflow_model_can_be_merged_and_lineage_is_recorded(state: Path, parents: list[Outcome]) -> None:
     first, second = parents
     sources = [f"mlflow:{first.mlflow_run_id}", "run:parent-1"]
     merge = {"workers": 2, "sources": sources, "method": "uniform", "registered_as": "soup@champion"}
@@ -164,7 +164,7 @@ def test_lineage_links_a_search_to_its_start_and_a_merge_to_the_search(state: Pa
     assert list_input_models(merged) == trials
 
 
-def test_mlflow_opens_an_ensemble_as_one_module(state: Path, parents: list[Outcome]) -> None:
+def test_mlflow_loads_an_ensemble_as_one_module(state: Path, parents: list[Outcome]) -> None:
     sources = ["run:parent-0", "run:parent-1"]
     outcome = run(state, "ensemble", merge={"workers": 2, "sources": sources, "method": "ensemble"})
     client = MlflowClient(outcome.tracking_uri)

@@ -43,7 +43,7 @@ def search(tmp_path, monkeypatch):
     return run
 
 
-def test_every_fault_of_a_function_is_a_row_with_its_cause(search, tmp_path):
+def test_function_failures_are_recorded_with_their_causes(search, tmp_path):
     expected = {
         "none": ("done", ""),
         "raise": ("failed", "ValueError: bad \\x1b[31m value"),
@@ -66,7 +66,7 @@ def test_every_fault_of_a_function_is_a_row_with_its_cause(search, tmp_path):
     assert outcome.faults.left == 0
 
 
-def test_every_fault_of_a_command_is_a_row_with_its_cause(search):
+def test_command_failures_are_recorded_with_their_causes(search):
     expected = {
         "a b; $(false)": ("done", 1, ""),
         "stubborn": ("done", 2, ""),

@@ -284,7 +284,7 @@ def predicted(tmp_path):
 
 
 @pytest.mark.parametrize("previous", [None, "run:last"])
-def test_the_table_is_the_chains_latest_and_last_is_the_run_before_the_stage(predicted, previous):
+def test_previous_and_run_last_resolve_per_stage_of_a_chain(predicted, previous):
     then = [{"predict": {"workers": 1, "split": "validation"}}, {"train": {**QUICK, "start": "run:last"}}]
     then += [{"train": QUICK, "previous": "input"}]
     spec = make_spec(predicted, train={**QUICK, "start": "run:last"}, previous=previous, then=then)
@@ -296,7 +296,7 @@ def test_the_table_is_the_chains_latest_and_last_is_the_run_before_the_stage(pre
     assert find_existing_run(spec, "c") == predicted / "c"
 
 
-def test_a_run_with_previous_can_be_repeated_and_outlives_that_run(predicted):
+def test_a_run_keeps_its_own_copy_of_the_previous_runs_table(predicted):
     spec = make_spec(predicted, train=QUICK, previous="run:z-pre")
     folder = start(spec, open_pool=open_inline_pool, name="second").folder
     assert find_existing_run(spec, "second") == folder

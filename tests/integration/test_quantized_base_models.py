@@ -44,7 +44,7 @@ def compute_plain_gradient(quantization, seed):
 
 
 @pytest.mark.parametrize("quantization", FORMATS)
-def test_gradients_are_the_plain_loops_also_when_the_weights_bring_another_base(quantization):
+def test_gradients_match_the_plain_loop_when_the_base_changes(quantization):
     context, model = Context(Quantized(), 0), {"quantization": quantization}
     for seed in (0, 1, 0):
         inputs = {"weights": context.with_seed(seed).new_model(model).weights()}

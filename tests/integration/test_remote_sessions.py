@@ -102,7 +102,7 @@ def test_a_rejected_worker_does_not_retry(server: SessionServer) -> None:
         session.take()
 
 
-def test_an_engine_with_another_certificate_is_not_spoken_to(server: SessionServer, proxy: Proxy) -> None:
+def test_a_worker_sends_no_secret_to_an_engine_with_a_wrong_certificate(server: SessionServer, proxy: Proxy) -> None:
     """A wrong secret would be rejected by the engine; here the secret is never sent."""
     impostor = replace(server.endpoint, address=proxy.address, certificate=make_certificate(SERVER_NAME)[1].decode())
     with capture_logs() as logs, WorkerSession(impostor, "worker-0", share=False):
@@ -201,7 +201,7 @@ def test_a_silent_worker_is_disconnected_after_the_timeout(server: SessionServer
     assert re.search(f"heartbeat.* {MAX_MISSED_HEARTBEATS * HEARTBEAT_S:g} s$", left.reason)
 
 
-def test_a_cut_stream_that_heals_in_time_loses_and_repeats_nothing(
+def test_a_timely_reconnect_loses_and_repeats_nothing(
     server: SessionServer, events: Recorder, proxy: Proxy, folder: SharedFolder
 ) -> None:
     folder.write("0.weights", [bytes(1 << 20)])
@@ -230,7 +230,7 @@ def test_a_cut_stream_that_heals_in_time_loses_and_repeats_nothing(
         assert events.is_empty()
 
 
-def test_a_cut_stream_that_does_not_heal_in_time_drops_its_worker(
+def test_a_worker_that_does_not_reconnect_in_time_is_dropped(
     server: SessionServer, events: Recorder, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ripieno.cluster.worker_connections.grpc_server.GRACE_S", 0.3)
@@ -250,7 +250,7 @@ def test_a_cut_stream_that_does_not_heal_in_time_drops_its_worker(
 
 
 @pytest.mark.parametrize("left", ["nothing", "another engine's", "another user's"])
-def test_a_folder_of_the_same_name_is_not_the_engines_shared_memory(
+def test_a_stale_folder_is_not_mistaken_for_the_engines_shared_memory(
     server: SessionServer, events: Recorder, tmp_path: Path, left: str
 ) -> None:
     """A killed engine leaves such a folder on its host when the run resumes on another."""
@@ -277,7 +277,7 @@ def test_a_new_engine_rejects_results_of_the_old_engines_work(server: SessionSer
         assert events.next().result.attempt.attempt == 2
 
 
-def test_a_stale_process_does_not_push_out_its_successor(server: SessionServer, events: Recorder) -> None:
+def test_a_stale_process_does_not_replace_its_successor(server: SessionServer, events: Recorder) -> None:
     with raw_worker(server.endpoint), raw_worker(server.endpoint) as newer:
         newer.welcome()
         assert [type(events.next()) for _ in range(3)] == [PeerJoined, PeerLeft, PeerJoined]

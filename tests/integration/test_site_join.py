@@ -135,7 +135,7 @@ def test_a_site_does_the_runs_work_on_its_own_data_and_leaves_when_it_is_over(
     assert last.startswith("left: ")
 
 
-def test_a_site_may_be_a_gang_without_the_server_knowing(
+def test_a_multi_process_site_is_transparent_to_the_server(
     served: SitePool, certificates: Path, data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))

@@ -59,7 +59,7 @@ def test_a_site_writes_outputs_of_its_own_work_only(
     assert bytes(folder.read("0.weights")) == b"weights"
 
 
-def test_a_counted_value_cannot_be_changed_afterward(north: RawWorker, events: Recorder, folder: SharedFolder) -> None:
+def test_an_accepted_output_cannot_be_overwritten(north: RawWorker, events: Recorder, folder: SharedFolder) -> None:
     events.next().peer.assign([assignment(7), assignment(8)])
     north.send(chunk=chunk("7.out", b"first"))
     north.send(result=answer(7, out="7.out"))
@@ -145,7 +145,7 @@ def test_unexpected_messages_are_ignored_up_to_a_limit(
     assert north.receive() is None
 
 
-def test_a_site_gets_no_memory_of_the_engines_by_knowing_its_token(
+def test_a_site_gets_no_shared_memory_even_with_the_host_token(
     server: SessionServer, events: Recorder, folder: SharedFolder, certificates: Path
 ) -> None:
     token = (folder.path / ".host-token").read_bytes()

@@ -308,7 +308,7 @@ def test_shutdown_sends_goodbye_to_sites(server: SessionServer, certificates: Pa
         assert (session.ended, session.replaced) == ("the engine has shut down", False)
 
 
-def test_a_cut_stream_of_a_site_heals(
+def test_a_site_reconnects_after_a_broken_stream(
     server: SessionServer, events: Recorder, certificates: Path, tmp_path: Path
 ) -> None:
     proxy = Proxy(server.sites_at)

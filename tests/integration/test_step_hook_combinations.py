@@ -44,7 +44,7 @@ FLICKERING = f"{__name__}:BrieflyZero"
     ],
 )
 @pytest.mark.parametrize("task", [FLICKERING, DIGITS])
-def test_a_dropped_gradient_stops_only_if_a_hook_waits_for_it(task, kind, params):
+def test_a_late_gradient_is_cancelled_only_if_a_hook_waits_for_it(task, kind, params):
     context = Context(load_task(task, compute=make_spec("unused", train=TRAIN).compute), 0)
     values, _ = run_kind("init", {}, {"model": {}, "optimizer": ADAMW}, context)
     member = Member(Mock(interrupted=lambda: False), Mock(), context, values, Mock(), 1.0, lambda work, took_s: 0.0)

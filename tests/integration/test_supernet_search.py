@@ -123,7 +123,7 @@ def test_the_shared_training_follows_the_searched_learning_rate(tmp_path):
     assert rates[-1] == recorder.list_params("trial")[0]["optimizer"]["lr"] > 1e-3
 
 
-def test_no_option_leads_for_half_of_the_training(tmp_path):
+def test_options_are_sampled_uniformly_in_the_first_half_of_training(tmp_path):
     _, recorder = search(make_spec(tmp_path, {"trainings": 2}))
     gradients = recorder.list_params("gradient")
     early = [exp(params["drawn"][1]) for params in gradients[: len(gradients) // 2] if "drawn" in params]
@@ -132,7 +132,7 @@ def test_no_option_leads_for_half_of_the_training(tmp_path):
 
 
 @pytest.mark.parametrize(("before", "after"), [([3, -2, 1], [1, -2, 1]), ([0, 5], [0, 0]), ([2], [2])])
-def test_removing_a_lead_keeps_worse_options_behind(before, after):
+def test_remove_lead_keeps_worse_options_behind(before, after):
     policy = Policy([Category("model.width", tuple(range(len(before))))])
     policy.state.logits[0] = list(before)
     policy.remove_lead(0)
@@ -203,7 +203,7 @@ def test_no_finalist_exceeds_a_cost_limit_however_small_the_penalty(variant, tmp
     assert {params["model"]["width"] for params in recorder.list_params("trial")} == {1}
 
 
-def test_a_cost_limit_that_nothing_keeps_fails_the_search(tmp_path):
+def test_an_unsatisfiable_cost_limit_fails_the_search(tmp_path):
     spec = make_spec(tmp_path, {"trainings": 2, "cost": {"parameters": 2, "limit": True}})
     assert start(spec, open_pool=open_inline_pool).outcome == "failed"
 
@@ -238,7 +238,7 @@ def test_gpu_workers_search_with_an_all_reduce(tmp_path):
         ({"trainings": 2}, {"space": {"optimizer.lr": {"log": [0.01, 0.1]}}}, "space"),
     ],
 )
-def test_what_a_supernet_cannot_honor_is_rejected(autohas, keys, rejected, tmp_path):
+def test_options_that_a_supernet_does_not_support_are_rejected(autohas, keys, rejected, tmp_path):
     assert [violation.paths[0][-1] for violation in validate_spec(make_spec(tmp_path, autohas, **keys))] == [rejected]
 
 
@@ -250,7 +250,7 @@ def test_what_a_supernet_cannot_honor_is_rejected(autohas, keys, rejected, tmp_p
         ({"name": "CosineAnnealingLR", "T_max": "100%"}, []),
     ],
 )
-def test_searching_what_the_schedule_overwrites_is_rejected(schedule, rejected, tmp_path):
+def test_searching_an_option_that_the_schedule_overwrites_is_rejected(schedule, rejected, tmp_path):
     space = {"optimizer.lr": {"log": [0.01, 0.1]}, "optimizer.momentum": {"float": [0.5, 0.9]}}
     spec = make_spec(tmp_path, {}, method="random", space=space, learning_rate_schedule=schedule)
     assert [violation.paths[0][-1] for violation in validate_spec(spec)] == rejected

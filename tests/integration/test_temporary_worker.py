@@ -35,7 +35,7 @@ def crash(folder) -> None:
     os._exit(3)
 
 
-def test_calls_on_a_worker_without_shared_memory(monkeypatch, capsys):
+def test_remote_calls_work_without_shared_memory(monkeypatch, capsys):
     monkeypatch.setattr(temporary_worker, "WorkerSettings", partial(temporary_worker.WorkerSettings, share=False))
     cluster, content = Prestart(None), bytes(range(256)) * 20_000
     cluster.fork_server = get_fork_server()

@@ -114,7 +114,7 @@ def test_an_interrupted_upload_resumes(link: Link, events: Recorder, folder: Sha
 
 
 @pytest.mark.soak
-def test_a_slow_link_on_which_bytes_arrive_is_not_taken_for_a_dead_one(link: Link, events: Recorder) -> None:
+def test_a_slow_transfer_is_not_mistaken_for_a_dead_link(link: Link, events: Recorder) -> None:
     link.proxy.slow(0.07)  # the value takes more than two heartbeats each way, and a ping would wait behind it
     link.peer.assign([assignment(1, weights="0.weights")])
     link.answer(link.take(), VALUE)
@@ -123,7 +123,7 @@ def test_a_slow_link_on_which_bytes_arrive_is_not_taken_for_a_dead_one(link: Lin
     assert link.proxy.accepted == 1
 
 
-def test_control_work_passes_a_download(link: Link, events: Recorder, folder: SharedFolder) -> None:
+def test_control_messages_are_not_blocked_by_a_download(link: Link, events: Recorder, folder: SharedFolder) -> None:
     folder.write("1.weights", [VALUE] * 4)  # more than sockets buffer
     link.proxy.slow(0.01)
     link.peer.assign([assignment(2, weights="1.weights")])
@@ -228,7 +228,7 @@ def test_frozen_parameters_cross_a_link_once(link: Link, events: Recorder, folde
     assert sum(link.proxy.carried_bytes.values()) < 1.1 * SIZE
 
 
-def test_a_late_gradient_is_answered_and_not_sent(link: Link, events: Recorder, folder: SharedFolder) -> None:
+def test_a_late_gradient_is_reported_but_not_uploaded(link: Link, events: Recorder, folder: SharedFolder) -> None:
     link.peer.assign([assignment(1), assignment(2)])
     link.answer(link.take(), VALUE)  # the first upload shows how long one takes
     events.next()
@@ -255,7 +255,7 @@ def defer(link: Link, events: Recorder) -> None:
     assert events.next().damage == ""
 
 
-def test_a_deferred_output_travels_when_it_is_collected_and_only_once(
+def test_a_deferred_output_is_uploaded_once_on_collect(
     link: Link, events: Recorder, server: SessionServer, folder: SharedFolder
 ) -> None:
     defer(link, events)
@@ -268,7 +268,7 @@ def test_a_deferred_output_travels_when_it_is_collected_and_only_once(
     assert link.proxy.carried_bytes[UP] < 1.1 * SIZE
 
 
-def test_collecting_ends_with_the_placeholder_if_the_worker_is_lost(
+def test_collect_keeps_the_placeholder_if_the_worker_is_lost(
     link: Link, events: Recorder, server: SessionServer, folder: SharedFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ripieno.cluster.worker_connections.grpc_server.GRACE_S", 0.3)

@@ -138,7 +138,7 @@ def test_a_model_that_cannot_be_exported_is_kept_as_safetensors(folder: Path) ->
     assert [file.path for file in client.list_logged_model_artifacts(logged.model_id)] == ["model.safetensors"]
 
 
-def test_an_ensemble_opens_in_mlflow_with_the_same_outputs(folder: Path) -> None:
+def test_an_ensemble_loads_from_mlflow_with_the_same_outputs(folder: Path) -> None:
     arguments = {MEMBERS: [{"width": 4}, {"width": 4, "exportable": True}]}
     model = build_model(Digits(), arguments)
     model(torch.randn(64, 4))

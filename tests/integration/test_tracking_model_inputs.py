@@ -112,7 +112,7 @@ def test_the_logged_model_accepts_the_inputs_that_the_task_passes(name: str, tmp
     assert signature.outputs is not None
 
 
-def test_a_model_of_integers_opens_as_a_python_function_too(tmp_path: Path) -> None:
+def test_a_model_with_integer_inputs_loads_as_a_pyfunc(tmp_path: Path) -> None:
     case = CASES["integers"]
     logged = LoggedModel("0", "m-1", "model", tmp_path.as_uri(), 0, 0, status=LoggedModelStatus.PENDING)
     export_traced(case.model.eval(), [case.call(2)], tmp_path / "model", logged)

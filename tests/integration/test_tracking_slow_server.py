@@ -32,7 +32,7 @@ def server(tmp_path_factory):
     server.stop()
 
 
-def test_slow_uploads_succeed_at_once_and_slow_requests_in_the_end(server, folder, monkeypatch):
+def test_slow_uploads_are_not_retried_and_slow_requests_eventually_succeed(server, folder, monkeypatch):
     monkeypatch.setenv("MLFLOW_HTTP_REQUEST_TIMEOUT", "1")
     uploads = []
 
@@ -63,7 +63,7 @@ def test_slow_uploads_succeed_at_once_and_slow_requests_in_the_end(server, folde
     assert (report.complete, len(uploads)) == (True, 1)
 
 
-def test_a_deleted_experiment_is_found_on_a_server(server):
+def test_a_deleted_experiment_is_detected_on_a_server(server):
     client = MlflowClient(server.uri)
     id_ = client.create_experiment("a b&c")
     assert find_deleted_experiment(server.uri, "a b&c") is None

@@ -106,7 +106,7 @@ def test_an_engine_that_observed_no_rounds_logs_the_final_metrics_at_their_origi
     assert {point.timestamp_ms - get_start_ms(started()) for point in stored} == {2500}
 
 
-def test_runs_that_start_at_once_on_no_database_share_one(tmp_path: Path, destination: Destination) -> None:
+def test_concurrent_runs_create_one_shared_database(tmp_path: Path, destination: Destination) -> None:
     (tmp_path / "mlflow.db").unlink()
     trackers = []
     for number in range(3):

@@ -127,7 +127,7 @@ def test_a_callback_that_cannot_be_used_is_refused(path):
 
 
 @pytest.mark.parametrize("verb", SECTIONS)
-def test_debugging_stops_at_a_breakpoint_and_raises_the_user_s_exception(verb, monkeypatch):
+def test_debugging_stops_at_a_breakpoint_and_raises_the_users_exception(verb, monkeypatch):
     stops = []
     monkeypatch.setattr("sys.breakpointhook", lambda: stops.append(os.getpid()))
     monkeypatch.setenv("BUG", "1")

@@ -135,7 +135,7 @@ def test_the_other_operations_give_the_values_of_the_cpu():
 
 @pytest.mark.soak
 @pytest.mark.parametrize("together", [1, 2])
-def test_private_clients_train(together):
+def test_clients_train_with_differential_privacy(together):
     """Their noise is secret, so only the run's completion can be checked."""
     local = {**STEPS, "privacy": {"clip_norm": 1.0, "noise_multiplier": 1.0}}
     section = (

@@ -111,7 +111,7 @@ def test_a_joining_worker_does_not_stall_the_others(joins: Times, slow: float) -
 
 
 @given(joins=newcomers, leaves=newcomers)
-def test_a_newcomer_is_used_at_once(joins: Times, leaves: Times) -> None:
+def test_a_joining_worker_gets_work_immediately(joins: Times, leaves: Times) -> None:
     """A new worker gets work in the batch in which it joins, or after the current step, while data remain.
 
     A worker that left its gradient behind has taken part in the step and waits for it.
@@ -138,7 +138,7 @@ def test_a_newcomer_is_used_at_once(joins: Times, leaves: Times) -> None:
         assert all(batch.now_s < since_s + STEP_S for since_s in came_s.values())
 
 
-def test_twice_the_workers_take_a_little_more_than_half_the_time() -> None:
+def test_doubling_the_workers_nearly_halves_the_rounds() -> None:
     joins = [(GRADIENT_S, f"worker-{number}") for number in range(LEAST, 2 * LEAST)]
     alone, grown = Run("full"), Run("full", joins)
     assert len(alone.closed) == EPOCHS * BLOCKS / LEAST

@@ -57,7 +57,7 @@ def test_the_batch_grows_with_the_workers_up_to_its_maximum() -> None:
     assert sizes == {1: 4, 2: 4, 3: 6, 4: 4, 6: 6, 12: 10}, "the smallest batch that keeps all workers busy"
 
 
-def test_larger_batches_count_by_their_gain() -> None:
+def test_the_gain_of_a_larger_batch_scales_progress_and_learning_rate() -> None:
     """An epoch then takes more data, and the learning rate is higher by the same factor."""
     run = Run(GlobalBatch(1, 8), 8, epochs=20)
     gains, rates, epochs = run.of("gain"), run.of("learning_rate"), run.of("epoch")

@@ -92,7 +92,7 @@ def test_ten_thousand_trials_of_any_length_keep_all_slots_busy_until_the_last_on
 
 @pytest.mark.parametrize("workers", [1, 3, 8])
 @pytest.mark.parametrize("method", ["asha", "tpe", *soak_only("cma_es", "hyperband", "median", "nsga2", "random")])
-def test_a_seed_gives_one_search_for_each_number_of_workers_however_unequal(method: str, workers: int) -> None:
+def test_a_search_is_reproducible_with_workers_of_unequal_speed(method: str, workers: int) -> None:
     """The search also replays from its events, and proposes no configuration twice."""
 
     def again() -> Run:

@@ -38,7 +38,7 @@ def traces(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_job_is_replayed_worker_by_worker_in_units_of_its_mean(traces: Path) -> None:
+def test_trace_latencies_are_per_worker_and_normalized_by_the_mean(traces: Path) -> None:
     job = load_traces(traces)[0]
     latency = job.latency()
     durations = {worker: [latency.seconds("gradient", worker, 0.0, 0.5) for _ in range(6)] for worker in range(3)}
@@ -46,7 +46,7 @@ def test_a_job_is_replayed_worker_by_worker_in_units_of_its_mean(traces: Path) -
     assert job.spread == pytest.approx(0.3535, abs=1e-3)
 
 
-def test_jobs_of_which_only_the_spread_is_known_have_that_spread(traces: Path) -> None:
+def test_synthetic_latencies_have_the_traces_spread(traces: Path) -> None:
     mix = load_traces(traces)[-1]
     latency = mix.latency()
     draws = [latency.seconds("gradient", 0, 0.0, (number + 0.5) / 4_000) for number in range(4_000)]

@@ -76,7 +76,7 @@ def user_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pat
 
 @pytest.mark.parametrize(("spec", "python"), [pytest.param(spec, python, id=where) for where, spec, python in specs()])
 @pytest.mark.slow
-def test_a_spec_that_is_shown_can_be_started(user_folder: Path, spec: str, python: str) -> None:
+def test_every_spec_in_the_manual_is_valid(user_folder: Path, spec: str, python: str) -> None:
     (user_folder / "train.yaml").write_text(spec)
     named = re.match(r"# (\w+\.py)\n", python)
     for name in {"task.py", named[1] if named else "task.py"}:
@@ -155,7 +155,7 @@ def test_generated_pages_are_up_to_date(script: str, monkeypatch: pytest.MonkeyP
     assert module.main(["--check"]) == 0
 
 
-def test_every_page_is_in_the_manuals_list() -> None:
+def test_every_page_is_in_the_navigation() -> None:
     listed = [MANUAL / name for section in _manual()["nav"] for names in section.values() for name in names]
     assert sorted(listed) == PAGES
 
@@ -168,7 +168,7 @@ def test_the_api_reference_lists_every_public_name(module: str) -> None:
     assert set(re.findall(rf"^::: ripieno{module}\.(\w+)$", pages, re.MULTILINE)) == set(ast.literal_eval(names))
 
 
-def test_the_manuals_tables_have_as_many_cells_as_their_heads() -> None:
+def test_table_rows_have_as_many_cells_as_their_header() -> None:
     wrong = []
     for page in TEXTS:
         for above, row in pairwise(page.read_text(encoding="utf-8").splitlines()):

@@ -23,7 +23,7 @@ def found(environment: Mapping[str, str]) -> dict[str, Finding]:
     return {finding.what: finding for finding in run_checks(environment)}
 
 
-def test_a_plain_environment_names_no_cluster_and_no_server() -> None:
+def test_a_default_environment_passes() -> None:
     findings = found({})
     assert findings["Ray"].well
     assert "RAY_ADDRESS" in findings["Ray"].found

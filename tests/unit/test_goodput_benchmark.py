@@ -17,7 +17,7 @@ def steps(first: int, last: int, at_s: float, loss: float) -> list[AppliedGradie
 
 
 @given(EVERY_S, st.integers(0, 8), st.integers(0, 100))
-def test_each_interval_has_one_kill_in_its_middle_half_and_equal_seeds_equal_kills(
+def test_kills_are_seeded_and_fall_in_the_middle_half_of_each_interval(
     every_s: float, intervals: int, seed: int
 ) -> None:
     kills = schedule_kills(every_s, every_s * intervals, seed)
@@ -27,7 +27,7 @@ def test_each_interval_has_one_kill_in_its_middle_half_and_equal_seeds_equal_kil
 
 
 @given(st.integers(1, 200), st.integers(1, 200), st.data())
-def test_a_step_that_was_lost_and_done_again_is_useful_once(before: int, after: int, data: st.DataObject) -> None:
+def test_a_repeated_step_counts_as_useful_once(before: int, after: int, data: st.DataObject) -> None:
     checkpoint = data.draw(st.integers(0, before))
     again = steps(checkpoint + 1, checkpoint + after, 40.0, 1.0)
     kept = [*steps(1, before, 0.0, 1.0), AppliedGradients(39.0, 2 * checkpoint, None), *again]
@@ -37,7 +37,7 @@ def test_a_step_that_was_lost_and_done_again_is_useful_once(before: int, after: 
     assert history.time_goodput(history.useful_per_s) == 1.0
 
 
-def test_steps_that_were_lost_do_not_help_to_the_target() -> None:
+def test_lost_steps_do_not_count_toward_the_target_loss() -> None:
     low = steps(51, 100, 5.0, 0.0)
     kept = [*steps(1, 50, 0.0, 2.0), *low, AppliedGradients(10.0, 100, None)]
     assert History(kept, 200, 60.0, 1).reached_s(1.0) == low[-1].at_s

@@ -39,7 +39,7 @@ def test_the_old_command_runs(tmp_path, in_checkout):
 
 @pytest.mark.parametrize("first", ["", "import ripieno.trainers.errors, ripieno.cluster; "])
 @pytest.mark.parametrize("file", ["trainers/__init__.py", "trainers/errors.py", "cluster.py"])
-def test_a_users_module_wins(tmp_path, file, first):
+def test_a_users_module_takes_precedence_over_an_alias(tmp_path, file, first):
     (tmp_path / file).parent.mkdir(exist_ok=True)
     (tmp_path / file).write_text("OWNER = 'user'")
     module = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")

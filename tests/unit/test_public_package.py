@@ -62,7 +62,7 @@ def test_a_run_started_while_importing_its_task_is_rejected(project: Path, call:
     assert 'if __name__ == "__main__":' in problem
 
 
-def test_a_task_of_the_script_that_runs_is_named_by_its_file(project: Path) -> None:
+def test_a_task_in_main_is_rejected_with_the_fix(project: Path) -> None:
     code, _, err = command("run", "train.yaml", "--check", "--set", "task=__main__:Line")
     assert code == 2
     assert "script:Class" in err

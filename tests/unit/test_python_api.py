@@ -63,7 +63,7 @@ def test_a_call_restores_threads_rngs_and_determinism(tmp_path: Path) -> None:
         set_determinism(before[1])
 
 
-def test_a_chain_is_the_same_if_all_of_its_stages_are(tmp_path: Path) -> None:
+def test_a_chain_replay_matches_if_all_stages_do(tmp_path: Path) -> None:
     spec = chain_spec(tmp_path, then=[{"merge": {"workers": 2, "method": "uniform"}}])
     done = run_chain(spec, do=Stages(10**9).execute, name="c")
     again = ripieno.replay("c", state=tmp_path)

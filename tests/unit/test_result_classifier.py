@@ -42,7 +42,7 @@ def answer(work: Work, at_s: float, cause: Cause | None = None, attempt: int = 1
 
 
 @given(histories)
-def test_every_assignment_ends_once_or_is_still_out(history: list[tuple[EventBatch, Actions]]) -> None:
+def test_every_assignment_is_classified_at_most_once(history: list[tuple[EventBatch, Actions]]) -> None:
     classifier, ends, assignments, results = ResultClassifier(), 0, 0, 0
     for batch, actions in history:
         ends += len(classifier.answers(batch, actions))
@@ -149,7 +149,7 @@ def test_a_failover_ends_with_the_first_timely_result() -> None:
     assert (failovers.worker_s, failovers.left, failovers.replaced) == ([4.5], 1, 1)
 
 
-def test_an_aggregator_is_back_when_a_round_closes() -> None:
+def test_an_aggregator_failover_ends_when_a_round_closes() -> None:
     failovers, classifier = Failovers(), ResultClassifier()
     seen(failovers, classifier, EventBatch(0.0, (Joined("aggregator-0", role="aggregator"),)), NOTHING)
     seen(failovers, classifier, EventBatch(2.0, (Left("aggregator-0", Cause.LOST_WORKER),)), NOTHING)

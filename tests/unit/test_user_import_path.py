@@ -45,7 +45,7 @@ def test_import_folders_have_one_order_whatever_their_previous_position(project:
     assert list_user_folders() == (str(ROOT), str(project))  # the other does not exist
 
 
-def test_the_order_of_the_starting_process_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_parent_processs_path_order_is_preserved(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "path", ["/driver", "/own", "/python"])  # Ray puts the driver's folder there
     prepend_sys_path(["/python", "/driver"])
     assert sys.path == ["/python", "/driver", "/own"]

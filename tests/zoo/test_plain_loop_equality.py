@@ -121,5 +121,5 @@ def test_the_dry_run_rejects_exactly_the_untrainable_models(case: ModelCase) -> 
         assert re.search(case.changes or HIDDEN_STATE, messages[0])
 
 
-def test_the_zoo_is_large() -> None:
+def test_the_zoo_has_at_least_60_distinct_models() -> None:
     assert len({case.name for case in CASES}) == len(CASES) >= 60

@@ -74,7 +74,7 @@ def test_equiangular_vectors_are_near_the_welch_bound_and_frozen():
     assert torch.equal(vectors, layers.EquiangularBasis().model()[-1].vectors)
 
 
-def test_the_gate_learns_the_fewest_filters_with_the_mass_and_is_decoupled():
+def test_fire_together_selects_filters_by_mass_with_a_decoupled_gate():
     peaks = torch.tensor([[1.0, 5, 0, 4], [9, 0, 1, 0]])[..., None, None]
     assert layers.select_by_mass(peaks, 0.7).tolist() == [[0, 1, 0, 1], [1, 0, 0, 0]]
     task = layers.FireTogether()

@@ -127,7 +127,7 @@ def test_subspace_descent_is_adamw_for_vectors():
     assert_close(descend(optimizers.OnlineSubspaceDescent([ours], 0.1, weight_decay=0.1), ours, gradients), expected)
 
 
-def test_gravity_is_the_library_s_with_seeded_noise():
+def test_gravity_matches_pytorch_optimizer():
     (ours, reference), gradients = (nn.Parameter(torch.ones(4, 3)) for _ in range(2)), torch.randn(10, 4, 3)
     actual = descend(optimizers.Gravity([ours], 0.1), ours, gradients)
     torch.manual_seed(0)

@@ -47,7 +47,7 @@ def test_the_long_term_weights_keep_the_regret_bound_and_the_correction_is_causa
 
 
 @pytest.mark.parametrize(("inputs", "targets"), [(0.7, 0.0), (0.0, 0.7)])
-def test_the_shifted_mechanism_gets_the_blame_and_the_shares_add_up(inputs, targets):
+def test_attribution_finds_the_shifted_mechanism_and_sums_to_the_change(inputs, targets):
     x, noise, new_x, new_noise = np.random.default_rng(0).normal(size=(4, 10_000))
     source = np.column_stack((x, 0.5 * x + noise))
     target = np.column_stack((new_x + inputs, 0.5 * (new_x + inputs) + new_noise + targets))

@@ -63,7 +63,7 @@ def test_a_task_learns_in_a_run(tmp_path, name):
     assert outcome.metrics["validation_accuracy"] > 0.3
 
 
-def test_the_slow_copy_is_a_moving_average_from_the_start(tmp_path):
+def test_momentum_interpolation_keeps_an_ema_of_the_weights(tmp_path):
     before, start_tensors, _ = run(tmp_path, Digits, epochs=0.25)
     one_step = {"epochs": 0.05, "start": f"run:{before.run}"}
     fast, slow = (run(tmp_path, task, **one_step)[1] for task in (Digits, step_hooks.MomentumInterpolation))
@@ -92,7 +92,7 @@ def test_exploration_activates_more_weights(tmp_path):
     assert count_ever_active(1.0) > count_ever_active(0.0)
 
 
-def test_living_neurons_have_one_fan_in(tmp_path):
+def test_active_neurons_have_a_constant_fan_in(tmp_path):
     _, tensors, _ = run(tmp_path, step_hooks.ConstantFanIn, epochs=2)
     fan_ins = tensors["1.mask"].sum(1)
     assert len(set(fan_ins.tolist()) - {0}) == 1
@@ -129,7 +129,7 @@ def test_sparse_embeddings_fit_ratings_within_their_budget(tmp_path):
     assert outcome.metrics["validation_loss"] < 0.3
 
 
-def test_multipliers_follow_each_sample_on_any_number_of_workers(tmp_path):
+def test_per_sample_multipliers_do_not_depend_on_the_worker_count(tmp_path):
     sgd = {"optimizer": {"name": "sgd", "lr": 0.2}, "epochs": 3}
     _, one, _ = run(tmp_path, step_hooks.FeasibleLearning, batch_size=130, **sgd)
     _, two, _ = run(tmp_path, step_hooks.FeasibleLearning, workers=2, **sgd)
@@ -159,7 +159,7 @@ def test_weight_decay_raises_the_effective_learning_rate():
     assert measure(0) < 1 < measure(0.05)
 
 
-def test_the_rank_of_the_change_grows(tmp_path):
+def test_the_rank_of_the_weight_delta_grows(tmp_path):
     _, _, rows = run(tmp_path, Digits, {"watch": {"every": 10}}, optimizer={"name": "sgd", "lr": 0.2})
     ranks = rows.get("watch/change_rank/3.weight")
     assert 1 < ranks[0] < ranks[-1] <= 9.01  # the rows of the last layer's gradient sum to 0
@@ -222,7 +222,7 @@ def test_statsq_has_four_levels_and_passes_the_gradient_of_clipped_weights():
     assert weight.grad.tolist() == [[1.0] * 5]
 
 
-def test_the_stable_rank_is_that_of_the_change_of_the_attention_products():
+def test_the_stable_rank_is_computed_on_attention_product_deltas():
     task = step_hooks.GradualRank()
     model = task.model().requires_grad_(False)
     change = torch.diag(torch.tensor([2.0, 1.0, 1.0] + [0.0] * 13))

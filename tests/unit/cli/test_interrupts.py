@@ -78,7 +78,7 @@ def test_the_first_signal_stops_the_run_gracefully(number: signal.Signals) -> No
     assert "ripieno resume r-1" in out
 
 
-def test_the_second_signal_ends_it_at_once() -> None:
+def test_the_second_signal_exits_immediately() -> None:
     with start_run(wait=True, hold_s=600) as process:
         process.send_signal(signal.SIGTERM)
         assert process.stderr is not None

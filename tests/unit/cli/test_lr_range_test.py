@@ -17,7 +17,7 @@ train: {workers: 2, batch_size: 50, optimizer: {name: sgd, lr: 0.1}}
 
 
 @pytest.mark.soak
-def test_a_curve_with_the_line_for_the_spec_and_no_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_range_test_plots_and_suggests_a_rate_without_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.yaml").write_text(SPEC)
     code, out, _ = ripieno("range-test", "train.yaml")

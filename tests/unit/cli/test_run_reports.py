@@ -60,7 +60,7 @@ def test_a_finished_run_shows_its_results_and_next_steps(outcome: Outcome) -> No
 
 
 @pytest.mark.parametrize("width", [60, 80, 120])
-def test_no_line_is_wider_than_the_terminal_but_commands_which_are_never_broken(outcome: Outcome, width: int) -> None:
+def test_only_commands_may_exceed_the_terminal_width(outcome: Outcome, width: int) -> None:
     uri = f"sqlite:////{'long/' * 30}mlflow.db"
     lines = printed(run_output_formatting.render_outcome(replace(outcome, tracking_uri=uri)), width).splitlines()
     assert [line for line in lines if len(line) > width] == [f"curves          mlflow ui --backend-store-uri {uri}"]
@@ -92,7 +92,7 @@ def test_commands_name_the_state_folder_when_it_is_not_the_usual_one(outcome: Ou
     assert "ripieno replay r-7f3 --state 'my runs'" in printed(run_output_formatting.render_outcome(moved))
 
 
-def test_a_tracking_server_is_named_not_started(outcome: Outcome) -> None:
+def test_a_tracking_server_is_shown_by_url_without_an_mlflow_ui_command(outcome: Outcome) -> None:
     text = printed(run_output_formatting.render_outcome(replace(outcome, tracking_uri="https://mlflow.example.org")))
     assert "https://mlflow.example.org" in text
     assert "mlflow ui" not in text
@@ -188,7 +188,7 @@ def test_runs_are_listed_one_per_line_even_with_missing_fields(outcome: Outcome)
 
 
 @pytest.mark.parametrize("width", [70, 200])
-def test_however_long_the_reason_of_a_failure_the_list_names_every_run(outcome: Outcome, width: int) -> None:
+def test_a_long_failure_reason_does_not_crowd_out_run_names(outcome: Outcome, width: int) -> None:
     why = "every worker failed " * 20
     runs = [Run(outcome.folder, {"task": "task:Houses"}, 1.8e9, "failed", outcome, failure=why)] * 2
     for line in printed(run_output_formatting.render_runs(runs), width).splitlines()[1:]:

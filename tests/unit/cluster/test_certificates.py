@@ -147,7 +147,7 @@ def test_a_ca_without_its_key_cannot_add_sites(authority: Path) -> None:
 
 
 @given(st.from_regex(NAME, fullmatch=True))
-def test_a_sites_name_survives_its_certificate_and_names_one_folder(name: str) -> None:
+def test_a_site_name_round_trips_through_its_uri_and_is_path_safe(name: str) -> None:
     assert check_site_name(name) == ""
     assert parse_site_uris(["spiffe://other", make_site_uri(name)]) == (name,)
     assert Path(f"site-{name}").name == f"site-{name}"

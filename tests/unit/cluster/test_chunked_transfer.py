@@ -43,7 +43,7 @@ def test_every_chunk_fits_into_a_message() -> None:
 
 
 @given(st.integers(0, 2), st.integers(0, 7), st.data())
-def test_one_changed_bit_damages_the_value_and_not_the_next(part: int, bit: int, data: st.DataObject) -> None:
+def test_a_flipped_bit_fails_only_its_own_transfer(part: int, bit: int, data: st.DataObject) -> None:
     chunks = list(split("1.out", memoryview(VALUE)))
     at = data.draw(st.integers(0, len(chunks[part].data) - 1))
     changed = bytearray(chunks[part].data)

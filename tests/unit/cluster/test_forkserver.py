@@ -139,7 +139,7 @@ def test_an_unused_fork_server_exits_and_cleans_up() -> None:
     wait_until(lambda: not home(fork_server).exists())
 
 
-def test_a_folder_that_others_may_enter_is_not_trusted() -> None:
+def test_a_folder_accessible_to_other_users_is_rejected() -> None:
     fork_server = ForkServer.new()
     home(fork_server).mkdir(0o755)
     try:
@@ -169,7 +169,7 @@ def test_the_first_requesters_output_pipe_closes_when_it_exits() -> None:
             assert user.stdout.read() == ""
 
 
-def test_a_server_forked_from_its_user_has_its_modules_but_not_its_files_or_command_line(tmp_path, fork_server):
+def test_a_forked_server_inherits_modules_but_not_files_or_argv(tmp_path, fork_server):
     with Path(os.devnull).open() as devnull, (tmp_path / "output").open("w") as output:
         streams = (devnull.fileno(), output.fileno(), 2)
         fork_server.fork(f"{CHILDREN}:start_from_here", str(tmp_path), path=sys.path, streams=streams).wait(30)

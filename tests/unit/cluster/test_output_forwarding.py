@@ -58,7 +58,7 @@ def test_every_kind_of_output_survives_a_crash(tmp_path, capsys, secret, host):
         assert "s3cr3t" not in text
 
 
-def test_a_flood_is_bounded_and_keeps_its_first_and_last_lines(tmp_path, capsys):
+def test_excessive_output_is_bounded_and_keeps_its_first_and_last_lines(tmp_path, capsys):
     stored, echoed = launch(tmp_path, "flood", "24"), capsys.readouterr().err
     assert stdout_forwarding.BURST_BYTES * 0.9 < len(stored) < stdout_forwarding.BURST_BYTES * 1.5
     assert len(echoed) < TERMINAL.burst
@@ -130,7 +130,7 @@ def test_repeats_are_folded_and_counted():
     assert echo.add("b", ["same"], 7.0) == ["(b) same"]
 
 
-def test_a_flood_does_not_hide_the_last_lines_of_another_worker():
+def test_excessive_output_does_not_hide_another_workers_last_lines():
     echo, echoed = OutputEcho(TERMINAL, "output.log"), []
     for second in range(60):
         echoed += echo.add("a", [f"{second} {number} {'x' * 50}" for number in range(2000)], second)

@@ -60,5 +60,5 @@ def test_a_closed_handshake_frees_its_slot() -> None:
         ("fe80::1%eth0", "fe80::/64"),
     ],
 )
-def test_an_origin_is_an_address_or_a_customers_network(host: str, origin: str) -> None:
+def test_an_origin_is_an_ipv4_address_or_an_ipv6_prefix(host: str, origin: str) -> None:
     assert get_origin(host) == origin

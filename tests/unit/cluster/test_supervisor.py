@@ -89,7 +89,7 @@ def test_a_daemon_does_not_outlive_a_command_that_exits():
 
 
 @pytest.mark.parametrize("ending", ["terminate", "kill", "inner reaper", "outer reaper"])
-def test_nothing_survives_although_sigterm_is_ignored(ending):
+def test_processes_that_ignore_sigterm_are_killed(ending):
     command, lines = start(python(DAEMON, "600"), grace_s=0.1)
     processes = find_processes(lines.get(timeout=60))
     if ending.endswith("reaper"):
@@ -100,7 +100,7 @@ def test_nothing_survives_although_sigterm_is_ignored(ending):
     assert not any(process.is_running() for process in processes)
 
 
-def test_nothing_survives_its_killed_owner():
+def test_all_processes_exit_when_their_owner_is_killed():
     source = (
         "import sys; from ripieno.cluster.subprocess_supervision import SupervisedCommand\n"
         "SupervisedCommand(sys.argv[1:], on_line=lambda _, line: print(line, flush=True)).wait()"

@@ -48,7 +48,7 @@ def test_submodules_and_nested_repositories_are_sent_without_their_ignored_files
 
 
 @pytest.mark.parametrize("in_git", [pytest.param(True, marks=needs_git), False])
-def test_untracked_secrets_and_generated_files_stay_here(tmp_path, in_git):
+def test_untracked_secrets_and_generated_files_are_not_uploaded(tmp_path, in_git):
     write_files(tmp_path, {"task.py": "", "conf/a.json": "{}"})
     if in_git:
         commit_all(tmp_path)

@@ -97,7 +97,7 @@ def test_an_elastic_run_grows_even_near_its_end(queue: Queue) -> None:
 
 
 @pytest.mark.parametrize(("doubled_speed", "workers"), [(1.0, 1), (1.9, 4)])
-def test_a_run_has_no_workers_that_would_not_help_it(queue: Queue, doubled_speed: float, workers: int) -> None:
+def test_an_elastic_run_grows_only_while_it_speeds_up(queue: Queue, doubled_speed: float, workers: int) -> None:
     cluster = Cluster(queue)
     cluster.engines.doubled_speed = doubled_speed
     queue.add(entry("elastic", most=9))
@@ -205,7 +205,7 @@ def test_elastic_runs_shrink_to_free_a_node_for_a_multi_gpu_worker(queue: Queue)
     assert not queue.get("wide").why
 
 
-def test_a_quota_is_for_all_parts_of_a_cluster_together(queue: Queue) -> None:
+def test_a_quota_spans_all_node_pools(queue: Queue) -> None:
     cluster = Cluster(queue, {"GPU H100": 2, "GPU A100": 2}, Limits(quotas={"ann": 3}))
     for number in range(4):
         queue.add(structs.replace(entry(f"r-{number}", kind="GPU"), account="ann"))

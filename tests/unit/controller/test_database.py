@@ -17,7 +17,7 @@ def columns(queue: Queue) -> set[str]:
         return {row[1] for row in connection.exec_driver_sql("pragma table_info(runs)")}
 
 
-def test_a_queue_of_an_older_version_is_brought_up_to_date_or_left_as_it_was(tmp_path: Path) -> None:
+def test_a_migration_completes_or_rolls_back(tmp_path: Path) -> None:
     queue = Queue(tmp_path)
     queue.add(entry("run"))
     with queue.transaction() as connection:

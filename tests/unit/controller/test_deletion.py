@@ -86,7 +86,7 @@ def test_a_run_named_like_a_stage_is_not_deleted_with_the_chain(queue):
     assert delete_runs(queue, [folder.name for folder in others]) == {}
 
 
-def test_a_name_that_is_also_a_local_run_does_not_delete_the_controllers(controlled, tmp_path, monkeypatch):
+def test_deleting_a_name_that_is_both_local_and_remote_is_refused(controlled, tmp_path, monkeypatch):
     folders = [finish(controlled.queue, "a"), store(tmp_path / "laptop", "a")]
     connect(controlled, "ann")
     monkeypatch.setenv("RIPIENO_ACCESS", str(tmp_path / "ann.json"))

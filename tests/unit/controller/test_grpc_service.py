@@ -214,7 +214,7 @@ def test_a_run_on_gpus_needs_cpus_too() -> None:
         )
 
 
-def test_users_act_on_their_own_runs_within_their_role_until_they_are_dismissed(
+def test_roles_limit_users_to_their_own_runs_until_access_is_revoked(
     controlled: Controlled, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "here").mkdir()
@@ -304,7 +304,7 @@ def test_an_invalid_package_leaves_no_files(tmp_path: Path) -> None:
     )
 
 
-def test_an_engine_follows_orders_despite_controller_failures(
+def test_an_engine_follows_directives_despite_controller_failures(
     controlled: Controlled, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(ENGINE_VARIABLE, str(controlled.queue.folder / FILE))

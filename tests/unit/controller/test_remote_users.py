@@ -74,7 +74,7 @@ def invoke(*words):
     return result.exit_code, result.output
 
 
-def test_a_task_is_not_checked_on_the_laptop_but_the_spec_is(users):
+def test_the_client_validates_the_spec_but_not_the_task(users):
     for start_from in ("run:other", "models:/m@best"):
         users["ann"].submit(SPEC, overrides=[f"train.start={start_from}"])
     with pytest.raises(SpecInvalid):
@@ -82,7 +82,7 @@ def test_a_task_is_not_checked_on_the_laptop_but_the_spec_is(users):
     assert len(users["ann"].runs()) == 2
 
 
-def test_last_in_a_spec_is_the_users_own_previous_run(controlled, users):
+def test_run_last_resolves_to_the_submitters_own_run(controlled, users):
     with pytest.raises(Refused, match="ann"):
         users["ann"].submit(SPEC, overrides=["train.start=run:last"])
     for run, user in (("mine", "ann"), ("theirs", "ben")):
@@ -96,7 +96,7 @@ def test_last_in_a_spec_is_the_users_own_previous_run(controlled, users):
     assert controlled.queue.get("c").spec["merge"]["sources"] == ["run:theirs", "run:mine"]
 
 
-def test_a_reference_does_not_silently_abbreviate_another_run(controlled, users):
+def test_a_run_prefix_never_resolves_to_another_users_run(controlled, users):
     users["ben"].submit(SPEC, name="base-2")
     start(controlled, "base-2", "done")
     users["ben"].submit(SPEC, overrides=["train.start=run:base"])
@@ -174,7 +174,7 @@ def test_a_run_that_failed_its_checks_can_be_replaced(controlled, users):
 
 
 @pytest.mark.parametrize("status", ["waiting", "running", "done"])
-def test_other_code_is_refused_for_a_run_that_is_active_or_done(controlled, users, status):
+def test_changed_code_is_rejected_for_an_active_or_finished_run(controlled, users, status):
     users["ann"].submit(SPEC, name="a")
     controlled.queue.change("a", status=status)
     before = controlled.queue.get("a")

@@ -85,7 +85,7 @@ def test_a_run_whose_engine_is_lost_with_the_cluster_resumes_when_it_returns(que
     assert (engines.started[1:], queue.get("run").deaths) == (["next", "run"], 1)
 
 
-def test_a_long_run_may_die_now_and_then(queue: Queue) -> None:
+def test_infrequent_engine_deaths_do_not_exhaust_the_retries(queue: Queue) -> None:
     cluster = Cluster(queue)
     queue.add(entry("long"))
     for day in range(1, 9):

@@ -46,7 +46,7 @@ def read_json(*words):
     return [json.loads(line) for line in output.splitlines()]
 
 
-def test_an_account_overrides_flags_which_override_the_default():
+def test_account_limits_override_flags_which_override_defaults():
     policy = {"default": {"cpus": 1, "gpus": 1, "share": 2}, "accounts": {"ann": {"gpus": None}, "ben": {"cpus": 7}}}
     limits = Limits(quotas={"ann": 3}, policy=parse_policy(json.dumps(policy)))
     found = [(limits.get(name).cpus, limits.get(name).gpus, limits.get(name).share) for name in ("ann", "ben", "eve")]
@@ -198,7 +198,7 @@ def test_the_time_limit_counts_time_with_resources_and_restarts_on_resume(contro
     assert queue.get("a").status == "running"
 
 
-def test_memory_limits_starts_and_growth_and_follows_priority(queue):
+def test_memory_capacity_limits_starts_and_growth_by_priority(queue):
     cluster = Cluster(queue, {"CPU": 9}, memory_gb={"CPU": 100.0})
     add(queue, "big", memory_each=60.0)
     add(queue, "waits", memory_each=60.0)
@@ -285,7 +285,7 @@ def test_the_audit_log_names_each_action(controlled):
     assert [one["action"] for one in entries if one["refused"]] == ["delete"]
 
 
-def test_a_long_queue_is_listed_in_part_and_its_tail_is_not_rewritten(controlled):
+def test_a_long_queue_is_truncated_in_listings_and_its_tail_not_rewritten(controlled):
     queue, cluster = controlled.queue, Cluster(controlled.queue, {"CPU": 1})
     for number in range(EXACT_POSITIONS + 5):
         add(queue, str(number), user="ben")

@@ -260,7 +260,7 @@ def test_below_the_minimum_no_round_closes_and_patience_is_bounded() -> None:
         harness.send()
 
 
-def test_the_first_round_waits_for_all_that_are_expected_but_not_for_ever() -> None:
+def test_the_first_round_waits_for_all_expected_workers_until_a_timeout() -> None:
     strategy = ScriptedStrategy(gradient(0, "a"))
     core = CheckedCore(strategy, WaitFor(1), patience_s=100, workers=2)
     actions = core.handle(EventBatch(0.0, (Joined("a"), Joined("agg", role=AGGREGATOR))))
@@ -304,7 +304,7 @@ def test_required_work_is_delivered_immediately_and_its_round_closes_after_it() 
     assert (closed.round, closed.met_s, closed.closed_s) == (0, 2.0, 3.0)
 
 
-def test_required_work_that_fails_for_good_ends_the_run() -> None:
+def test_a_permanent_failure_of_required_work_ends_the_run() -> None:
     aggregate = Work(0, 0, "aggregate", {}, {}, Place(role=AGGREGATOR), Counts.REQUIRED)
     harness = Harness(ScriptedStrategy(aggregate), WaitFor(1))
     assert list_assignments(harness.send(make_result(0, "agg", failure=make_failure(Cause.BAD_REPLY)))) == [
@@ -332,7 +332,7 @@ def test_a_busy_eligible_worker_counts_as_present() -> None:
     assert evidence.in_flight_s["b"] == 3.0
 
 
-def test_a_state_of_every_kind_survives_json() -> None:
+def test_the_core_state_round_trips_through_a_snapshot() -> None:
     works = [gradient(0, "a"), gradient(1, "b"), gradient(2, "a"), gradient(3), gradient(4), gradient(5)]
     harness = Harness(ScriptedStrategy(*works), WaitFor(2), workers="abc")
     harness.send(make_result(1, "b", failure=make_failure(Cause.NON_FINITE)))
@@ -353,7 +353,7 @@ def test_a_busy_ineligible_worker_does_not_count_as_present() -> None:
     assert harness.received() == [0, 1]
 
 
-def test_only_outputs_of_outstanding_lasting_work_in_a_batch_are_lasting() -> None:
+def test_only_outputs_of_pending_irreplaceable_work_are_irreplaceable() -> None:
     harness = Harness(ScriptedStrategy(gradient(0)._replace(irreplaceable=True), gradient(1), gradient(2)), WaitFor(9))
     repeated = make_result(0, "a", attempt=2)
     send = EventBatch(1.0, (make_result(0, "a"), make_result(1, "b"), repeated, make_result(7, "a")))

@@ -143,7 +143,7 @@ def test_out_of_memory_on_all_workers_fails_the_run_with_the_sizes() -> None:
         harness.send(make_result(1, "b", failure=make_failure(Cause.OUT_OF_MEMORY, "needed 3 GiB")))
 
 
-def test_one_work_that_raises_twice_is_not_called_two() -> None:
+def test_one_work_item_that_raises_twice_is_reported_as_one() -> None:
     harness = Harness(ScriptedStrategy(gradient(0)), WaitFor(1), workers="abc")
     harness.send(make_result(0, "a", failure=make_failure(Cause.USER_ERROR)))
     with pytest.raises(RunFailed, match="gradient 0 raised no on two workers"):

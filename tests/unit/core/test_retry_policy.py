@@ -29,7 +29,7 @@ def test_work_is_retried_per_its_rule_and_then_dropped_or_the_run_fails(cause: C
         assert again == last
 
 
-def test_other_causes_do_not_count_and_preemption_never_does() -> None:
+def test_retries_are_counted_per_cause_and_never_for_preemption() -> None:
     attempt: Attempt | str | None = Attempt(work(), worker="a")
     for cause in [Cause.TIMEOUT, Cause.BAD_REPLY, *[Cause.PREEMPTED] * 20, Cause.LOST_NODE, Cause.LOST_WORKER]:
         assert isinstance(attempt, Attempt)
@@ -37,7 +37,7 @@ def test_other_causes_do_not_count_and_preemption_never_does() -> None:
     assert isinstance(attempt, Attempt)
 
 
-def test_pinned_work_is_tried_again_only_where_it_failed() -> None:
+def test_pinned_work_is_retried_only_after_a_timeout() -> None:
     pinned = Attempt(work(worker="a"), worker="a")
     tried = [cause for cause in RETRY_RULES if decide_retry(pinned, Failure(cause, "no")) is not None]
     assert tried == [Cause.TIMEOUT]

@@ -86,7 +86,7 @@ def test_a_worker_that_joins_late_is_not_waited_for_before_it_is_ready() -> None
     assert list_assignments(harness.at(3.0, make_result(-2, "late", 3.0))) == [(1, "late", 1)]
 
 
-def test_getting_ready_is_not_held_against_patience_but_missing_workers_are() -> None:
+def test_missing_workers_use_up_patience_but_warm_up_does_not() -> None:
     harness = Preparing(ScriptedStrategy(gradient(0)), WaitFor(1), workers=1, patience_s=10)
     harness.at(0.0, Joined("a"), Joined("agg", role=AGGREGATOR))
     assert re.match(r"0 .* 1 .*ready", harness.at(500.0).waiting)

@@ -48,7 +48,7 @@ def panels() -> Sequence[str]:
     return [expression.replace("$__rate_interval", "5m") for expression in found]
 
 
-def test_the_controller_exports_these_metrics() -> None:
+def test_the_expected_metrics_match_the_controllers_exports() -> None:
     page = generate_latest().decode()
     kinds = dict(re.findall(r"^# TYPE (ripieno_\w+) (\w+)$", page, re.MULTILINE))
     names = {f"{name}_bucket" if kind == "histogram" else name for name, kind in kinds.items()}

@@ -48,7 +48,7 @@ def test_the_build_context_has_every_file_that_the_image_needs() -> None:
     assert set(re.findall(r"^COPY (?:--\S+ )*(\S+)", (DEPLOY / "Dockerfile").read_text(), re.MULTILINE)) <= sent
 
 
-def test_compose_publishes_the_controller_and_on_this_machine_mlflow(compose: Mapping[str, Any]) -> None:
+def test_compose_publishes_the_controller_and_binds_mlflow_to_loopback(compose: Mapping[str, Any]) -> None:
     ports = {name: service["ports"] for name, service in compose["services"].items() if "ports" in service}
     assert set(ports) == {"controller", "mlflow"}
     assert [port["published"] for port in ports["controller"]] == ["7300"]

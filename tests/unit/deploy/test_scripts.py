@@ -101,7 +101,7 @@ def slurm(job: int, nodes: int) -> Mapping[str, str]:
     return {"SLURM_JOB_ID": str(job), "SLURM_JOB_NUM_NODES": str(nodes), "SLURM_CPUS_PER_TASK": "4"}
 
 
-def test_a_slurm_job_ends_as_its_run_and_leaves_nothing(start: Start, tmp_path: Path) -> None:
+def test_a_slurm_job_exits_with_its_runs_code_and_cleans_up(start: Start, tmp_path: Path) -> None:
     job = start(
         "slurm.sh", "train.yaml", environment=slurm(os.getpid(), 2), ray=RAY, srun=SRUN, ripieno="called()\nsys.exit(3)"
     )

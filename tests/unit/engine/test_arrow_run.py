@@ -38,7 +38,7 @@ VERBS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("verb", list(VERBS))
-def test_mapped_data_train_to_the_bits_of_data_in_memory(
+def test_memory_mapped_and_in_memory_data_give_identical_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, verb: str
 ) -> None:
     arrow_task.write_digits(tmp_path)

@@ -30,7 +30,7 @@ def test_the_newest_and_best_checkpoints_are_saved_and_loadable(tmp_path: Path) 
         assert read_model_arguments(file) == {}
 
 
-def test_a_resumed_run_keeps_what_the_uninterrupted_one_would(tmp_path: Path) -> None:
+def test_a_resumed_run_has_the_checkpoints_of_an_uninterrupted_one(tmp_path: Path) -> None:
     whole = start(digits_spec(tmp_path / "whole", **EVERY), open_pool=open_inline_pool, name="r")
     spec = digits_spec(tmp_path / "cut", **EVERY)
     cut = start(spec, open_pool=open_inline_pool, name="r", stop=(stop := StopAfter(25)), observers=[stop])
@@ -94,7 +94,7 @@ IN_FULL: dict[str, dict[str, Any]] = {
     "exchange", ["interrupt", "float16", "local sgd", *soak_only("local adamw", "lawa and knee", "early stopping")]
 )
 @pytest.mark.slow
-def test_training_in_full_learns_the_digits(tmp_path: Path, exchange: str) -> None:
+def test_training_with_many_options_learns_the_digits(tmp_path: Path, exchange: str) -> None:
     outcome = start(digits_spec(tmp_path, **IN_FULL[exchange]), open_pool=make_virtual_opener())
     assert outcome.outcome == "done", outcome.reason
     assert outcome.metrics["test_accuracy"] > 0.8  # chance is 0.1

@@ -60,7 +60,7 @@ def test_every_record_names_the_ripieno_version_that_wrote_it(tmp_path: Path) ->
     assert all(batch.decisions for batch in [record for record in records if isinstance(record, EventBatch)][-10:])
 
 
-def test_a_resume_that_would_decide_otherwise_is_refused_with_both_versions_and_changes_nothing(
+def test_a_resume_with_diverging_decisions_is_refused_and_names_both_versions(
     tmp_path: Path, old_code: pytest.MonkeyPatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = stopped(tmp_path)

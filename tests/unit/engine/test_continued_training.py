@@ -101,7 +101,7 @@ def test_every_option_is_covered() -> None:
 
 
 @pytest.mark.parametrize("options", EQUAL, ids=lambda options: "+".join(options))
-def test_two_runs_equal_one(tmp_path: Path, options: dict[str, Any]) -> None:
+def test_a_continued_run_equals_one_long_run(tmp_path: Path, options: dict[str, Any]) -> None:
     whole, _ = run(make_spec(tmp_path, epochs=8, **options))
     first, _ = run(make_spec(tmp_path, epochs=4, **options), "first")
     second, warnings = run(make_spec(tmp_path, epochs=8, continues="first", **options))
@@ -137,13 +137,13 @@ IMPATIENT = {"early_stopping": {**STOPPING, "patience": 1}}
         (IMPATIENT, IMPATIENT, "train.early_stopping.patience"),
     ],
 )
-def test_a_difference_is_stated(tmp_path: Path, before: dict[str, Any], now: dict[str, Any], named: str) -> None:
+def test_inexactness_gives_a_warning(tmp_path: Path, before: dict[str, Any], now: dict[str, Any], named: str) -> None:
     run(make_spec(tmp_path, epochs=5, **before))
     _, (warning,) = run(make_spec(tmp_path, epochs=6, continues="last", **now))
     assert named in warning
 
 
-def test_an_average_that_is_switched_off_is_not_the_model(tmp_path: Path) -> None:
+def test_disabling_ema_on_continuation_returns_the_raw_weights(tmp_path: Path) -> None:
     whole, _ = run(make_spec(tmp_path, epochs=2))
     run(make_spec(tmp_path, epochs=1, average="ema"), "first")
     assert run(make_spec(tmp_path, epochs=2, continues="first"))[0].weights_sha256 == whole.weights_sha256

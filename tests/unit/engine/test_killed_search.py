@@ -49,9 +49,7 @@ def search(state: str) -> None:
     start(search_spec(Path(state)), open_pool=open_inline_pool, observers=[Killer(15)], name=RUN)
 
 
-def test_the_next_engine_trains_nothing_again_that_was_journalled(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_resume_does_not_retrain_journaled_segments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "memory").mkdir()
     use_own_memory(monkeypatch, tmp_path / "memory")
     with Command(f"{__name__}:search", str(tmp_path), output=tmp_path / "said", folder=Path.cwd()) as killed:

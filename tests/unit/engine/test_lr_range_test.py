@@ -46,7 +46,7 @@ def test_the_best_learning_rate_is_within_the_reported_range(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_the_bounds_for_a_search_hold_the_best_learning_rate_of_its_trials(tmp_path: Path) -> None:
+def test_the_suggested_search_range_contains_the_best_learning_rate(tmp_path: Path) -> None:
     def spec(**search: Any) -> Spec:
         adamw = {"name": "adamw", "lr": 1.0}
         given = digits_spec(tmp_path).model_dump(include={"task", "state", "tracking"})
@@ -60,7 +60,7 @@ def test_the_bounds_for_a_search_hold_the_best_learning_rate_of_its_trials(tmp_p
     assert found.search_low < best < found.most
 
 
-def test_the_curve_is_drawn_over_the_learning_rates_that_the_steps_had(tmp_path: Path) -> None:
+def test_the_curve_uses_the_actual_learning_rates(tmp_path: Path) -> None:
     rates = Rates()
 
     def noted(tested: Spec, measured: CurveRecorder) -> Outcome:
@@ -83,7 +83,7 @@ def test_no_range_is_reported_if_nothing_trains(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("zero", [0.0, -5.0])
-def test_training_diverges_where_the_loss_has_risen_by_as_much_as_it_fell(zero: float) -> None:
+def test_a_steep_or_infinite_loss_ends_the_curve(zero: float) -> None:
     curve = RangeCurve()
     assert all(curve.add(rate, zero + loss) for rate, loss in enumerate([5.0] * 9 + [4.0] * 9 + [3.0] * 9, start=1))
     assert curve.knee == 27

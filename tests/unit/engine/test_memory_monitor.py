@@ -11,7 +11,7 @@ import pytest
 from ripieno.orchestrator.running.memory_monitor import MemoryMonitor
 
 
-def test_a_child_and_a_shared_file_count_once(tmp_path: Path) -> None:
+def test_child_processes_and_hard_linked_files_are_counted_once(tmp_path: Path) -> None:
     monitor = MemoryMonitor("none", tmp_path)
     before = monitor.measure()
     (tmp_path / "value").write_bytes(b"1" * 100_000_000)

@@ -72,7 +72,7 @@ def table(outcome: Outcome, name: str = "candidates") -> Any:
         return pa.ipc.open_file(file).read_all()
 
 
-def test_parents_trained_here_are_merged_by_every_method_and_the_best_is_the_model(tmp_path: Path) -> None:
+def test_trained_parents_are_merged_by_every_method_and_the_best_is_saved(tmp_path: Path) -> None:
     searched = {"breadcrumbs": {"density": {"float": [0.1, 0.9]}, "alpha": 0.5}}
     ensembles = {"ensemble": {"weights": ["exact", "greedy", "stacked", "equal"]}}
     methods = [*EVERYTHING, searched, ensembles, {"atlas": {"steps": 5}}, *SEEING_DATA]
@@ -125,7 +125,7 @@ def test_an_ensemble_supports_regression(tmp_path: Path, weights: str, kind: typ
     assert outcome.metrics["test_loss"] == pytest.approx(float(mse_loss(module(inputs)[:, 0], targets)))
 
 
-def test_an_ensemble_of_quantiles_covers_what_it_promises(tmp_path: Path) -> None:
+def test_a_quantile_ensemble_reaches_its_nominal_coverage(tmp_path: Path) -> None:
     method = {"ensemble": {"weights": ["exact", "greedy", "stacked", "equal"]}}
     spec = merge_spec(tmp_path, method=method, metric="loss")
     outcome = start(check({**spec, "task": "tests.support.quantiles_task:Demand"}), open_pool=open_inline_pool)
@@ -140,7 +140,7 @@ def test_an_ensemble_of_quantiles_covers_what_it_promises(tmp_path: Path) -> Non
     assert abs(source["test_coverage"] - 0.9) > 0.05  # after so little training
 
 
-def test_an_ensemble_is_a_model_file_of_its_own(tmp_path: Path) -> None:
+def test_an_ensemble_is_saved_as_one_model_file(tmp_path: Path) -> None:
     outcome = merged(tmp_path, method="ensemble")
     assert outcome.model_file is not None
     assert len(read_model_arguments(outcome.model_file)["ensemble.members"]) == 3
@@ -191,7 +191,7 @@ def test_a_stopped_merge_resumes_after_its_sources_are_deleted(tmp_path: Path, b
     assert replay(resumed.folder).same
 
 
-def test_a_base_makes_task_vectors_of_given_sources(tmp_path: Path) -> None:
+def test_task_vectors_are_relative_to_the_given_base(tmp_path: Path) -> None:
     trained(tmp_path, "base")
     trained(tmp_path, "tuned", optimizer={"name": "sgd", "lr": 0.02})
     outcome = merged(

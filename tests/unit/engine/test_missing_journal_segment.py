@@ -19,7 +19,7 @@ def read_files(folder: Path) -> dict[Path, bytes]:
 
 
 @pytest.mark.parametrize("damage", ["missing", "copied"])
-def test_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str) -> None:
+def test_a_failed_resume_writes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str) -> None:
     monkeypatch.setattr(run_lifecycle, "FileJournal", partial(FileJournal, segment_bytes=2500))
     stop = StopAfter(80)
     folder = run_lifecycle.start(

@@ -54,7 +54,7 @@ def ended(files: RunFolder) -> None:
     ("source", "file"),
     [("run:one", "one/model.safetensors"), ("search:search/top:3", "search/models/02-trial-138.safetensors")],
 )
-def test_a_model_that_is_not_the_one_that_its_run_left_is_refused(state: Path, source: str, file: str) -> None:
+def test_a_model_file_modified_after_its_run_is_rejected(state: Path, source: str, file: str) -> None:
     find_models(source, state)
     data = bytearray((state / file).read_bytes())
     data[-3] ^= 4
@@ -67,7 +67,7 @@ def test_a_model_that_is_not_the_one_that_its_run_left_is_refused(state: Path, s
             find_models(source, state)
 
 
-def test_a_model_of_a_run_whose_journal_has_no_end_is_refused(state: Path) -> None:
+def test_the_model_of_an_unfinished_run_is_rejected(state: Path) -> None:
     saved(state / "unfinished" / "model.safetensors", 3)
     with pytest.raises(SourceMissing, match=r"cannot be verified.*end of the run"):
         find_models("run:unfinished", state)
@@ -150,7 +150,7 @@ def test_a_file_with_invalid_argument_metadata_is_named(state: Path, metadata: s
         find_models(str(file), state)
 
 
-def test_the_last_search_is_one_that_a_merge_has_followed(state: Path) -> None:
+def test_search_last_skips_later_runs_of_other_verbs(state: Path) -> None:
     (state / "search" / "spec.json").write_text('{"search": {"trials": 40}}')
     os.utime(state / "search" / "spec.json", (1, 1))
     assert [model.name for model in find_models("search:last/top:2", state)] == [

@@ -77,7 +77,7 @@ def test_a_generator_reports_by_yielding():
     assert all(row["value"] == compute_loss(get_config(row), row["epochs"] / 10) for row in rows)
 
 
-def test_epochs_ends_a_trial_that_reports_more_steps():
+def test_a_trial_is_stopped_at_the_epoch_limit():
     _, rows = run(describe(method="random", epochs=4))
     assert {(row["status"], row["epochs"]) for row in rows} == {("done", 4)}
     assert all(row["value"] == compute_loss(get_config(row), 4) for row in rows)

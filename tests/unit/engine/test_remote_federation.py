@@ -66,7 +66,7 @@ def run(state: Path, pool: type[InlinePool], behavior: int = 2, **options: Any) 
 
 
 @pytest.mark.parametrize("options", [{}, {"draw": {"by": "samples"}, "clients_per_round": 5}])
-def test_the_model_is_that_of_separate_updates(tmp_path: Path, options: dict[str, Any]) -> None:
+def test_host_side_averaging_matches_separate_updates(tmp_path: Path, options: dict[str, Any]) -> None:
     (local, separate), (remote, averaged) = (run(tmp_path, pool, **options) for pool in (InlinePool, OtherHostsPool))
     assert averaged == ROUNDS * WORKERS < separate
     models = (load_file(outcome.folder / "model.safetensors") for outcome in (local, remote))
@@ -76,5 +76,5 @@ def test_the_model_is_that_of_separate_updates(tmp_path: Path, options: dict[str
 
 
 @pytest.mark.parametrize("options", [{"aggregation": "median"}, {"deadline_s": 600}, {"behavior": 1}])
-def test_updates_stay_separate_where_they_must(tmp_path: Path, options: dict[str, Any]) -> None:
+def test_updates_are_not_averaged_if_an_option_needs_each_one(tmp_path: Path, options: dict[str, Any]) -> None:
     assert run(tmp_path, OtherHostsPool, **options)[1] == ROUNDS * CLIENTS

@@ -61,7 +61,7 @@ def plain_training_loop(spec: Any) -> dict[str, torch.Tensor]:
     return dict(model.state_dict())
 
 
-def test_one_worker_that_all_wait_for_is_the_plain_training_loop_bit_for_bit(tmp_path: Path) -> None:
+def test_one_worker_equals_the_plain_training_loop_bit_for_bit(tmp_path: Path) -> None:
     spec = digits_spec(tmp_path, workers=1)
     outcome = start(spec, open_pool=open_inline_pool)
     assert outcome.model_file is not None
@@ -100,7 +100,7 @@ def test_equal_specs_and_seeds_give_equal_runs(tmp_path: Path) -> None:
     assert list(replay_decisions(one.folder)) == list(replay_decisions(other.folder))
 
 
-def test_a_run_leaves_its_model_its_journal_and_nothing_in_shared_memory(tmp_path: Path) -> None:
+def test_a_run_writes_its_model_and_journal_and_frees_shared_memory(tmp_path: Path) -> None:
     outcome = start(digits_spec(tmp_path), open_pool=open_inline_pool, name="kept")
     model = Digits().model()
     assert outcome.model_file is not None
@@ -284,7 +284,7 @@ def test_an_engine_fails_when_another_takes_over_its_backup(tmp_path: Path) -> N
         resume(stopped.folder, open_pool=make_virtual_opener())
 
 
-def test_how_an_earlier_engine_ended_is_not_how_the_run_did(tmp_path: Path) -> None:
+def test_a_stale_outcome_file_is_ignored(tmp_path: Path) -> None:
     """Killed between the journal's last record and the file."""
     stop = StopAfter(40)
     stopped = start(digits_spec(tmp_path), open_pool=open_inline_pool, observers=[stop], stop=stop)
@@ -314,7 +314,7 @@ def test_full_shared_memory_leaves_the_run_resumable(tmp_path: Path) -> None:
     assert (done.outcome, replay(done.folder).same) == ("done", True)
 
 
-def test_nothing_that_a_run_leaves_can_be_read_by_others(tmp_path: Path) -> None:
+def test_run_files_are_readable_only_by_their_owner(tmp_path: Path) -> None:
     before = os.umask(0o022)
     try:
         storage = tmp_path / "elsewhere"
@@ -358,7 +358,7 @@ def test_decisions_record_the_quorum_size_and_reason(tmp_path: Path) -> None:
     assert outcome.time_saved.full_s > 2 * outcome.time_saved.actual_s
 
 
-def test_the_context_matches_that_of_the_workers() -> None:
+def test_the_reference_loop_uses_the_workers_data_order() -> None:
     """Checks the loop above: it uses the same permutation as the gradient operation."""
     context = Context(Digits(), seed=3)
     assert torch.equal(context.order(1), make_permutation(1200, 3, 1))

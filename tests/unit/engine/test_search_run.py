@@ -104,7 +104,7 @@ def test_every_trial_is_a_row_of_the_table_with_its_settings_and_its_curve(done:
     assert [row["value"] for row in ranked] == sorted((row["value"] for row in rows), reverse=True)[:3]
 
 
-def test_the_best_trials_models_are_files_with_the_accuracy_of_the_table(done: Outcome) -> None:
+def test_the_best_trials_saved_models_score_as_in_the_table(done: Outcome) -> None:
     folder = RunFolder(done.folder)
     files = sorted((folder.path / "models").iterdir())
     with pa.OSFile(str(folder.results / "trials.arrow")) as file:
@@ -190,7 +190,7 @@ def test_the_best_trials_are_nested_runs_with_settings_curves_and_models(done: O
     assert json.loads(results.tags["ripieno.chosen"]).keys() >= WHOLE.keys()
 
 
-def test_a_search_by_several_objectives_leaves_its_pareto_front(tmp_path: Path) -> None:
+def test_a_multi_objective_search_saves_its_pareto_front(tmp_path: Path) -> None:
     outcome = start(
         search_spec(tmp_path, "nsga2", objectives={"parameters": "min"}), open_pool=make_virtual_opener(FAULTS)
     )

@@ -25,7 +25,7 @@ def test_the_next_snapshot_is_due_after_the_last_one_ended(
 @pytest.mark.parametrize(
     ("interval_s", "took_s", "expected_s"), [(None, 0.1, 30.0), (None, 45.0, 1500.0), (5.0, 45.0, 5.0)]
 )
-def test_replicas_count_the_same_interval_from_their_last_shard(
+def test_replica_snapshots_count_the_interval_from_the_last_shard(
     interval_s: float | None, took_s: float, expected_s: float
 ) -> None:
     snapshot = Snapshot(in_flight={1: 0}, started_s=100.0 - took_s)

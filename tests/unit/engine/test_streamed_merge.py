@@ -117,7 +117,7 @@ def ended_after(tensors: int, plan: Plan, out: Path) -> int:
 
 
 @pytest.mark.slow
-def test_twenty_kills_change_no_bit_and_no_part_passes_for_the_whole(tmp_path: Path) -> None:
+def test_a_merge_killed_twenty_times_resumes_to_identical_output(tmp_path: Path) -> None:
     base, *sources = [open_source(name, Path(name)) for name in models(tmp_path)]
     ties, out, random, kills = method_of("ties"), tmp_path / "out", Random(5), 0
     plan = Plan(ties, ties.options({}), tuple(sources), base, threads=2)

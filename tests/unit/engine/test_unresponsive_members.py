@@ -16,7 +16,7 @@ def test_no_member_is_unresponsive_if_the_engine_receives_nothing_at_all():
     assert check_twice(SilenceDetector(1.0, 10.0), a=None, b=None) == set()
 
 
-def test_a_pause_that_was_a_false_alarm_is_tolerated_for_a_while():
+def test_a_false_alarm_raises_the_silence_limit_temporarily():
     detector = SilenceDetector(1.0, 10.0)
     assert check_twice(detector, a=5.0, b=3.0) == {"b"}
     assert detector.check({"a": 5.5, "b": 5.5}) == set()
@@ -26,7 +26,7 @@ def test_a_pause_that_was_a_false_alarm_is_tolerated_for_a_while():
     assert check_twice(detector, a=12.0, b=9.0) == {"b"}
 
 
-def test_a_long_absence_does_not_raise_the_limit():
+def test_a_long_outage_does_not_raise_the_silence_limit():
     detector = SilenceDetector(1.0, 10.0)
     assert check_twice(detector, a=5.0, b=3.0) == {"b"}
     detector.check({"a": 60.0, "b": 60.0})

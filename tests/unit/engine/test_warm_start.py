@@ -83,7 +83,7 @@ def test_a_run_in_mlflow_without_trials_is_named(state: Path, in_mlflow: str) ->
         found(make_spec(state, start_from=f"mlflow:{run}"))
 
 
-def test_every_choice_survives_the_trials_table(tmp_path: Path) -> None:
+def test_every_choice_round_trips_through_the_trials_table(tmp_path: Path) -> None:
     space = {
         "clip_norm": {"choice": [None, 1.0]},
         "model.depth": {"choice": [1, 2.5]},

@@ -35,7 +35,7 @@ def test_a_worker_receives_the_work_unchanged(work: Work, worker: str, attempt: 
 
 
 @given(results, ids)
-def test_an_engine_gets_the_result_as_it_was_given(result: Result, work_id: int) -> None:
+def test_the_engine_receives_the_result_unchanged(result: Result, work_id: int) -> None:
     result = result._replace(work_id=work_id)
     message = pb.Result.FromString(result_to_proto(result).SerializeToString())
     received = result_from_proto(message, result.worker, result.received_s)

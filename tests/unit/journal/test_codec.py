@@ -51,7 +51,7 @@ def test_foreign_bytes_are_rejected(data: bytes) -> None:
         decode(data)
 
 
-def test_a_no_op_item_takes_48_bytes_and_its_frame_12_more() -> None:
+def test_a_no_op_record_takes_at_most_48_bytes() -> None:
     item = EventBatch(12.5, (Result(123456, 1, "w12", {}, {}, 0.0, 12.25),))
     assert len(encode(item)) <= 48
 

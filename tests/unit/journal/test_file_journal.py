@@ -164,7 +164,7 @@ class TestDamage:
             assert len(found) >= len(RECORDS) - in_the_last_record
         shutil.rmtree(folder.parent)
 
-    def test_two_records_cannot_change_places(self, tmp_path: Path) -> None:
+    def test_swapped_records_are_detected(self, tmp_path: Path) -> None:
         write(tmp_path, [STARTED, make_batch(1), make_batch(2), make_batch(3)])
         newest = segments(tmp_path)[-1]
         data = newest.read_bytes()
@@ -225,7 +225,7 @@ class TestLock:
         assert journal.fence == 2
         journal.close()
 
-    def test_the_fence_rises_with_every_engine_and_is_in_every_segment(self, tmp_path: Path) -> None:
+    def test_the_fencing_token_increases_per_engine_and_is_in_every_segment(self, tmp_path: Path) -> None:
         for fence in (1, 2, 3):
             journal = FileJournal(tmp_path, RUN, segment_bytes=100)
             assert journal.fence == fence
@@ -469,7 +469,7 @@ def test_after_close_nothing_is_written_and_a_second_close_is_harmless(tmp_path:
     assert read(tmp_path) == [STARTED]
 
 
-def test_a_file_that_could_not_be_written_leaves_nothing_beside_it(tmp_path: Path) -> None:
+def test_a_failed_write_leaves_no_temporary_file(tmp_path: Path) -> None:
     (tmp_path / "outcome.json").mkdir()
     with pytest.raises(OSError, match=r"outcome\.json"):
         write_durably(tmp_path / "outcome.json", [b"whole"])

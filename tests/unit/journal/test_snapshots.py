@@ -67,7 +67,7 @@ def test_the_newest_snapshot_is_first_with_the_position_after_its_record(run: Ru
     assert next(run.journal.records(newest.since)) == EventBatch(21.0, ())
 
 
-def test_nan_survives(run: Run) -> None:
+def test_nan_round_trips_through_a_snapshot(run: Run) -> None:
     run.journal.append(run.snapshots.save(0, {"loss": math.nan}))
     found = run.points()[0].state
     assert found is not None

@@ -88,20 +88,20 @@ def test_a_stragglers_wasted_work_counts_as_late() -> None:
     assert last.unused == pytest.approx(sum(line.late for line in last.lines) / (last.rounds * 3 + slow.late), abs=0.02)
 
 
-def test_the_round_trips_of_a_slow_worker_show() -> None:
+def test_a_slow_workers_round_trip_time_is_reported() -> None:
     *fast, slow = (line.p50_s or 0.0 for line in frames(quorum={"static": {"k": 3}})[-1].lines)
     assert slow == pytest.approx(0.5, rel=0.3)
     assert fast == pytest.approx([0.1, 0.1, 0.1], rel=0.3)
 
 
-def test_quantiles_of_round_trips_rise() -> None:
+def test_round_trip_quantiles_are_ordered() -> None:
     for frame in frames(quorum="dynamic"):
         for line in frame.lines:
             if line.p50_s is not None and line.p90_s is not None and line.p99_s is not None:
                 assert 0 <= line.p50_s <= line.p90_s <= line.p99_s
 
 
-def test_a_failed_work_item_does_not_make_its_rounds_others_late() -> None:
+def test_a_failure_does_not_mark_the_rounds_other_results_late() -> None:
     tracker = ProgressTracker(Goal("epoch", 1.0, "epochs"))
     tracker.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"))), nothing())
     works = [Work(number, 1, "gradient", {}, {}) for number in range(2)]
@@ -121,7 +121,7 @@ def test_the_estimated_remaining_time_is_accurate() -> None:
     assert midway.left_s == pytest.approx(seen[-1].elapsed_s - midway.elapsed_s, rel=0.2)
 
 
-def test_between_two_rounds_the_time_left_falls_and_no_rate_does_until_one_is_overdue() -> None:
+def test_between_rounds_the_eta_counts_down_and_rates_hold_until_overdue() -> None:
     tracker = ProgressTracker(Goal("epoch", 10.0, "epochs"))
     for second in (0.0, 20.0, 40.0):
         row = Row(int(second), {"epoch": second / 20, "samples": 100.0})
@@ -185,7 +185,7 @@ def test_departures_and_failures_are_counted() -> None:
     assert frame.waiting == "1 of at least 2 workers are connected"
 
 
-def test_work_that_is_a_round_of_its_own_is_not_late_because_another_was_quicker() -> None:
+def test_work_in_separate_rounds_is_not_counted_as_late() -> None:
     """An example is the merge of a candidate, which is awaited on its own."""
     tracker = ProgressTracker(Goal("judged", 2.0, "models"))
     tracker.add(EventBatch(0.0, (Joined("worker-0"), Joined("worker-1"))), nothing())

@@ -42,7 +42,7 @@ def rendered(frame: Frame, width: int) -> str:
     return "\n".join(line.rstrip() for line in captured.get().splitlines())
 
 
-def test_the_block_of_a_terminal(midway: Frame) -> None:
+def test_the_terminal_view_matches_the_golden_text(midway: Frame) -> None:
     assert rendered(midway, 80) == BLOCK.strip("\n")
 
 
@@ -51,7 +51,7 @@ def test_no_line_is_wider_than_the_terminal(midway: Frame, width: int) -> None:
     assert max(map(len, rendered(midway, width).splitlines())) <= width
 
 
-def test_the_line_of_a_log_file(midway: Frame) -> None:
+def test_the_log_line_matches_the_golden_text(midway: Frame) -> None:
     assert text_and_json_output.format_line(midway) == LINE
 
 

@@ -37,7 +37,7 @@ def test_a_monotone_table_is_unchanged(one: tuple[np.ndarray, np.ndarray], two: 
 
 @given(tables(), st.integers(0, 2**32))
 @example((np.array([[4.0, 4, 4], [4, 4, 0], [4, 4, 4]]), np.array([[50.0, 50, 50], [50, 1e-3, 50], [50, 50, 1e-3]])), 1)
-def test_no_other_monotone_table_is_nearer(table: tuple[np.ndarray, np.ndarray], seed: int) -> None:
+def test_the_fit_is_the_nearest_monotone_table(table: tuple[np.ndarray, np.ndarray], seed: int) -> None:
     """The projection's own inequality, at monotone tables close by and far off."""
     value, weight = table
     weight = np.maximum(weight, 1.0)

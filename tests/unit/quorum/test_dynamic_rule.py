@@ -41,7 +41,7 @@ def test_k_respects_the_limit_and_the_progress_floor(progress: Progress, times: 
 
 
 @given(any_progress, any_times)
-def test_keeping_up_means_as_many_results_per_second_as_with_all_workers(progress: Progress, times: RoundTimes) -> None:
+def test_keeps_up_preserves_the_throughput_of_all_workers(progress: Progress, times: RoundTimes) -> None:
     k, _, hopeless = maximize_progress_rate(progress, times, keeps_up=True)
     assert k / times.at(k) >= 0.98 * times.n / times.at(times.n)
     if not hopeless:

@@ -46,7 +46,7 @@ def test_rounding_never_makes_a_variance_negative() -> None:
     assert estimate_variance(Step(1.0, 3, 3 * 0.1 - 1e-12, 0.1, ETA), 3) == 0.0
 
 
-def test_a_single_gradient_needs_the_one_before() -> None:
+def test_the_variance_of_a_single_gradient_needs_the_previous_step() -> None:
     assert estimate_variance(Step(1.0, 1, 1.0, 1.0, ETA, change_norm2=2.0), None) is None
     assert estimate_variance(Step(1.0, 1, 1.0, 1.0, ETA), 1) is None
     assert estimate_variance(Step(1.0, 1, 1.0, 1.0, ETA, change_norm2=3.0), 2) == pytest.approx(2.0)
@@ -61,7 +61,7 @@ def test_without_noise_the_losses_give_the_curvature_exactly() -> None:
     assert estimate_curvature_from_losses(StepEstimates(before, 0.0, 0.0), after) is None
 
 
-def test_the_change_along_noisy_steps_gives_the_curvature_on_average() -> None:
+def test_the_curvature_from_noisy_steps_is_unbiased() -> None:
     random, eta = np.random.default_rng(0), 0.3
     weights, k, fractions = np.ones(SIZE), 4, []
     before, move = None, np.zeros(SIZE)

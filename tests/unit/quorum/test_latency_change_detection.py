@@ -51,7 +51,7 @@ def test_several_round_trips_reveal_a_change_at_high_variance() -> None:
     assert np.median(counts) == pytest.approx(10, abs=1)
 
 
-def test_the_later_of_two_changes_counts() -> None:
+def test_the_most_recent_change_point_is_used() -> None:
     durations = np.hstack([drawn(0.2, 15), drawn(0.2, 10, 5.0, seed=1), drawn(0.2, 5, seed=2)])
     assert np.median(count_since_change(list(durations))) == 5
 

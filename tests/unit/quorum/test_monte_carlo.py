@@ -94,7 +94,7 @@ def test_interrupted_rounds_are_order_statistics() -> None:
     assert simulate_push_and_interrupt(draws, [8, 16]) == pytest.approx([0.663, 3.381], rel=0.01)
 
 
-def test_equal_workers_take_the_same_for_every_k() -> None:
+def test_equal_workers_give_the_same_round_time_for_every_k() -> None:
     times = estimate_round_times(drawn(constant), current=16)
     assert times is not None
     assert times.ks == tuple(range(1, 17))
@@ -138,7 +138,7 @@ def test_round_trips_from_before_a_change_are_forgotten() -> None:
 
 @pytest.mark.parametrize("n", [100, 1_000, 10_000])
 @pytest.mark.parametrize("alpha", [0.0, 0.7])
-def test_a_sample_shows_the_times_of_all(n: int, alpha: float) -> None:
+def test_a_sample_of_workers_estimates_the_round_times(n: int, alpha: float) -> None:
     def model(random: np.random.Generator, now_s: float, n: int) -> Array:
         return quarter_slow(random, now_s, n) * shifted_exponential(alpha)(random, now_s, n)
 

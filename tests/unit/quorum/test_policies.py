@@ -35,7 +35,7 @@ def test_without_statistics_all_workers_are_awaited_with_a_reason(policy: Any) -
     assert "no statistics yet" in decision.why
 
 
-def test_rate_needs_a_closed_round_only() -> None:
+def test_the_rate_quorum_needs_only_one_closed_round() -> None:
     assert "no statistics yet" in Rate().decide(evidence(arrivals=[])).why
     assert Rate().decide(evidence(signals={}, arrivals=[Arrivals(0, [1.0, 1.0, 1.0, 9.0])])).wait_for == 3
 

@@ -37,14 +37,14 @@ def test_behavior_1_still_ignores_the_round_overhead() -> None:
 
 
 @pytest.mark.parametrize("quorum", ["dynamic", "rate"])
-def test_a_real_straggler_is_still_left_behind(quorum: str) -> None:
+def test_a_real_straggler_is_still_not_waited_for(quorum: str) -> None:
     latency = Latency(Constant(0.5), factors={3: 3.0}, by_kind={**FREE, "aggregate": Constant(0.65)})
     assert {closed.wait_for for closed in play(make_spec(quorum=quorum), latency)[3:-1]} == {3}
 
 
 @pytest.mark.parametrize("quorum", ["dynamic", "rate"])
 @pytest.mark.parametrize(("slowest_s", "wait_for"), [(0.51, 3), (0.17, 4), (0.25, 4)])
-def test_with_an_overlapped_exchange_backward_after_the_answer_counts(
+def test_an_overlapped_exchange_counts_the_remaining_backward_time(
     quorum: str, slowest_s: float, wait_for: int
 ) -> None:
     answers_s = [0.17, 0.17, 0.17, slowest_s]
@@ -109,7 +109,7 @@ def decide_rounds(
 
 
 @pytest.mark.parametrize("quorum", ["dynamic", "rate"])
-def test_all_are_waited_for_where_late_workers_slow_down_the_counted_one(quorum: str) -> None:
+def test_the_quorum_waits_for_all_if_late_workers_cause_contention(quorum: str) -> None:
     decisions = decide_rounds(quorum, lambda number, k: 9.1 if k == 4 else 4.0, 60)
     assert [decision.wait_for for decision in decisions] == [1] * 5 + [4] * 55
 

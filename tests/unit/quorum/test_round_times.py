@@ -28,7 +28,7 @@ def test_rescaling_changes_the_number_of_workers(times: RoundTimes, n: int) -> N
     assert times.rescale_to(times.n) == times
 
 
-def test_between_estimated_values_the_next_one_counts() -> None:
+def test_a_k_between_estimates_uses_the_next_larger_one() -> None:
     times = RoundTimes.from_estimates((2, 5, 8), (1.0, 2.0, 3.0))
     assert [times.at(k) for k in (1, 2, 3, 8, 9)] == [1.0, 1.0, 2.0, 3.0, 3.0]
 

@@ -114,7 +114,7 @@ def test_runs_are_invariant_to_units(quorum: Quorum, unit: dict[str, float]) -> 
     assert ks(replace(plain, **unit)) == ks(plain)  # type: ignore[arg-type]
 
 
-def test_static_n_is_full() -> None:
+def test_a_static_quorum_of_all_workers_equals_full() -> None:
     statics, fulls = on_digits(round_trip=pareto), on_digits(round_trip=pareto)
     times = [
         [c.closed_s for c in islice(statics.rounds(Static(16)), 30)],

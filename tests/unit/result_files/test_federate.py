@@ -55,7 +55,7 @@ def test_rounds_are_plotted_with_any_metrics(tmp_path: Path, rounds: list[Row]) 
     assert (tmp_path / "rounds.png").read_bytes().startswith(PNG)
 
 
-def test_shares_of_many_clients_are_drawn_and_have_a_table_of_their_own(tmp_path: Path) -> None:
+def test_client_weights_are_plotted_and_get_their_own_table(tmp_path: Path) -> None:
     rounds = [Row(n, {"round": n, "gamma": 1.0, **{f"lambda.{n * 30 + c}": c / 30 for c in range(30)}}) for n in (1, 2)]
     write_rounds(rounds, tmp_path)
     assert (tmp_path / "rounds.png").read_bytes().startswith(PNG)
@@ -80,7 +80,7 @@ def test_a_metric_missing_from_a_round_is_null(tmp_path: Path) -> None:
     assert table(tmp_path / "rounds.arrow") == [{"round": 1.0}, {"round": 2.0}]
 
 
-def test_a_partition_without_classes_has_its_samples(tmp_path: Path) -> None:
+def test_a_partition_without_classes_lists_sample_indices(tmp_path: Path) -> None:
     partition = {"indices": torch.tensor([4, 5, 0]), "sizes": torch.tensor([2, 1])}
     write_partition(partition, tmp_path / "partition.arrow")
     assert table(tmp_path / "partition.arrow") == [{"client": 0, "samples": [4, 5]}, {"client": 1, "samples": [0]}]

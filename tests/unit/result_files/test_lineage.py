@@ -25,7 +25,7 @@ def finished(tmp_path: Path) -> FinishedRun:
     return FinishedRun(RunFolder(tmp_path / "child"), spec, strategy, MemoryValues(), lambda *_: None, lambda: ())
 
 
-def test_a_run_of_ours_is_named_with_its_run_in_mlflow(finished: FinishedRun) -> None:
+def test_a_parent_run_is_tagged_with_its_name_and_mlflow_id(finished: FinishedRun) -> None:
     tags = build_start_lineage(finished, "run:parent").tags
     assert {tag: json.loads(text) for tag, text in tags.items()} == {
         "ripieno.parents": ["parent"],

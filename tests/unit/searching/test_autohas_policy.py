@@ -217,7 +217,7 @@ def test_a_constant_added_to_all_rewards_changes_nothing(rewards: list[float], a
 
 
 @given(st.lists(accuracies, min_size=2, max_size=9))
-def test_leave_one_out_is_the_reward_less_the_mean_of_the_others(rewards: list[float]) -> None:
+def test_the_leave_one_out_baseline_is_the_mean_of_the_other_rewards(rewards: list[float]) -> None:
     others = [fmean(rewards[:number] + rewards[number + 1 :]) for number in range(len(rewards))]
     expected = [reward - mean for reward, mean in zip(rewards, others, strict=True)]
     assert leave_one_out(rewards) == pytest.approx(expected, abs=1e-14)
@@ -265,7 +265,7 @@ def test_decisions_that_no_sample_makes_keep_their_logits() -> None:
     assert after[0] != before[0]
 
 
-def test_a_better_option_gains_and_entropy_holds_it_back() -> None:
+def test_a_better_option_gains_probability_and_entropy_slows_it() -> None:
     ends = []
     for entropy in (0.0, 0.5):
         policy, random = Policy(FLAT, PolicySettings(entropy=entropy)), Random(0)
@@ -277,7 +277,7 @@ def test_a_better_option_gains_and_entropy_holds_it_back() -> None:
     assert ends[0] > 0.95
 
 
-def test_a_sample_of_an_older_policy_weighs_its_ratio_and_never_more_than_the_limit() -> None:
+def test_off_policy_samples_get_a_clipped_importance_weight() -> None:
     cell, other = (0, 0), (1, 1)
     steps = []
     for then in (0.5, 1.0, 2.0, 1e-9):  # π_then in units of π_now
@@ -316,7 +316,7 @@ def test_the_most_likely_cells_match_a_full_enumeration(seed: int, count: int, f
     assert len({likely.cell for likely in found}) == len(found)
 
 
-def test_a_large_uniform_space_is_not_listed() -> None:
+def test_find_most_likely_does_not_enumerate_a_large_space() -> None:
     policy = Policy([Category(f"d{number}", tuple(range(10))) for number in range(30)])
     found = find_most_likely(policy, 3)
     assert [likely.cell[-1] for likely in found] == [0, 1, 2]
@@ -334,7 +334,7 @@ def accuracy(cell: Cell) -> float:
 BEST = sorted(cells(GRID), key=accuracy, reverse=True)[:3]
 
 
-def test_in_a_known_table_the_pick_is_one_of_the_three_best() -> None:
+def test_the_policy_finds_a_top_three_cell_of_a_known_grid() -> None:
     hits = 0
     for seed in range(20):
         policy, random = Policy(GRID), Random(seed)
@@ -345,7 +345,7 @@ def test_in_a_known_table_the_pick_is_one_of_the_three_best() -> None:
     assert hits >= 15  # 19
 
 
-def test_a_rate_that_diverges_loses_its_probability() -> None:
+def test_a_diverging_learning_rate_loses_its_probability() -> None:
     for seed in range(10):
         policy, random = Policy(GRID, PolicySettings(learning_rate=0.1)), Random(seed)
         for _ in range(200):

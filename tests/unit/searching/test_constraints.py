@@ -57,7 +57,7 @@ def test_an_inactive_parameter_acts_like_null_in_a_sql_check(text: str, b: int) 
 
 
 @pytest.mark.parametrize(("behavior", "violated"), [(1, True), (2, False)])
-def test_an_or_over_a_conditional_parameter_holds_in_new_runs(behavior: int, violated: bool) -> None:
+def test_or_with_an_inactive_parameter_is_enforced_in_new_runs(behavior: int, violated: bool) -> None:
     space = {
         "optimizer.name": {"choice": {"sgd": {"optimizer.momentum": {"float": [0, 0.9]}}, "adam": {}}},
         "optimizer.lr": {"log": [0.001, 1]},

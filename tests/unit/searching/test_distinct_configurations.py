@@ -45,7 +45,7 @@ def test_an_option_without_parameters_is_tried_once_beside_a_continuous_one() ->
 
 
 @pytest.mark.parametrize("method", ["random", "tpe", "asha", "median"])
-def test_the_best_of_an_earlier_search_are_tried_first_and_then_others(method: str) -> None:
+def test_a_warm_start_tries_the_earlier_best_configs_first(method: str) -> None:
     scope = Scope(TRAINING, 0, 20, 9.0)
     known = tuple(TrialRecord(scope.config(number + 100), float(number % 7)) for number in range(14))
     play = SimulatedSearch(SEARCHERS[method](replace(scope, known=known)), score_bowl, Random(0), slots=1).run()

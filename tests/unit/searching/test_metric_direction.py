@@ -68,7 +68,7 @@ def direction_in(spec: Spec) -> str:
     st.lists(st.sampled_from(sorted(NEUTRAL - {""})), max_size=2),
     st.sampled_from(["_", " ", "/", "-", "."]),
 )
-def test_the_last_meaningful_word_decides(word: str, before: list[str], after: list[str], by: str) -> None:
+def test_the_last_known_word_determines_the_direction(word: str, before: list[str], after: list[str], by: str) -> None:
     assert infer_direction(by.join([*before, word, *after])) == ("min" if word in LOSSES else "max")
 
 

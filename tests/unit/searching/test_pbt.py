@@ -62,7 +62,7 @@ def test_resampling_draws_from_the_whole_range() -> None:
     assert max(float(str(config["lr"])) for config in drawn) > 0.5
 
 
-def test_a_choice_that_moves_brings_the_parameters_of_its_new_option() -> None:
+def test_a_perturbed_choice_gets_its_conditional_parameters() -> None:
     config = {
         "model.width": 16,
         "optimizer.lr": 0.1,
@@ -114,7 +114,7 @@ def test_with_quantile_zero_no_member_is_replaced() -> None:
 
 
 @given(size=st.integers(1, 12), seed=seeds, slots=st.integers(1, 12))
-def test_every_member_trains_to_the_end_and_the_upper_part_never_changes(size: int, seed: int, slots: int) -> None:
+def test_every_member_trains_to_the_end_and_top_members_are_not_replaced(size: int, seed: int, slots: int) -> None:
     class Watched(SimulatedSearch):
         def check(self, segment: Segment) -> None:
             super().check(segment)

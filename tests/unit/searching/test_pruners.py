@@ -39,7 +39,7 @@ def test_halving_stops_the_trials_that_optuna_prunes(eta, first):
     assert [find_last_step(pruner, curve) for curve in CURVES] == [trial.last_step for trial in study.trials]
 
 
-def test_median_stops_the_trials_that_it_stops_in_a_search_of_a_task():
+def test_the_median_pruner_matches_the_median_searcher():
     searcher = Median(Scope(Space((Parameter("x", Float(0, 1)),)), 0, len(CURVES), 30), interval=3)
     last_steps = {}
     while (segment := searcher.next()) is not None:

@@ -31,7 +31,7 @@ def test_samples_are_in_the_space_and_equal_seeds_give_equal_samples(space: Spac
 
 
 @given(space=spaces, seed=seeds)
-def test_a_config_with_a_parameter_more_or_less_or_out_of_range_is_not_in_the_space(space: Space, seed: int) -> None:
+def test_a_config_with_extra_missing_or_invalid_values_is_not_in_the_space(space: Space, seed: int) -> None:
     config = space.sample(Random(seed))
     assert {**config, "further": 1} not in space
     for parameter in space.active(config):
@@ -40,7 +40,7 @@ def test_a_config_with_a_parameter_more_or_less_or_out_of_range_is_not_in_the_sp
 
 
 @given(space=spaces, seed=seeds)
-def test_completing_a_config_changes_nothing_and_completing_a_part_keeps_that_part(space: Space, seed: int) -> None:
+def test_complete_keeps_the_given_values(space: Space, seed: int) -> None:
     config = space.sample(Random(seed))
     assert space.complete(config, Random(0)) == config
     first = space.parameters[0].name
@@ -103,7 +103,7 @@ def test_a_space_of_python_objects_equals_that_from_yaml() -> None:
 
 
 @given(space=spaces, n=st.integers(1, 6), seed=seeds)
-def test_every_pick_of_the_basis_is_a_config_of_the_space(space: Space, n: int, seed: int) -> None:
+def test_every_discretized_config_is_in_the_space(space: Space, n: int, seed: int) -> None:
     categories = discretize(space, n)
     random = Random(seed)
     picks = [random.randrange(len(category.options)) for category in categories]
@@ -122,7 +122,7 @@ def test_a_covering_set_has_every_option_of_every_active_decision(space: Space, 
     assert tried == {number: list(category.options) for number, category in enumerate(categories)}
 
 
-def test_a_basis_spaces_its_values_evenly_in_the_logarithm_where_the_range_is_one() -> None:
+def test_log_ranges_are_discretized_on_a_log_scale() -> None:
     lr, momentum = (
         category.options
         for category in discretize(TRAINING, 4)
@@ -191,5 +191,5 @@ def test_an_option_that_is_a_number_may_have_parameters_of_its_own() -> None:
 
 
 @pytest.mark.parametrize("domain", [Float(999.9999999999999, 1000.0, log=True), Int(2**60, 2**60 + 1, log=True)])
-def test_bounds_with_equal_logarithms_have_a_position(domain):
+def test_bounds_with_equal_logarithms_map_to_the_midpoint(domain):
     assert domain.place(domain.low) == 0.5

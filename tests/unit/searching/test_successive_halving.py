@@ -45,7 +45,7 @@ def test_rungs_rise_to_the_budget_and_never_by_more_than_eta(first: float, eta: 
     assert all(low < high <= low * eta * (1 + 1e-8) for low, high in pairwise(budgets))
 
 
-def test_halving_keeps_the_floor_and_at_least_one() -> None:
+def test_the_survivor_count_is_rounded_down_to_at_least_one() -> None:
     assert [count_survivors(27, 3, rung) for rung in range(5)] == [27, 9, 3, 1, 1]
     assert [count_survivors(26, 3, rung) for rung in range(4)] == [26, 8, 2, 1]
     assert [count_survivors(243, 3, rung) for rung in range(6)] == [243, 81, 27, 9, 3, 1]

@@ -73,7 +73,7 @@ def test_a_restored_sampler_draws_the_same() -> None:
     assert dump_state(again) == dump_state(play.searcher)
 
 
-def test_trials_that_run_are_not_drawn_again() -> None:
+def test_running_trials_are_not_sampled_again() -> None:
     play = SimulatedSearch(Tpe(Scope(QUADRATIC, 0, 60, 1.0)), toy, Random(0), slots=1)
     for _ in range(30):
         play.step()
@@ -82,7 +82,7 @@ def test_trials_that_run_are_not_drawn_again() -> None:
     assert len(drawn) == 8
 
 
-def test_a_history_of_nothing_but_diverged_trials_can_be_drawn_from() -> None:
+def test_sampling_works_when_all_trials_diverged() -> None:
     searcher = Tpe(Scope(TRAINING, 0, 30, 1.0), startup=2)
     for trial in range(30):
         assert searcher.next() is not None
@@ -90,7 +90,7 @@ def test_a_history_of_nothing_but_diverged_trials_can_be_drawn_from() -> None:
     assert searcher.finished
 
 
-def test_a_draw_looks_at_a_bounded_part_of_the_history() -> None:
+def test_sampling_uses_a_bounded_history() -> None:
     history = [TrialRecord({}, None if trial % 100 == 7 else float(trial % 100)) for trial in range(2000)]
     seen = truncate_history(history, NEWEST)
     assert len(seen) <= BEST + NEWEST + 20  # plus the running ones

@@ -73,10 +73,10 @@ def test_two_different_samples_train_differently(seeds: tuple[int, int]) -> None
 
 
 @pytest.mark.parametrize("name", ["model.width", "model.a.b", "optimizer.lr", "batch_size", "clip_norm"])
-def test_names_that_a_trial_uses_are_accepted(name: str) -> None:
+def test_known_parameter_names_are_accepted(name: str) -> None:
     assert is_parameter_name(name)
 
 
 @pytest.mark.parametrize("name", ["model", "optimizer", "epochs", "batch_size.x", "optimiser.lr"])
-def test_names_that_no_setting_has_are_rejected(name: str) -> None:
+def test_unknown_parameter_names_are_rejected(name: str) -> None:
     assert not is_parameter_name(name)

@@ -26,12 +26,12 @@ def test_backward_hides_the_all_reduce_except_for_its_last_bucket(backward_s: fl
     assert FOUR_HOSTS.estimate_collective_s(1e9, 10, backward_s) == pytest.approx(exposed_s)
 
 
-def test_central_sends_the_bytes_that_the_testbed_counts() -> None:
+def test_central_exchange_traffic_matches_the_testbed() -> None:
     counted_bytes = 442e6  # on the engine's link in `benchmarks multi_node`, with 10M parameters and AdamW
     assert FOUR_HOSTS.estimate_central_s(40e6) * 1e9 == pytest.approx(counted_bytes, rel=0.01)
 
 
-def test_central_grows_with_the_workers_and_collective_is_bounded() -> None:
+def test_central_exchange_time_grows_with_workers_and_collective_is_bounded() -> None:
     assert estimate_s(workers=512, exchange="central") > 40 * estimate_s(exchange="central")
     assert estimate_s() < estimate_s(workers=512) < 1.5 * estimate_s()
 
@@ -54,7 +54,7 @@ def test_every_round_is_longer_by_the_exchange_time(tmp_path: Path, exchange: st
     assert row.finish_s == pytest.approx(row.rounds * (0.5 + exchange_s))
 
 
-def test_the_model_is_counted_where_no_size_is_given(tmp_path: Path) -> None:
+def test_the_model_size_defaults_to_that_of_the_tasks_model(tmp_path: Path) -> None:
     spec = digits_spec(tmp_path, workers=2, batch_size=200, epochs=1)
     row = simulate(spec, latency="constant", step_seconds=0.5, link_gbps=1e-5, compute=True).row("full")
     assert row.finish_s > row.rounds * 1.0

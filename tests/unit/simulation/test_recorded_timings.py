@@ -45,7 +45,7 @@ def test_timings_and_curve_match_the_recorded_run(spec: Spec, folder: Path, trac
     assert dynamic.target_s < full.target_s  # one of the four was five times slower
 
 
-def test_more_workers_than_the_run_had_are_like_its_own(spec: Spec, folder: Path, traced: Simulated) -> None:
+def test_a_trace_extrapolates_to_more_workers(spec: Spec, folder: Path, traced: Simulated) -> None:
     few, many = traced.row("full"), simulate(spec, trace=folder, workers=16).row("full")
     assert many.samples_per_s > 2 * few.samples_per_s
 
@@ -55,7 +55,7 @@ def test_with_another_optimizer_timings_are_traced_and_the_curve_is_measured(spe
     assert "measured here" in dict(simulate(other, trace=folder).assumed)["learning"]
 
 
-def test_a_run_of_local_steps_is_traced_for_the_same_local_steps(spec: Spec) -> None:
+def test_a_trace_with_local_steps_requires_the_same_local_steps(spec: Spec) -> None:
     local = digits_spec(Path(spec.state), epochs=2, local_steps=4)
     folder = start(local, open_pool=make_virtual_opener()).folder
     result = simulate(local, trace=folder, compute=True)
@@ -71,7 +71,7 @@ def test_a_run_with_interrupted_late_gradients_cannot_be_a_trace(spec: Spec) -> 
         simulate(interrupted, trace=folder)
 
 
-def test_a_trace_of_other_batches_is_refused(spec: Spec, folder: Path) -> None:
+def test_a_trace_with_another_batch_size_is_rejected(spec: Spec, folder: Path) -> None:
     with pytest.raises(CannotSimulate, match=r"train.batch_size 50.* 20"):
         simulate(digits_spec(Path(spec.state), batch_size=20), trace=folder)
 

@@ -38,7 +38,7 @@ def tailed(spec: Spec) -> Simulated:
     return simulate(spec, workers=16, latency="pareto:1.5", step_seconds=0.1, price=3.6)
 
 
-def test_with_equal_workers_every_quorum_is_full(spec: Spec) -> None:
+def test_with_equal_workers_every_quorum_waits_for_all(spec: Spec) -> None:
     result = simulate(spec, workers=6, latency="constant", step_seconds=0.5)
     for row in result.rows:
         assert row.rounds == 60
@@ -113,7 +113,7 @@ def test_real_gradients_give_test_metrics(spec: Spec) -> None:
         assert not row.extrapolated
 
 
-def test_local_steps_are_timed_here_and_computed(spec: Spec) -> None:
+def test_local_steps_are_simulated_with_measured_times(spec: Spec) -> None:
     local = replace_train_options(spec, epochs=1, local_steps=4)
     result = simulate(local, workers=2, latency="constant", compute=True)
     assert "measured here" in dict(result.assumed)["gradients"]
@@ -127,7 +127,7 @@ def test_quorums_that_cannot_interrupt_late_gradients_have_no_row(spec: Spec) ->
     assert names == {"full", "dynamic", "adasync", "static 1"}
 
 
-def test_the_probe_sees_the_loss_fall_and_the_gradients_vary(spec: Spec) -> None:
+def test_the_probe_measures_a_falling_loss_and_gradient_variance(spec: Spec) -> None:
     steps = run_probe(spec, LocalTask(spec)).watch.steps
     assert len(steps) == 12
     assert steps[-1].loss < steps[0].loss

@@ -47,14 +47,14 @@ def settings_of(method: Any, **search: Any) -> Any:
     return strategy.settings
 
 
-def test_training_that_is_searched_begins_from_fresh_weights() -> None:
+def test_a_hyperparameter_search_defaults_to_fresh_weights() -> None:
     settings = settings_of("autohas")
     assert (settings.weights, settings.warm_up, settings.candidates, settings.steps) == ("fresh", 0, 4, 20)
     assert settings.policy.baseline == "leave_one_out"
     assert settings.final.seeds >= 2
 
 
-def test_architectures_alone_keep_their_shared_weights_and_warm_them_up() -> None:
+def test_an_architecture_search_defaults_to_warmed_up_shared_weights() -> None:
     width = {"model.width": {"choice": [8, 16]}}
     settings = settings_of({"autohas": {"updates": 40}}, space=width, workers=6)
     assert (settings.weights, settings.warm_up, settings.candidates) == ("kept", 10, 6)
@@ -67,7 +67,7 @@ def test_more_finalists_than_trials_is_valid(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("ends", "count"), [([0.0001, 10], 11), ([0.001, 0.5], 7), ([0.01, 0.1], 5)])
-def test_no_two_learning_rates_that_are_tried_are_more_than_half_a_decade_apart(ends: list[float], count: int) -> None:
+def test_discretized_learning_rates_are_at_most_half_a_decade_apart(ends: list[float], count: int) -> None:
     space = {"optimizer.lr": {"log": ends}, "optimizer.momentum": {"float": [0, 0.9]}}
     assert [len(one.options) for one in settings_of("autohas", space=space).decisions] == [count, 5]
     assert [len(one.options) for one in settings_of({"autohas": {"values": 3}}, space=space).decisions] == [3, 3]

@@ -108,7 +108,7 @@ def test_a_search_passes_all_its_saved_models_to_the_next_stage() -> None:
     assert stage.sources == ["search:r.1-search/top:3"]
 
 
-def test_a_merge_after_a_search_has_the_start_of_its_trials_as_base() -> None:
+def test_a_merge_after_a_search_uses_the_initial_weights_as_base() -> None:
     start = {"search": {**search()["search"], "start": "run:r-1"}}
     for stages, base in (
         ([search(), merge()], None),

@@ -130,13 +130,13 @@ def test_a_large_model_is_dry_run_on_two_samples_if_they_suffice(
         ),
     ],
 )
-def test_a_run_chooses_by_a_metric_that_the_task_has(spec: Mapping[str, Any], keys: str, tmp_path: Path) -> None:
+def test_an_unknown_selection_metric_is_rejected(spec: Mapping[str, Any], keys: str, tmp_path: Path) -> None:
     known = "which OwnMetric.metrics() does not return. Allowed: precision, recall."
     assert f"{keys} is f1, {known}" in problems("OwnMetric", tmp_path, **spec)
 
 
 @pytest.mark.parametrize("verb", ["search", "merge"])
-def test_a_choice_may_be_by_a_metric_that_only_some_batches_have(verb: str, tmp_path: Path) -> None:
+def test_the_selection_metric_may_be_missing_from_some_batches(verb: str, tmp_path: Path) -> None:
     assert problems("RareMetric", tmp_path, **{verb: {**VERBS[verb][verb], "metric": "recall"}}) == []
 
 
@@ -161,7 +161,7 @@ def test_selection_may_use_a_whole_split_metric(metric: str, tmp_path: Path) -> 
     assert problems("WeightedLoss", tmp_path, **VERBS["federate"]) == []
 
 
-def test_a_choice_by_validation_data_needs_some(tmp_path: Path) -> None:
+def test_selection_requires_validation_data(tmp_path: Path) -> None:
     (messages,) = problems("EmptyValidation", tmp_path, **VERBS["search"])
     assert messages == (Mentions("search.metric … validation … EmptyValidation.data(validation)"))
     assert problems("EmptyValidation", tmp_path, **VERBS["train"]) == []

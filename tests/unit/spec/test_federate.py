@@ -245,13 +245,13 @@ def test_a_valid_federation_is_accepted(tmp_path: Path, federate: dict[str, Any]
     assert problems(tmp_path, **federate) == []
 
 
-def test_sites_have_data_of_their_own(tmp_path: Path) -> None:
+def test_partition_is_rejected_with_sites(tmp_path: Path) -> None:
     spec = Spec.model_validate({"task": TASK, "federate": {"workers": 3, "clients": "sites", "partition": DIRICHLET}})
     (found,) = validate_federate(spec)
     assert found.message == (Mentions("federate.partition … sites … partition"))
 
 
-def test_a_site_is_given_one_piece_of_work_at_a_time() -> None:
+def test_prefetch_is_rejected_with_sites() -> None:
     spec = Spec.model_validate({"task": TASK, "federate": {"workers": 3, "clients": "sites", "prefetch": 2}})
     (found,) = validate_federate(spec)
     assert found.message == Mentions("federate.prefetch … 2 … prefetch")
@@ -277,7 +277,7 @@ def test_a_missing_start_model_is_rejected(tmp_path: Path) -> None:
     assert problem.message == Mentions("federate.start '/none.safetensors' … search:RUN/top:N")
 
 
-def test_a_model_of_other_arguments_cannot_be_started_from(tmp_path: Path) -> None:
+def test_a_start_model_with_other_arguments_is_rejected(tmp_path: Path) -> None:
     spec = Spec.model_validate({"task": TASK, "federate": {"workers": 1}})
     writer = ModelWriter(DirectExecutor(spec, (), MemoryValues()))
     file = tmp_path / "wide.safetensors"
@@ -287,7 +287,7 @@ def test_a_model_of_other_arguments_cannot_be_started_from(tmp_path: Path) -> No
     assert problems(tmp_path, start=str(file), model={"width": 64}) == []
 
 
-def test_a_model_that_does_not_fit_or_is_not_finite_cannot_be_started_from(tmp_path: Path) -> None:
+def test_a_mismatched_or_non_finite_start_model_is_rejected(tmp_path: Path) -> None:
     model = Digits().model()
     save_file(dict(model.state_dict()), file := tmp_path / "foreign.safetensors")
     assert problems(tmp_path, start=str(file)) == []
@@ -369,7 +369,7 @@ class Patients(Digits):
         return dataset
 
 
-def test_a_natural_partition_has_as_many_clients_as_the_data_name(tmp_path: Path) -> None:
+def test_a_natural_partition_must_match_the_number_of_client_ids(tmp_path: Path) -> None:
     messages = [problem.message for problem in problems(tmp_path, partition="natural")]
     assert messages == [Mentions("federate.partition … natural … client_of")]
     task = f"{__name__}:Patients"

@@ -247,7 +247,7 @@ def test_errors_in_one_stage_do_not_hide_those_of_others() -> None:
     assert next(violation.paths[0] for violation in validate_spec(spec)) == ("then", 0)
 
 
-def test_a_broken_learning_rate_hides_no_option_of_its_optimizer() -> None:
+def test_an_invalid_learning_rate_keeps_the_other_optimizer_options() -> None:
     spec, _ = validate_fields(
         apply_overrides(Source(GOOD), ["train.optimizer={name: adamw, lr: 0, betas: [0.9, 0.99]}"])
     )

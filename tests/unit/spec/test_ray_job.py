@@ -14,7 +14,7 @@ COPY = "ray/session_1/runtime_resources/working_dir_files/_ray_pkg_4e7d"
 
 
 @pytest.mark.parametrize("state", ["./runs", "deep/runs", "../_ray_pkg_4e7d/runs"])
-def test_a_state_folder_in_the_jobs_own_copy_is_refused(
+def test_a_state_folder_in_the_jobs_working_directory_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
     (tmp_path / COPY).mkdir(parents=True)

@@ -168,7 +168,7 @@ def test_invalid_options_are_rejected_with_their_message(tmp_path: Path, keys: d
     assert messages[0] == Mentions(facts)
 
 
-def test_the_good_search_is_good(tmp_path: Path) -> None:
+def test_valid_searches_are_accepted(tmp_path: Path) -> None:
     assert problems(tmp_path) == []
     for method in ("random", "successive_halving", "asha", "pbt", "tpe", {"asha": {"eta": 2, "first": 0.5}}):
         assert problems(tmp_path, method=method) == []

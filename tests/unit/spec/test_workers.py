@@ -159,7 +159,7 @@ def test_conflicting_worker_counts_get_their_message(section: dict[str, Any], fa
     assert [violation.message for violation in validate_spec(make_spec(**section))] == [Mentions(facts)]
 
 
-def test_a_static_quorum_may_wait_for_more_than_the_least() -> None:
+def test_a_static_quorum_may_exceed_the_minimum_worker_count() -> None:
     spec = make_spec(workers={"min": 2, "max": 8}, quorum={"static": {"k": 8}})
     assert list(validate_spec(spec)) == []
 

@@ -49,7 +49,7 @@ def test_an_overridden_value_is_located_at_its_override() -> None:
     assert source.place(("train",)) == "train.yaml:2"
 
 
-def test_the_last_override_wins_and_one_below_a_plain_value_replaces_it() -> None:
+def test_the_last_override_wins_and_a_nested_key_replaces_a_scalar() -> None:
     source = apply_overrides(Source({"then": [{"merge": {"workers": 1}}, 3]}), ["then.0.merge.workers=2"])
     assert source.data == {"then": [{"merge": {"workers": 2}}, 3]}
     assert apply_overrides(source, ["then.2.merge.workers=3"]).data == {"then": {"2": {"merge": {"workers": 3}}}}
@@ -59,7 +59,7 @@ def test_the_last_override_wins_and_one_below_a_plain_value_replaces_it() -> Non
     assert source.data == {"train": {"quorum": {"static": {"k": 3}}}}
 
 
-def test_an_override_leaves_the_spec_it_was_given_alone() -> None:
+def test_an_override_does_not_modify_its_input() -> None:
     given = {"train": {"workers": 2}}
     apply_overrides(Source(given), ["train.workers=3"])
     assert given == {"train": {"workers": 2}}
@@ -139,7 +139,7 @@ def test_exponential_aliases_are_rejected_quickly() -> None:
     assert get_error("\n".join([*lines, "*a29 : 1"])) == Mentions("key … list")
 
 
-def test_depth_counts_through_aliases() -> None:
+def test_the_nesting_limit_applies_through_aliases() -> None:
     nested = "[" * 60 + "{}" + "]" * 60
     assert parse_yaml(f"a: &a {nested.format(1)}").data
     with pytest.raises(UnreadableYaml, match="nested"):

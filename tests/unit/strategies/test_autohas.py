@@ -201,7 +201,7 @@ def test_the_search_stops_when_one_configuration_is_likely_enough() -> None:
     assert all(confidence <= 0.3 for confidence in confidences[:-1])
 
 
-def test_favourites_are_confirmed_on_equal_seeds_and_the_best_mean_is_tested_once() -> None:
+def test_top_candidates_are_retrained_on_equal_seeds_and_the_best_is_tested() -> None:
     autohas = strategy("fresh", late=True)
     played = play(autohas)
     firsts = [work for work in played.of("trial") if not work.inputs]
@@ -315,7 +315,7 @@ def test_an_architecture_may_depend_on_a_non_architecture_decision() -> None:
     assert found == [{"activation": "relu"}, *({"activation": "relu", "norm": norm} for norm in (False, True))]
 
 
-def test_training_is_searched_where_something_else_than_the_model_varies() -> None:
+def test_searches_training_is_true_only_if_a_non_model_parameter_varies() -> None:
     width = Parameter("model.width", Choice.of(4, 8))
     assert searches_training(discretize(Space((width, RATE)), 3))
     assert not searches_training(discretize(Space((width, Parameter("batch_size", Choice.of(64)))), 3))
@@ -334,7 +334,7 @@ def test_the_reward_peaks_at_the_target_cost_and_penalizes_zero_and_double_equal
     assert played.rows[0].metrics["reward"] == pytest.approx(1 - (0 + 0.2 + 0.2 + 0.1) / 4)
 
 
-def test_candidates_begin_with_the_weights_that_their_own_group_has_trained() -> None:
+def test_candidates_start_from_their_groups_shared_weights() -> None:
     played = play(Autohas(replace(strategy("kept", late=True).settings, group_by=("model.depth",))))
     params: Any = [work.params for work in played.asked]
     tried = [(one["model"], one["group"]) for one in params if "group" in one]

@@ -47,20 +47,20 @@ def is_sixth_block(work: Work) -> bool:
 @pytest.mark.parametrize(
     "cause", [Cause.USER_ERROR, Cause.OUT_OF_MEMORY, Cause.NON_FINITE, Cause.BAD_REPLY, Cause.TIMEOUT]
 )
-def test_a_block_that_no_worker_can_do_ends_the_run(cause: Cause) -> None:
+def test_a_batch_that_fails_on_every_worker_fails_the_run(cause: Cause) -> None:
     with pytest.raises(RunFailed, match=r"batch 5 of epoch 0 failed \d times") as caught:
         train(is_sixth_block, cause)
     assert f"({cause}: so it is)" in str(caught.value)
     assert str(caught.value).startswith("Traceback: user code") == (cause is Cause.USER_ERROR)
 
 
-def test_a_block_that_ends_every_worker_ends_the_run() -> None:
+def test_a_batch_that_crashes_every_worker_fails_the_run() -> None:
     with pytest.raises(RunFailed, match=r"batch 5 of epoch 0 .*worker 8 times"):
         train(is_sixth_block, Cause.LOST_WORKER)
 
 
 @pytest.mark.parametrize("cause", [Cause.BAD_REPLY, Cause.TIMEOUT, Cause.LOST_WORKER])
-def test_an_evaluation_that_no_worker_can_do_ends_the_run(cause: Cause) -> None:
+def test_an_evaluation_that_fails_on_every_worker_fails_the_run(cause: Cause) -> None:
     with pytest.raises(RunFailed, match=r"evaluation .*sample 1000 .*3 times"):
         train(lambda work: work.kind == "evaluate" and work.params["start"] == 1000, cause)
 

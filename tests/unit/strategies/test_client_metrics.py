@@ -12,7 +12,7 @@ losses = st.lists(st.floats(0, 1e6), min_size=10, max_size=60)
 
 
 @given(losses)
-def test_the_worst_tenth_is_worse_than_nine_in_ten_in_either_direction(values: list[float]) -> None:
+def test_the_worst_decile_follows_the_metrics_direction(values: list[float]) -> None:
     of_losses, of_gains = (
         compute_client_quantiles("loss", values),
         compute_client_quantiles("own_accuracy", [-value for value in values]),
@@ -22,7 +22,7 @@ def test_the_worst_tenth_is_worse_than_nine_in_ten_in_either_direction(values: l
     assert sum(value > of_losses["loss_worst"] * (1 + 1e-9) for value in values) <= len(values) // 10
 
 
-def test_the_worst_tenth_of_a_hundred_clients_is_the_mean_of_ten() -> None:
+def test_the_worst_decile_of_a_hundred_clients_is_the_mean_of_ten() -> None:
     assert compute_client_quantiles("loss", [float(loss) for loss in range(100)]) == {
         "loss_q10": pytest.approx(9.9),
         "loss_q50": 49.5,
@@ -31,7 +31,7 @@ def test_the_worst_tenth_of_a_hundred_clients_is_the_mean_of_ten() -> None:
     }
 
 
-def test_no_worst_tenth_for_an_unknown_direction_and_no_quantiles_for_few_clients() -> None:
+def test_no_worst_decile_without_a_direction_and_no_quantiles_for_few_clients() -> None:
     assert compute_client_quantiles("own_entropy_of_something", [1.0] * 10).keys() == {
         f"own_entropy_of_something_q{at}" for at in (10, 50, 90)
     }

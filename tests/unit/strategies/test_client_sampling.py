@@ -75,7 +75,7 @@ def test_the_sampled_clients_that_are_fastest_for_their_data_participate() -> No
     assert select_fastest(ClientSampling(), clients, ["4", "0"], 1) == ["4", "0"]
 
 
-def test_some_drop_out_but_never_all() -> None:
+def test_client_dropout_matches_its_rate_and_leaves_at_least_one() -> None:
     counts = [
         len(sample_clients(ClientSampling(dropout=0.3), ClientPopulation(1000), 100, 1, Random(seed)))
         for seed in range(40)

@@ -66,7 +66,7 @@ def test_a_partially_covered_last_block_is_included(per_epoch: int, whole: int, 
     assert Blocks(per_epoch).count_in_epochs((whole + part) / per_epoch) == whole + 1
 
 
-def test_the_order_of_use_is_in_the_hash() -> None:
+def test_the_hash_depends_on_the_order_of_blocks() -> None:
     one, other = Blocks(4), Blocks(4)
     for blocks, order in ((one, [0, 1]), (other, [1, 0])):
         for work in (0, 1):
@@ -76,7 +76,7 @@ def test_the_order_of_use_is_in_the_hash() -> None:
     assert len(one.order) == 64
 
 
-def test_blocks_still_out_count_as_unused() -> None:
+def test_blocks_in_flight_count_as_unused() -> None:
     blocks = Blocks(2)
     blocks.take(0)
     blocks.take(1)

@@ -298,7 +298,7 @@ def test_clients_that_always_fail_end_the_run_with_the_reason(cause: Cause, buff
         )
 
 
-def test_real_sites_are_pinned_and_their_updates_last() -> None:
+def test_site_work_is_pinned_and_irreplaceable() -> None:
     strategy = Federation(federate.settings("scaffold", asked=4, needed=3, real=True))
     history = run(strategy, make_quorum("static", k=3))
     for work in history.works.values():
@@ -358,7 +358,7 @@ def test_no_round_skips_a_site_that_reconnected_immediately(seed: int) -> None:
 
 
 @given(SEEDS, st.sampled_from([None, FAULTS]), st.integers(1, 5), st.integers(1, 6))
-def test_a_buffer_has_its_full_size_and_each_client_once(
+def test_each_fedbuff_step_has_a_full_buffer_of_distinct_clients(
     seed: int, faults: Faults | None, needed: int, out: int
 ) -> None:
     strategy = BufferedFederation(federate.settings("fedbuff", asked=out, needed=needed))
@@ -388,7 +388,7 @@ def test_updates_that_are_too_stale_are_left_out() -> None:
         assert [update["staleness"] for update in updates_of(combine)] == [0]
 
 
-def test_a_buffer_larger_than_the_number_of_sites_is_combined_with_all_of_them() -> None:
+def test_the_fedbuff_buffer_is_capped_at_the_number_of_sites() -> None:
     strategy = BufferedFederation(federate.settings("fedbuff", asked=9, needed=9, real=True))
     history = run(strategy, make_quorum("first"), workers=3)
     assert [row.metrics["counted"] for row in history.rounds()] == [3.0] * 8

@@ -11,9 +11,7 @@ scores = st.lists(st.floats(0, 1), min_size=2, max_size=7).map(lambda values: di
 
 
 @given(scores=scores, data=st.data())
-def test_the_soup_is_never_worse_than_the_best_source_and_holds_it(
-    scores: dict[int, float], data: st.DataObject
-) -> None:
+def test_the_soup_contains_the_best_source_and_is_never_worse(scores: dict[int, float], data: st.DataObject) -> None:
     soup = GreedySoup.begin(scores)
     seen = [max(scores.values())]
     while soup.next is not None:

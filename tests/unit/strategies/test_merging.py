@@ -110,7 +110,7 @@ def test_each_recipe_alone_yields_a_model(recipe: str) -> None:
     assert ("ensemble.members" in model.arguments) == (recipe == "ensemble")
 
 
-def test_the_chosen_candidate_is_the_best_and_of_equals_the_first() -> None:
+def test_the_best_candidate_is_chosen_and_ties_go_to_the_first() -> None:
     merging = MergeDriver(strategy(*ALL)).to_end().merging
     evaluated = [entry for entry in merging.candidates if entry.is_evaluated]
     losses = [entry.metrics["validation"]["loss"] for entry in evaluated]
@@ -232,7 +232,7 @@ def test_a_failing_evaluation_is_retried_and_finally_fails_the_run() -> None:
         play.to_end()
 
 
-def test_a_merge_that_fails_for_good_ends_the_run() -> None:
+def test_a_permanently_failing_merge_fails_the_run() -> None:
     play = MergeDriver(strategy("uniform"))
     play.fail = lambda work: work.kind == "merge"
     with pytest.raises(RunFailed, match=r"merge .*candidate\.0 .*lost worker: gone"):
@@ -330,7 +330,7 @@ def test_a_search_scores_all_candidates_on_a_subset_and_the_best_on_all_data(see
     ("trials", "samples", "rounds"),
     [(30, 5000, [556, 1667, 5000]), (30, 1400, [1400]), (30, 4000, [1334, 4000]), (10, 50_000, [16_667, 50_000])],
 )
-def test_rounds_have_enough_samples_and_finalists(trials: int, samples: int, rounds: list[int]) -> None:
+def test_halving_rungs_have_enough_samples_and_finalists(trials: int, samples: int, rounds: list[int]) -> None:
     space, _ = build_option_space({"alpha": {"float": [0.0, 1.0]}})
     assert OptionSearch(space, trials, 0).rounds(samples) == rounds
     assert OptionSearch(space, trials, 0, successive_halving=False).rounds(samples) == [samples]

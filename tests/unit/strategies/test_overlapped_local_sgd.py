@@ -109,7 +109,7 @@ def test_a_single_worker_takes_the_same_steps_with_and_without_overlap(schedule:
     assert torch.equal(one.weights, other.weights)
 
 
-def test_a_round_takes_the_slower_of_steps_and_exchange_and_weights_do_not_depend_on_which() -> None:
+def test_a_round_takes_the_max_of_compute_and_exchange_with_equal_weights() -> None:
     hidden, too_long = Run(send_s=0.5), Run(send_s=3.0)
     assert (hidden.took_s, too_long.took_s) == (ROUNDS + 0.5, 1 + 3.0 * ROUNDS)
     assert torch.equal(hidden.weights, too_long.weights)

@@ -93,7 +93,7 @@ def test_the_loss_scale_falls_until_nothing_overflows_and_no_data_are_lost() -> 
     assert run.strategy.order == Run(strategy()).strategy.order
 
 
-def test_the_scale_is_the_smallest_that_was_used_and_many_good_steps_double_it() -> None:
+def test_the_loss_scale_backs_off_and_doubles_after_the_growth_interval() -> None:
     scale = LossScale()
     first = scale.scale
     scale.record_step(first / 4)
@@ -115,7 +115,7 @@ def test_local_steps_use_their_blocks_and_keep_each_workers_optimizer_state() ->
     assert len(latest) >= len(requested) - 4
 
 
-def test_at_the_bell_every_worker_returns_its_steps_so_far() -> None:
+def test_a_partial_step_quorum_collects_every_workers_steps_so_far() -> None:
     """The fourth worker is six times slower and delays no other."""
     outer = {"name": "sgd", "lr": 0.7}
     run = Run(strategy(local=LocalSteps(12, outer), epochs=20), "bell")
@@ -126,7 +126,7 @@ def test_at_the_bell_every_worker_returns_its_steps_so_far() -> None:
     assert run.of("epoch")[-1] >= 20
 
 
-def test_a_bell_for_all_is_full_bit_for_bit() -> None:
+def test_a_partial_step_quorum_of_all_workers_equals_full_bit_for_bit() -> None:
     outer = {"name": "sgd", "lr": 0.7}
     run, full = (
         Run(strategy(local=LocalSteps(5, outer)), quorum, **options)
@@ -208,7 +208,7 @@ def test_the_newest_checkpoints_at_intervals_are_kept() -> None:
 @given(
     values=st.lists(st.floats(allow_nan=True, allow_infinity=True), min_size=1), mode=st.sampled_from(["max", "min"])
 )
-def test_the_best_ignores_non_finite_values(values: list[float], mode: Any) -> None:
+def test_the_best_checkpoint_ignores_non_finite_metrics(values: list[float], mode: Any) -> None:
     best = BestVersion()
     for step, value in enumerate(values):
         best.observe(value, step, Ref(f"{step}.weights"), mode, 0.0)
@@ -245,14 +245,14 @@ def test_the_learning_rate_follows_k_by_its_rule(rule: Any, p: float) -> None:
 
 
 @given(slope=st.floats(0, 1), scale=st.floats(1e-3, 1e3), ks=st.sets(st.integers(1, 10_000), min_size=2, max_size=4))
-def test_a_power_law_of_knees_gives_its_exponent(slope: float, scale: float, ks: set[int]) -> None:
+def test_the_lr_exponent_is_recovered_from_a_power_law(slope: float, scale: float, ks: set[int]) -> None:
     found = compute_lr_exponent("knee", {k: scale * k**slope for k in ks})
     assert found == pytest.approx(slope, abs=1e-6)
     assert 0 <= found <= 1
 
 
 @given(workers=st.integers(1, 1000))
-def test_range_tests_end_with_all_workers_whose_learning_rate_is_as_given(workers: int) -> None:
+def test_range_tests_span_one_to_all_workers_where_the_lr_factor_is_one(workers: int) -> None:
     assert list_range_test_ks(workers)[0] == 1
     assert list_range_test_ks(workers)[-1] == workers
     assert compute_lr_factor(workers, workers, 0.7) == 1.0

@@ -231,7 +231,7 @@ def test_diverged_trials_are_results_and_the_search_continues() -> None:
     assert float(str(run.trials.chosen.config["optimizer.lr"])) <= 0.5
 
 
-def test_a_trial_that_fails_for_good_is_left_behind() -> None:
+def test_a_permanently_failing_trial_is_marked_failed_and_not_chosen() -> None:
     class Small(Run):
         def execute(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
             if work.kind == "trial" and rate(work) > 0.8:
@@ -271,7 +271,7 @@ def test_trials_fail_independently_of_similar_failures(cause: Cause, workers: in
     assert run.trials.table.causes() == [f"{len(failed)} × {cause}: no"]
 
 
-def test_if_every_trial_fails_the_run_does_and_shows_the_users_own_traceback() -> None:
+def test_if_every_trial_fails_the_run_fails_with_the_users_traceback() -> None:
     with pytest.raises(RunFailed, match=r"9 trials.*9 failed.*9 × user error: ValueError") as end:
         Faulty(sound=-1.0).go()
     assert end.value.traceback == "Traceback: user code"
@@ -284,7 +284,7 @@ def test_exceeding_the_failure_limit_fails_the_run() -> None:
         Faulty("random", replace(SETTINGS, may_fail=failed - 1)).go()
 
 
-def test_a_trial_whose_model_does_not_fit_is_a_result_even_if_every_worker_had_one() -> None:
+def test_out_of_memory_trials_are_results_even_on_every_worker() -> None:
     class Small(Run):
         def execute(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
             if work.kind == "trial" and rate(work) > 0.3:
@@ -382,7 +382,7 @@ def test_training_stops_at_the_budget_and_the_best_is_still_confirmed(method: st
 
 
 @pytest.mark.parametrize("limit", [{"budget_steps": 30}, {"budget_gpu_s": 60.0, "gpus": 2.0}])
-def test_a_budget_of_steps_or_gpu_seconds_is_of_all_trials_together(limit: dict[str, float]) -> None:
+def test_step_and_gpu_second_budgets_span_all_trials(limit: dict[str, float]) -> None:
     run = Run("random", replace(SETTINGS, trials=200, plan=replace(PLAN, every=3.0), **limit)).go()
     works = [
         completed

@@ -83,7 +83,7 @@ STRATEGIES: Mapping[str, Strategy] = {
 
 
 @pytest.mark.parametrize("verb", STRATEGIES)
-def test_the_reported_auc_is_scikit_learns_of_the_models_weights(verb: str) -> None:
+def test_the_reported_auc_matches_scikit_learn(verb: str) -> None:
     strategy, values, context = STRATEGIES[verb], MemoryValues(), Context(Ranking(), 1)
     core = CheckedCore(strategy, First() if verb == "search" else make_quorum("full"))
     pool, rows, alive = InlinePool(3, make_executor(values, context)), list[Row](), set[Ref]()

@@ -74,7 +74,7 @@ def test_the_record_round_trips_after_its_folder_moves(final: FinalRecord, folde
     assert load_final(moved) == rooted(final, moved)
 
 
-def test_files_of_a_run_beside_it_move_with_it(tmp_path: Path) -> None:
+def test_paths_into_a_sibling_run_survive_moving_the_state_folder(tmp_path: Path) -> None:
     chain = tmp_path / "runs" / "r-1"
     chain.mkdir(parents=True)
     model = ModelFiles(tmp_path / "runs" / "r-1.2-merge" / "model.safetensors", "a:B", {}, Path("/elsewhere"))

@@ -62,7 +62,7 @@ def test_the_wasted_share_counts_undelivered_results(history: History) -> None:
     assert any(shares)  # the slow worker is late in some round
 
 
-def test_all_wasted_shares_together_are_the_goodput_from_the_first_round_to_the_last() -> None:
+def test_logged_result_counts_add_up_to_the_summarys_goodput() -> None:
     history = training(seed=1, faulty=False)
     gleaner = EntrySampler()
     entries = [entry for seen in history if (entry := gleaner.sample_entry(*seen))]

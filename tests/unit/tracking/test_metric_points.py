@@ -51,7 +51,7 @@ def test_a_round_of_no_duration_has_no_throughput() -> None:
     assert "wasted_share" not in keys
 
 
-def test_a_span_becomes_quantiles_of_all_workers_and_of_each() -> None:
+def test_a_span_gives_overall_and_per_worker_quantiles() -> None:
     workers = [WorkerSpan("worker-0", [0.1] * 99 + [0.3], 0), WorkerSpan("worker-1", [0.5] * 100, 40)]
     entry = Entry(10.0, [], [], 0, 0, Span(70, workers, {"lost worker": 2}))
     points = list(make_points(entry, STARTED_MS))

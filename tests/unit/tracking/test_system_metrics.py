@@ -13,7 +13,7 @@ from ripieno.orchestrator.tracking.system_metrics import SystemMonitor
 POINT = Point("system/cpu_utilization_percentage", 12.5, 1_700_000_000_000, 7)
 
 
-def test_processor_memory_disk_and_network_are_seen_under_mlflows_names() -> None:
+def test_system_metrics_use_mlflows_names() -> None:
     points = list(SystemMonitor(zero_ms=0).points())
     assert {
         "system/cpu_utilization_percentage",

@@ -61,7 +61,7 @@ def call_mlflow(tmp_path):
         mlflow.log_table({"n": [number]}, "tables/t.json")
 
 
-def test_mlflow_s_calls_reach_the_run(folder, tmp_path):
+def test_mlflow_calls_are_stored_in_the_run(folder, tmp_path):
     call_mlflow(tmp_path)
     assert (read(folder, "metrics"), read(folder, "step")) == ([{"a": 1.0, "b": 2.0}, {"c": 3.0}], [3, 0])
     assert (read(folder, "params"), read(folder, "tags")[0]) == ([{"p": "1"}], {"t": "x"})
@@ -147,7 +147,7 @@ def test_a_folder_is_logged_with_its_structure(folder, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["", ".", "/etc/a", "../a", "a/../../b", "a\0", "a\n", "x" * 300])
-def test_a_file_stays_inside_the_run_s_folder(folder, name):
+def test_an_artifact_stays_inside_the_run_folder(folder, name):
     with pytest.raises(ValueError, match="relative path"):
         log_text("x", name)
     assert not list(folder.iterdir())
@@ -170,7 +170,7 @@ def test_secrets_are_not_stored(folder, monkeypatch):
     assert not any("s3c" in file.name + file.read_text() for file in files)
 
 
-def test_a_record_that_a_kill_cut_short_costs_no_other(tmp_path):
+def test_a_truncated_record_does_not_corrupt_the_others(tmp_path):
     (tmp_path / RECORDS).write_text('{"params": {"a": "1"}}\n{"par')
     UserLog(tmp_path).add("worker-0", {"params": {"b": "2"}}, None)
     assert read(tmp_path, "params") == [{"a": "1"}, {"b": "2"}]

@@ -24,19 +24,19 @@ def test_messages_arrive_in_order_followed_by_none() -> None:
     assert inbox.take() == []
 
 
-def test_a_goodbye_without_a_timeout_leaves_no_time_to_wait() -> None:
+def test_pause_returns_false_after_a_goodbye_with_zero_timeout() -> None:
     inbox = Inbox(make_stream(Goodbye(FinalRecord("done"), 0.0)))
     drain(inbox)
     assert not inbox.pause(60.0)
 
 
-def test_after_a_goodbye_with_time_a_pause_is_short() -> None:
+def test_pause_returns_early_after_a_goodbye_with_a_timeout() -> None:
     inbox = Inbox(make_stream(Goodbye(FinalRecord("done"), 60.0)))
     drain(inbox)
     assert inbox.pause(60.0)
 
 
-def test_a_pause_ends_by_itself_while_the_connection_is_open() -> None:
+def test_pause_times_out_while_the_connection_is_open() -> None:
     read, write = os.pipe()
     with os.fdopen(read, "rb") as stream, os.fdopen(write, "wb") as line:
         inbox = Inbox(stream)

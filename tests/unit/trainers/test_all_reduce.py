@@ -110,7 +110,7 @@ def test_the_integer_mean_is_the_float64_mean_up_to_rounding(dtype, magnitude, e
     assert (found - expected).norm() <= error * expected.norm()
 
 
-def test_the_mean_has_the_bits_of_the_formula_and_leaves_the_gradients_for_another_attempt():
+def test_the_mean_matches_its_formula_and_does_not_modify_the_gradients():
     layout, weights = make_layout()
     values = draw_gradients(weights, 2)
     values[1]["unused"] = torch.tensor([1])
@@ -180,7 +180,7 @@ def test_buffers_that_keep_changing_have_the_same_bits_as_in_their_first_step(ho
     assert on_members(3, work) == [[fingerprint(alone(layout, weights, values).buffers) for values in steps]] * 3
 
 
-def test_bfloat16_on_the_wire_is_inexact_but_the_same_on_all_members():
+def test_a_bfloat16_exchange_is_inexact_but_equal_on_all_members():
     layout, weights = make_layout()
     values = draw_gradients(weights, 3)
     expected = alone(layout, weights, values).gradient

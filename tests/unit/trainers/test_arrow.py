@@ -246,7 +246,7 @@ def test_ragged_rows_need_a_custom_collate(tmp_path: Path) -> None:
     assert dataset[-1][0].tolist() == [4, 5, 6]
 
 
-def test_parquet_behind_a_link_is_known_by_its_content(tmp_path: Path) -> None:
+def test_a_symlinked_parquet_file_is_detected_by_content(tmp_path: Path) -> None:
     """The Hub's cache names files by their hash and links to them."""
     parquet(pa.table({"x": [1, 2]}), tmp_path / "2f1e", 1)
     (tmp_path / "x.parquet").symlink_to(tmp_path / "2f1e")
@@ -254,7 +254,7 @@ def test_parquet_behind_a_link_is_known_by_its_content(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("suffix", list(WRITERS))
-def test_a_file_cut_anywhere_is_refused(tmp_path: Path, suffix: str) -> None:
+def test_a_truncated_file_is_rejected(tmp_path: Path, suffix: str) -> None:
     file = tmp_path / f"x{suffix}"
     WRITERS[suffix](pa.table({"x": [1, 2, 3, 4], "s": ["a", "b", "c", "d"]}), file, 2)
     whole = file.read_bytes()

@@ -69,7 +69,7 @@ def test_a_candidate_equals_a_plain_training_loop_and_an_evaluation() -> None:
 
 
 @pytest.mark.parametrize("architecture", ["mlp", "cnn", "batch norm", "dropout"])
-def test_equal_questions_get_equal_answers_whatever_their_work_id(architecture: str) -> None:
+def test_results_do_not_depend_on_the_work_id(architecture: str) -> None:
     context = Context(Digits(), seed=3)
     model = {"architecture": architecture}
     first = candidate(context.for_work(5), model=model)
@@ -89,7 +89,7 @@ def test_shared_weights_are_unchanged(shared: Tensors) -> None:
     assert fingerprint(shared) == before
 
 
-def test_shared_weights_are_where_it_begins(shared: Tensors) -> None:
+def test_a_candidate_starts_from_the_shared_weights(shared: Tensors) -> None:
     context = Context(Searched(), seed=3)
     still = {"name": "sgd", "lr": 0.0}
     warm = candidate(context, shared, model=LARGEST, optimizer=still)
@@ -139,7 +139,7 @@ class Dies(Digits):
         return super().loss(model, batch) * (float("nan") if self.batches > 2 else 1.0)
 
 
-def test_steps_end_before_a_loss_that_is_not_finite() -> None:
+def test_training_stops_at_a_non_finite_loss() -> None:
     context = Context(Dies(), seed=3)
     model = context.new_model({})
     taken = take_steps(model, SGD, StepOptions(), BatchSequence(0, 0, 64, 10), context)
@@ -147,7 +147,7 @@ def test_steps_end_before_a_loss_that_is_not_finite() -> None:
     assert model.weights()[PARAMETERS].isfinite().all()
 
 
-def test_the_examples_task_is_shared_unchanged() -> None:
+def test_weight_sharing_works_with_the_unmodified_example_task() -> None:
     context = Context(FashionMnist(), seed=0)
     models = [{"width": width, "activation": act} for width in (16, 32, 64) for act in ("relu", "tanh")]
     outputs, metrics = run_kind("share", {}, {**SHARE, "models": models, "first_models": models}, context)

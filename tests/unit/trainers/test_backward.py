@@ -44,7 +44,7 @@ def test_one_micro_batch_is_the_batch_bit_for_bit() -> None:
 
 
 @pytest.mark.parametrize("precision", ["bfloat16", "float16"])
-def test_half_precision_is_near_and_its_gradients_stay_float32(precision: str) -> None:
+def test_mixed_precision_gradients_are_close_and_stay_float32(precision: str) -> None:
     whole, loss = gradient(Training("mlp"))
     half, half_loss = gradient(Training("mlp"), precision=precision, loss_scale=1024.0)
     assert half.dtype == torch.float32
@@ -142,7 +142,7 @@ def test_the_inner_optimizer_keeps_its_state() -> None:
     assert fingerprint(second["inner"]) != fingerprint(first["inner"])
 
 
-def test_one_local_step_of_sgd_and_a_plain_outer_step_is_a_step_along_the_mean_gradient() -> None:
+def test_one_local_sgd_step_equals_a_step_on_the_mean_gradient() -> None:
     """DiLoCo with H = 1."""
     inner, outer = {"name": "sgd", "lr": 0.1}, {"name": "sgd", "lr": 1.0}
     local, plain = Training("mlp", optimizer=outer, batch_size=20), Training("mlp", optimizer=inner, batch_size=20)
@@ -166,7 +166,7 @@ def knee(batch_size: int, **options: Any) -> float:
     return training.run("range_test", {"weights": training.weights}, params)[1]["knee"]
 
 
-def test_larger_batches_may_take_larger_steps() -> None:
+def test_the_range_test_finds_a_higher_rate_for_larger_batches() -> None:
     assert 1e-4 < knee(4) < knee(256) < 100.0
 
 

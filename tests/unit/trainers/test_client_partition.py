@@ -58,7 +58,7 @@ def partitions(draw: st.DrawFn) -> tuple[list[int], Partition]:
 
 
 @given(partitions())
-def test_every_sample_is_exactly_one_clients_and_each_has_the_minimum(case: tuple[list[int], Partition]) -> None:
+def test_each_sample_has_one_client_and_each_client_its_minimum(case: tuple[list[int], Partition]) -> None:
     labels, description = case
     parts = partition(description, labelled(labels))
     assert len(parts) == description.clients
@@ -82,7 +82,7 @@ def test_the_largest_client_donates_samples_and_the_first_wins_a_tie() -> None:
 
 
 @given(partitions())
-def test_equal_descriptions_give_equal_parts(case: tuple[list[int], Partition]) -> None:
+def test_equal_settings_give_equal_partitions(case: tuple[list[int], Partition]) -> None:
     labels, description = case
     one, other = (partition(description, labelled(labels)) for _ in range(2))
     assert all(torch.equal(part, again) for part, again in zip(one, other, strict=True))
@@ -113,7 +113,7 @@ def test_a_small_alpha_gives_few_classes_and_a_large_one_all_of_them(alpha: floa
     assert least < share < most
 
 
-def test_shards_give_a_client_few_classes_and_a_quantity_skew_all_of_them() -> None:
+def test_shards_skew_labels_and_quantity_skews_only_sizes() -> None:
     labels = torch.arange(10).repeat(600)
     sharded = count_client_labels(partition(Shards(20, 1, each=2), labelled(labels)), labels)
     assert sharded.count_nonzero(dim=1).max() <= 4
@@ -122,7 +122,7 @@ def test_shards_give_a_client_few_classes_and_a_quantity_skew_all_of_them() -> N
     assert skewed.sum(dim=1).max() > 3 * skewed.sum(dim=1).min()
 
 
-def test_a_column_may_take_the_place_of_the_classes() -> None:
+def test_a_partition_can_use_a_column_instead_of_labels() -> None:
     dataset = labelled([0] * 40)
     dataset.region = ["north", "south"] * 20  # type: ignore[attr-defined]
     parts = partition(Shards(2, 0, each=1, by="region"), dataset)
@@ -207,7 +207,7 @@ LABELLED = {
 
 
 @pytest.mark.parametrize("dataset", LABELLED.values(), ids=list(LABELLED))
-def test_labels_are_found_in(dataset: Dataset[Any]) -> None:
+def test_labels_are_read_from_each_dataset_type(dataset: Dataset[Any]) -> None:
     assert read_labels(dataset).tolist() == [7, 8]
 
 

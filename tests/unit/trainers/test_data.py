@@ -39,7 +39,7 @@ def test_an_array_is_read_row_by_row(file: Path) -> None:
     assert read_idx(file, dimensions=2).tolist() == [[0, 1, 2], [3, 4, 5]]
 
 
-def test_a_file_cut_anywhere_is_refused(file: Path) -> None:
+def test_a_truncated_file_is_rejected(file: Path) -> None:
     whole = file.read_bytes()
     for length in range(len(whole)):
         file.write_bytes(whole[:length])
@@ -161,7 +161,7 @@ def test_a_batch_equals_its_samples_collated(dataset: Dataset[Any]) -> None:
     assert torch.equal(targets, expected_targets)
 
 
-def test_a_batch_is_moved_whatever_its_form() -> None:
+def test_nested_and_packed_batches_are_moved_to_the_device() -> None:
     class Nested(Slow):
         def __getitem__(self, index: int) -> Any:
             return {"x": torch.ones(2), "pair": (torch.zeros(1), [torch.ones(1), "name"])}

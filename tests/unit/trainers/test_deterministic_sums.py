@@ -86,7 +86,7 @@ def test_norms_and_distances_are_those_of_float64(size: int) -> None:
 
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), float("-inf")])
-def test_one_number_that_is_not_finite_shows_in_the_norm(bad: float) -> None:
+def test_one_non_finite_element_makes_the_norm_non_finite(bad: float) -> None:
     tensor = torch.zeros(CHUNK + 7)
     tensor[CHUNK + 3] = bad
     assert not squared_norm(tensor) < float("inf")
@@ -94,7 +94,7 @@ def test_one_number_that_is_not_finite_shows_in_the_norm(bad: float) -> None:
 
 
 @pytest.mark.parametrize("magnitude", [0.0, 1e-30, 1e-12, 1.0, 1e30])
-def test_a_rough_norm_has_five_digits_at_any_magnitude(magnitude: float) -> None:
+def test_an_approximate_norm_is_accurate_to_five_digits(magnitude: float) -> None:
     tensor = normal(3 * CHUNK + 5, 0) * magnitude
     assert squared_norm(tensor, rough=True) == pytest.approx(squared_norm(tensor), rel=1e-5, abs=0)
 

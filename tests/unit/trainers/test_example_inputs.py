@@ -66,7 +66,7 @@ CALL_STYLES: dict[str, tuple[Any, Callable[[nn.Module, Any], Any]]] = {
 
 
 @pytest.mark.parametrize("style", CALL_STYLES)
-def test_a_kept_call_is_the_tasks_own(style: str, tmp_path: Path) -> None:
+def test_a_saved_call_reproduces_the_tasks_forward_call(style: str, tmp_path: Path) -> None:
     batch, call = CALL_STYLES[style]
     model = Net().train()
     received: list[Tensor] = []
@@ -97,7 +97,7 @@ def test_if_only_a_submodule_is_called_the_model_takes_the_first_tensor() -> Non
         (IMAGE, lambda model, batch: model(Split.TRAIN, {1, 2}), "x1 has the type set"),
     ],
 )
-def test_why_a_call_is_not_known_is_kept_in_its_place(
+def test_the_reason_for_an_unrecorded_call_is_saved(
     batch: Any, call: Callable[[nn.Module, Any], Any], why: str, tmp_path: Path
 ) -> None:
     with pytest.raises(CallUnknown, match=why) as unknown:
@@ -113,7 +113,7 @@ def test_a_file_with_only_tensors_reports_that_no_call_was_recorded(tmp_path: Pa
         load_call(tmp_path / "example")
 
 
-def test_shared_and_strided_tensors_are_kept_each_for_itself(tmp_path: Path) -> None:
+def test_shared_and_strided_tensors_round_trip(tmp_path: Path) -> None:
     save_call(Call((TOKENS.T, TOKENS[:, 1:]), {"again": TOKENS}), tmp_path / "example")
     args, kwargs = load_call(tmp_path / "example")
     assert torch.equal(args[0], TOKENS.T)

@@ -25,7 +25,7 @@ def test_exceptions_in_user_code_do_not_exit_the_process(raised: str, monkeypatc
     assert not is_shutdown_request(caught.value)
 
 
-def test_an_exception_by_a_handler_of_signals_is_meant() -> None:
+def test_an_exception_from_a_signal_handler_is_a_shutdown_request() -> None:
     before = signal.signal(signal.SIGINT, end_command)
     try:
         with pytest.raises(KeyboardInterrupt) as interrupted:

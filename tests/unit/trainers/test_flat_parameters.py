@@ -37,14 +37,14 @@ def test_tied_parameters_are_stored_once() -> None:
     assert flat.module.get_parameter("head.weight") is flat.module.get_parameter("embedding.weight")
 
 
-def test_the_state_of_the_weights_is_the_models_state_dict() -> None:
+def test_to_state_dict_matches_the_modules_state_dict() -> None:
     flat = FlatModel(Tied(), CPU)
     state = flat.layout.to_state_dict(flat.weights())
     assert state.keys() == {"embedding.weight", "head.weight", "scale"}
     assert fingerprint(state) == fingerprint(flat.module.state_dict())
 
 
-def test_a_state_dict_and_its_flat_value_are_each_others_inverse() -> None:
+def test_a_state_dict_round_trips_through_flat_weights() -> None:
     model = FlatModel(Tied(), CPU)
     layout, weights = model.layout, model.weights()
     assert fingerprint(layout.flatten_state(model.module.state_dict())) == fingerprint(weights)
@@ -70,7 +70,7 @@ def test_weights_loaded_are_the_weights_read_back(make: type[nn.Module]) -> None
     assert fingerprint(target.module.state_dict()) == fingerprint(source.module.state_dict())
 
 
-def test_an_unflattened_model_has_storages_of_its_own() -> None:
+def test_an_unflattened_model_does_not_alias_the_flat_weights() -> None:
     weights = FlatModel(Tied(), CPU).weights()
     module = unflatten(Tied(), weights)
     before = fingerprint(weights)
@@ -79,7 +79,7 @@ def test_an_unflattened_model_has_storages_of_its_own() -> None:
     assert fingerprint(weights) == before
 
 
-def test_the_gradient_has_the_parameters_places_and_zeros_where_the_loss_did_not_look() -> None:
+def test_the_flat_gradient_is_zero_for_unused_parameters() -> None:
     model = nn.ModuleList([nn.Linear(2, 3), nn.Linear(3, 2), nn.Linear(1, 1)])
     flat = FlatModel(model, CPU)
     model[1](torch.ones(1, 3)).sum().backward()
@@ -89,7 +89,7 @@ def test_the_gradient_has_the_parameters_places_and_zeros_where_the_loss_did_not
     assert all(parameter.grad is None for parameter in model.parameters())
 
 
-def test_a_frozen_parameter_is_in_no_gradient_and_in_no_weights_but_as_a_hash() -> None:
+def test_a_frozen_parameter_has_no_gradient_and_is_stored_as_a_hash() -> None:
     model = nn.Linear(2, 1)
     model.weight.requires_grad_(False)
     flat = FlatModel(model, CPU)
@@ -100,7 +100,7 @@ def test_a_frozen_parameter_is_in_no_gradient_and_in_no_weights_but_as_a_hash() 
     assert fingerprint(state) == fingerprint(model.state_dict())
 
 
-def test_a_given_frozen_parameter_is_sent_with_the_hash() -> None:
+def test_a_pretrained_frozen_parameter_is_sent_with_its_hash() -> None:
     def build(start: float) -> FlatModel:
         model = nn.Linear(2, 1)
         nn.init.constant_(model.weight, start)
@@ -158,7 +158,7 @@ def test_a_sparse_gradient_is_refused_by_name() -> None:
         flat.take_gradient()
 
 
-def test_weights_without_a_buffer_are_refused() -> None:
+def test_weights_with_a_missing_or_mismatched_tensor_are_rejected() -> None:
     flat = FlatModel(Tied(), CPU)
     with pytest.raises(WeightsMismatch, match=r"buffer\.scale"):
         flat.load({PARAMETERS: torch.zeros(28)})

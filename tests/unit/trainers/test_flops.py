@@ -50,7 +50,7 @@ class Words(Digits):
         )
 
 
-def test_a_gpu_is_known_by_whole_words_of_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_names_are_matched_by_whole_words(monkeypatch: pytest.MonkeyPatch) -> None:
     names = iter(["NVIDIA A100-SXM4-80GB", "NVIDIA L4", "NVIDIA L40", "NVIDIA A10G"])
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: next(names))
     assert [get_peak_flops(torch.device("cuda")) for _ in range(4)] == [312e12, 121e12, 0, 0]

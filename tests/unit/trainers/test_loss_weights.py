@@ -90,7 +90,7 @@ def plain(task: Task, indices: Tensor) -> tuple[Tensor, float, float]:
 
 @pytest.mark.parametrize("task", TASKS)
 @pytest.mark.parametrize("size", [1, 2, 3, 13, 38, 39])
-def test_micro_batches_are_the_large_batch_but_for_rounding(task: Task, size: int) -> None:
+def test_micro_batches_match_the_large_batch_up_to_rounding(task: Task, size: int) -> None:
     params = {"epoch": 0, "block": 0, "batch_size": SAMPLES, "micro_batch_size": size}
     outputs, metrics = run(task, "gradient", {"weights": first(task)["weights"]}, **params)
     gradient, loss, tokens = plain(task, context_of(task).order(0))
@@ -163,7 +163,7 @@ def test_federated_averaging_of_one_step_each_is_a_step_along_the_large_batch(ta
 
 
 @pytest.mark.parametrize("task", TASKS)
-def test_batches_in_which_nothing_counts_change_nothing(task: Task) -> None:
+def test_zero_weight_batches_change_nothing(task: Task) -> None:
     _, tags = context_of(task).batch(Split.TRAIN, torch.arange(SAMPLES))
     empty = int((tags == -100).all(dim=1).nonzero()[0])
     block = context_of(task).order(0).tolist().index(empty)
@@ -202,7 +202,7 @@ def test_a_trials_loss_and_steps_are_a_plain_loops(task: Task) -> None:
 
 @pytest.mark.parametrize("task", TASKS)
 @pytest.mark.parametrize(("batch", "cut"), [(1, 7), (7, 39), (40, 1), (39, 20)])
-def test_an_evaluation_is_a_mean_over_the_tokens_however_it_is_cut(task: Task, batch: int, cut: int) -> None:
+def test_evaluation_is_a_token_mean_for_any_batching(task: Task, batch: int, cut: int) -> None:
     context = replace(context_of(task), evaluation_batch=batch)
     inputs, parts = {"weights": first(task)["weights"]}, ((0, cut), (cut, SAMPLES - cut))
     answers = [

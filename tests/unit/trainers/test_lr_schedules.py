@@ -127,7 +127,7 @@ def test_a_finished_schedule_keeps_its_last_value() -> None:
         ({"name": "ExponentialLR", "gamma": 1e60}, 9, "inf after 6 steps"),
     ],
 )
-def test_a_schedule_is_run_through_before_the_run(settings: Mapping[str, Any], steps: int, message: str) -> None:
+def test_a_schedule_is_dry_run_for_all_its_steps(settings: Mapping[str, Any], steps: int, message: str) -> None:
     with pytest.raises(ScheduleInvalid, match=message):
         check_schedule(settings, SGD, steps)
 
@@ -142,7 +142,7 @@ def test_every_schedule_of_torch_is_known() -> None:
 
 
 @given(decay=st.floats(0.01, 0.99), values=st.lists(st.floats(-10, 10), min_size=2, max_size=6))
-def test_the_exponential_average_is_the_sum_with_falling_weights(decay: float, values: list[float]) -> None:
+def test_ema_matches_its_closed_form(decay: float, values: list[float]) -> None:
     average: Tensors = {PARAMETERS: torch.tensor([values[0]], dtype=torch.float64)}
     for value in values[1:]:
         average = update_ema({PARAMETERS: torch.tensor([value], dtype=torch.float64)}, average, decay)
@@ -151,7 +151,7 @@ def test_the_exponential_average_is_the_sum_with_falling_weights(decay: float, v
     assert average[PARAMETERS].item() == pytest.approx(expected, abs=1e-9)
 
 
-def test_averages_take_counts_from_the_newest() -> None:
+def test_averages_take_integer_buffers_from_the_newest_weights() -> None:
     old = {"buffer.n": torch.tensor(3), PARAMETERS: torch.tensor([1.0])}
     new = {"buffer.n": torch.tensor(8), PARAMETERS: torch.tensor([3.0])}
     assert average_versions([old, new]) == {"buffer.n": torch.tensor(8), PARAMETERS: torch.tensor([2.0])}

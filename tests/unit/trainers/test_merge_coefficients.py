@@ -79,7 +79,7 @@ def test_coefficients_start_at_the_sample_weighted_mean(seed: int, samples: list
 
 
 @given(st.integers(0, 10**6), samples_of, st.floats(0.001, 3.0))
-def test_the_shares_are_a_distribution_and_the_scale_stays_within_its_limit(
+def test_coefficients_stay_on_the_simplex_and_the_scale_within_its_limit(
     seed: int, samples: list[float], lr: float
 ) -> None:
     weights, batch = models(seed, len(samples)), normal(seed + 1, SIZE)
@@ -121,7 +121,7 @@ def test_fixed_coefficients_keep_their_initial_values(which: Learn) -> None:
     assert unmoved == (which == "gamma")
 
 
-def test_a_model_that_only_harms_loses_its_share() -> None:
+def test_a_harmful_model_gets_a_near_zero_coefficient() -> None:
     target = normal(5, SIZE)
 
     @dataclass
@@ -139,7 +139,7 @@ def test_a_model_that_only_harms_loses_its_share() -> None:
 
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf")])
-def test_learning_ends_at_the_first_number_that_is_not_finite(bad: float) -> None:
+def test_learning_stops_at_the_first_non_finite_value(bad: float) -> None:
     batch = normal(1, SIZE)
 
     @dataclass
@@ -173,7 +173,7 @@ def test_weights_that_cannot_be_scored_are_not_kept() -> None:
     assert learned.after == learned.before
 
 
-def test_equal_questions_get_equal_bits() -> None:
+def test_learning_is_deterministic() -> None:
     batch = normal(1, SIZE, dtype=torch.float32)
     weights = models(0, 20, torch.float32)
     learned = [

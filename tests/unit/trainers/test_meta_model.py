@@ -54,7 +54,7 @@ def every_size(monkeypatch):
     monkeypatch.setattr(meta_device_model, "MIN_META_ELEMENTS", 2)
 
 
-def test_ties_and_constants_are_kept(every_size):
+def test_tied_weights_and_constant_buffers_are_kept(every_size):
     model = meta_device_model.build_on_meta(Built(tie), {}, 0)
     assert all(parameter.is_meta for parameter in model.parameters())
     assert model[0].weight is model[1].weight
@@ -63,7 +63,7 @@ def test_ties_and_constants_are_kept(every_size):
 
 
 @pytest.mark.parametrize("name", UNSUITABLE)
-def test_a_model_that_would_differ_is_refused_and_the_task_is_unchanged(every_size, name):
+def test_an_unsuitable_model_is_rejected_and_the_task_is_unchanged(every_size, name):
     task = Built(UNSUITABLE[name])
     assert isinstance(meta_device_model.build_on_meta(task, {}, 0), str)
     assert vars(task).keys() == {"change"}
@@ -75,7 +75,7 @@ def test_a_small_model_is_built_as_usual():
     assert meta_device_model.build_on_meta(Built(UNSUITABLE["value"]), {}, 3).norm == expected.norm
 
 
-def test_copies_of_a_layer_that_was_built_as_usual_take_no_memory(every_size, monkeypatch):
+def test_copies_of_a_materialized_layer_are_on_the_meta_device(every_size, monkeypatch):
     monkeypatch.setattr(meta_device_model, "REAL_BYTES", 160)
     model = meta_device_model.build_on_meta(Built(lambda model, task: model.append(deepcopy(model[0]))), {}, 0)
     assert [layer.weight.is_meta for layer in model] == [False, False, True]

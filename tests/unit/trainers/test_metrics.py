@@ -137,7 +137,7 @@ def test_whole_split_metrics_equal_scikit_learns(batch: int, parts: int) -> None
     assert metrics == pytest.approx(expected, rel=1e-6)
 
 
-def test_an_evaluation_in_half_precision_is_near() -> None:
+def test_half_precision_evaluation_is_close_to_float32() -> None:
     params = {"model": {}, "split": "test", "start": 0, "count": SAMPLES}
     exact, half = (
         run_kind(

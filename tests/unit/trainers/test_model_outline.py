@@ -45,7 +45,7 @@ def make_context(task, sharded):
 
 @pytest.mark.parametrize("frozen", [False, True])
 @pytest.mark.parametrize(("task", "started"), [(Layers, False), (Layers, True), (Partial, True)])
-def test_the_same_weights_and_file_as_without_sharding(task, started, frozen, monkeypatch):
+def test_weights_and_model_file_equal_those_without_sharding(task, started, frozen, monkeypatch):
     monkeypatch.setattr(meta_device_model, "REAL_BYTES", 0)
     torch.manual_seed(0)
     inputs = {"given": task().model().state_dict()} if started else {}
@@ -58,7 +58,7 @@ def test_the_same_weights_and_file_as_without_sharding(task, started, frozen, mo
     assert results[0] == results[1]
 
 
-def test_large_parameters_are_in_files_that_leave_nothing_behind(tmp_path, monkeypatch):
+def test_large_parameters_are_mapped_from_unlinked_files(tmp_path, monkeypatch):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     model = build_on_disk(Layers(), {}, 0)
     mapped = [line for line in Path("/proc/self/maps").read_text().splitlines() if str(tmp_path) in line]

@@ -42,7 +42,7 @@ def test_init_counts_parameters_and_samples() -> None:
     }
 
 
-def test_an_evaluation_of_drawn_samples_is_of_a_fair_part_of_the_split() -> None:
+def test_subset_evaluation_uses_a_nested_random_sample() -> None:
     training = Training("mlp")
     context = Context(Digits(), seed=1)
     drawn = context.sample_subset(Split.TEST, 100)
@@ -59,7 +59,7 @@ def test_an_evaluation_of_drawn_samples_is_of_a_fair_part_of_the_split() -> None
     assert isclose(0.6 * parts[0]["accuracy"] + 0.4 * parts[1]["accuracy"], float(right), rel_tol=1e-6)
 
 
-def test_cosines_compare_the_deltas() -> None:
+def test_cosine_similarities_are_between_task_vectors() -> None:
     base, *others = torch.randn(4, 300, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
     inputs = {"base": {PARAMETERS: base}, **{f"source.{i}": {PARAMETERS: other} for i, other in enumerate(others)}}
     context = Context(Digits(), seed=1)
@@ -83,7 +83,7 @@ def test_another_seed_gives_other_weights() -> None:
 
 
 @pytest.mark.parametrize("architecture", ALL)
-def test_no_kind_modifies_its_inputs(architecture: str) -> None:
+def test_no_operation_modifies_its_inputs(architecture: str) -> None:
     training = Training(architecture, clip_norm=0.01)
     for block in range(2):  # in the second step the optimizer has a state
         training.weights, training.state = read_only(training.weights), read_only(training.state)
@@ -98,7 +98,7 @@ def test_no_kind_modifies_its_inputs(architecture: str) -> None:
 
 
 @pytest.mark.parametrize("architecture", ALL)
-def test_outputs_are_the_callers_for_ever(architecture: str) -> None:
+def test_later_work_does_not_modify_earlier_outputs(architecture: str) -> None:
     training = Training(architecture)
     gradient, _ = training.gradient(0, 0)
     outputs, _ = training.aggregate({1: gradient}, [64.0], {}, keep_mean=True)
@@ -322,7 +322,7 @@ def test_an_optimizer_that_does_not_suit_the_model_is_refused_at_init() -> None:
         Training("mlp", {"name": "muon", "lr": 0.1})
 
 
-def test_an_unknown_kind_is_refused_with_the_nearest() -> None:
+def test_an_unknown_operation_suggests_the_nearest_name() -> None:
     with pytest.raises(KindUnknown, match="did you mean 'gradient'"):
         run_kind("gradiant", {}, {}, Context(Digits(), seed=0))
 

@@ -47,7 +47,7 @@ def model_for(name: str) -> nn.Module:
 
 @pytest.mark.parametrize("name", SUPPORTED)
 @given(steps=st.integers(1, 5), seed=st.integers(0, 1000), data=st.data())
-def test_k_functional_steps_equal_k_live_ones(name: str, steps: int, seed: int, data: st.DataObject) -> None:
+def test_functional_steps_equal_a_stateful_optimizers(name: str, steps: int, seed: int, data: st.DataObject) -> None:
     options = {"lr": 0.1, **data.draw(st.sampled_from(OPTIONS.get(name, [{}])))}
     clip_norm = data.draw(st.sampled_from([None, 0.5]))
     generator = torch.Generator().manual_seed(seed)
@@ -101,9 +101,7 @@ def test_yogi_takes_the_steps_of_its_paper() -> None:
 
 @pytest.mark.parametrize("name", SUPPORTED)
 @given(data=st.data())
-def test_a_parameter_without_a_gradient_is_left_alone_as_the_live_optimizer_leaves_it(
-    name: str, data: st.DataObject
-) -> None:
+def test_a_parameter_without_a_gradient_is_skipped_as_in_torch(name: str, data: st.DataObject) -> None:
     decay = {} if name == "rprop" else {"weight_decay": 0.1}
     options = {"lr": 0.1, **decay, **({"momentum": 0.9} if name in {"sgd", "rmsprop"} else {})}
     clip_norm = data.draw(st.sampled_from([None, 0.5]))
@@ -153,7 +151,7 @@ LION = "tests.support.custom_optimizers:Lion"
 
 
 @pytest.mark.parametrize("differences", [{"name": "muon", "lr": 0.02, "weight_decay": 0.1}, {"name": LION, "lr": 0.01}])
-def test_parameters_with_an_optimizer_of_their_own_take_its_steps(differences: dict[str, Any]) -> None:
+def test_a_parameter_group_can_have_its_own_optimizer(differences: dict[str, Any]) -> None:
     """They equal two live optimizers, and a schedule changes only their learning rate."""
     torch.manual_seed(0)
     live = nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 2))
@@ -190,14 +188,14 @@ def test_overlapping_groups_combine_their_options() -> None:
     assert [options[id(parameter)] for parameter in model.trained.values()] == expected
 
 
-def test_a_schedule_changes_a_learning_rate_of_its_own_in_proportion() -> None:
+def test_a_schedule_scales_per_group_learning_rates() -> None:
     model = FlatModel(nn.Linear(2, 2), torch.device("cpu"))
     optimizer = model.optimizer({"name": "sgd", "lr": 0.1, "groups": [{"match": "bias", "lr": 0.2, "momentum": 0.5}]})
     set_options(optimizer, {"lr": 0.05, "momentum": 0.9})
     assert [(group["lr"], group["momentum"]) for group in optimizer.param_groups] == [(0.05, 0.9), (0.1, 0.5)]
 
 
-def test_one_stepper_serves_any_state_in_any_order() -> None:
+def test_a_stepper_keeps_no_state_between_calls() -> None:
     """The engine may redo an old step between two new ones."""
     model = FlatModel(nn.Linear(3, 2), torch.device("cpu"))
     stepper = Stepper(model.layout, {"name": "adam", "lr": 0.1})
@@ -229,7 +227,7 @@ def test_optimizer_state_does_not_depend_on_the_number_of_cores(name: str, monke
 
 
 @pytest.mark.parametrize("name", sorted(ELEMENTWISE))
-def test_many_parameters_are_one_to_an_optimizer_that_moves_each_number_by_itself(name: str) -> None:
+def test_elementwise_optimizers_step_the_parameters_as_one_tensor(name: str) -> None:
     layers = [nn.Linear(3, 3) for _ in range(4)]
     layers[0].requires_grad_(False)
     model = FlatModel(nn.Sequential(*layers), torch.device("cpu"))
@@ -289,7 +287,7 @@ def test_unusable_optimizers_are_rejected_before_start(given_settings: dict[str,
     assert raised.match(pattern)
 
 
-def test_a_step_that_raised_leaves_nothing_to_the_next() -> None:
+def test_a_failed_step_does_not_affect_the_next() -> None:
     layout = Layout.from_module(nn.Linear(3, 2))
     settings = {"name": "adam", "lr": 0.1}
     gradient = torch.arange(8.0)

@@ -64,7 +64,7 @@ def test_four_workers_equal_one_of_four_times_the_batch_to_rounding(architecture
     assert difference.norm() <= 1e-6 * expected.norm()
 
 
-def test_an_epochs_last_gradients_weigh_by_their_samples() -> None:
+def test_a_short_last_batch_is_weighted_by_its_size() -> None:
     """1,300 samples are 40 blocks of 32 and one of 20: blocks 39 and 40 hold 52 samples."""
     training = Training("mlp", batch_size=32)
     (full, of_full), (short, of_short) = training.gradient(0, 39), training.gradient(0, 40)
@@ -84,13 +84,13 @@ def test_equal_work_gives_equal_bits_whatever_the_process_did_before(architectur
     assert fingerprint(used.gradient(1, 2)[0]) == fingerprint(fresh.gradient(1, 2)[0])
 
 
-def test_another_work_drops_other_units() -> None:
+def test_dropout_masks_differ_between_work_items() -> None:
     training = Training("dropout")
     one, other = training.gradient(0, 0)[0], training.gradient(0, 0)[0]
     assert fingerprint(one) != fingerprint(other)
 
 
-def test_work_given_another_items_rng_id_drops_the_same_units() -> None:
+def test_equal_rng_ids_give_equal_dropout_masks() -> None:
     training = Training("dropout")
     params = {"epoch": 0, "block": 0, "batch_size": 64}
     one, (other, _) = training.gradient(0, 0)[0], training.run("gradient", {"weights": training.weights}, params)
@@ -99,7 +99,7 @@ def test_work_given_another_items_rng_id_drops_the_same_units() -> None:
     assert fingerprint(again["gradient"]) == fingerprint(one) != fingerprint(other["gradient"])
 
 
-def test_work_leaves_the_callers_random_numbers_alone() -> None:
+def test_work_preserves_the_callers_rng_state() -> None:
     def draw(between: bool) -> Tensor:
         training = Training("dropout")
         torch.manual_seed(11)

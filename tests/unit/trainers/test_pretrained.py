@@ -54,6 +54,6 @@ def test_merge_sources_are_loaded_unchanged() -> None:
     assert all(torch.equal(tensor, given[name]) for name, tensor in ours.items())
 
 
-def test_a_part_that_the_model_does_not_have_is_refused() -> None:
+def test_an_unexpected_tensor_is_rejected() -> None:
     with pytest.raises(WeightsMismatch, match=r"encoder\.weight"):
         initialize(UnknownTensor(), trained(4))

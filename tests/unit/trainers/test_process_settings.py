@@ -69,14 +69,14 @@ def test_all_public_names_exist() -> None:
     assert trainers.__all__ == sorted(trainers.__all__, key=lambda name: (not name.isupper(), name[0].islower(), name))
 
 
-def test_the_machines_description_is_json_and_knows_the_threads() -> None:
+def test_machine_info_is_json_and_includes_the_thread_count() -> None:
     make_deterministic(threads=1)
     described = json.loads(json.dumps(machine(torch.device("cpu"))))
     assert described["threads"] == 1
     assert described["torch"] == torch.__version__
 
 
-def test_an_operation_that_is_not_repeatable_may_not_run() -> None:
+def test_make_deterministic_enables_deterministic_algorithms() -> None:
     make_deterministic(threads=1)
     assert torch.are_deterministic_algorithms_enabled()
 

@@ -32,7 +32,7 @@ def test_half_precision_rounding_equals_numpys(values: list[float]) -> None:
 
 
 @given(st.integers(0x0001, 0x7F7E), st.sampled_from([0, 0.25, 0.5, 0.75]), offsets, st.sampled_from([-1, 1]))
-def test_bfloat16_is_the_nearest_and_of_two_the_even_one(code: int, share: float, offset: float, sign: int) -> None:
+def test_bfloat16_rounds_to_nearest_with_ties_to_even(code: int, share: float, offset: float, sign: int) -> None:
     low, high = (Fraction(float(torch.tensor(n, dtype=torch.int16).view(torch.bfloat16))) for n in (code, code + 1))
     wide = float(low + (high - low) * (Fraction(share) + Fraction(offset)))
     below, above = Fraction(wide) - low, high - Fraction(wide)

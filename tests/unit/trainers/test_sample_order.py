@@ -47,7 +47,7 @@ def test_an_epoch_equals_torchs_sampler_and_balances_classes() -> None:
     assert 0.4 < CLASSES[order].float().mean() < 0.6
 
 
-def test_gradients_are_of_its_samples() -> None:
+def test_gradients_follow_the_custom_order() -> None:
     context = Context(Balanced(), SEED)
     weights = run_kind("init", {}, {"model": {}}, context)[0]["weights"]
     params = {"model": {}, "epoch": 2, "block": 5, "batch_size": 10}
@@ -83,7 +83,7 @@ def test_a_client_draws_from_its_own_samples() -> None:
     assert 0.3 < torch.cat([targets for _, targets in batches]).float().mean() < 0.7
 
 
-def test_the_orders_of_two_epochs_are_kept_while_one_follows_the_other() -> None:
+def test_the_orders_of_two_consecutive_epochs_are_cached() -> None:
     context = Context(Balanced(), SEED)
     assert context.order(6) is context.order(6)
     last = context.order(6)

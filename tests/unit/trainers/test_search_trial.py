@@ -55,7 +55,7 @@ def bits(outputs: dict[str, Tensors]) -> dict[str, str]:
     return {name: fingerprint(value) for name, value in outputs.items()}
 
 
-def test_the_last_segment_puts_out_the_same_weights_and_nothing_to_train_on_with() -> None:
+def test_the_last_segment_outputs_weights_without_optimizer_state() -> None:
     (whole, _), (last, _) = segment(0.0, 0.5), segment(0.0, 0.5, last=True)
     assert bits(last) == {"weights": bits(whole)["weights"]}
 
@@ -96,7 +96,7 @@ def test_a_segment_is_an_ordinary_loop_over_the_trials_own_order() -> None:
     assert metrics["samples"] == 1300
 
 
-def test_trials_share_their_first_weights_and_confirming_runs_have_others() -> None:
+def test_trials_share_initial_weights_and_confirmation_runs_do_not() -> None:
     nearly_nothing = {"optimizer": {"name": "sgd", "lr": 1e-30}}
     firsts = [
         segment(0, 0.1, number=number, first=first, **nearly_nothing)[0]["weights"][PARAMETERS]
@@ -157,7 +157,7 @@ def test_a_trial_that_diverges_is_a_result_without_a_checkpoint() -> None:
     assert again
 
 
-def test_a_model_that_does_not_fit_is_a_result_too() -> None:
+def test_out_of_memory_is_reported_as_a_result() -> None:
     class Huge(Digits):
         def loss(self, model: nn.Module, batch: Any) -> torch.Tensor:
             raise torch.OutOfMemoryError("CUDA out of memory")
@@ -165,7 +165,7 @@ def test_a_model_that_does_not_fit_is_a_result_too() -> None:
     assert segment(0, 1, context=Context(Huge(), seed=3)) == ({}, {"out_of_memory": 1})
 
 
-def test_a_last_step_that_blows_up_is_diverged_though_no_training_loss_showed_it() -> None:
+def test_divergence_in_the_last_step_is_detected_by_validation() -> None:
     outputs, metrics = segment(0, 1 / 21, optimizer={"name": "sgd", "lr": 3e38}, metric="loss")
     assert outputs == {}
     assert metrics.keys() == {"diverged", "samples", "validation_loss"}

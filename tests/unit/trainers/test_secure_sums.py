@@ -59,7 +59,7 @@ def test_masked_values_look_random_and_differ_each_time() -> None:
         assert float((bits.double().mean(0) - 0.5).abs().max()) < 5 * 0.5 / 100_000**0.5
 
 
-def test_a_sum_is_opened_once_and_for_more_than_half_only() -> None:
+def test_shares_are_revealed_once_and_only_for_a_majority() -> None:
     parties, _, _ = hidden(SITES, SITES)
     all_sites = frozenset(SITES)
     with pytest.raises(SecureSumRefused, match=r"3 sites.* at least 4 "):

@@ -67,7 +67,7 @@ def test_an_epoch_has_every_sample_once_and_reads_every_part_once() -> None:
     assert noted.read[-2:] == before
 
 
-def test_a_part_that_ends_early_is_named() -> None:
+def test_a_truncated_shard_is_named() -> None:
     shards = Shards(["a.jsonl", "b.jsonl"], lambda _: iter(range(7)), 8)
     with pytest.raises(DataInvalid, match=r"part 1 \(b\.jsonl\).* 7 .* 8"):
         shards[8]

@@ -115,9 +115,7 @@ def test_the_largest_architecture_gets_the_shared_weights_themselves() -> None:
 
 
 @given(architectures)
-def test_a_parameter_is_the_leading_part_of_the_shared_one_and_a_kernel_its_middle(
-    shared: Tensors, arguments: dict[str, int]
-) -> None:
+def test_parameters_are_leading_slices_and_kernels_are_center_crops(shared: Tensors, arguments: dict[str, int]) -> None:
     state = with_shared(flat_model(**arguments), shared).module.state_dict()
     shared = by_name(shared)
     width, crop = arguments["width"], (KERNELS[-1] - arguments["kernel"]) // 2
@@ -290,7 +288,7 @@ def test_a_sliced_convolution_is_its_leading_channels_and_the_middle_of_its_kern
     assert not outside.any()
 
 
-def test_a_block_that_is_skipped_returns_its_input_itself_and_no_gradient() -> None:
+def test_a_skipped_block_is_the_identity_and_gets_no_gradient() -> None:
     layer = Skippable(nn.Linear(4, 4))
     x = torch.randn(2, 4, requires_grad=True)
     assert layer(x, on=False) is x
@@ -319,7 +317,7 @@ def test_only_the_chosen_block_is_computed() -> None:
 # -- statistics -----------------------------------------------------------------------------------------------------
 
 
-def test_statistics_settle_at_the_mean_over_the_batches() -> None:
+def test_recomputed_batch_norm_statistics_are_the_mean_over_batches() -> None:
     module = nn.Sequential(nn.Flatten(), nn.BatchNorm1d(64, momentum=0.3), nn.Linear(64, 10))
     norm = module[1]
     assert isinstance(norm, nn.BatchNorm1d)
@@ -398,7 +396,7 @@ def test_an_architecture_that_diverges_is_left_out() -> None:
     assert fingerprint(stepped) == fingerprint(made)
 
 
-def test_sharing_learns() -> None:
+def test_training_the_shared_weights_lowers_the_loss() -> None:
     context = Context(Searched(), seed=3)
     weights, first = share({}, context, models=EVERY[::9], steps=15)
     for epoch in range(1, 4):

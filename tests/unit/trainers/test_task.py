@@ -80,7 +80,7 @@ def test_if_accuracy_does_not_apply_the_default_metric_is_the_loss(task: Digits,
 
 @pytest.mark.parametrize("task", [Digits(), Doubled()])
 @pytest.mark.parametrize("shape", [(9,), (9, 2), (9, 2, 4)])
-def test_a_target_that_is_ignored_is_neither_right_nor_wrong(task: Digits, shape: tuple[int, ...]) -> None:
+def test_ignored_targets_are_excluded_from_accuracy(task: Digits, shape: tuple[int, ...]) -> None:
     torch.manual_seed(1)
     outputs = torch.rand(shape[0], 3, *shape[1:])
     targets = torch.randint(3, shape)

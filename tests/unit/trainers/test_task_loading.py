@@ -53,7 +53,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
         del sys.modules[name]
 
 
-def test_a_task_is_found_where_python_looks() -> None:
+def test_a_task_is_found_on_sys_path() -> None:
     assert type(load_task("house_of_tasks.good:Complete")).__name__ == "Complete"
 
 
@@ -103,9 +103,7 @@ def test_an_invalid_task_path_is_rejected(given: str, fragment: str) -> None:
     assert fragment in str(raised.value)
 
 
-def test_a_module_that_is_missing_was_looked_for_in_the_users_folders(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_missing_module_error_lists_the_searched_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pythons = [folder for folder in sys.path if folder.startswith(sysconfig.get_path("stdlib"))]
     monkeypatch.setattr(sys, "path", ["/usr/bin", *pythons, str(tmp_path)])
     with pytest.raises(TaskInvalid, match=f"'mouse' in {tmp_path} or"):

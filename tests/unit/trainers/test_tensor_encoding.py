@@ -75,9 +75,7 @@ def test_a_truncated_value_is_damaged(value: dict[str, Tensor], data: st.DataObj
 
 
 @given(values, st.data())
-def test_any_other_bytes_decode_or_are_damaged_and_nothing_else_happens(
-    value: dict[str, Tensor], data: st.DataObject
-) -> None:
+def test_corrupted_bytes_decode_or_raise_value_damaged(value: dict[str, Tensor], data: st.DataObject) -> None:
     damaged = bytearray(encoded(value))
     for _ in range(data.draw(st.integers(1, 4))):
         damaged[data.draw(st.integers(0, len(damaged) - 1))] = data.draw(st.integers(0, 255))
@@ -157,5 +155,5 @@ def test_a_dtype_that_cannot_be_stored_is_named() -> None:
     ],
     ids=["name", "shape", "dtype", "sign of zero", "nothing"],
 )
-def test_the_fingerprint_sees_every_difference(other: dict[str, Tensor]) -> None:
+def test_different_tensors_have_different_fingerprints(other: dict[str, Tensor]) -> None:
     assert fingerprint(other) != fingerprint({"a": torch.zeros(2)})

@@ -22,7 +22,7 @@ documents = st.lists(st.lists(st.integers(0, 60_000), max_size=9), min_size=1, m
 
 @settings(deadline=None, max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(shards=st.lists(documents, min_size=1, max_size=3), window=st.integers(1, 7), rows=st.integers(1, 5))
-def test_windows_are_the_documents_one_after_another(tmp_path: Path, shards: list[Any], window: int, rows: int) -> None:
+def test_windows_cover_the_concatenated_documents(tmp_path: Path, shards: list[Any], window: int, rows: int) -> None:
     for number in range(3):
         table = pa.table({"text": pa.array(shards[number] if number < len(shards) else [], pa.list_(pa.uint16()))})
         with pa.OSFile(str(tmp_path / f"{number}.arrow"), "wb") as sink, pa.ipc.new_file(sink, table.schema) as writer:

@@ -66,7 +66,7 @@ def test_clip_value_is_rejected_where_it_cannot_apply(other: Mapping[str, Any], 
     assert [problem.keys for problem in invalid.value.problems] == [("train", "clip_value")]
 
 
-def test_later_options_are_sent_only_when_set() -> None:
+def test_options_added_after_the_release_are_sent_only_when_set() -> None:
     released = {"batch_size", "drop_last", "clip_norm", "micro_batch_size", "precision"}
     assert encode_options(TrainOptions(), TrainOptions).keys() == released
     assert encode_options(TrainOptions(clip_value=2.0), StepOptions) == {"clip_norm": None, "clip_value": 2.0}

@@ -119,14 +119,14 @@ def test_run_names_and_messages_are_escaped(tmp_path: Path) -> None:
     "place",
     ["/runs/%2e%2e", "/runs/..%2foutside", "/runs/%2fetc%2fpasswd", "/..%2fserver.py", "/server.py", "/runs/a/b"],
 )
-def test_no_path_leads_out_of_the_state_folder(tmp_path: Path, place: str) -> None:
+def test_path_traversal_is_rejected(tmp_path: Path, place: str) -> None:
     make(tmp_path / "runs", "inside", started_s=1.0)
     make(tmp_path, "outside", started_s=1.0)
     with browser(tmp_path / "runs") as visit:
         assert visit.get(place).status_code in (404, 405)
 
 
-def test_a_browser_keeps_to_our_own_scripts_and_styles(tmp_path: Path) -> None:
+def test_the_content_security_policy_allows_only_own_scripts_and_styles(tmp_path: Path) -> None:
     with browser(tmp_path) as visit:
         for place in ("/", "/live.js", "/nowhere"):
             policy = visit.get(place).headers["content-security-policy"]
@@ -137,7 +137,7 @@ def test_a_browser_keeps_to_our_own_scripts_and_styles(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("host", ["evil.example", "evil.example:7302", "127.0.0.1.evil.example", "192.0.2.7:7302", ""])
-def test_a_name_that_only_leads_here_is_not_answered(tmp_path: Path, host: str) -> None:
+def test_a_foreign_host_header_is_rejected(tmp_path: Path, host: str) -> None:
     with browser(tmp_path) as visit:
         assert visit.get("/", headers={"host": host}).status_code == 403
         for own in ("localhost:8080", "127.0.0.1:7302", "[::1]:7302"):

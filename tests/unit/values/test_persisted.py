@@ -48,7 +48,7 @@ def test_a_file_without_a_matching_checksum_counts_as_missing() -> None:
     assert bytes(later.read(Ref("a"))) == b"ours"
 
 
-def test_another_runs_value_of_the_same_name_is_not_taken_for_ours() -> None:
+def test_another_runs_value_of_the_same_name_is_not_read() -> None:
     theirs_in = MemoryFiles()
     _, theirs = make_store(theirs_in, a=b"theirs")
     files = MemoryFiles()

@@ -41,7 +41,7 @@ def test_parts_are_read_back_concatenated(folder: SharedFolder) -> None:
     assert folder.names() == ["1.gradient"]
 
 
-def test_nothing_at_all_can_be_written(folder: SharedFolder) -> None:
+def test_an_empty_value_can_be_written(folder: SharedFolder) -> None:
     folder.write("empty", [])
     assert bytes(folder.read("empty")) == b""
 
@@ -84,7 +84,7 @@ def test_a_name_cannot_leave_the_folder(folder: SharedFolder, name: str) -> None
         folder.write(name, [b""])
 
 
-def test_a_removed_file_is_written_over_by_the_next_of_its_size(folder: SharedFolder, path: Path) -> None:
+def test_a_removed_file_is_reused_for_a_value_of_the_same_size(folder: SharedFolder, path: Path) -> None:
     folder.write("old", [b"o" * LARGE])
     inode = (path / "old").stat().st_ino
     folder.remove(["old"])
@@ -122,7 +122,7 @@ def test_a_draft_reuses_a_spare_file_that_this_process_has_mapped(folder: Shared
     assert len(set(inodes)) == 1
 
 
-def test_a_draft_that_is_dropped_leaves_nothing(folder: SharedFolder, path: Path) -> None:
+def test_an_unpublished_draft_leaves_no_file(folder: SharedFolder, path: Path) -> None:
     draft = folder.draft(LARGE)
     buffer = draft.buffer
     del draft
@@ -174,7 +174,7 @@ def test_a_view_outlives_its_name_and_never_changes(folder: SharedFolder) -> Non
     assert bytes(folder.read("new")) == b"n" * LARGE
 
 
-def test_spares_live_until_the_next_removal(folder: SharedFolder, path: Path) -> None:
+def test_spare_files_are_freed_at_the_next_removal(folder: SharedFolder, path: Path) -> None:
     folder.write("old", [b"o" * LARGE])
     folder.remove(["old"])
     assert len(list((path / ".spare").glob("*/*"))) == 1
@@ -182,14 +182,14 @@ def test_spares_live_until_the_next_removal(folder: SharedFolder, path: Path) ->
     assert not list((path / ".spare").glob("*/*"))
 
 
-def test_the_folder_is_for_its_user_alone_and_ends_with_its_creator(path: Path) -> None:
+def test_the_folder_is_private_and_removed_on_close(path: Path) -> None:
     folder = SharedFolder(path, create=True)
     assert path.stat().st_mode & 0o777 == 0o700
     folder.close()
     assert not path.exists()
 
 
-def test_two_living_owners_cannot_have_one_folder(folder: SharedFolder, path: Path) -> None:
+def test_a_folder_with_a_live_owner_cannot_be_taken_over(folder: SharedFolder, path: Path) -> None:
     folder.write("name", [b"value"])
     with pytest.raises(FileExistsError, match="in use"):
         SharedFolder(path, create=True)
@@ -197,7 +197,7 @@ def test_two_living_owners_cannot_have_one_folder(folder: SharedFolder, path: Pa
     assert reap(path.parent, "ripieno-") == []
 
 
-def test_a_linked_value_is_not_written_over_when_its_first_folder_removes_it(folder: SharedFolder, path: Path) -> None:
+def test_a_hard_linked_file_is_not_reused_after_removal(folder: SharedFolder, path: Path) -> None:
     size_bytes = 1 << 17
     with closing(SharedFolder(path.with_name("neighbour"), create=True)) as neighbor:
         assert not neighbor.link("a", path)
@@ -268,9 +268,7 @@ def test_a_folder_that_is_half_removed_is_reaped(path: Path, removed: int) -> No
     assert list(path.parent.iterdir()) == []
 
 
-def test_a_folder_is_removed_whole_by_a_process_that_is_to_end_meanwhile(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_removal_completes_despite_a_system_exit(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = SharedFolder(path, create=True)
     for number in range(3):
         folder.write(f"{number}.x", [b"x"])

@@ -50,7 +50,7 @@ def values(tmp_path: Path) -> Iterator[SharedFolder]:
     ],
     ids=["one host", "two", "asynchronous collectives"],
 )
-def test_a_process_that_the_others_wait_for_is_named_with_its_line(
+def test_a_hanging_rank_is_reported_with_its_source_line(
     values: SharedFolder, monkeypatch: pytest.MonkeyPatch, task: str, hosts: int, where: str
 ) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))

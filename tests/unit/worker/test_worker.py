@@ -21,7 +21,7 @@ from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from tests.support.sessions import Recorder, assignment
 
 
-def test_settings_travel_whole() -> None:
+def test_settings_round_trip_through_json() -> None:
     endpoint = SessionCredentials("r-1", "secret", "/s", "/f", "h:1", "PEM", 0.5)
     settings = WorkerSettings(
         endpoint, "worker-0", labels={"zone": "a"}, training=TaskSettings("m:C", 7, folders=("/x",))

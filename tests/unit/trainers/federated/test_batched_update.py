@@ -150,7 +150,7 @@ def require_equal(task: Task, model: str, request: Mapping[str, Any]) -> None:
 
 @pytest.mark.parametrize("optimizer", [SGD, ADAM], ids=["sgd", "adamw"])
 @pytest.mark.parametrize("model", ["linear", "mlp", "convolutions"])
-def test_clients_end_where_each_would_end_alone(model: str, optimizer: Mapping[str, Any]) -> None:
+def test_vectorized_clients_match_separate_training(model: str, optimizer: Mapping[str, Any]) -> None:
     require_equal(Small(), model, settings(model, optimizer))
 
 
@@ -174,7 +174,7 @@ def test_channels_last_applies_only_during_the_vectorized_update() -> None:
 
 
 @pytest.mark.parametrize("model", ["large", "large convolutions, viewed"])
-def test_clients_of_a_large_model_end_with_the_bits_that_each_would_have_alone(model: str) -> None:
+def test_clients_of_a_large_model_match_separate_training_bit_for_bit(model: str) -> None:
     context, request = Context(Small(), seed=3), settings(model, ADAM)
     weights = first(context, model)
     outputs, metrics = together(context, weights, request)
@@ -206,7 +206,7 @@ def test_clients_with_other_settings_match_too(case: str) -> None:
     require_equal(task(), "mlp", settings("mlp", ADAM, **more))
 
 
-def test_dropout_draws_for_each_client_and_from_the_seed() -> None:
+def test_dropout_is_seeded_by_the_work_item() -> None:
     context = Context(Small(), seed=3)
     weights, request = first(context, "dropout"), settings("dropout", SGD)
     one, same, other = (together(context, weights, request, work)[0]["updates"][PARAMETERS] for work in (7, 7, 8))
@@ -286,7 +286,7 @@ def test_a_client_that_diverges_leaves_the_others_alone() -> None:
         ("counting", "buffer 1.passes"),
     ],
 )
-def test_a_model_for_which_clients_or_samples_are_not_apart_is_refused(model: str, why: str) -> None:
+def test_a_model_that_cannot_be_vectorized_is_rejected(model: str, why: str) -> None:
     context = Context(Small(), seed=3)
     with pytest.raises(NotVectorizable, match=why):
         check_vmap(context, context.model({"name": model}), Split.TRAIN, torch.arange(8))

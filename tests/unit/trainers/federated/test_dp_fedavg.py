@@ -46,7 +46,7 @@ def test_the_noise_has_the_requested_deviation_and_never_repeats() -> None:
 
 
 @pytest.mark.slow
-def test_the_bound_follows_the_quantile_of_the_norms() -> None:
+def test_adaptive_clipping_converges_to_the_norm_quantile() -> None:
     privacy = Privacy(clip_norm=0.1, noise_multiplier=0.0, expected=101, quantile=0.5)
     updates = [
         Update(number, str(number), 1.0, {PARAMETERS: torch.tensor([1 + number / 100])}, {PARAMETERS: torch.zeros(1)})
@@ -59,7 +59,7 @@ def test_the_bound_follows_the_quantile_of_the_norms() -> None:
     assert combined.metrics["clip_norm"] == pytest.approx(1.5, abs=0.02)
 
 
-def test_updates_and_their_count_together_spend_the_noise_multipliers_budget() -> None:
+def test_update_and_count_noise_compose_to_the_noise_multiplier() -> None:
     privacy = Privacy(clip_norm=1.0, noise_multiplier=1.0, expected=100, quantile=0.5)
     assert privacy.update_noise_multiplier > 1.0
     assert privacy.update_noise_multiplier**-2 + (2 * privacy.count_deviation) ** -2 == pytest.approx(1.0)

@@ -57,7 +57,7 @@ def test_each_update_is_discounted_by_the_root_of_its_staleness(stale: list[int]
     )
 
 
-def test_a_staleness_of_three_halves_the_step() -> None:
+def test_staleness_3_scales_the_step_by_one_half() -> None:
     weights = flat(0)
     fresh = [Update(number, str(number), 5.0, flat(1 + number), weights) for number in range(4)]
     stale = [update._replace(staleness=3) for update in fresh]

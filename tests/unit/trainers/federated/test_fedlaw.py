@@ -141,13 +141,13 @@ def test_an_accuracy_in_per_cent_is_compared_too() -> None:
     assert ProxyScore(0.5, 79.0, 200).is_below(ProxyScore(0.5, 80.0, 200))
 
 
-def test_any_drop_counts_if_the_weights_were_shrunk() -> None:
+def test_any_accuracy_drop_triggers_the_guard_if_the_weights_were_shrunk() -> None:
     accuracies = chain([0.5, 0.5, 0.5, 0.795, 0.8], repeat(0.5))
     combined = FedLaw().combine(cohort_of([normal(5)], [1.0]), NearTarget(0.7 * normal(5), accuracies))
     assert combined.metrics["guarded"] == 1
 
 
-def test_the_guard_can_be_left_out() -> None:
+def test_the_guard_can_be_disabled() -> None:
     cohort = cohort_of([normal(5) + 0.1 * normal(1), normal(5) + normal(2)], [1.0, 1.0])
     falling = iter([0.5, 0.5, 0.5, 0.2, 0.4])
     faithful = FedLaw(guard=False).combine(cohort, NearTarget(normal(5), falling))
@@ -178,7 +178,7 @@ def test_a_few_non_iid_clients_per_round_do_not_stall_training() -> None:
     assert min(reached["guarded"], reached["tuned"]) > max(reached["fedavg"], reached["faithful"]) + 0.1
 
 
-def test_the_scale_grows_or_shrinks_to_where_the_loss_is_least() -> None:
+def test_gamma_converges_to_the_loss_minimum() -> None:
     model = normal(0)
     for scale in (0.8, 1.25):
         combined = FedLaw(epochs=200, learn="gamma").combine(cohort_of([model], [5.0]), NearTarget(scale * model))
@@ -186,7 +186,7 @@ def test_the_scale_grows_or_shrinks_to_where_the_loss_is_least() -> None:
 
 
 @pytest.mark.parametrize("epochs", [1, 20])
-def test_a_normalized_models_buffers_are_averaged_by_the_shares_and_never_scaled(epochs: int) -> None:
+def test_batch_norm_buffers_are_averaged_by_client_weight_and_not_scaled(epochs: int) -> None:
     federation = Federation({**FEDLAW, "epochs": epochs, "lr": 0.1}, architecture="batch norm", alpha=0.3)
     sent: dict[int, tuple[str, float, Tensors]] = {}
     for client in range(4):

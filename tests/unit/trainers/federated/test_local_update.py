@@ -136,7 +136,7 @@ def test_an_epoch_has_each_sample_once_and_no_single_sample_batch(samples: int, 
     assert max(sizes) <= batch_size + 1
 
 
-def test_another_epoch_and_another_work_have_another_order() -> None:
+def test_the_sample_order_differs_by_epoch_and_work_item() -> None:
     context = Context(Digits(), seed=5)
     orders = [
         SubsetLoader(context.for_work(work), Split.TRAIN, torch.arange(50), 50).epoch(epoch)
@@ -147,7 +147,7 @@ def test_another_epoch_and_another_work_have_another_order() -> None:
 
 
 @pytest.mark.parametrize("lr", [1e20, 1e30])
-def test_a_client_that_diverges_is_an_error_with_its_name_that_survives_pickling(lr: float) -> None:
+def test_a_diverged_client_raises_a_picklable_error_with_its_name(lr: float) -> None:
     federation = Federation(FEDAVG, optimizer={"name": "sgd", "lr": lr}, epochs=4, batch_size=16)
     with pytest.raises(ClientDiverged, match=r"client 1 .*NaN or Inf") as raised:
         federation.local_update(1)

@@ -155,7 +155,7 @@ def _iid() -> Any:
     [{"name": name} for name in ("median", "trimmed_mean", "geometric_median", "krum")] + [{"name": "krum", "keep": 5}],
     ids=str,
 )
-def test_a_client_with_typical_parameters_cannot_move_buffers(rule: dict[str, Any], faulty: int) -> None:
+def test_robust_rules_resist_outliers_in_buffers_alone(rule: dict[str, Any], faulty: int) -> None:
     def model(client: int) -> dict[str, Tensor]:
         is_faulty = client == faulty
         return {

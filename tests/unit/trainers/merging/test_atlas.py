@@ -39,7 +39,7 @@ def test_zero_coefficients_give_the_base_bit_for_bit(seed: int, count: int) -> N
 
 
 @given(seed=seeds, count=st.integers(1, 4))
-def test_all_ones_for_one_model_give_that_model(seed: int, count: int) -> None:
+def test_unit_coefficients_for_one_model_give_that_model(seed: int, count: int) -> None:
     combination, _, _, models = atlas(seed, count)
     scalars = combination.start()
     combination.coefficients(scalars)[count - 1] = 1.0

@@ -154,7 +154,7 @@ def test_heads_that_differ_are_kept_from_the_first_source_with_its_configuration
     assert (folders["out"] / "config.json").read_text() == "one"
 
 
-def test_models_that_share_nothing_have_no_heads_to_keep(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_keep_heads_rejects_models_without_common_tensors(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     one, other, out = saved(tmp_path, "one", 1), tmp_path / "other.safetensors", tmp_path / "out"
     other.write_bytes(b"".join(encode({"kernel": torch.ones(3)})))
     assert run_merge_command(["uniform", "--keep-heads", "--out", str(out), one, str(other)]) == 2
@@ -189,7 +189,7 @@ def test_a_full_disk_leaves_no_output_and_a_retry_succeeds(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_a_merge_that_is_terminated_leaves_nothing(tmp_path: Path) -> None:
+def test_a_terminated_merge_leaves_no_output(tmp_path: Path) -> None:
     file, out = tmp_path / "large.safetensors", tmp_path / "out"
     file.write_bytes(b"".join(encode({"weight": torch.randn(1000, 1000)})))
     zeros = tmp_path / "zeros.safetensors"

@@ -66,7 +66,7 @@ def test_invalid_quantile_predictions_are_rejected(
 
 
 @given(seed=seeds, members=st.integers(2, 6))
-def test_no_member_lowers_the_minimal_pinball_loss(seed: int, members: int) -> None:
+def test_the_weights_minimize_the_pinball_loss(seed: int, members: int) -> None:
     """This suffices because the loss is convex."""
     predictions, truth = quantiles(seed, members)
     predicted = MemberPredictions.from_predictions(predictions, truth, LEVELS)

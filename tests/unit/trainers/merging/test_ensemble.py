@@ -68,7 +68,7 @@ def require_optimal(gram: Tensor, linear: Tensor, weights: Tensor) -> None:
 
 
 @given(seed=seeds, members=st.integers(1, 12))
-def test_no_weights_on_the_simplex_are_better(seed: int, members: int) -> None:
+def test_the_weights_are_optimal_on_the_simplex(seed: int, members: int) -> None:
     predictions, targets = problem(seed, members)
     gram, linear = quadratic(predictions, targets)
     require_optimal(gram, linear, ensemble_weights(predictions, targets))

@@ -18,7 +18,7 @@ from ripieno.trainers.merging.errors import SourceInvalid
 TENSORS = {"a": torch.arange(6.0).view(2, 3), "b": torch.ones(4, dtype=torch.bfloat16), "n": torch.tensor(7)}
 
 
-def test_a_folder_with_an_older_model_is_that_model_whole_or_in_shards(tmp_path: Path) -> None:
+def test_pytorch_model_bin_is_read_whole_or_sharded(tmp_path: Path) -> None:
     whole, shards = tmp_path / "whole", tmp_path / "shards"
     for folder in (whole, shards):
         folder.mkdir()

@@ -171,7 +171,7 @@ def test_fisher_merging_uses_per_sample_squared_gradients() -> None:
 
 @pytest.mark.parametrize("recipe", sorted(name for name, recipe in RECIPES.items() if recipe.learns))
 @pytest.mark.parametrize("architecture", ["cnn", "batch norm"])
-def test_every_recipe_that_learns_gives_the_same_bits_again(recipe: str, architecture: str) -> None:
+def test_data_dependent_methods_are_deterministic(recipe: str, architecture: str) -> None:
     base, children = parents(architecture, 2)
     options = {"steps": 20} if recipe == "atlas" else {}
     params = {"sources": 2, "options": options, "model": {"architecture": architecture}}

@@ -57,7 +57,7 @@ def test_selection_equals_a_plain_loop(seed: int, members: int) -> None:
 
 
 @given(seed=seeds, members=st.integers(1, 8))
-def test_weights_are_counts_and_no_member_alone_is_better(seed: int, members: int) -> None:
+def test_weights_are_selection_frequencies_and_no_single_member_is_better(seed: int, members: int) -> None:
     errors = torch.randn(members, 20, generator=torch.Generator().manual_seed(seed)).double()
     weights = select(errors, squared)
     assert float(weights.sum()) == pytest.approx(1)

@@ -19,7 +19,7 @@ ORDERS = {
 
 @pytest.mark.parametrize("order", ORDERS)
 @given(seed=st.integers(0, 2**32), shares=st.lists(st.floats(0, 1), min_size=1, max_size=2))
-def test_the_result_equals_sorting(order: str, seed: int, shares: list[float]) -> None:
+def test_the_kth_largest_magnitude_matches_sorting(order: str, seed: int, shares: list[float]) -> None:
     change = ORDERS[order](torch.Generator().manual_seed(seed)).double()
     ranks = [1 + int(share * (len(change) - 1)) for share in shares]
     expected = np.sort(change.abs().numpy())[::-1]

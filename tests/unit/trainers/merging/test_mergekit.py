@@ -47,13 +47,13 @@ def two(method: str, one: dict[str, Any], other: dict[str, Any], **more: Any) ->
     return {"merge_method": method, "models": models, "dtype": "float32", **more}
 
 
-def test_linear_weighs_the_models(models: Models) -> None:
+def test_linear_is_the_weighted_mean(models: Models) -> None:
     result = merged(two("linear", {"weight": 3}, {"weight": 1}))
     for name, tensor in result.items():
         torch.testing.assert_close(tensor, (3 * models["one"][name] + models["two"][name]) / 4)
 
 
-def test_a_gradient_runs_along_the_layers_and_a_filter_picks_tensors(models: Models) -> None:
+def test_parameters_interpolate_across_layers_and_filters_select_tensors(models: Models) -> None:
     t = [{"filter": "mlp", "value": [0, 1]}, {"value": 0.25}]
     slices = [{"sources": [{"model": name, "layer_range": [0, LAYERS]} for name in ("one", "two")]}]
     result = merged({"merge_method": "slerp", "slices": slices, "base_model": "one", "parameters": {"t": t}})
@@ -90,7 +90,7 @@ def test_ties_trims_each_model_by_its_own_density_and_divides_by_the_weights_tha
 
 
 @pytest.mark.parametrize("method", ["dare_linear", "dare_ties", "model_stock", "karcher"])
-def test_the_other_methods_are_read_too(models: Models, method: str) -> None:
+def test_the_remaining_methods_are_accepted(models: Models, method: str) -> None:
     own = {"weight": 0.5, "density": 0.5} if method.startswith("dare") else {}
     result = merged(two(method, own, own, **({} if method == "karcher" else {"base_model": "base"})))
     assert result.keys() == models["base"].keys()
@@ -153,7 +153,7 @@ def test_an_invalid_config_is_rejected_with_a_short_message(
     assert not Path("out").exists()
 
 
-def test_the_base_is_no_source(models: Models, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_base_is_rejected_as_a_source(models: Models, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_merge_command(["ties", "--base", "base", "one", "./base", "--out", "out"]) == 2
     assert "source './base' is the base model itself" in capsys.readouterr().err
     assert not Path("out").exists()

@@ -77,13 +77,13 @@ def test_a_task_analogy_adds_the_difference_of_two_models_to_a_third(seed: int) 
 
 
 @given(seed=seeds)
-def test_ties_of_one_whole_model_is_that_model(seed: int) -> None:
+def test_ties_of_one_model_at_full_density_returns_it(seed: int) -> None:
     base, sources = models(seed, 1, 5, 3)
     assert torch.equal(apply("ties", base, sources, density=1.0).float(), sources[0])
 
 
 @given(seed=seeds, count=counts)
-def test_ties_of_changes_with_equal_signs_is_their_mean_or_sum(seed: int, count: int) -> None:
+def test_ties_of_deltas_with_equal_signs_is_their_mean_or_sum(seed: int, count: int) -> None:
     base, sources = models(seed, count, 9)
     sign = (sources[0] - base).sign()
     sources = [base + sign * (source - base).abs() for source in sources]
@@ -93,7 +93,7 @@ def test_ties_of_changes_with_equal_signs_is_their_mean_or_sum(seed: int, count:
 
 
 @given(seed=seeds, density=st.floats(0.01, 1))
-def test_ties_keeps_the_largest_changes_of_each_model(seed: int, density: float) -> None:
+def test_ties_keeps_the_largest_deltas_of_each_model(seed: int, density: float) -> None:
     base, sources = models(seed, 1, 40)
     change = apply("ties", base, sources, density=density) - base.double()
     kept = change != 0
@@ -102,7 +102,7 @@ def test_ties_keeps_the_largest_changes_of_each_model(seed: int, density: float)
     assert float(sizes[kept].min()) >= float(sizes[~kept].max() if not kept.all() else 0)
 
 
-def test_a_change_of_zero_is_neither_counted_nor_kept_by_ties() -> None:
+def test_ties_excludes_zero_deltas_from_the_mean() -> None:
     base = torch.zeros(2)
     sources = [torch.tensor([1.0, 2.0]), torch.tensor([0.0, 4.0])]
     assert apply("ties", base, sources, density=1.0).tolist() == [1.0, 3.0]
@@ -183,7 +183,7 @@ def test_slerp_is_symmetric_and_keeps_the_norm_of_unit_tensors(seed: int, t: flo
 
 
 @given(seed=seeds, t=st.floats(0, 1))
-def test_slerp_has_its_ends_and_is_a_line_between_parallel_tensors(seed: int, t: float) -> None:
+def test_slerp_hits_its_endpoints_and_is_linear_for_parallel_tensors(seed: int, t: float) -> None:
     _, (one, other) = models(seed, 2, 12)
     assert torch.equal(apply("slerp", None, [one, other], t=0.0).float(), one)
     assert torch.equal(apply("slerp", None, [one, other], t=1.0).float(), other)
@@ -192,7 +192,7 @@ def test_slerp_has_its_ends_and_is_a_line_between_parallel_tensors(seed: int, t:
 
 
 @given(seed=seeds, count=counts)
-def test_karcher_has_the_mean_norm_and_the_direction_that_is_nearest_to_all(seed: int, count: int) -> None:
+def test_karcher_has_the_mean_norm_and_minimizes_geodesic_distance(seed: int, count: int) -> None:
     base, others = models(seed, count, 40)
     sources = [3 * base + other - base for other in others]
     middle = apply("karcher", None, sources)
@@ -208,14 +208,14 @@ def test_karcher_has_the_mean_norm_and_the_direction_that_is_nearest_to_all(seed
 
 
 @given(seed=seeds)
-def test_karcher_of_two_models_of_one_norm_is_the_middle_of_their_arc(seed: int) -> None:
+def test_karcher_of_two_equal_norm_models_is_the_slerp_midpoint(seed: int) -> None:
     base, (one, other) = models(seed, 2, 40)
     one, other = (source / source.norm() for source in (one + 2 * base, other + 2 * base))
     close(apply("karcher", None, [one, other]), apply("slerp", None, [one, other], t=0.5))
 
 
 @given(seed=seeds, count=counts)
-def test_dare_that_drops_nothing_is_task_arithmetic_and_with_signs_ties(seed: int, count: int) -> None:
+def test_dare_at_full_density_equals_task_arithmetic_or_ties(seed: int, count: int) -> None:
     base, sources = models(seed, count, 5, 3)
     close(apply("dare", base, sources, density=1.0), apply("task_arithmetic", base, sources))
     ties = apply("ties", base, sources, density=1.0, alpha=0.5, combine="sum")
@@ -245,7 +245,7 @@ def test_breadcrumbs_keep_the_largest_changes_below_the_outliers(seed: int, dens
 
 
 @given(seed=seeds, count=counts)
-def test_breadcrumbs_that_leave_nothing_out_are_task_arithmetic(seed: int, count: int) -> None:
+def test_breadcrumbs_at_full_density_equals_task_arithmetic(seed: int, count: int) -> None:
     base, sources = models(seed, count, 5, 3)
     close(apply("breadcrumbs", base, sources, density=1.0, gamma=0.0), apply("task_arithmetic", base, sources))
 
@@ -279,7 +279,7 @@ def test_a_single_model_is_returned_unchanged(name: str, seed: int) -> None:
 
 
 @given(seed=seeds, count=counts)
-def test_no_other_task_vector_disturbs_the_models_less_than_wudis(seed: int, count: int) -> None:
+def test_wudi_minimizes_its_interference_objective(seed: int, count: int) -> None:
     base, sources = (
         torch.stack(tensors).double() for tensors in ([models(seed, count, 7, 5)[0]], models(seed, count, 7, 5)[1])
     )
@@ -295,7 +295,7 @@ def test_no_other_task_vector_disturbs_the_models_less_than_wudis(seed: int, cou
 
 
 @given(seed=seeds, count=counts)
-def test_iso_cts_of_common_directions_alone_is_iso_c(seed: int, count: int) -> None:
+def test_iso_cts_with_only_the_common_subspace_equals_iso_c(seed: int, count: int) -> None:
     base, sources = models(seed, count, 9, 6)
     close(apply("iso_cts", base, sources, common=1.0), apply("iso_c", base, sources))
 
@@ -323,7 +323,7 @@ def test_ema_equals_the_average_kept_during_training(seed: int, count: int, deca
 
 
 @given(seed=seeds, count=counts, latest=st.integers(1, 6))
-def test_lawa_is_the_mean_of_the_latest(seed: int, count: int, latest: int) -> None:
+def test_lawa_averages_the_latest_checkpoints(seed: int, count: int, latest: int) -> None:
     _, sources = models(seed, count, 6)
     close(apply("lawa", None, sources, latest=latest), torch.stack(sources[max(0, count - latest) :]).mean(0))
 

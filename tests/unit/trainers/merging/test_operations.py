@@ -60,7 +60,7 @@ def sources(models: list[Tensors]) -> dict[str, Tensors]:
 
 @pytest.mark.parametrize("method", sorted(METHODS))
 @pytest.mark.parametrize("architecture", ["mlp", "cnn", "batch norm"])
-def test_every_method_merges_models_of_one_start_into_a_model(method: str, architecture: str) -> None:
+def test_every_method_merges_fine_tunes_of_one_base(method: str, architecture: str) -> None:
     base, children = parents(architecture, 2)
     inputs = {"base": base, **sources(children)}
     before = [fingerprint(value) for value in inputs.values()]
@@ -84,7 +84,7 @@ def test_a_source_may_be_flat_or_a_state_dict() -> None:
     assert fingerprint(flat["weights"]) == fingerprint(state["weights"])
 
 
-def test_a_merge_of_batch_norm_has_statistics_of_its_own_activations() -> None:
+def test_a_merge_recomputes_batch_norm_statistics() -> None:
     _, children = parents("batch norm", 2)
     outputs, _ = run("merge", sources(children), "batch norm", method="uniform", options={}, sources=2)
     module = unflatten(build_batch_norm_mlp(), outputs["weights"])
@@ -117,7 +117,7 @@ def test_predictions_are_the_models_probabilities_and_the_labels() -> None:
     assert torch.equal(predictions["targets"], targets)
 
 
-def test_predictions_are_of_the_inputs_that_the_tasks_own_metrics_give_the_model() -> None:
+def test_predictions_use_the_inputs_that_task_metrics_passes() -> None:
     class Inverted(Digits):
         def metrics(self, model: torch.nn.Module, batch: Any) -> dict[str, float]:
             return {"accuracy": float((model(1 - batch[0]).argmax(1) == batch[1]).double().mean())}
@@ -187,7 +187,7 @@ def test_atlas_is_no_worse_than_its_base_on_the_held_out_data() -> None:
     assert not torch.equal(outputs["weights"][PARAMETERS], base[PARAMETERS])
 
 
-def test_atlas_of_models_that_are_the_base_is_the_base() -> None:
+def test_atlas_with_zero_task_vectors_returns_the_base() -> None:
     base, _ = parents("mlp", 0)
     settings: dict[str, Any] = {"options": {"steps": 3}, "sources": 1}
     outputs, metrics = run("atlas", {"base": base, "source.0": base}, **settings)

@@ -59,7 +59,7 @@ def near(tensors: dict[str, Tensor], seed: int) -> dict[str, Tensor]:
     return {name: value + 0.05 * torch.randn(value.shape, generator=generator) for name, value in tensors.items()}
 
 
-def test_a_file_a_folder_and_a_value_of_the_same_tensors_are_the_same_source(tmp_path: Path) -> None:
+def test_files_folders_and_in_memory_sources_give_the_same_tensors(tmp_path: Path) -> None:
     single = tmp_path / "single"
     single.mkdir()
     saved(single / "model.safetensors", TENSORS)
@@ -76,7 +76,7 @@ def test_a_file_a_folder_and_a_value_of_the_same_tensors_are_the_same_source(tmp
 
 
 @given(read=lists(sampled_from(sorted(TENSORS))))
-def test_a_files_digest_is_its_own_whatever_was_read_before(
+def test_a_file_digest_does_not_depend_on_the_read_order(
     tmp_path_factory: pytest.TempPathFactory, read: list[str]
 ) -> None:
     path = saved(tmp_path_factory.mktemp("read") / "x.safetensors", TENSORS)
@@ -86,7 +86,7 @@ def test_a_files_digest_is_its_own_whatever_was_read_before(
     assert source.sha256 == {path: sha256(path.read_bytes()).hexdigest()}
 
 
-def test_a_files_digest_is_its_own_however_many_threads_read_it(tmp_path: Path) -> None:
+def test_a_file_digest_is_correct_under_concurrent_reads(tmp_path: Path) -> None:
     tensors = {str(number): torch.randn(1 << 19) for number in range(16)}
     path = saved(tmp_path / "x.safetensors", tensors)
     source = VerifiedSource(open_source("file", path))
@@ -104,7 +104,7 @@ def test_a_file_that_changes_while_it_is_digested_is_refused(tmp_path: Path) -> 
         assert source.sha256
 
 
-def test_a_tensor_of_a_file_is_the_callers(tmp_path: Path) -> None:
+def test_modifying_a_tensor_does_not_change_its_source(tmp_path: Path) -> None:
     source = open_source("file", saved(tmp_path / "x.safetensors", TENSORS))
     source.tensor("a").zero_()
     assert torch.equal(source.tensor("a"), TENSORS["a"])
@@ -132,7 +132,7 @@ def test_a_file_without_tensors_is_identified(tmp_path: Path, content: bytes, ex
 
 
 @pytest.mark.parametrize("within", [None, "state_dict"])
-def test_a_file_of_torch_save_is_read_and_nothing_in_it_is_run(tmp_path: Path, within: str | None) -> None:
+def test_a_torch_save_file_is_loaded_with_weights_only(tmp_path: Path, within: str | None) -> None:
     path = tmp_path / "x.pt"
     torch.save({within: TENSORS, "epoch": 3} if within else TENSORS, path)
     source = open_source("mine", path)
@@ -144,7 +144,7 @@ def test_a_file_of_torch_save_is_read_and_nothing_in_it_is_run(tmp_path: Path, w
         open_source("mine", path)
 
 
-def test_a_path_that_leads_to_no_file_is_refused_at_once(tmp_path: Path) -> None:
+def test_a_path_that_is_not_a_regular_file_is_rejected_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")  # reading it would wait for ever
     (tmp_path / "loop").symlink_to(tmp_path / "loop")
     for name in ("pipe", "loop", "x" * 300, "a\0b"):
@@ -159,7 +159,7 @@ def test_a_file_that_changes_while_it_is_read_is_refused(tmp_path: Path) -> None
         source.tensor("a")
 
 
-def test_half_a_model_and_two_in_one_folder_are_refused(tmp_path: Path) -> None:
+def test_a_lone_shard_and_a_folder_with_two_models_are_rejected(tmp_path: Path) -> None:
     shard = saved(tmp_path / "model-00001-of-00002.safetensors", TENSORS)
     with pytest.raises(SourceInvalid, match="one of 2 shards"):
         open_source("mine", shard)
@@ -169,7 +169,7 @@ def test_half_a_model_and_two_in_one_folder_are_refused(tmp_path: Path) -> None:
         open_source("mine", folder)
 
 
-def test_a_folder_without_a_model_or_with_a_false_index_is_refused(tmp_path: Path) -> None:
+def test_a_folder_without_a_model_or_with_an_invalid_index_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(SourceInvalid, match=r"contains no .*pytorch_model\.bin"):
         open_source("mine", tmp_path)
     folder = sharded(tmp_path / "shards", TENSORS)
@@ -186,7 +186,7 @@ def test_a_folder_without_a_model_or_with_a_false_index_is_refused(tmp_path: Pat
 
 
 @pytest.mark.parametrize("dropped", [(), ("c",), ("a", "c")])
-def test_an_index_that_names_a_part_of_the_model_is_refused(tmp_path: Path, dropped: tuple[str, ...]) -> None:
+def test_an_incomplete_shard_index_is_rejected(tmp_path: Path, dropped: tuple[str, ...]) -> None:
     tensors = {name: torch.ones(3) for name in "abc"}
     places = {"a": "model-1-of-2.safetensors", "b": "model-1-of-2.safetensors", "c": "model-2-of-2.safetensors"}
     for file in set(places.values()):
@@ -225,7 +225,7 @@ def test_unmergeable_dtypes_are_named(tmp_path: Path, dtype: torch.dtype, code: 
         open_source("mine", path)
 
 
-def test_an_index_cannot_lead_out_of_its_folder(tmp_path: Path) -> None:
+def test_a_shard_index_cannot_escape_its_folder(tmp_path: Path) -> None:
     saved(tmp_path / "outside.safetensors", TENSORS)
     folder = sharded(tmp_path / "shards", TENSORS)
     (folder / INDEX).write_text(json.dumps({"weight_map": {"a": "../outside.safetensors"}}))
@@ -233,7 +233,7 @@ def test_an_index_cannot_lead_out_of_its_folder(tmp_path: Path) -> None:
         open_source("mine", folder)
 
 
-def test_a_models_value_is_the_same_source_flat_or_as_a_state_dict() -> None:
+def test_flat_weights_and_a_state_dict_give_the_same_source() -> None:
     module = nn.ModuleList([nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(3, 4)])
     module[2].weight = module[0].weight
     model = FlatModel(module, torch.device("cpu"))
@@ -306,7 +306,7 @@ def test_a_shared_mask_of_infinities_is_accepted() -> None:
         ("q.weight_orig", "q.weight_mask"),
     ],
 )
-def test_factors_that_both_differ_are_refused_and_one_that_differs_is_merged(pair: tuple[str, str]) -> None:
+def test_low_rank_factors_are_rejected_only_if_both_differ(pair: tuple[str, str]) -> None:
     one, other = pair
     first = {one: torch.ones(2, 4), other: torch.ones(4, 2)}
     both = InMemory("both", {name: tensor * 2 for name, tensor in first.items()})

@@ -169,7 +169,7 @@ class Unreadable(InMemory):
         return super().tensor(name)
 
 
-def test_a_merge_that_dies_leaves_a_folder_as_it_was(tmp_path: Path) -> None:
+def test_a_failed_merge_leaves_the_output_folder_unchanged(tmp_path: Path) -> None:
     plan = plan_of("uniform", tmp_path)
     out = tmp_path / "out"
     merge_to_folder(plan, out, 300)

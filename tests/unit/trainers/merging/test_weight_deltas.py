@@ -81,7 +81,7 @@ def test_a_delta_that_fits_the_budget_is_restored_exactly(tmp_path: Path) -> Non
     assert same_bits(open_source("again", tmp_path / "out").tensor("b"), model.tensor("b"))
 
 
-def test_a_residual_finds_its_base_after_both_moved_and_in_a_merge_with_another_base(tmp_path: Path) -> None:
+def test_a_residual_finds_its_base_after_a_move(tmp_path: Path) -> None:
     (tmp_path / "before").mkdir()
     write_residual(*tuned(tmp_path / "before"), tmp_path / "before" / "out")
     after = (tmp_path / "before").rename(tmp_path / "after")
