@@ -23,7 +23,7 @@ PIECE_BYTES = 1 << 22
 """The unit in which large values are streamed."""
 
 _FAULT_AROUND_BYTES = 1 << 16  # Linux maps this aligned window on each read fault
-_addresses = WeakKeyDictionary[mmap.mmap, int]()  # of every shared file mapping made here
+_addresses = WeakKeyDictionary[mmap.mmap, int]()  # address of each shared file mapping made here
 _addresses_lock = Lock()
 
 
@@ -107,7 +107,7 @@ class MmapCache:
         """
         memory = self._get_mapping(path, os.fstat(descriptor).st_ino)
         if memory is None:
-            return memoryview(_map(descriptor, self._protection))  # which duplicates the descriptor
+            return memoryview(_map(descriptor, self._protection))  # mmap duplicates the descriptor
         array = numpy.frombuffer(memory, dtype=numpy.uint8)
         finalize(array, os.close, os.dup(descriptor)).atexit = False
         return memoryview(array)  # type: ignore[arg-type]  # numpy declares no buffers before Python 3.12

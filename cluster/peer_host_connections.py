@@ -61,7 +61,7 @@ def find_interface(address: str) -> str:
     import psutil  # imported late: most workers have a single host
 
     return next(
-        name for name, entries in psutil.net_if_addrs().items() if any(address == one.address for one in entries)
+        name for name, entries in psutil.net_if_addrs().items() if any(address == entry.address for entry in entries)
     )
 
 

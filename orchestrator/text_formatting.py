@@ -64,8 +64,8 @@ def format_metric(name: str, value: float) -> str:
 
 def format_number(value: float) -> str:
     """Format a metric's value: 0.914 or 12,345."""
-    whole = float(value).is_integer() and abs(value) < 1e9
-    return f"{value:{',.0f' if whole else '.4g'}}"
+    is_integer = float(value).is_integer() and abs(value) < 1e9
+    return f"{value:{',.0f' if is_integer else '.4g'}}"
 
 
 def format_headline(metrics: Mapping[str, float]) -> str:

@@ -9,7 +9,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ripieno.trainers.package_exports import *  # noqa: F403  (each of its names)
+    from ripieno.trainers.package_exports import *  # noqa: F403  (for type checkers)
 else:
 
     def __getattr__(name: str) -> object:

@@ -47,7 +47,7 @@ def make_deterministic(threads: int, mode: Determinism = "strict") -> None:
         mode: "strict" raises RuntimeError on a nondeterministic operation, "warn" warns once, and "off" allows it.
     """
     if not _saved_settings:
-        filling = deterministic.fill_uninitialized_memory  # type: ignore[attr-defined]  # a property of the module
+        filling = deterministic.fill_uninitialized_memory  # type: ignore[attr-defined]  # a module-level property
         _saved_settings.append(
             _Settings(torch.get_num_threads(), get_determinism(), filling, torch.backends.cudnn.benchmark)
         )

@@ -419,8 +419,8 @@ class RuleUnknown(TrainersError):
 def suggest_name(given: str, allowed: Iterable[str]) -> str:
     """Return a message suffix with the closest match, if any, and all allowed names."""
     names = sorted(allowed)
-    near = get_close_matches(given, names, n=1)
-    hint = f"; did you mean {near[0]!r}?" if near else "."
+    matches = get_close_matches(given, names, n=1)
+    hint = f"; did you mean {matches[0]!r}?" if matches else "."
     return f"{hint} Allowed: {', '.join(names) or 'none'}"
 
 

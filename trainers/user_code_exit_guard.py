@@ -32,10 +32,10 @@ def intercept_exits() -> Iterator[None]:
 
     Cost: 2 µs.
     """
-    end, own = os._exit, os.getpid()
+    end, pid = os._exit, os.getpid()
 
     def raise_exit(status: int) -> NoReturn:
-        if os.getpid() != own or current_thread() is not main_thread() or _is_handler(sys._getframe().f_back):
+        if os.getpid() != pid or current_thread() is not main_thread() or _is_handler(sys._getframe().f_back):
             end(status)
         raise ProcessExit(status)
 
@@ -43,12 +43,12 @@ def intercept_exits() -> Iterator[None]:
     try:
         yield
     except BaseException as error:
-        if os.getpid() != own:
+        if os.getpid() != pid:
             end(_get_exit_status(error))
         raise
     finally:
         os._exit = end
-        if os.getpid() != own:
+        if os.getpid() != pid:
             end(0)
 
 

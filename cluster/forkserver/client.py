@@ -147,13 +147,13 @@ class ForkServer:
         Cost: 0.1 s.
         """
         try:
-            with _lock_folder(self.name) as (folder, place):
+            with _lock_folder(self.name) as (folder, address):
                 connection = socket.socket(socket.AF_UNIX)
                 try:
-                    connection.connect(place)
+                    connection.connect(address)
                 except OSError:
-                    self._start(folder, place)
-                    connection.connect(place)
+                    self._start(folder, address)
+                    connection.connect(address)
                 return connection
         except (OSError, subprocess.SubprocessError) as error:
             raise ForkServerUnavailable(self.name, str(error)) from error
@@ -174,10 +174,10 @@ class ForkServer:
         with _set_variables(self.environment):
             for module in shared:
                 importlib.import_module(module)
-            with _lock_folder(self.name) as (folder, place), _listen(folder, place) as listener:
+            with _lock_folder(self.name) as (folder, address), _listen(folder, address) as listener:
                 fork_daemon(self.name, listener.fileno(), folder, self.modules, reset)
                 connection = socket.socket(socket.AF_UNIX)
-                connection.connect(place)
+                connection.connect(address)
                 return connection
 
     def fork(
@@ -219,9 +219,9 @@ class ForkServer:
             raise ForkServerUnavailable(self.name, str(error)) from error
         return Child(connection)
 
-    def _start(self, folder: Path, place: str) -> None:
+    def _start(self, folder: Path, address: str) -> None:
         environment = {**os.environ, **self.environment, **make_pythonpath_env()}
-        with _listen(folder, place) as listener:
+        with _listen(folder, address) as listener:
             command = make_python_command(
                 "ripieno.cluster.forkserver", str(listener.fileno()), str(folder), *self.modules
             )
@@ -236,10 +236,10 @@ class ForkServer:
 
 
 @contextmanager
-def _listen(folder: Path, place: str) -> Iterator[socket.socket]:
+def _listen(folder: Path, address: str) -> Iterator[socket.socket]:
     (folder / SOCKET).unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(place)
+        listener.bind(address)
         listener.listen(128)
         yield listener
 
@@ -270,10 +270,10 @@ def _lock_folder(name: str) -> Iterator[tuple[Path, str]]:
     found = folder.lstat()
     if (found.st_uid, S_IMODE(found.st_mode)) != (os.getuid(), 0o700):
         raise OSError(f"{folder} must be owned by this user and have mode 700")
-    place = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         with (folder / LOCK).open("ab") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            yield folder, f"/proc/self/fd/{place}/{SOCKET}"  # short, however long the folder's path is
+            yield folder, f"/proc/self/fd/{descriptor}/{SOCKET}"  # short, however long the folder's path is
     finally:
-        os.close(place)
+        os.close(descriptor)

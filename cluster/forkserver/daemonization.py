@@ -50,7 +50,7 @@ def fork_daemon(name: str, listener: int, folder: Path, modules: Sequence[str], 
     try:
         for descriptor in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
             if descriptor >= STREAMS and descriptor != listener:
-                os.closerange(descriptor, descriptor + 1)  # ignores the listing's own, which is closed
+                os.closerange(descriptor, descriptor + 1)  # unlike os.close, tolerates listdir's closed descriptor
         _redirect_to_null(0)
         os.chdir("/")
         _set_command_line("forkserver", name)

@@ -112,7 +112,7 @@ def _fork(
 def _report_exit(child: Forked) -> None:
     _, status = os.waitpid(child.pid, 0)
     with suppress(ProcessLookupError):
-        os.killpg(child.pid, signal.SIGKILL)  # its remaining descendants
+        os.killpg(child.pid, signal.SIGKILL)  # kill the child's remaining descendants
     with suppress(OSError):  # the requester is gone
         send_status(child.requester, status=os.waitstatus_to_exitcode(status))
 
@@ -138,8 +138,8 @@ def run_child(requester: socket.socket, size: int, streams: Sequence[int], *, ou
         os.environ.update(request.environment)
         os.chdir(request.folder)
         os.umask(request.mask)
-        own = os.getpriority(os.PRIO_PROCESS, 0)
-        os.nice(max(0, request.niceness - own))
+        niceness = os.getpriority(os.PRIO_PROCESS, 0)
+        os.nice(max(0, request.niceness - niceness))
         reopen_standard_streams()
         libc = ctypes.CDLL(None)
         libc.setvbuf(ctypes.c_void_p.in_dll(libc, "stdout"), None, LINE_BUFFERED, 0)  # os._exit flushes no C stream
@@ -155,10 +155,10 @@ def _run_entry(request: Request, requester: socket.socket) -> int:
     """Run the entry point and return the exit status."""
     try:
         call_entry(request.entry, request.argument, request.path)
-    except SystemExit as wish:
-        if isinstance(wish.code, int | None):
-            return wish.code or 0
-        print(wish.code, file=sys.stderr)
+    except SystemExit as exit_:
+        if isinstance(exit_.code, int | None):
+            return exit_.code or 0
+        print(exit_.code, file=sys.stderr)
         return 1
     except BaseException as error:
         traceback.print_exc()
@@ -170,6 +170,6 @@ def _run_entry(request: Request, requester: socket.socket) -> int:
 
 def _read(connection: socket.socket, size: int) -> bytes:
     body = b""
-    while len(body) < size and (more := connection.recv(size - len(body))):
-        body += more
+    while len(body) < size and (chunk := connection.recv(size - len(body))):
+        body += chunk
     return body

@@ -79,21 +79,21 @@ class _FreeResources:
 
     def take(self, cpu: int, gpu: int) -> bool:
         """Reserve these units if they are free, and return whether they were."""
-        each, count = min(gpu, UNITS), -(-gpu // UNITS)
-        chosen = [index for index, left in enumerate(self._gpus) if left >= each][:count]
+        per_unit, count = min(gpu, UNITS), -(-gpu // UNITS)
+        chosen = [index for index, left in enumerate(self._gpus) if left >= per_unit][:count]
         if cpu > self.cpu or len(chosen) < count:
             return False
         self.cpu -= cpu
         for index in chosen:
-            self._gpus[index] -= each
+            self._gpus[index] -= per_unit
         return True
 
 
 def _require_memory(needs: Sequence[ResourceRequest], nodes: Sequence[ResourceRequest], where: str) -> None:
     for combine, scope in ((sum, ""), (max, " on one node")):
-        needed_gb, has_gb = (combine([0.0, *(one.memory_gb for one in group)]) for group in (needs, nodes))
-        if needed_gb > has_gb:
-            raise CannotFit(f"{needed_gb:g} GB of memory{scope}", f"{where} has {has_gb:.1f} GB{scope}")
+        needed_gb, total_gb = (combine([0.0, *(item.memory_gb for item in group)]) for group in (needs, nodes))
+        if needed_gb > total_gb:
+            raise CannotFit(f"{needed_gb:g} GB of memory{scope}", f"{where} has {total_gb:.1f} GB{scope}")
 
 
 def _to_units(needs: ResourceRequest) -> tuple[int, int]:

@@ -155,9 +155,9 @@ class RestartPolicy:
         """True if the member died soon after starting at least twice in a row."""
         return self._used >= 2
 
-    def record_death(self, lived_s: float) -> float | None:
+    def record_death(self, uptime_s: float) -> float | None:
         """Count a death and return the delay before the restart, or None if the limit is reached."""
-        if lived_s >= HEALTHY_S:
+        if uptime_s >= HEALTHY_S:
             self._used = 0
         self._used += 1
         return BACKOFF_S * 2 ** (min(self._used, RESTARTS) - 1) if self._used <= self._limit else None

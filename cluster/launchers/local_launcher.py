@@ -34,7 +34,7 @@ class LocalProcesses:
         self._fork_server = fork_server
         self._lock = Lock()
         self._stop_events: dict[str, Event] = {}  # by member; set when it is no longer wanted
-        self._children: dict[str, tuple[int, Child]] = {}  # with their process ids
+        self._children: dict[str, tuple[int, Child]] = {}  # by member: process id and handle
         self._threads: list[Thread] = []
 
     def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:

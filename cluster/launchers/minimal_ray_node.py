@@ -53,14 +53,14 @@ class BareNode(node.Node):  # type: ignore[misc]  # Ray has no types
     def start_api_server(self, **_: Any) -> None:
         """Skip the dashboard."""
 
-    def start_raylet(self, *given: Any, **named: Any) -> None:
+    def start_raylet(self, *args: Any, **kwargs: Any) -> None:
         """Start the raylet without its agents."""
         self._ray_params.setup_worker_path = str(Path(__file__).with_name("ray_worker_setup.py"))
         for port in ABSENT:
             _core.persist_port(self._session_dir, self._node_id, port, -1)
         idle = patch.object(services, "_build_python_executable_command_memory_profileable", lambda *_, **__: IDLE)
         with idle, patch.object(utils, "get_dashboard_dependency_error", lambda: ABSENCE):
-            super().start_raylet(*given, **named)
+            super().start_raylet(*args, **kwargs)
 
 
 @contextmanager

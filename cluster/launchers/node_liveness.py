@@ -24,9 +24,9 @@ class Node(NamedTuple):
 
 def get_current_node() -> Node:
     """Return the node of this process."""
-    own = ray.get_runtime_context().get_node_id()
-    found = next(node for node in ray.nodes() if node["NodeID"] == own)
-    return Node(found["NodeManagerAddress"], found["NodeManagerPort"], own)
+    own_id = ray.get_runtime_context().get_node_id()
+    found = next(node for node in ray.nodes() if node["NodeID"] == own_id)
+    return Node(found["NodeManagerAddress"], found["NodeManagerPort"], own_id)
 
 
 def get_node_host(address: str) -> str:

@@ -102,7 +102,7 @@ class RayLauncher:
         self._slow = set[str]()  # members to move off their node
         self._killed = set[str]()  # ids of launches that `end` killed
         self._retiring = set[str]()  # members to move off their GPUs
-        self._quarantined: list[Reservation | Unreserved] = []  # kept, so that Ray gives a faulty GPU to nobody
+        self._quarantined: list[Reservation | Unreserved] = []  # held, so that Ray cannot reassign a faulty GPU
         self._thread: Thread | None = None
 
     def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:
@@ -308,7 +308,7 @@ class RayLauncher:
         if nodes:
             self._nodes[name] = nodes  # first, because another thread may be calling `is_node_lost`
         del self._running[call_ref]
-        launch.kill()  # the call or one actor may have ended alone
+        launch.kill()  # the other actors may still be running
         error = _get_exception(call_ref)
         if isinstance(error, ray.exceptions.RayActorError):
             self._shared = [actor for actor in self._shared if actor is not launch.actors[0]]
@@ -405,7 +405,7 @@ class RayLauncher:
         others = [
             call_ref
             for call_ref, launch in self._running.items()
-            # Ending a healthy member to start a lost one just like it would gain nothing.
+            # Preempting a healthy member to restart an identical one would gain nothing.
             if self._is_preemptible(launch)
             and (self._draining or not lost or lost != [launch.allocation.member.needs] * len(lost))
         ]

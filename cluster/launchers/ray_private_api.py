@@ -105,18 +105,18 @@ def list_nodes(address: str) -> list[ResourceRequest]:
 
     Raises NoCluster or TokenRefused.
     """
-    has = [(dict(node.total_resources), dict(node.labels)) for node in _list_node_states(address)]
+    nodes = [(dict(node.total_resources), dict(node.labels)) for node in _list_node_states(address)]
     return [
         ResourceRequest(resources.get("CPU", 0.0), resources.get("GPU", 0.0), labels, resources.get("memory", 0.0) / GB)
-        for resources, labels in has
+        for resources, labels in nodes
     ]
 
 
 def has_other_hosts(address: str) -> bool:
     """Return whether the cluster has, or must add, a node with CPUs on another machine. Raises as `list_nodes`."""
-    own = {one.address for interface in psutil.net_if_addrs().values() for one in interface}
+    addresses = {entry.address for interface in psutil.net_if_addrs().values() for entry in interface}
     hosts = {node.node_ip_address for node in _list_node_states(address) if dict(node.total_resources).get("CPU")}
-    return not hosts or not hosts <= own
+    return not hosts or not hosts <= addresses
 
 
 def _list_node_states(address: str) -> list[Any]:

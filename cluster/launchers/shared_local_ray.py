@@ -69,7 +69,7 @@ def _ensure_daemon(file: Path, used: str) -> None:
         subprocess.run(
             make_python_command("ripieno.cluster.ray_daemon", str(kept.fileno()), used),
             env={**os.environ, **make_pythonpath_env(), **_make_auth_env(token)},
-            cwd="/",  # so that no folder is in use by it
+            cwd="/",  # do not keep the caller's folder in use
             stdin=subprocess.DEVNULL,
             pass_fds=[kept.fileno()],
             check=True,

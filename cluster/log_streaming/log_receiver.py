@@ -86,7 +86,7 @@ class OutputServer:
         for thread, connection in list(self._connections.items()):
             thread.join(max(0.0, deadline_s - time.monotonic()))
             with suppress(OSError):
-                socket.socket.shutdown(connection, socket.SHUT_RDWR)  # below TLS, which the other thread is using
+                socket.socket.shutdown(connection, socket.SHUT_RDWR)  # bypass TLS, which the other thread is using
             thread.join(CLOSE_S)
 
     def _accept(self) -> None:

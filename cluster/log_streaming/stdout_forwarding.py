@@ -86,7 +86,7 @@ class OutputRelay:
     def _skip_oldest(self) -> None:
         """Keep only the newest lines. Cuts are at line ends where possible, so that they split no secret."""
         ends = (self._waiting.find(separator, -BACKLOG_BYTES) for separator in (b"\n", b"\r", b" "))
-        end = next((at + 1 for at in ends if at >= 0), len(self._waiting))
+        end = next((index + 1 for index in ends if index >= 0), len(self._waiting))
         self._skipped_bytes += end
         del self._waiting[:end]
 

@@ -63,13 +63,13 @@ def split(
     """
     offset, total = min(start, len(value)), len(value)
     while True:
-        ahead = next((segment for segment in known if offset < segment.end), None)
-        if ahead is not None and ahead.offset <= offset:
-            length = min(ahead.end - offset, COPY_BYTES)
-            copy = Chunk.Copy(segment=ahead.digest, offset=offset - ahead.offset, size_bytes=length)
+        upcoming = next((segment for segment in known if offset < segment.end), None)
+        if upcoming is not None and upcoming.offset <= offset:
+            length = min(upcoming.end - offset, COPY_BYTES)
+            copy = Chunk.Copy(segment=upcoming.digest, offset=offset - upcoming.offset, size_bytes=length)
             yield Chunk(name=name, offset=offset, size_bytes=total, copy=copy)
         else:
-            length = min((ahead.offset if ahead else total) - offset, size.size_bytes if size else CHUNK_BYTES)
+            length = min((upcoming.offset if upcoming else total) - offset, size.size_bytes if size else CHUNK_BYTES)
             data, started_s = bytes(value[offset : offset + length]), monotonic()
             if total > PIECE_BYTES:
                 drop_pages(value[offset : offset + length])

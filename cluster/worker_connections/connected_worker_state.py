@@ -153,7 +153,7 @@ class Peer:
         self._store, self._folder, self._loop = store, store.folder, loop
         self._assigned: dict[Key, pb.Assignment] = {}
         self._quota = UploadQuota(limited=self.site)
-        self._has: set[str] = set()  # values in its own folder or in transit, unless it shares ours
+        self._has: set[str] = set()  # values that the worker has or is being sent; unused if it shares our folder
         self._produced: set[str] = set()  # subset of _has: its own outputs
         self._deferred: set[str] = set()  # its outputs for which we have only a placeholder
         self._collecting: dict[str, asyncio.Future[None]] = {}  # deferred outputs being fetched
@@ -237,7 +237,7 @@ class Peer:
 
     def fetch(self, wanted: Iterable[pb.Transfer]) -> None:
         """Send these values from their offsets on, if they are inputs of the worker's work items."""
-        inputs = {given.value for item in self._assigned.values() for given in item.inputs}
+        inputs = {input_.value for item in self._assigned.values() for input_ in item.inputs}
         for progress in wanted:
             name = progress.name
             if name in self._has and name not in self._borrowed:
@@ -324,7 +324,7 @@ class Peer:
                 self._upload_errors.setdefault(chunk.name, str(error))
 
     def _allocate(self, size_bytes: int) -> Draft:
-        return self._folder.draft(size_bytes, together=size_bytes > SMALL_BYTES)  # with a file, for `replace`
+        return self._folder.draft(size_bytes, together=size_bytes > SMALL_BYTES)  # `replace` needs a file
 
     def _take_deferred(self, chunk: pb.Chunk) -> None:
         """Replace a placeholder with the real bytes. On failure the placeholder stays."""
@@ -362,13 +362,13 @@ class Peer:
         """Return the errors in a result's values, and remove uploads that no valid result uses."""
         work_id = result.attempt.work_id
         wanted = [] if result.HasField("failure") else list(result.outputs.values())
-        wrong = [self._check_output_names(result), *(self._upload_errors.pop(name, "") for name in wanted)]
+        errors = [self._check_output_names(result), *(self._upload_errors.pop(name, "") for name in wanted)]
         if self.site and result.ByteSize() > RESULT_BYTES:
-            wrong.append(f"the result message has {result.ByteSize():,} bytes; the limit is {RESULT_BYTES:,}")
-        self._settle(work_id, () if any(wrong) else wanted)
-        if not (any(wrong) or self.site):
+            errors.append(f"the result message has {result.ByteSize():,} bytes; the limit is {RESULT_BYTES:,}")
+        self._settle(work_id, () if any(errors) else wanted)
+        if not (any(errors) or self.site):
             self._deferred.update(name for name in result.deferred if name in wanted)
-        return "; ".join(filter(None, wrong))
+        return "; ".join(filter(None, errors))
 
     def _settle(self, work_id: int, wanted: Collection[str]) -> None:
         """Remove a work item's uploads except `wanted`, unless another attempt is outstanding."""
@@ -406,12 +406,12 @@ class Peer:
         self._assigned.update((get_attempt_key(item.attempt), item) for item in items)
         if not self.shares:
             for item in items:
-                self._quota.give(item.attempt.work_id, sum(self._size_bytes(given.value) for given in item.inputs))
+                self._quota.give(item.attempt.work_id, sum(self._size_bytes(input_.value) for input_ in item.inputs))
         self._send(items)
 
     def _send(self, items: Sequence[pb.Assignment]) -> None:
         """Send work items: before their inputs if the worker interleaves, otherwise after them."""
-        incoming = [] if self.shares else self._sync_values({given.value for item in items for given in item.inputs})
+        incoming = [] if self.shares else self._sync_values({input_.value for item in items for input_ in item.inputs})
         work = [pb.ToWorker(assignments=pb.Assignments(items=items, incoming=incoming))] if items else []
         values = [pb.Transfer(name=value.name) for value in incoming if not value.folder]
         ordered: list[pb.ToWorker | pb.Transfer] = [*work, *values] if self.interleaves else [*values, *work]

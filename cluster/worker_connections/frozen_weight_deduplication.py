@@ -76,17 +76,17 @@ def _find_frozen_ranges(value: memoryview) -> list[tuple[int, int]]:
     runs: list[tuple[int, int]] = []
     try:
         frozen = (entry for name, entry in json.loads(header).items() if name.startswith(FROZEN))
-        for first, last in sorted(tuple(start + int(at) for at in entry["data_offsets"]) for entry in frozen):
+        for first, last in sorted(tuple(start + int(offset) for offset in entry["data_offsets"]) for entry in frozen):
             runs.append((runs.pop()[0] if runs and runs[-1][1] == first else first, last))
     except (ValueError, TypeError, KeyError, AttributeError):
         return []
     return [(first, last) for first, last in runs if start <= first <= last - MIN_BYTES and last <= len(value)]
 
 
-def _equal(one: memoryview, other: memoryview) -> bool:
-    if len(one) != len(other):
+def _equal(first: memoryview, other: memoryview) -> bool:
+    if len(first) != len(other):
         return False
-    pieces = zip(iter_pieces(one), iter_pieces(other), strict=True)
+    pieces = zip(iter_pieces(first), iter_pieces(other), strict=True)
     return all(numpy.array_equal(left, right) for left, right in pieces)
 
 

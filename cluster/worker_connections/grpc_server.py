@@ -260,8 +260,8 @@ class SessionServer:
             )
             if site and self._sites is not None and not self._closing:
                 self._sites.refused(site, reason)
-            again = site and self._closing  # an interrupted run resumes at the same address
-            await context.abort(grpc.StatusCode.UNAVAILABLE if again else grpc.StatusCode.PERMISSION_DENIED, reason)
+            resumes = site and self._closing  # an interrupted run resumes at the same address
+            await context.abort(grpc.StatusCode.UNAVAILABLE if resumes else grpc.StatusCode.PERMISSION_DENIED, reason)
         return hello
 
     async def _throttle_site(self, site: str) -> None:
@@ -431,5 +431,5 @@ class _Servicer(SessionsServicer):
     def __init__(self, serve: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
         self._serve = serve
 
-    async def Session(self, request_iterator: Any, context: Any) -> None:  # noqa: N802 (gRPC's name for it)
+    async def Session(self, request_iterator: Any, context: Any) -> None:  # noqa: N802 (gRPC method name)
         await self._serve(context)

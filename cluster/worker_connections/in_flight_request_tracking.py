@@ -43,9 +43,9 @@ class Ledger:
 
     def held(self) -> list[pb.Attempt]:
         """Return the attempts that the engine need not assign again."""
-        given = [*self._pending, *self._taken.values()]
+        received = [*self._pending, *self._taken.values()]
         results = [*self._sent, *self._unsent.values()]
-        return [*(item.assignment.attempt for item in given), *(result.attempt for result in results)]
+        return [*(item.assignment.attempt for item in received), *(result.attempt for result in results)]
 
     def welcome(self, resumed: bool) -> list[pb.Result]:
         """Start a new stream and return the results to resend. Unless `resumed`, forget everything."""
@@ -64,9 +64,9 @@ class Ledger:
 
     def give(self, items: Iterable[pb.Assignment]) -> None:
         """Queue work items. The control items among them count as taken; see `pop_control`."""
-        given = [ReceivedWork(item, self._generation) for item in items]
-        self._pending.extend(item for item in given if not item.assignment.control)
-        control = [item for item in given if item.assignment.control]
+        received = [ReceivedWork(item, self._generation) for item in items]
+        self._pending.extend(item for item in received if not item.assignment.control)
+        control = [item for item in received if item.assignment.control]
         self._taken.update((get_attempt_key(item.assignment.attempt), item) for item in control)
         self._control.extend(control)
 
@@ -77,28 +77,28 @@ class Ledger:
 
     def take(self) -> ReceivedWork:
         """Take the oldest pending work item, which must exist."""
-        given = self._pending.popleft()
-        self._taken[get_attempt_key(given.assignment.attempt)] = given
-        return given
+        item = self._pending.popleft()
+        self._taken[get_attempt_key(item.assignment.attempt)] = item
+        return item
 
     def cancel(self, attempts: Iterable[pb.Attempt]) -> list[ReceivedWork]:
         """Take and return the cancelled items that are still pending; mark those already taken as unwanted."""
         keys = {get_attempt_key(attempt) for attempt in attempts}
         self._unwanted.update(keys & self._taken.keys())
-        given = [item for item in self._pending if get_attempt_key(item.assignment.attempt) in keys]
+        received = [item for item in self._pending if get_attempt_key(item.assignment.attempt) in keys]
         self._pending = deque(item for item in self._pending if get_attempt_key(item.assignment.attempt) not in keys)
-        self._taken.update((get_attempt_key(item.assignment.attempt), item) for item in given)
-        return given
+        self._taken.update((get_attempt_key(item.assignment.attempt), item) for item in received)
+        return received
 
-    def is_unwanted(self, given: ReceivedWork) -> bool:
+    def is_unwanted(self, item: ReceivedWork) -> bool:
         """Return whether the result of a taken work item is no longer needed."""
-        key = get_attempt_key(given.assignment.attempt)
-        return key in self._unwanted or self._taken.get(key) is not given
+        key = get_attempt_key(item.assignment.attempt)
+        return key in self._unwanted or self._taken.get(key) is not item
 
-    def answer(self, given: ReceivedWork, result: pb.Result) -> bool:
+    def answer(self, item: ReceivedWork, result: pb.Result) -> bool:
         """Record a result, and return whether it is the first one for an item taken from this engine."""
-        key = get_attempt_key(given.assignment.attempt)
-        if self._taken.get(key) is not given:
+        key = get_attempt_key(item.assignment.attempt)
+        if self._taken.get(key) is not item:
             return False
         del self._taken[key]
         self._unwanted.discard(key)

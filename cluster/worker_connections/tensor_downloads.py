@@ -57,7 +57,7 @@ class Downloads:
 
     def is_ready(self, assignment: pb.Assignment) -> bool:
         """Return whether all inputs of an assignment have arrived."""
-        return not any(given.value in self._awaited for given in assignment.inputs)
+        return not any(input_.value in self._awaited for input_ in assignment.inputs)
 
     def expect(self, incoming: Iterable[pb.Incoming]) -> None:
         """Await values that the engine has announced."""

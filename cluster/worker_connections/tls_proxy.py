@@ -154,9 +154,9 @@ class TlsProxy:
             task = loop.create_task(self._receive(connection, _format_address(address), get_origin(address[0])))
             self._forwarding.add(task)
             task.add_done_callback(self._forwarding.discard)
-            crowded_out = self._handshakes.register(task, get_origin(address[0]))
-            if isinstance(crowded_out, asyncio.Task):
-                crowded_out.cancel(EVICTED)
+            evicted = self._handshakes.register(task, get_origin(address[0]))
+            if isinstance(evicted, asyncio.Task):
+                evicted.cancel(EVICTED)
 
     async def _receive(self, connection: socket.socket, peer: str, origin: str) -> None:
         """Handle one connection, from the TLS handshake to its end."""
@@ -221,17 +221,17 @@ class TlsProxy:
 
     async def _connect_as(self, name: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connect to the server from a socket bound to `name`."""
-        near = socket.socket(socket.AF_UNIX)
-        near.setblocking(False)
+        local = socket.socket(socket.AF_UNIX)
+        local.setblocking(False)
         try:
-            near.bind(name)
+            local.bind(name)
             try:
-                await asyncio.get_running_loop().sock_connect(near, self._server)
+                await asyncio.get_running_loop().sock_connect(local, self._server)
             finally:
                 os.unlink(name)  # noqa: PTH108 (the connection keeps the name)
-            return await asyncio.open_unix_connection(sock=near, limit=BUFFER_BYTES)
+            return await asyncio.open_unix_connection(sock=local, limit=BUFFER_BYTES)
         except BaseException:
-            near.close()
+            local.close()
             raise
 
 

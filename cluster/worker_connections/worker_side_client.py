@@ -96,17 +96,17 @@ class WorkerSession:
         labels: Mapping[str, str] | None = None,
         share: bool = True,
         patience_s: float = RECONNECT_TIMEOUT_S,
-        tell: Callable[[str], None] = lambda message: None,
+        report: Callable[[str], None] = lambda message: None,
     ) -> None:
-        self._endpoint, self.worker, self._patience_s, self._report = endpoint, worker, patience_s, tell
+        self._endpoint, self.worker, self._patience_s, self._report = endpoint, worker, patience_s, report
         self._heartbeat_s = endpoint.heartbeat_s
         process = secrets.token_bytes(8)
         token = read_host_token(endpoint) if share else b""
         self._shares = bool(token)
         own = Path(f"{endpoint.folder}-{worker}-{process.hex()}")
         reap(own.parent, f"{Path(endpoint.folder).name}-")
-        place = Path(endpoint.folder) if self._shares else own
-        self.folder = SharedFolder(place, create=not self._shares, writer=process.hex(), scratch=True)
+        folder = Path(endpoint.folder) if self._shares else own
+        self.folder = SharedFolder(folder, create=not self._shares, writer=process.hex(), scratch=True)
         self._hello = pb.Hello(
             protocol=PROTOCOL,
             run=endpoint.run,
@@ -122,14 +122,14 @@ class WorkerSession:
             folder="" if self._shares or endpoint.own_files else str(own),
         )
         self.foreign = 0
-        self.on_control: Callable[[ReceivedWork], None] = lambda given: None
+        self.on_control: Callable[[ReceivedWork], None] = lambda received: None
         self.on_relay: Callable[[str, bytes], None] = lambda key, value: None
         self._changed = Condition()  # guards all below
         self._ledger = Ledger()
         self._latest: ReceivedWork | None = None  # the item taken last
-        self._outbox: Outbox = Uplink()  # of the current stream
-        self._epoch = 0  # of the current stream; 0 until its Welcome
-        self._stream_welcome = pb.Welcome()  # of the current stream
+        self._outbox: Outbox = Uplink()  # outgoing messages of the current stream
+        self._epoch = 0  # epoch of the current stream; 0 until its Welcome arrives
+        self._stream_welcome = pb.Welcome()  # Welcome message of the current stream
         self._downloads = Downloads(self.folder, self._changed, self._fetch, self._dispatch)
         self._chunk_size = ChunkSize()
         self._engine_segments: frozenset[bytes] = frozenset()
@@ -137,7 +137,7 @@ class WorkerSession:
         self._last_heartbeat_s = 0.0  # when the latest heartbeat was sent
         self._placeholders: dict[str, bytes] = {}  # placeholders that the engine gets for values kept here
         self._ended: Exception | str = ""
-        self._welcome: pb.Welcome | None = None  # of the first stream
+        self._welcome: pb.Welcome | None = None  # Welcome message of the first stream
         self.replaced = False
         self._closing = Event()
         self._threads = [Thread(target=target, daemon=True) for target in (self._connect, self._heartbeat_loop)]
@@ -189,7 +189,7 @@ class WorkerSession:
         with self._changed:
             return self._downloads.damage.get(name, "")
 
-    def answer(self, given: ReceivedWork, result: pb.Result, placeholders: Mapping[str, bytes] = NOTHING) -> None:
+    def answer(self, received: ReceivedWork, result: pb.Result, placeholders: Mapping[str, bytes] = NOTHING) -> None:
         """Send a result, with retries, without blocking. Its output values must be in `folder`.
 
         Args:
@@ -205,7 +205,7 @@ class WorkerSession:
                     result.deferred.remove(name)
                     placeholders = {other: data for other, data in placeholders.items() if other != name}
         with self._changed:
-            if self._ledger.answer(given, result):
+            if self._ledger.answer(received, result):
                 self._placeholders.update({} if self._shares else placeholders)
                 self._send(result)
             elif not self._shares:
@@ -356,8 +356,8 @@ class WorkerSession:
             self._dispatch()
 
     def _can_take(self) -> bool:
-        given = self._ledger.upcoming
-        return given is not None and self._downloads.is_ready(given.assignment)
+        received = self._ledger.upcoming
+        return received is not None and self._downloads.is_ready(received.assignment)
 
     def _dispatch(self) -> None:
         """Dispatch the work items whose inputs have arrived, and announce new segments to the engine."""
@@ -365,8 +365,8 @@ class WorkerSession:
         if len(digests) > self._announced_segments and self._stream_welcome.interleaves:
             self._announced_segments = len(digests)
             self._post(pb.FromWorker(segments=pb.Segments(digests=digests)))
-        for given in self._ledger.pop_control(self._downloads.is_ready):
-            self.on_control(given)
+        for received in self._ledger.pop_control(self._downloads.is_ready):
+            self.on_control(received)
         self._changed.notify_all()
 
     def _fetch(self, name: str) -> None:
@@ -390,7 +390,7 @@ class WorkerSession:
             if not self._shares:
                 self.folder.remove(self.folder.names())
         for result in self._ledger.welcome(message.welcome.resumed):
-            self._send(result, again=True)
+            self._send(result, resend=True)
 
     def _handle_message(self, message: pb.ToWorker, body: str | None) -> None:
         if body == "assignments":
@@ -404,8 +404,8 @@ class WorkerSession:
             self.on_relay(message.relay.key, message.relay.value)
         elif body == "cancel":
             self._ledger.mark_late(message.cancel.late)
-            for given in self._ledger.cancel(message.cancel.attempts):
-                self.answer(given, pb.Result(attempt=given.assignment.attempt, failure=CANCELLED))
+            for received in self._ledger.cancel(message.cancel.attempts):
+                self.answer(received, pb.Result(attempt=received.assignment.attempt, failure=CANCELLED))
         elif body == "release":
             self.folder.remove(message.release.names)
             self._downloads.release(message.release.names)
@@ -419,12 +419,12 @@ class WorkerSession:
         """Send messages after everything before them, values included."""
         (self._outbox.put_bulk if isinstance(self._outbox, Uplink) else self._outbox.put)(messages)
 
-    def _send(self, result: pb.Result, again: bool = False) -> None:
-        """Send a result, preceded by its values unless memory is shared. `again` means after a reconnect."""
+    def _send(self, result: pb.Result, resend: bool = False) -> None:
+        """Send a result, preceded by its values unless memory is shared. `resend` means after a reconnect."""
         if not self._epoch:
             return
         values = {} if self._shares else self._read_outputs(result)
-        received = {progress.name: progress.offset for progress in self._stream_welcome.received} if again else {}
+        received = {progress.name: progress.offset for progress in self._stream_welcome.received} if resend else {}
         if not self._shares and (not self._stream_welcome.interleaves or sum(map(len, values.values())) > SMALL_BYTES):
             self._put_in_order(self._upload(self._epoch, result, values, received))
             return

@@ -449,7 +449,7 @@ def sync(run: RunName, state: State = RUNS) -> None:
 
     folder = find_run_anywhere(run, state).resolve()
     complete = True
-    # The chain first: its stages are nested MLflow runs.
+    # Sync the chain first: its stages are nested MLflow runs.
     for each in dict.fromkeys([folder, *list_stage_folders(folder)]):
         report = sync_tracking(each)
         complete = complete and report.complete

@@ -36,10 +36,10 @@ class Interrupts:
             callback()
 
     def __enter__(self) -> Self:
-        self._arrived, arrives = os.pipe()
-        for descriptor in (self._arrived, arrives):
+        self._arrived, write_end = os.pipe()
+        for descriptor in (self._arrived, write_end):
             os.set_blocking(descriptor, False)
-        self._previous_wakeup = signal.set_wakeup_fd(arrives, warn_on_full_buffer=False), arrives
+        self._previous_wakeup = signal.set_wakeup_fd(write_end, warn_on_full_buffer=False), write_end
         self._previous_handlers = {number: signal.signal(number, self._handle_stop_signal) for number in STOP_SIGNALS}
         return self
 
@@ -48,9 +48,9 @@ class Interrupts:
     ) -> None:
         for number, before in self._previous_handlers.items():
             signal.signal(number, before)
-        before_us, arrives = self._previous_wakeup
-        signal.set_wakeup_fd(before_us)
-        os.close(arrives)
+        previous_fd, write_end = self._previous_wakeup
+        signal.set_wakeup_fd(previous_fd)
+        os.close(write_end)
         os.close(self._arrived)
 
     def _handle_stop_signal(self, number: int, frame: FrameType | None) -> None:

@@ -58,7 +58,7 @@ def _print_local_output(folder: Path, *, follow: bool) -> None:
     readers: dict[Path, OutputReader] = {}
     is_empty = is_running = True
     while is_running:
-        is_running = follow and find_engine(RunFolder(folder)) is not None  # first, so that no last line is missed
+        is_running = follow and find_engine(RunFolder(folder)) is not None  # check first, or miss the last lines
         for stage in list_stage_folders(folder):
             reader = readers.setdefault(stage, OutputReader(stage))
             while data := reader.read():

@@ -39,11 +39,11 @@ class SeedSummary:
     metrics: Mapping[str, Spread]
 
 
-def run_with_seeds(spec: Spec, count: int, do: Callable[[Spec], Outcome]) -> SeedSummary:
+def run_with_seeds(spec: Spec, count: int, run_one: Callable[[Spec], Outcome]) -> SeedSummary:
     """Run the spec with `count` consecutive seeds, starting at its own. Stop at the first interrupted run."""
     outcomes: list[Outcome] = []
     for number in range(count):
-        outcomes.append(do(spec.model_copy(update={"seed": (spec.seed + number) % 2**63})))
+        outcomes.append(run_one(spec.model_copy(update={"seed": (spec.seed + number) % 2**63})))
         if outcomes[-1].outcome == "interrupted":
             break
     done = [outcome.metrics for outcome in outcomes if outcome.outcome == "done"]

@@ -219,7 +219,7 @@ def filter_submitted(state: Path, conditions: Mapping[str, object]) -> Sequence[
 
     def has_values(run: Submitted) -> bool:
         try:
-            spec = parse_stored(run.spec).model_dump(mode="json")  # with the defaults
+            spec = parse_stored(run.spec).model_dump(mode="json")  # parsing fills in the defaults
         except ValueError:
             return False
         return all(get_spec_value(spec, key) == conditions[key] for key in keys)

@@ -75,7 +75,7 @@ def _find_tasks(file: Path) -> Iterator[str]:
         raise BadInput(f"{file} is not valid Python: {error}") from None
     for node in body:
         match node:
-            case ast.ClassDef(name=name, bases=[_, *_], body=said) if DATA_MEMBERS & set(_list_members(said)):
+            case ast.ClassDef(name=name, bases=[_, *_], body=members) if DATA_MEMBERS & set(_list_members(members)):
                 yield name
             case ast.Assign(targets=[ast.Name(id=name)], value=ast.Call(func=ast.Attribute(attr="from_functions"))):
                 yield name

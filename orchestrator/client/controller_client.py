@@ -136,7 +136,7 @@ class Client(AdminCalls):
             The final state.
         """
         while True:
-            with suppress(TooManyRequests):  # many threads may be waiting
+            with suppress(TooManyRequests):  # many waiting threads can exceed the rate limit
                 if (run := self.run(name)).status in FINISHED_STATUSES:
                     return run
             time.sleep(POLL_S)

@@ -100,10 +100,10 @@ class AdmissionRules:
                 why = explain_excess(
                     needed, largest, f"the cluster {'can grow to' if self.grows_to else 'has'} {largest}{scope}"
                 )
-                on_one = needed.each / needed.hosts
-                if not why and on_one > (get_largest_pool_size(needed.kind, self.largest_node) or largest):
+                per_host = needed.each / needed.hosts
+                if not why and per_host > (get_largest_pool_size(needed.kind, self.largest_node) or largest):
                     why = (
-                        f"the run needs {on_one:g} {describe_pool(needed.kind)} on one node, but no node has that "
+                        f"the run needs {per_host:g} {describe_pool(needed.kind)} on one node, but no node has that "
                         "many; request fewer per worker or node"
                     )
         if why := why or self._explain_memory_excess(resources):

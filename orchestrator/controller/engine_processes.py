@@ -337,7 +337,7 @@ class RayJobEngines(LocalEngines):
         try:
             return self._jobs.is_job_active(_make_job_id(entry.run, entry.born_s))
         except OSError:
-            return True  # unknown, so assume that it is
+            return True  # the state is unknown, so assume that the job is active
 
     def stop(self, entry: Entry) -> None:
         with suppress(OSError):

@@ -145,7 +145,7 @@ class _Service(AdminService, CommandService):
             if (uri := self._tracking if is_remote else self._local_tracking) is not None:
                 data["tracking"] = {"uri": uri, **data.get("tracking", {})}
             spec = Spec.model_validate(data)
-            json.dumps(data, ensure_ascii=False, allow_nan=False).encode()  # what every database and client can read
+            json.dumps(data, ensure_ascii=False, allow_nan=False).encode()  # reject NaN and invalid Unicode
         except (TypeError, ValueError, RecursionError) as error:
             raise Refused(f"the controller rejected the spec: {sanitize_text(str(error), MAX_SHOWN_CHARS)}") from None
         require_free_name(request.run, spec, self._queue)

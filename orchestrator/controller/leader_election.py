@@ -35,25 +35,25 @@ class Leadership(NamedTuple):
 
 
 @contextmanager
-def acquire_leadership(queue: Queue, stands_by: Callable[[], None]) -> Iterator[Leadership]:
+def acquire_leadership(queue: Queue, on_standby: Callable[[], None]) -> Iterator[Leadership]:
     """Wait to become the leader, and lead for the duration of the context. Raises QueueUnusable.
 
     Args:
-        stands_by: Called if another controller is the leader.
+        on_standby: Called if another controller is the leader.
     """
-    leads = _lead_by_file_lock if queue.engine.dialect.name == "sqlite" else _lead_by_advisory_lock
-    with leads(queue, stands_by) as lead:
+    acquire = _lead_by_file_lock if queue.engine.dialect.name == "sqlite" else _lead_by_advisory_lock
+    with acquire(queue, on_standby) as lead:
         yield lead
 
 
 @contextmanager
-def _lead_by_file_lock(queue: Queue, stands_by: Callable[[], None]) -> Iterator[Leadership]:
+def _lead_by_file_lock(queue: Queue, on_standby: Callable[[], None]) -> Iterator[Leadership]:
     with (queue.folder / "lock").open("ab") as lock:
         close_on_fork(lock.fileno())  # engines outlive this process
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            stands_by()
+            on_standby()
             fcntl.flock(lock, fcntl.LOCK_EX)
         try:
             yield Leadership(queue, lambda: True)
@@ -62,7 +62,7 @@ def _lead_by_file_lock(queue: Queue, stands_by: Callable[[], None]) -> Iterator[
 
 
 @contextmanager
-def _lead_by_advisory_lock(queue: Queue, stands_by: Callable[[], None]) -> Iterator[Leadership]:
+def _lead_by_advisory_lock(queue: Queue, on_standby: Callable[[], None]) -> Iterator[Leadership]:
     with queue.usable(), queue.engine.connect() as connection:
         fenced, ended = _FencedQueue(queue, connection), Event()
 
@@ -75,7 +75,7 @@ def _lead_by_advisory_lock(queue: Queue, stands_by: Callable[[], None]) -> Itera
         try:
             fenced.expire_when_idle()
             if not fenced.try_lock():
-                stands_by()
+                on_standby()
                 while not fenced.try_lock():
                     time.sleep(POLL_S)
             yield Leadership(fenced, fenced.holds_lock)

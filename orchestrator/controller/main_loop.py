@@ -77,12 +77,12 @@ def _serve_once(
         ) as lead,
         serve_rpcs(queue, heartbeats, settings, queue.folder / FILE) as address,
         run_background_tasks(queue),
-        ExitStack() as leads,
+        ExitStack() as leadership_stack,
     ):
         notify(f"listening at {address}")
         reconciler = controller(lead.queue, heartbeats)
-        leads.callback(prometheus_metrics.IS_LEADER.set, 0)
-        leads.callback(prometheus_metrics.CAPACITY.clear)  # stale values would hide the next leader's
+        leadership_stack.callback(prometheus_metrics.IS_LEADER.set, 0)
+        leadership_stack.callback(prometheus_metrics.CAPACITY.clear)  # stale values would hide the next leader's
         prometheus_metrics.IS_LEADER.set(1)
         while lead.is_leading():
             start_s = time.thread_time()

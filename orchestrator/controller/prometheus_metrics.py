@@ -73,8 +73,8 @@ class RunCollector(Collector):
                 reports[run] = progress, msgspec.msgpack.decode(progress.frame, type=Frame)
         for name, (help_text, value) in RUN_GAUGES.items():
             family = GaugeMetricFamily(name, help_text, labels=["run"])
-            for run, both in reports.items():
-                family.add_metric([run], value(*both))
+            for run, report in reports.items():
+                family.add_metric([run], value(*report))
             yield family
 
 

@@ -222,7 +222,7 @@ _VERSIONS = {
     for query in (_OPEN, _WITH_ALLOCATION, _FIRST, _LAST_FINISHED)
 }
 _BY_NAMES = _SELECT.add_columns(_VERSION).where(_TABLE.c.run == any_(bindparam("runs", type_=ARRAY(Text))))
-MAX_SPARE_CACHED = 2000  # entries beyond those of the latest query
+MAX_SPARE_CACHED = 2000  # cached entries kept in addition to those of the latest query
 
 
 class Queue:

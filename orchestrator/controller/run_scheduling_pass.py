@@ -135,7 +135,7 @@ class Controller:
         self._get_capacity, self._policy, self._limits = capacity, policy, limits
         self._growth, self._memory_gb = growth or Autoscaling(), memory_gb
         self._memory = FreeMemory({}, ())
-        self._capacity: Mapping[str, int] = {}  # this and _away: as of the current pass
+        self._capacity: Mapping[str, int] = {}  # this and _unavailable are updated in each pass
         self._unavailable = ""
         self._decided: dict[str, PoolDecision] = {}
         self._jobs = defaultdict[str, JobFactory](lambda: JobFactory(heartbeats))  # by node pool
@@ -178,17 +178,17 @@ class Controller:
         for part, pool_entries in by_part.items():
             for entry in filter(has_allocation, pool_entries):
                 free[part].subtract(entry.account, count_allocated(entry, self._capacity[part]))
-        may_have = {}
+        allowed = {}
         for part, pool_entries in by_part.items():
             decided = self._decide(part, pool_entries, free[part], now_s)
             self._apply_decision(part, pool_entries, decided, free[part], now_s)
-            may_have[part] = [entry for entry in pool_entries if entry.run in decided.allowed]
+            allowed[part] = [entry for entry in pool_entries if entry.run in decided.allowed]
         running = {
             entry.run
             for entry in filter(has_allocation, active)
             if self._heartbeats.get_state(entry.run).has_progressed
         }
-        self._growth.serve(may_have, self._capacity, running)
+        self._growth.serve(allowed, self._capacity, running)
 
     def _hold(self, entries: Sequence[Entry], maintenance: Maintenance, now_s: float) -> None:
         """Start nothing, during maintenance or while the cluster is unreachable."""

@@ -78,7 +78,7 @@ def _plan_changes(queue: Queue, known: Entry, new: Entry) -> dict[str, Any]:
         known.status is Status.PAUSED and known.wish is DesiredState.PAUSE
     )
     code = {"spec": new.spec, "cwd": new.cwd, "folder": new.folder}
-    if is_idle and not RunFolder(queue.state / known.run).journal.exists():  # such as one that failed its checks
+    if is_idle and not RunFolder(queue.state / known.run).journal.exists():  # e.g. it failed preflight
         unchanged = is_same_spec(known.spec, new.spec)
         return code | ({"spec": known.spec} if unchanged else {name: getattr(new, name) for name in FROM_SPEC})
     spec = {key: value for key, value in known.spec.items() if key != "environment"}

@@ -115,8 +115,8 @@ def make_job(entry: Entry, capacity: int, now_s: float, heartbeat: HeartbeatStat
     offered, allocated = list_size_options(entry, capacity), count_allocated(entry, capacity)
     served_s = entry.served_s + allocated * (now_s - entry.changed_s)
     # A command reports no progress.
-    holds_s = HOLD_S if heartbeat.has_progressed or entry.spec.get("command") else START_S
-    may_lose = entry.preemptible and entry.status is Status.RUNNING and now_s - entry.since_s >= holds_s
+    hold_s = HOLD_S if heartbeat.has_progressed or entry.spec.get("command") else START_S
+    preemptible = entry.preemptible and entry.status is Status.RUNNING and now_s - entry.since_s >= hold_s
     progress = heartbeat.latest
     return Job(
         entry.run,
@@ -131,7 +131,7 @@ def make_job(entry: Entry, capacity: int, now_s: float, heartbeat: HeartbeatStat
         long_s=entry.long_s
         or (now_s - (served_s - LONG_GPU_S) / allocated if allocated and served_s >= LONG_GPU_S else None),
         priority=entry.priority,
-        keeps=bool(allocated) and not may_lose,
+        keeps=bool(allocated) and not preemptible,
     )
 
 

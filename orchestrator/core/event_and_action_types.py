@@ -143,7 +143,7 @@ class Cause(StrEnum):
     CANCELLED = "cancelled"
     SILENT = "missed heartbeats"  # during a collective exchange; the worker may come back
     NETWORK = "network error"  # between the members of a collective exchange
-    DEVICE_ERROR = "device error"  # the process cannot use its GPU again; a pool of processes replaces it and the cause
+    DEVICE_ERROR = "device error"  # the process lost its GPU; process pools restart it and report another cause
     NO_ROOM = "no room"  # the value store is full; the pool stops the engine, so the core never sees this
 
 

@@ -85,8 +85,8 @@ class Core:
     ) -> None:
         self.common_inputs = common_inputs or {}
         self.strategy, self.quorum, self.preparation = strategy, quorum, preparation or {}
-        troubles = FailureTracker(independent)
-        self.state = State(seed, min_workers, workers, patience_s, patience_ends_s=patience_s, failure_tracker=troubles)
+        tracker = FailureTracker(independent)
+        self.state = State(seed, min_workers, workers, patience_s, patience_ends_s=patience_s, failure_tracker=tracker)
         self.state.history.tails_s = [] if whole_rounds else None
 
     def handle(self, batch: EventBatch) -> Actions:

@@ -67,13 +67,13 @@ def _convert_heatmap(heatmap: Heatmap) -> dict[str, Any]:
 def _convert_parallel(parallel: Parallel) -> dict[str, Any]:
     dimensions = []
     for label, values in parallel.axes.items():
-        places, ticks = build_axis(values)
+        positions, ticks = build_axis(values)
         named = {"tickvals": [tick for tick, _ in ticks], "ticktext": [text for _, text in ticks]} if ticks else {}
-        dimensions.append({"label": label, "values": places, **named})
+        dimensions.append({"label": label, "values": positions, **named})
     colors = ["pale", *dict.fromkeys(parallel.colors)]
     line = {"color": [colors.index(name) for name in parallel.colors], "colorscale": _build_scale(colors)}
     return {"type": "parcoords", "dimensions": dimensions, "line": line | {"cmin": 0, "cmax": len(colors) - 1}}
 
 
 def _build_scale(colors: Sequence[str]) -> list[tuple[float, str]]:
-    return [(place / (len(colors) - 1), f"${name}") for place, name in enumerate(colors)]
+    return [(index / (len(colors) - 1), f"${name}") for index, name in enumerate(colors)]

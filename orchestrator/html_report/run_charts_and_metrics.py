@@ -101,10 +101,10 @@ def chart_learning(histories: Mapping[str, History]) -> Iterator[Chart]:
     for metric in ["loss", *sorted(evaluated - {"loss"})]:
         title, by_step, by_time = metric.replace("_", " "), [], []
         for number, (run, history) in enumerate(histories.items()):
-            for place, split in enumerate(("", *SPLITS)):
+            for index, split in enumerate(("", *SPLITS)):
                 if curve := history.curves.get(f"{split}_{metric}" if split else metric):
                     name = (f"{run}: " if several else "") + (split or "training")
-                    color, dashed = PALETTE[(number if several else place) % len(PALETTE)], several and bool(split)
+                    color, dashed = PALETTE[(number if several else index) % len(PALETTE)], several and bool(split)
                     by_step.append(_build_line(curve.points, "step", name, color, dashed=dashed))
                     by_time.append(_build_line(curve.points, "at_s", name, color, dashed=dashed))
         if by_step:
@@ -116,8 +116,8 @@ def chart_entropy(history: History) -> Iterator[Chart]:
     """Chart the entropy of a search's policy, if it has one."""
     curves = {name.removeprefix(ENTROPY): curve for name, curve in history.curves.items() if name.startswith(ENTROPY)}
     if data := [
-        _build_line(curve.points, "at_s", name, PALETTE[place % len(PALETTE)])
-        for place, (name, curve) in enumerate(curves.items())
+        _build_line(curve.points, "at_s", name, PALETTE[index % len(PALETTE)])
+        for index, (name, curve) in enumerate(curves.items())
     ]:
         caption = (
             "entropy of the distribution from which the search samples each hyperparameter; 0 means that the search "

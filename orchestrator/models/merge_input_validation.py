@@ -210,19 +210,19 @@ def _check_methods(merge: Merge) -> Iterator[Violation]:
                 ((option,), get_fixed_parts(value)) for option, value in options.items()
             ]
             to_check += [
-                (_to_spec_keys(place), _list_extremes(parameter.domain)) for place, parameter in walk_parameters(space)
+                (_to_spec_keys(keys), _list_extremes(parameter.domain)) for keys, parameter in walk_parameters(space)
             ]
             yield from dict.fromkeys(_check_options(recipe, (*keys, name), to_check))
 
 
 def _check_options(recipe: Recipe, above: Keys, options: Iterable[tuple[Keys, Any]]) -> Iterator[Violation]:
     """Validate option values, each given singly or as a list."""
-    for place, declared in options:
+    for keys, declared in options:
         for value in declared if isinstance(declared, list) else [declared]:
             try:
-                recipe.options({str(place[-1]): value})
+                recipe.options({str(keys[-1]): value})
             except OptionInvalid as error:
-                path = (*above, *place)
+                path = (*above, *keys)
                 yield Violation((path, METHOD), f"{format_keys(path)}: {error.problem.rstrip('.')}.")
 
 
@@ -237,9 +237,9 @@ def _check_patterns(merge: Merge, tensors: Collection[str]) -> Iterator[Violatio
     yield from (reject(METHOD, f"is invalid: {error}.") for error in problems)
 
 
-def _to_spec_keys(place: Keys) -> Keys:
+def _to_spec_keys(keys: Keys) -> Keys:
     """Convert search-space keys to spec keys, such as alpha.0 to alpha."""
-    return tuple(str(key).partition(".")[0] for key in place)
+    return tuple(str(key).partition(".")[0] for key in keys)
 
 
 def _list_extremes(domain: Domain) -> list[Json]:
@@ -442,4 +442,4 @@ def describe_model_mismatch(task: Task, arguments: Mapping[str, Any], source: So
 
 def _is_tied(layout: Layout, name: str, source: Source) -> bool:
     """Return whether the file has this tensor under a tied name."""
-    return any(place == name and other in source.headers for other, place in layout.names)
+    return any(first == name and other in source.headers for other, first in layout.names)

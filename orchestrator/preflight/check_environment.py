@@ -165,13 +165,13 @@ def _check_model_arguments(task: Task, spec: Spec) -> Iterator[Violation]:
 
     if (spec.predict or spec.compress or (spec.merge and spec.merge.parents is None)) and not spec.section.model:
         return  # the source models record their arguments
-    places = spec.section.locate_model_arguments()
-    names = set(places)
+    locations = spec.section.locate_model_arguments()
+    names = set(locations)
     while True:
         try:
             return require_model_arguments(task, names)
         except ArgumentInvalid as error:
-            keys: Keys = (spec.verb, *places.get(error.argument, ("model",)))
+            keys: Keys = (spec.verb, *locations.get(error.argument, ("model",)))
             yield Violation((keys, ("task",)), f"{format_keys(keys)}: {str(error).rstrip('.')}.")
             names ^= {error.argument}
 

@@ -62,7 +62,7 @@ def check_sparse_sources(spec: Spec, stage: Spec, context: Context) -> Iterator[
     if sparse is None or merge is None or not merge.sources:
         return
     stages: list[Spec | Stage] = [spec, *spec.then]
-    if any(each.train or each.federate or each.search or (each.merge and each.merge.parents) for each in stages):
+    if any(stage.train or stage.federate or stage.search or (stage.merge and stage.merge.parents) for stage in stages):
         return
     models = find_merge_inputs(stage)
     layout = context.model(get_common_arguments(merge, models.all)).layout

@@ -75,7 +75,7 @@ def _check_space(task: Task, search: Search) -> Iterator[Violation]:
         for keys, parameter in walk_parameters(read_space(search.space)[0])
         if isinstance(parameter.domain, Choice)
     ]
-    names = [search.optimizer.name, *(one for _, name, values in choices if name == "optimizer.name" for one in values)]
+    names = [search.optimizer.name, *(v for _, name, values in choices if name == "optimizer.name" for v in values)]
     receivers = {"model": [task.model], "optimizer": [resolve_class(str(name)) for name in names]}
     for keys, name, values in choices:
         group, _, argument = name.partition(".")

@@ -61,23 +61,23 @@ def dry_run_stages(spec: Spec, contexts: Mapping[str, Context], gpu: torch.devic
         if (planned := get_verb(stage).dry_run(stage)) is None:
             continue
         prefix: Keys = ("then", number - 1) if number else ()
-        place = _Stage(stage, prefix, (*prefix, "task") if number and spec.then[number - 1].task else TASK)
+        located = _Stage(stage, prefix, (*prefix, "task") if number and spec.then[number - 1].task else TASK)
         context = contexts[stage.task]
         context = context.to(gpu) if gpu and stage.resources.per_worker.gpu else context
         if stage.previous and context.task.previous:
             context.task.previous.model_device = context.device
-        found = [*check_hook_support(stage, context.task, place.prefix, place.task)]
-        found = found or [*_dry_run_stage(place, planned, context)]
+        found = [*check_hook_support(stage, context.task, located.prefix, located.task)]
+        found = found or [*_dry_run_stage(located, planned, context)]
         if number and not found and not faulty:
-            found += _check_handover(spec, number, place, contexts)
+            found += _check_handover(spec, number, located, contexts)
         yield from found
-        if any(violation.paths[0] == place.task for violation in found):
+        if any(violation.paths[0] == located.task for violation in found):
             faulty.add(stage.task)
 
 
-def _check_handover(spec: Spec, number: int, place: _Stage, contexts: Mapping[str, Context]) -> Iterator[Violation]:
+def _check_handover(spec: Spec, number: int, located: _Stage, contexts: Mapping[str, Context]) -> Iterator[Violation]:
     """Check that a stage with another task can load the previous stage's weights, if their model is known by now."""
-    stage, before = place.spec, preview_stage(spec, number - 1)
+    stage, before = located.spec, preview_stage(spec, number - 1)
     if before.task == stage.task or len(before.given) != 1 or not fill_stage_inputs(spec, number, before):
         return
     if any(len(earlier.given) != 1 for earlier in spec.then[:number]) or infer_output_model(spec, number - 1) is None:
@@ -95,48 +95,48 @@ def _check_handover(spec: Spec, number: int, place: _Stage, contexts: Mapping[st
                 f"is {stage.task}, whose model cannot load the weights of the previous stage's {before.task}: "
                 f"{problem}. Use the same architecture, or override Task.start to select which tensors are loaded."
             )
-            yield reject(place.task, why, place.locate("model"))
+            yield reject(located.task, why, located.locate("model"))
 
 
-def _dry_run_stage(place: _Stage, planned: StageDryRun, context: Context) -> Iterator[Violation]:
+def _dry_run_stage(stage: _Stage, planned: StageDryRun, context: Context) -> Iterator[Violation]:
     start_s = monotonic()
     plan = replace(planned.plan, chosen_by=frozenset(chosen.metric for _, chosen in planned.metrics))
-    findings, metrics = run_dry_run(context, plan, place.spec.deterministic)
+    findings, metrics = run_dry_run(context, plan, stage.spec.deterministic)
     yield from (
-        _convert_finding(place, planned, finding)
+        _convert_finding(stage, planned, finding)
         for finding in findings
-        if _should_report(place, context, finding, plan)
+        if _should_report(stage, context, finding, plan)
     )
-    split = Split.TRAIN if place.spec.search and place.spec.search.folds else Split.VALIDATION
+    split = Split.TRAIN if stage.spec.search and stage.spec.search.folds else Split.VALIDATION
     known = metrics.get(split)
     if known is None and not findings and not context.samples(split):
         known = frozenset()
-    yield from _check_metrics(place, planned, type(context.task).__name__, known)
+    yield from _check_metrics(stage, planned, type(context.task).__name__, known)
     for label, plan in planned.extra_plans.items() if not findings else ():
         if monotonic() - start_s > BUDGET_S:
             return
-        keys = place.locate("space")
-        for finding in run_dry_run(context, plan, place.spec.deterministic)[0]:
-            if finding.about is not FindingTopic.MODEL and _should_report(place, context, finding, plan):
-                yield Violation((keys, place.task), f"{format_keys(keys)}: with {label}, {finding.problem}.")
+        keys = stage.locate("space")
+        for finding in run_dry_run(context, plan, stage.spec.deterministic)[0]:
+            if finding.about is not FindingTopic.MODEL and _should_report(stage, context, finding, plan):
+                yield Violation((keys, stage.task), f"{format_keys(keys)}: with {label}, {finding.problem}.")
 
 
-def _check_metrics(place: _Stage, planned: StageDryRun, task: str, known: frozenset[str] | None) -> Iterator[Violation]:
+def _check_metrics(stage: _Stage, planned: StageDryRun, task: str, known: frozenset[str] | None) -> Iterator[Violation]:
     """Check the selection metrics against `known`, the validation metrics (empty: no data; None: unavailable)."""
     for keys, chosen in planned.metrics:
-        section, metric = (*place.prefix, *keys), chosen.metric
+        section, metric = (*stage.prefix, *keys), chosen.metric
         if known == frozenset():
             why = (
                 f"is {metric}, which needs validation data, but {task}.data(validation) is empty. Make that method "
                 "return validation samples."
             )
-            yield reject((*section, "metric"), why, place.task)
+            yield reject((*section, "metric"), why, stage.task)
         elif known is not None and metric not in known:
             suggestion = did_you_mean(metric, known)
             why = (
                 f"is {metric}, which {task}.metrics() does not return{suggestion} Allowed: {', '.join(sorted(known))}."
             )
-            error = reject((*section, "metric"), why, place.task)
+            error = reject((*section, "metric"), why, stage.task)
             yield error if "metric" in chosen.model_fields_set or LOSS not in known else error._replace(fallback=LOSS)
         elif chosen.mode is None and infer_direction(metric) is None:
             why = (
@@ -148,31 +148,31 @@ def _check_metrics(place: _Stage, planned: StageDryRun, task: str, known: frozen
     for name in planned.objectives if known is not None else ():
         if name not in allowed:
             why = f"is not a metric that {task}.metrics() returns{did_you_mean(name, allowed)}"
-            yield reject(place.locate("objectives", name), f"{why} Allowed: {', '.join(allowed)}.", place.task)
+            yield reject(stage.locate("objectives", name), f"{why} Allowed: {', '.join(allowed)}.", stage.task)
 
 
-def _convert_finding(place: _Stage, planned: StageDryRun, finding: Finding) -> Violation:
+def _convert_finding(stage: _Stage, planned: StageDryRun, finding: Finding) -> Violation:
     match finding.about:
         case FindingTopic.TASK:
-            keys = place.task
+            keys = stage.task
         case FindingTopic.MODEL:
-            keys = place.locate("model")
+            keys = stage.locate("model")
         case FindingTopic.FROZEN:
-            keys = place.locate("frozen")
-            return Violation((keys, place.locate("model"), place.task), f"{format_keys(keys)}: {finding.problem}.")
+            keys = stage.locate("frozen")
+            return Violation((keys, stage.locate("model"), stage.task), f"{format_keys(keys)}: {finding.problem}.")
         case FindingTopic.OPTIMIZER:
-            keys = (*place.prefix, *planned.optimizers[finding.optimizer], "name")
+            keys = (*stage.prefix, *planned.optimizers[finding.optimizer], "name")
         case FindingTopic.PREDICTIONS | FindingTopic.NEGATIVE_FLIPS | FindingTopic.TOGETHER | FindingTopic.TRAINER:
-            keys = place.locate(finding.about)
-            return Violation((keys, place.task), f"{format_keys(keys)}: {finding.problem}.")
-    return Violation((keys, place.locate("model"), place.task), f"{format_keys(keys)}: {finding.problem}.")
+            keys = stage.locate(finding.about)
+            return Violation((keys, stage.task), f"{format_keys(keys)}: {finding.problem}.")
+    return Violation((keys, stage.locate("model"), stage.task), f"{format_keys(keys)}: {finding.problem}.")
 
 
-def _should_report(place: _Stage, context: Context, finding: Finding, plan: DryRunPlan) -> bool:
+def _should_report(stage: _Stage, context: Context, finding: Finding, plan: DryRunPlan) -> bool:
     """Return whether a finding stops the run. Optimizer errors that need no model are reported elsewhere."""
     if finding.optimizer and find_optimizer_error(plan.optimizers[finding.optimizer]):
         return False
-    if finding.raised and place.spec.resources.per_worker.gpu and context.device.type == "cpu":
+    if finding.raised and stage.spec.resources.per_worker.gpu and context.device.type == "cpu":
         message = (
             "warning: on the CPU, %s. The dry run (a short test before training) had no GPU and the error may not "
             "occur on one, so the run starts anyway."

@@ -13,11 +13,11 @@ P = ParamSpec("P")
 
 
 def run_guarded(
-    keys: Keys, check: Callable[P, Iterable[Violation]], *args: P.args, **named: P.kwargs
+    keys: Keys, check: Callable[P, Iterable[Violation]], *args: P.args, **kwargs: P.kwargs
 ) -> Iterator[Violation]:
     """Run a check and yield its errors. If it raises, yield an error for `keys` instead."""
     try:
-        yield from check(*args, **named)
+        yield from check(*args, **kwargs)
     except (Exception, SystemExit) as error:
         message = " ".join(str(error).split())[:MAX_ERROR_LENGTH].rstrip(".")
         description = f"{type(error).__name__}{': ' if message else ''}{message}"

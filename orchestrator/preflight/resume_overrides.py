@@ -22,7 +22,7 @@ def override_resources(spec: Spec, overrides: Sequence[str]) -> Spec:
     """
     names = {override: override.partition("=")[0].strip() for override in overrides}
     settled = [override for override, name in names.items() if name.partition(".")[0] != RESOURCES]
-    source = apply_overrides(Source(spec.model_dump(mode="json")), [each for each in overrides if each not in settled])
+    source = apply_overrides(Source(spec.model_dump(mode="json")), [item for item in overrides if item not in settled])
     changed, broken = validate_fields(source)
     problems = [*source.problems, *broken]
     for override in settled:

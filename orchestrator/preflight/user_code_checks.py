@@ -120,7 +120,7 @@ def check_on_worker(
     from ripieno.trainers.tasks.source_code_hashes import remember_source_files
 
     for task, (root, files) in report.source_files.items():
-        if root.is_dir():  # and not a copy on another host
+        if root.is_dir():  # skip a copy that exists only on another host
             remember_source_files(task, (root, files))
     violations = [violation for violation in report.violations if violation not in report.without_task]
     if unconfirmed := {violation.paths[0] for violation in report.without_task}:  # only this process reads input files

@@ -60,7 +60,7 @@ def check(
     verb = spec.given[:1]
     contradictory = [*run_guarded(verb, validate_spec, spec)]
     if not problems and not contradictory:
-        can_reread = not isinstance(spec_input, Path | str) or Path(spec_input).is_file()  # unlike a pipe
+        can_reread = not isinstance(spec_input, Path | str) or Path(spec_input).is_file()  # a pipe is read once
         activate_environment(spec, Path(spec.state), restart=can_reread)
     elif source.data.get("environment"):  # without it, the other checks would report false errors
         return _report(source, spec, broken, contradictory)
@@ -102,7 +102,7 @@ def _replace_value(within: Any, keys: Keys, value: str) -> Any:
         return value
     first, *rest = keys
     if isinstance(first, int):
-        return [_replace_value(each, tuple(rest), value) if n == first else each for n, each in enumerate(within)]
+        return [_replace_value(item, tuple(rest), value) if n == first else item for n, item in enumerate(within)]
     return within.model_copy(update={first: _replace_value(getattr(within, first), tuple(rest), value)})
 
 
@@ -117,5 +117,5 @@ def read_source(spec_input: SpecInput) -> Source:
 
 def _overlaps(keys: Keys, broken: Keys) -> bool:
     """Return whether one key path is a prefix of the other."""
-    shorter = min(len(keys), len(broken))
-    return keys[:shorter] == broken[:shorter]
+    length = min(len(keys), len(broken))
+    return keys[:length] == broken[:length]

@@ -67,8 +67,8 @@ class Lineage:
     def __init__(self) -> None:
         self._work_items: dict[int, Work] = {}
 
-    def record_work(self, works: Iterable[Work]) -> None:
-        self._work_items.update((work.id, work) for work in works)
+    def record_work(self, items: Iterable[Work]) -> None:
+        self._work_items.update((work.id, work) for work in items)
 
     def record_results(self, events: Iterable[Event]) -> None:
         """Record how each work item was actually executed, so that repeating it gives the same outputs."""
@@ -85,7 +85,7 @@ class Lineage:
 
     def rebuild(self, targets: Collection[Ref], values: Values, execute: Execute) -> None:
         """Load or recompute the wanted values into memory, one work item at a time. Raises as `plan`."""
-        self.plan(targets, values).run(values, lambda works, _: execute(works[0])[0].values(), set(targets))
+        self.plan(targets, values).run(values, lambda items, _: execute(items[0])[0].values(), set(targets))
 
     def plan(self, targets: Collection[Ref], values: Values) -> Recomputation:
         """Load the wanted values that are stored into memory, and return the work that recomputes the others.
@@ -101,10 +101,10 @@ class Lineage:
         pending = [ref for ref in targets if not _load(ref, values)]
         while pending:
             missing.add(ref := pending.pop())
-            made_by = get_producer_id(ref)
-            if made_by in needed:
+            producer = get_producer_id(ref)
+            if producer in needed:
                 continue
-            work = None if made_by is None else self._work_items.get(made_by)
+            work = None if producer is None else self._work_items.get(producer)
             if work is None:
                 values.get(ref)  # raises ValueMissing with the reason
                 continue

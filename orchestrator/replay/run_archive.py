@@ -56,7 +56,7 @@ def write_bundle(folder: Path, target: Path, logs: Iterable[Path] = ()) -> Seque
             _copy_code(run.started, top / CODE)
         for log in logs:
             _copy_text(log, top / folder.name / log.name)
-        packages = sorted(f"{each.name}=={each.version}" for each in distributions())
+        packages = sorted(f"{package.name}=={package.version}" for package in distributions())
         (top / VERSIONS).write_text("\n".join([*dict.fromkeys(packages), ""]), encoding="utf-8")
         with tarfile.open(target, "w:gz") as archive:
             for entry in [top / folder.name, *sorted(top.iterdir())]:  # the first entry identifies the run

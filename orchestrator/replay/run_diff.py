@@ -29,11 +29,11 @@ def diff_json(first: Json, other: Json, key: str = "") -> Iterator[Difference]:
         yield Difference(key, first, other)
 
 
-def diff_runs(one: Path, other: Path) -> Iterator[Difference]:
+def diff_runs(left: Path, right: Path) -> Iterator[Difference]:
     """Yield the differences between the runs in two folders. Raises JournalDamaged."""
-    first, second = (read_status(folder, verify_models=False) for folder in (one, other))
+    first, second = (read_status(folder, verify_models=False) for folder in (left, right))
     yield from diff_json(dict(first.spec), dict(second.spec))
-    yield from diff_json(_describe_environment(read_run(one).started), _describe_environment(read_run(other).started))
+    yield from diff_json(_describe_environment(read_run(left).started), _describe_environment(read_run(right).started))
     yield from diff_json({"status": first.status, **first.metrics}, {"status": second.status, **second.metrics})
 
 

@@ -79,10 +79,10 @@ def _simulate_s(
     spec: Spec, timings: Timings, times_s: Mapping[str, Sequence[float]], tail: Tail, quorum: Quorum, steps: int
 ) -> float:
     traces = {number: Trace(trips_s) for number, trips_s in enumerate(times_s.values())}
-    more_data_than_steps_can_use = float(steps * max(len(traces), 1))
+    unlimited_epochs = float(steps * max(len(traces), 1))
     simulated = replace_train_options(
         strip_metric_options(spec),
-        epochs=more_data_than_steps_can_use,
+        epochs=unlimited_epochs,
         workers=len(traces),
         min_workers=None,
         learning_rate_rule="constant",

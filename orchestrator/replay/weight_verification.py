@@ -192,7 +192,7 @@ class DeviceLog:
 
     def __init__(self, spec: Spec) -> None:
         self.names: set[str] = set()
-        self._sites = spec.section.has_real_sites  # whose results are stored, not recomputed
+        self._sites = spec.section.has_real_sites  # sites' results are stored, not recomputed
         self._unlabeled = GPU if spec.behavior < 2 and spec.started_on_gpus else "cpu"
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:

@@ -25,8 +25,8 @@ def draw_charts(charts: Iterable[Chart], file: Path) -> None:
     columns = 2 if len(panels) == 4 else min(len(panels), 3)
     rows, height = ceil(len(panels) / columns), max(chart.height for chart in panels) / 80
     figure = Figure(figsize=(6 + 2.5 * columns, rows * height), dpi=120, layout="constrained")
-    for place, chart in enumerate(panels, start=1):
-        axes = figure.add_subplot(rows, columns, place, title=chart.title, xlabel=chart.x, ylabel=chart.y)
+    for index, chart in enumerate(panels, start=1):
+        axes = figure.add_subplot(rows, columns, index, title=chart.title, xlabel=chart.x, ylabel=chart.y)
         if isinstance(chart.data, Heatmap):
             _plot_heatmap(axes, chart.data)
         elif isinstance(chart.data, Parallel):
@@ -42,7 +42,7 @@ def _plot_series(axes: Axes, chart: Chart, data: Sequence[Series]) -> None:
         style: dict[str, Any] = {"color": color, "label": series.name}
         if series.kind == "area":
             axes.fill(series.x, series.y, alpha=0.5, linewidth=0, **style)
-        elif series.kind == "bars":  # no image file has vertical ones
+        elif series.kind == "bars":  # PNG charts have only horizontal bars
             width = 0.8 / len(data)
             axes.barh([y - 0.4 + (number + 0.5) * width for y in series.y], series.x, width, **style)
         elif series.kind in STYLES:
@@ -72,8 +72,8 @@ def _plot_heatmap(axes: Axes, heatmap: Heatmap) -> None:
     image = axes.imshow(heatmap.z, colors, Normalize(*heatmap.limits), aspect="auto", interpolation="nearest")
     axes.figure.colorbar(image, ax=axes)
     for axis, labels in ((axes.xaxis, heatmap.x), (axes.yaxis, heatmap.y)):
-        every = ceil(len(labels) / MAX_TICKS)
-        axis.set_ticks(range(0, len(labels), every), [str(label) for label in labels[::every]], fontsize="small")
+        stride = ceil(len(labels) / MAX_TICKS)
+        axis.set_ticks(range(0, len(labels), stride), [str(label) for label in labels[::stride]], fontsize="small")
     if heatmap.x == heatmap.y:
         axes.tick_params("x", labelbottom=False)
         for row, values in enumerate(heatmap.z if len(heatmap.x) ** 2 <= MAX_ANNOTATED_CELLS else ()):
@@ -86,15 +86,15 @@ def _plot_parallel(axes: Axes, parallel: Parallel) -> None:
     from matplotlib.collections import LineCollection
 
     columns = []
-    for place, values in enumerate(parallel.axes.values()):
-        places, ticks = build_axis(values)
-        low, high = min(places), max(places)
+    for index, values in enumerate(parallel.axes.values()):
+        positions, ticks = build_axis(values)
+        low, high = min(positions), max(positions)
         ticks = [tick for tick in ticks if low <= tick[0] <= high] or [(end, f"{end:.3g}") for end in (low, high)]
         span = high - low or 1.0
-        columns.append([(place, (value - low) / span) for value in places])
-        axes.axvline(place, color=BY_NAME["gray"], linewidth=1)
+        columns.append([(index, (value - low) / span) for value in positions])
+        axes.axvline(index, color=BY_NAME["gray"], linewidth=1)
         for tick, text in ticks[:: ceil(len(ticks) / MAX_TICKS)]:
-            axes.annotate(text, (place, (tick - low) / span), (3, 2), textcoords="offset points", fontsize=8)
+            axes.annotate(text, (index, (tick - low) / span), (3, 2), textcoords="offset points", fontsize=8)
     axes.add_collection(LineCollection(list(zip(*columns, strict=True)), colors=[BY_NAME[c] for c in parallel.colors]))
     axes.set_xticks(range(len(columns)), list(parallel.axes), fontsize=8, rotation=20 if len(columns) > 6 else 0)
     axes.set(xlim=(-0.1, len(columns) - 0.8), ylim=(-0.04, 1.06), yticks=[])

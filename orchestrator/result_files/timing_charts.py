@@ -83,7 +83,7 @@ def _chart_stragglers(workers: Sequence[WorkerStats]) -> Iterator[Chart]:
     title = "late results" + (f" (worst {len(shown)} of {len(workers)} workers)" if shown != workers else "")
     late = Series([100 * worker.late_share for worker in shown], range(len(shown)), color="red", kind="bars")
     yield Chart(title, "", [late], "% of the worker's results", y_ticks=names, height=height)
-    timed = {place: worker for place, worker in enumerate(shown) if worker.p50_s}
+    timed = {row: worker for row, worker in enumerate(shown) if worker.p50_s}
     dots = [
         Series([1e3 * getattr(worker, f"{name}_s") for worker in timed.values()], list(timed), name, color, "dots")
         for name, color in (("p99", "pale"), ("p90", "gray"), ("p50", "blue"))

@@ -34,7 +34,7 @@ class CallbackRunner:
     def __init__(self, run: OpenRun, instances: Sequence[Callback] = ()) -> None:
         self._files, self._step = run.files, 0
         self._destination = partial(UserLog(run.files.path).add, "callback")
-        self._errors: dict[str, str] = {}  # the first of each hook
+        self._errors: dict[str, str] = {}  # the first error of each hook
         self._callbacks: list[Callback] = []
         self.stop_request = ""
         self.wake_engine: Callable[[], None] = lambda: None

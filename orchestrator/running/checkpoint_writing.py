@@ -40,7 +40,7 @@ from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.operations.model_file_export import describe_weights, fill_template
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header, view_bytes
 
-FIRST_WORK_ID = 1 << 40  # beyond those of any strategy
+FIRST_WORK_ID = 1 << 40  # larger than any strategy's work ids
 SUFFIX = ".safetensors"
 
 _log = structlog.get_logger(__name__)
@@ -51,7 +51,7 @@ class ModelWriter:
 
     def __init__(self, executor: DirectExecutor) -> None:
         self._executor, self._ids = executor, count(FIRST_WORK_ID)
-        self._template: tuple[Mapping[str, Any], Tensors] | None = None  # the latest, with its request
+        self._template: tuple[Mapping[str, Any], Tensors] | None = None  # the latest request and its template
 
     def save_model(self, weights: Tensors, arguments: Mapping[str, Any], file: Path, *, final: bool = False) -> None:
         """Write a model file atomically. The `final` model of a peft run only refers to its base checkpoint."""

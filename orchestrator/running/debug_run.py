@@ -142,11 +142,11 @@ def debug_run(
             execute = partial(run_lifecycle.start, spec, name=run, parent=parent)
         workers = _InlineWorkers()
 
-        def go(observers: Sequence[Observer], stop: Stop) -> Outcome:
+        def run_engine(observers: Sequence[Observer], stop: Stop) -> Outcome:
             workers.stop = stop
             return execute(open_pool=workers.open_pool, observers=observers, stop=workers, callbacks=callbacks)
 
-        outcome = watch(spec, go)
+        outcome = watch(spec, run_engine)
         workers.raise_error()
         return outcome
 

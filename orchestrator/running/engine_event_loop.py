@@ -49,7 +49,7 @@ SWEEP_SLACK = 8  # sweep once live values have grown by 1/8, for amortized O(1) 
 class SnapshotStore(Protocol):
     """Storage for snapshots."""
 
-    def save(self, wakes: int, state: Json, checksums: Mapping[Ref, str]) -> Snapshot: ...
+    def save(self, batches: int, state: Json, checksums: Mapping[Ref, str]) -> Snapshot: ...
 
 
 class _PendingSnapshot(NamedTuple):
@@ -124,10 +124,10 @@ class Engine:
 
     def finish_gracefully(self) -> bool:
         """After a stop, cancel the work that has a grace period and await it. Returns and raises as `run`."""
-        flights = self.core.state.placement.attempts
-        if graceful := {work_id for work_id, flight in flights.items() if GRACE in flight.work.params}:
+        attempts = self.core.state.placement.attempts
+        if graceful := {work_id for work_id, attempt in attempts.items() if GRACE in attempt.work.params}:
             self.pool.cancel(sorted(graceful))
-            self.run(lambda: graceful.isdisjoint(flights))
+            self.run(lambda: graceful.isdisjoint(attempts))
         return self.core.finished
 
     def snapshot(self) -> None:
@@ -269,7 +269,7 @@ class Engine:
 def list_cancelled_work(core: Core) -> list[int]:
     """Return the IDs of outstanding work that was cancelled or asked for partial results."""
     state = core.state
-    out = [flight.work for flight in state.placement.attempts.values() if flight.work.counts is Counts.QUORUM]
+    out = [attempt.work for attempt in state.placement.attempts.values() if attempt.work.counts is Counts.QUORUM]
     late = [work.id for work in out if work.late is Late.INTERRUPT and state.find_awaiting_round(work) is None]
     rung = [id_ for round_ in state.rounds.values() if round_.rung and not round_.met for id_ in round_.pending]
     return sorted([*late, *rung])
@@ -278,7 +278,7 @@ def list_cancelled_work(core: Core) -> list[int]:
 def reconcile(core: Core, pool: Pool) -> None:
     """After a resume, tell the pool about outstanding work and present workers, and repeat cancellations."""
     state = core.state
-    out = [Assignment(flight.work, flight.worker, flight.number) for flight in state.placement.attempts.values()]
+    out = [Assignment(attempt.work, attempt.worker, attempt.number) for attempt in state.placement.attempts.values()]
     pool.reconcile(out, list(state.placement.workers), state.batches_handled, state.now_s)
     pool.cancel(list_cancelled_work(core))
 

@@ -71,7 +71,7 @@ def find_existing_run(spec: Spec, name: str) -> Path | None:
     files = RunFolder(Path(spec.state).resolve() / name)
     if not has_started(files):
         return None
-    stored, requested = (resolve_last(each, before=name) for each in (read_run(files.path).spec, spec))
+    stored, requested = (resolve_last(item, before=name) for item in (read_run(files.path).spec, spec))
     requested = requested if requested.previous == stored.previous else resolve_previous(requested)
     requested = requested if spec.then else get_verb(spec).resolved(requested)
     found = diff_json(stored.model_dump(mode="json"), requested.model_dump(mode="json"))

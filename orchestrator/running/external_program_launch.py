@@ -36,7 +36,7 @@ def describe_command_members(
     checkpoints = locate_part("checkpoints", spec.storage, files).removeprefix("file://")
     if "://" not in checkpoints:
         checkpoints = str(Path(checkpoints).absolute())
-        with suppress(OSError):  # each worker reports it
+        with suppress(OSError):  # the workers report this error
             Path(checkpoints).mkdir(parents=True, exist_ok=True)
     settings = CommandSettings(
         endpoint=endpoint,

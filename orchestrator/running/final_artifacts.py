@@ -61,7 +61,7 @@ def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelW
 def write_table(run: OpenRun, strategy: Strategy) -> None:
     """Write the table of a prediction, whose failure ends the run. Raises as `write_predictions`."""
     if isinstance(strategy, Prediction):
-        deque(register_checksums(run.journal.records(), run.values), maxlen=0)  # snapshots have none of the parts'
+        deque(register_checksums(run.journal.records(), run.values), maxlen=0)  # snapshots omit the parts' checksums
         write_predictions(strategy.parts, run.values, run.files.predictions)
 
 
@@ -76,8 +76,8 @@ def write_results(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: Mode
 
 def _read_metric_rows(run: OpenRun, ending: RunEnd) -> Sequence[Row]:
     """Return the metric rows of the whole run, as far back as the journal reaches."""
-    forgets = run.spec.keep_journal == "since_snapshot"
-    points = [*run.snapshots.points(run.journal)] if forgets else [RUN_START]
+    is_truncated = run.spec.keep_journal == "since_snapshot"
+    points = [*run.snapshots.points(run.journal)] if is_truncated else [RUN_START]
     since, rows = replay_metric_rows(run.spec, run.journal, points, run.started.code)
     if since is not RUN_START:
         ending.missing.append(("not drawn", TRUNCATED_NOTE))
@@ -98,6 +98,6 @@ def finish_failed_run(run: OpenRun, core: Core | None, failed: RunFailed, writer
         with ending.tolerate_failure("the model"):
             write_model(run, ending, core.strategy, writer)
             ending.reason += f"\n{MODEL_SAVED_NOTE}"
-    elif core is not None and not run.spec.task:  # the exit code of a command, or the trials of an objective
+    elif core is not None and not run.spec.task:  # record a command's exit code or an objective's trials
         write_results(run, ending, core.strategy, writer)
     return ending

@@ -15,7 +15,7 @@ import psutil
 from ripieno.orchestrator.storage.run_folder import SHARED_PREFIX
 
 INTERVAL_S = 0.5
-CPU_SHARE = 0.01  # of a core, for sampling the processes; shared memory changes faster and is cheap to measure
+CPU_SHARE = 0.01  # fraction of a core spent sampling processes; shared memory is cheap and is sampled more often
 
 
 class MemoryMonitor:

@@ -61,7 +61,7 @@ def run_chain(
         RunExists: A run of that name exists.
         OSError: The state folder is not writable.
     """
-    spec = resolve_previous(resolve_last(spec))  # before the chain's own folder can match
+    spec = resolve_previous(resolve_last(spec))  # resolve now, or `last` would be this chain itself
     files = create_run_folder(spec, name)
     with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal:
         started = build_start_record(spec, files.run)
@@ -110,7 +110,7 @@ def _run_stages(
             tracker = Tracker.start(started, files.path, get_destination(spec, files, started), fork_server)
         outcomes: list[Outcome] = []
         stages: list[Spec] = []
-        used: set[str] = set()  # data splits
+        used: set[str] = set()  # data splits used by earlier stages
         for number, run in enumerate(list_stage_names(spec, files.run)):
             stage = _build_stage_spec(spec, number, outcomes)
             stages.append(stage)

@@ -75,7 +75,7 @@ def save_newest_checkpoint(run: RecordedRun, file: Path) -> str:
     run = read_run(run.files.path.absolute())
     with use_original_directory(run.started):
         for _ in range(ATTEMPTS):
-            for candidate in sorted([*_list_files(run), *_list_snapshots(run)], key=lambda each: -each.step):
+            for candidate in sorted([*_list_files(run), *_list_snapshots(run)], key=lambda item: -item.step):
                 try:
                     candidate.write(file)
                 except (FileNotFoundError, ValueMissing):
@@ -118,7 +118,7 @@ def _list_snapshots(run: RecordedRun) -> Iterator[_Candidate]:
             step, description = state.versions.number, f"the snapshot of round {state.versions.number:,}"
         elif run.spec.train is not None:
             step, load = state.step, partial(read, state.current)  # `model` may be an earlier, better version
-            if is_resident(state.current):  # the workers' replicas, of which an earlier version is stored
+            if is_resident(state.current):  # the current weights are on the workers; use the stored version
                 step, load = step - _count_unstored_steps(state), partial(_read_replica, state.exchange, read)
             description = f"the snapshot of step {step:,}"
         if step:

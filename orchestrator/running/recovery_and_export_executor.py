@@ -45,7 +45,7 @@ class DirectExecutor:
         self.pool: RemotePool | None = None
         self.patience_s = spec.times.patience_s
 
-    def execute(self, works: Sequence[Work], refs: Collection[Ref]) -> list[Ref]:
+    def execute(self, items: Sequence[Work], refs: Collection[Ref]) -> list[Ref]:
         """Run independent work items, and return their stored outputs, which include the `refs` ones.
 
         Raises:
@@ -53,10 +53,10 @@ class DirectExecutor:
         """
         results = {}
         if self.pool is not None:
-            remote = [self._prepare(work, refs) for work in works if _can_run_remotely(work)]
+            remote = [self._prepare(work, refs) for work in items if _can_run_remotely(work)]
             results = self.pool.execute(remote, self.patience_s)
             on_gpus = self.spec.resources.per_worker.gpu and not self.spec.served
-            if len(remote) < len(works) and on_gpus:
+            if len(remote) < len(items) and on_gpus:
                 _log.warning("computing_in_engine", because="stored values are damaged", so="the CPU replaces a GPU")
             if len(results) < len(remote) and (on_gpus or self.pool.host):
                 raise WorkFailed(
@@ -65,7 +65,7 @@ class DirectExecutor:
             if len(results) < len(remote):
                 _log.warning("computing_in_engine", because="no worker is connected")
         outputs: list[Ref] = []
-        for work in works:
+        for work in items:
             if (result := results.get(work.id)) is None:
                 outputs += self._execute_here(work)[0].values()
             elif result.failure is not None:

@@ -81,18 +81,16 @@ def _restore_from(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker
         raise
 
 
-def recompute(recomputation: Recomputation, executor: DirectExecutor, keep: Collection[Ref], lost_with: str) -> None:
+def recompute(recomputation: Recomputation, executor: DirectExecutor, keep: Collection[Ref], cause: str) -> None:
     """Recompute lost values on the workers, and release those outside `keep` afterwards. Raises RunFailed."""
     if not recomputation.work_items:
         return
-    _log.info(
-        "recomputing_values", work_items=len(recomputation.work_items), because=f"they were lost with {lost_with}"
-    )
+    _log.info("recomputing_values", work_items=len(recomputation.work_items), because=f"they were lost with {cause}")
     try:
         recomputation.run(executor.values, executor.execute, keep, 2 * executor.spec.section.max_worker_count)
     except WorkFailed as error:
         reason = (
-            f"the run cannot continue: weights or other tensors were lost with {lost_with}, and recomputing them "
+            f"the run cannot continue: weights or other tensors were lost with {cause}, and recomputing them "
             f"failed: {error}"
         )
         raise RunFailed(reason, traceback=error.failure.traceback) from error

@@ -309,13 +309,13 @@ def _drive_core(
         ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer,
     ):
 
-        def taken(now_s: float, duration_s: float) -> None:
+        def on_snapshot(now_s: float, duration_s: float) -> None:
             interval.restart(now_s, duration_s)
             retention.snapshot_taken()
 
         background = writer.submit if isinstance(pool, RemotePool) else run_now  # other pools' clocks are virtual
         engine = Engine(
-            core, pool, run.journal, run.values, run.snapshots, interval.is_due, watching, taken, background
+            core, pool, run.journal, run.values, run.snapshots, interval.is_due, watching, on_snapshot, background
         )
         engine.get_stop_request, callbacks.wake_engine = lambda: callbacks.stop_request, pool.interrupt
         can_end_early = hasattr(core.strategy, "stop")

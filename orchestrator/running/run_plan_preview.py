@@ -74,7 +74,7 @@ def plan_run(spec: Spec, address: str | None, cluster: Prestart | None = None) -
 def _plan_task(spec: Spec, cluster: Prestart | None) -> tuple[Sequence[tuple[str, str]], int]:
     """Return the verb's rows about the data, and the number of parameters."""
     if cluster is not None and needs_worker(spec, cluster.address):
-        with suppress(NoPlace), launch_single_worker(spec, cluster) as worker:  # the dry run has reported that
+        with suppress(NoPlace), launch_single_worker(spec, cluster) as worker:  # the dry run reports NoPlace
             try:
                 return worker.call(_load_and_plan, spec.model_dump(mode="json"))
             except WorkFailed as error:

@@ -125,7 +125,7 @@ class _Launcher:
         return self._run_observed(spec, partial(run_lifecycle.resume, folder, spec.resources))
 
     def _run_observed(self, spec: Spec, execute: Callable[..., Outcome]) -> Outcome:
-        def go(observers: Sequence[Observer], stop: Stop) -> Outcome:
+        def run_engine(observers: Sequence[Observer], stop: Stop) -> Outcome:
             with send_heartbeats(spec, stop) as (scaling, heartbeat, stop_signal):
                 describe = partial(describe_command_members, stopped=stop_signal) if spec.command else None
                 return execute(
@@ -136,4 +136,4 @@ class _Launcher:
                     fork_server=self.prestart.fork_server,
                 )
 
-        return self.watch(spec, go)
+        return self.watch(spec, run_engine)

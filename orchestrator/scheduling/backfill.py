@@ -52,10 +52,10 @@ class Backfill:
             size = job.sizes[0]
             if job.held or (size > min_free[0] and reserved >= self.reserved):
                 continue
-            lasts_s = START_S + job.left_s
-            start, end = 0, int(np.searchsorted(grid, lasts_s))
+            duration_s = START_S + job.left_s
+            start, end = 0, int(np.searchsorted(grid, duration_s))
             if min_free[end - 1] < size:
-                slot = _find_earliest_slot(grid, free, size, lasts_s) if reserved < self.reserved else None
+                slot = _find_earliest_slot(grid, free, size, duration_s) if reserved < self.reserved else None
                 if slot is None:
                     continue
                 start, end = slot
@@ -83,9 +83,9 @@ def _forecast_free_gpus(jobs: Sequence[Job], now_s: float, free: int) -> tuple[N
     """Return a time grid (seconds from now) and the free GPUs from each point on, if no other job starts."""
     ends = [(_estimate_remaining_s(job, now_s), sum(job.held.values())) for job in jobs]
     last_s = max((end_s for end_s, _ in ends if isfinite(end_s)), default=0.0)
-    wider = int(log(max(last_s / (UNIFORM_STEPS * CYCLE_S), 1.0)) / log(STEP_GROWTH)) + 2
+    growing_steps = int(log(max(last_s / (UNIFORM_STEPS * CYCLE_S), 1.0)) / log(STEP_GROWTH)) + 2
     grid = np.concatenate(
-        [np.arange(UNIFORM_STEPS) * CYCLE_S, UNIFORM_STEPS * CYCLE_S * STEP_GROWTH ** np.arange(wider)]
+        [np.arange(UNIFORM_STEPS) * CYCLE_S, UNIFORM_STEPS * CYCLE_S * STEP_GROWTH ** np.arange(growing_steps)]
     )
     freed = np.zeros(len(grid) + 1, dtype=np.int64)  # the last entry is beyond the grid
     for end_s, size in ends:
@@ -99,11 +99,11 @@ def _estimate_remaining_s(job: Job, now_s: float) -> float:
 
 
 def _find_earliest_slot(
-    grid: NDArray[np.float64], free: NDArray[np.int64], size: int, lasts_s: float
+    grid: NDArray[np.float64], free: NDArray[np.int64], size: int, duration_s: float
 ) -> tuple[int, int] | None:
-    """Find the earliest grid interval in which `size` GPUs are free for `lasts_s`; None if there is none."""
+    """Find the earliest grid interval in which `size` GPUs are free for `duration_s`; None if there is none."""
     for start in np.flatnonzero(free >= size).tolist():
-        end = int(np.searchsorted(grid, grid[start] + lasts_s))
+        end = int(np.searchsorted(grid, grid[start] + duration_s))
         if free[start:end].min() >= size:
             return start, end
     return None

@@ -93,9 +93,9 @@ def _order_by_fair_queueing(state: State) -> Sequence[Job]:
     for job in order:
         received[job.user] += sum(job.held.values())
     wait = sorted((job for job in state.jobs if not job.held), key=lambda job: -job.priority)
-    for _, equals in groupby(wait, key=lambda job: job.priority):
+    for _, group in groupby(wait, key=lambda job: job.priority):
         queues = defaultdict[str, deque[Job]](deque)
-        for job in equals:
+        for job in group:
             queues[job.user].append(job)
         weights = {user: state.shares.get(user, 1.0) for user in queues}
         heap = [(received[user] / weights[user], number, user) for number, user in enumerate(queues)]

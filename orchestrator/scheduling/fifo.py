@@ -19,14 +19,14 @@ class Fifo:
     """
 
     def place(self, state: State) -> Mapping[str, Gpus]:
-        left, held_up, chosen = state.gpus, False, list[Job]()
+        left, blocked, chosen = state.gpus, False, list[Job]()
         for job in sort_by_precedence(state):
             size = sum(job.held.values()) or job.sizes[0]
-            if size <= left and (job.held or not held_up):
+            if size <= left and (job.held or not blocked):
                 chosen.append(job)
                 left -= size
             elif not job.held:
-                held_up = True
+                blocked = True
         placed = {job.id: job.held for job in chosen if job.held}
         free = FreeGpus(state, placed.values())
         for job in chosen:

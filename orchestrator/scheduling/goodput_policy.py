@@ -76,10 +76,10 @@ class Goodput:
     def _compute_values(self, state: State, offers: _JobArrays) -> Floats:
         """Return the value of each size: the job's weight times its speed-up, discounted by the cost of resizing."""
         with np.errstate(invalid="ignore", divide="ignore"):
-            lasts_s = np.minimum(offers.left / offers.speeds, HORIZON_S)
-            moves = (offers.held > 0) & (offers.sizes != offers.held)
-            discount = lasts_s / (lasts_s + state.change_s)
-            np.putmask(discount, ~moves, 1.0)
+            duration_s = np.minimum(offers.left / offers.speeds, HORIZON_S)
+            resized = (offers.held > 0) & (offers.sizes != offers.held)
+            discount = duration_s / (duration_s + state.change_s)
+            np.putmask(discount, ~resized, 1.0)
             values = self._compute_weights(state.jobs, offers) * (discount * offers.speeds / offers.single_speed)
         values[0, offers.unknown] = 0.0
         np.putmask(values, np.isnan(values), -np.inf)
@@ -236,9 +236,9 @@ def compute_allocation_steps(
 def _argsort_descending(values: Floats) -> Ints:
     """Argsort in descending order. Equal to a stable sort but three times faster, by fixing the few ties afterward."""
     order = np.argsort(-values)
-    follows = np.append(False, values[order][1:] == values[order][:-1])
-    equals = np.flatnonzero(follows | np.append(follows[1:], False))
-    order[equals] = order[equals][np.lexsort((order[equals], np.cumsum(~follows)[equals]))]
+    ties_previous = np.append(False, values[order][1:] == values[order][:-1])
+    tied = np.flatnonzero(ties_previous | np.append(ties_previous[1:], False))
+    order[tied] = order[tied][np.lexsort((order[tied], np.cumsum(~ties_previous)[tied]))]
     return order
 
 
@@ -281,8 +281,8 @@ def _clear_nodes(
 ) -> Ints:
     """Evict the small jobs from `missing` nodes and return their indices."""
     node_size = state.gpus_per_node
-    whole = {node for job in compress(state.jobs, unchanged & (sizes >= node_size)) for node in job.held}
-    shared = (node for node, free in enumerate(free_gpus.free) if free < node_size and node not in whole)
+    full_nodes = {node for job in compress(state.jobs, unchanged & (sizes >= node_size)) for node in job.held}
+    shared = (node for node, free in enumerate(free_gpus.free) if free < node_size and node not in full_nodes)
     cleared = set(sorted(shared, key=lambda node: (-free_gpus.free[node], node))[:missing])
     small = np.flatnonzero(unchanged & (sizes < node_size)).tolist()
     evicted = [number for number in small if not cleared.isdisjoint(state.jobs[number].held)]

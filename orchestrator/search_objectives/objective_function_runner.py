@@ -75,9 +75,9 @@ def serve(connection: Connection) -> None:
             function = _load_function(source)
         except BaseException as error:
             failed = _describe_error(error)
-            places = re.findall(r'File "([^<].*)", (line \d+)', failed.traceback)[:1]
+            frames = re.findall(r'File "([^<].*)", (line \d+)', failed.traceback)[:1]
             connection.send(
-                failed._replace(message=failed.message + "".join(f" ({', '.join(index)})" for index in places))
+                failed._replace(message=failed.message + "".join(f" ({', '.join(frame)})" for frame in frames))
             )
             return
         connection.send(Loaded())
@@ -138,7 +138,7 @@ def _run_trial(function: Callable[[dict[str, Any]], Any], start: Start, connecti
             if running:
                 connection.send(reported)
                 running = connection.recv()
-                enter_scope()  # in a debug run, other trials and work items have entered theirs meanwhile
+                enter_scope()  # in a debug run, other trials and work items have entered their own scopes meanwhile
             if not running:
                 raise TrialStopped
 

@@ -48,7 +48,7 @@ GRACE_S = 5.0
 LOAD_S = 600.0
 """Time for importing a function."""
 
-EXIT_S = 1.0  # for a process without a trial to exit by itself
+EXIT_S = 1.0  # time that an idle process gets to exit by itself
 POLL_S = 0.1
 PENDING_REPORTS = 1000  # a command that is further ahead of the search blocks
 PLACEHOLDER = re.compile(r"\{([A-Za-z_][\w.]*)\}")
@@ -78,7 +78,7 @@ class FunctionProcess:
 
     def __init__(self, source: FunctionSource, environment: Mapping[str, str], *, in_process: bool = False) -> None:
         self.environment, self.alive = environment, True
-        self._paused = False  # in `report`, until it gets an answer
+        self._paused = False  # the trial is waiting in `report` for an answer
         self._command: SupervisedCommand | None = None
         if in_process:
             self._connection, other_end = Pipe()

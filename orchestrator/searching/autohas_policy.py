@@ -76,10 +76,10 @@ class Adam(Struct):
         moments = self.moments.setdefault(number, Moments(0, zeros, list(zeros)))
         moments.steps += 1
         correct1, correct2 = 1 - self.beta1**moments.steps, 1 - self.beta2**moments.steps
-        for place, slope in enumerate(gradient):
-            first = moments.first[place] = self.beta1 * moments.first[place] + (1 - self.beta1) * slope
-            second = moments.second[place] = self.beta2 * moments.second[place] + (1 - self.beta2) * slope * slope
-            vector[place] += self.learning_rate * (first / correct1) / (sqrt(second / correct2) + EPSILON)
+        for index, slope in enumerate(gradient):
+            first = moments.first[index] = self.beta1 * moments.first[index] + (1 - self.beta1) * slope
+            second = moments.second[index] = self.beta2 * moments.second[index] + (1 - self.beta2) * slope * slope
+            vector[index] += self.learning_rate * (first / correct1) / (sqrt(second / correct2) + EPSILON)
 
 
 Cell: TypeAlias = tuple[int, ...]

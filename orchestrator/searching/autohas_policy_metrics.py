@@ -65,7 +65,7 @@ def find_most_likely(policy: Policy, count: int) -> list[RankedCell]:
     Cost: O(count · decisions · options) without conditional decisions. With many of those, the search stops after
         `MAX_EXPANSIONS` partial configurations and returns what it has found.
     """
-    return [likely for likely, _ in zip(_iterate_by_probability(policy), range(count), strict=False)]
+    return [candidate for candidate, _ in zip(_iterate_by_probability(policy), range(count), strict=False)]
 
 
 def _iterate_by_probability(policy: Policy) -> Iterator[RankedCell]:
@@ -97,6 +97,6 @@ def _compute_costs(probabilities: Sequence[float]) -> list[float]:
 def _bound_remaining_costs(decisions: Sequence[Category], costs: Sequence[Sequence[float]]) -> list[float]:
     """Return, for each n, a lower bound on the cost of decisions n and later. Conditional ones count as 0."""
     remaining = [0.0]
-    for decision, each in zip(reversed(decisions), reversed(costs), strict=True):
-        remaining.append(remaining[-1] + (min(each) if decision.parent is None else 0.0))
+    for decision, option_costs in zip(reversed(decisions), reversed(costs), strict=True):
+        remaining.append(remaining[-1] + (min(option_costs) if decision.parent is None else 0.0))
     return remaining[::-1]

@@ -36,13 +36,13 @@ def compute_importances(space: Space, history: Sequence[TrialRecord]) -> Mapping
     if len(scored) < MIN_TRIALS or len({record.score for record in scored}) == 1:
         return {}
     best = _evaluate_importances(optuna.importance.PedAnovaImportanceEvaluator(), space, scored)
-    places = Space(
+    unit_space = Space(
         tuple(Parameter(parameter.name, _normalize_domain(parameter.domain)) for parameter in space.parameters)
     )
     spread = scored[:: ceil(len(scored) / FANOVA_TRIALS)]
     overall = _evaluate_importances(
         optuna.importance.FanovaImportanceEvaluator(n_trees=TREES, seed=0),
-        places,
+        unit_space,
         [record._replace(config=_normalize_config(space, record.config)) for record in spread],
     )
     return {name: Importance(share, overall[name]) for name, share in best.items()}

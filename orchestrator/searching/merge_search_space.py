@@ -65,12 +65,12 @@ def _declare(name: str, option: Any, searched: dict[str, object], faults: list[S
             _declare(f"{name}.{number}", part, searched, faults)
     elif (split_key := _find_split_key(option)) is None:
         searched[name] = option
-    elif isinstance(places := option[split_key], int) and 2 <= places <= MAX_POSITIONS:
+    elif isinstance(count := option[split_key], int) and 2 <= count <= MAX_POSITIONS:
         rest = {key: value for key, value in option.items() if key != split_key}
-        searched |= {f"{name}.{place}": rest for place in range(places)}
+        searched |= {f"{name}.{index}": rest for index in range(count)}
     else:
         why = (
-            f"is {places}, but must be a list of fixed values, such as {split_key}: [0.2, 0.8], or the number of "
+            f"is {count}, but must be a list of fixed values, such as {split_key}: [0.2, 0.8], or the number of "
             f"{PLACES[split_key]}, from 2 to {MAX_POSITIONS}."
         )
         faults.append(SpaceProblem((name, split_key), why))
@@ -84,7 +84,7 @@ def _resolve(name: str, option: Any, chosen: Config) -> Any:
         parts = enumerate(sorted(option[MATCH].items()))
         return {MATCH: {pattern: _resolve(f"{name}.{number}", value, chosen) for number, (pattern, value) in parts}}
     if split_key := _find_split_key(option):
-        return {split_key: [chosen[f"{name}.{place}"] for place in range(option[split_key])]}
+        return {split_key: [chosen[f"{name}.{index}"] for index in range(option[split_key])]}
     return chosen[name]
 
 

@@ -10,7 +10,7 @@ from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.autohas_policy import Cell, Policy
 from ripieno.orchestrator.searching.autohas_policy_metrics import find_most_likely
 
-MAX_REMEMBERED = 200  # configurations within the limits that are remembered, besides as many as there are finalists
+MAX_REMEMBERED = 200  # feasible configurations kept, in addition to the number of finalists
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class ModelCosts:
     def list_finalists(self, within: list[Cell], policy: Policy, top: int) -> list[Cell]:
         """Return the `top` most probable configurations, with limits only among `within`. Raises RunFailed."""
         if not self.limit:
-            return [likely.cell for likely in find_most_likely(policy, top)]
+            return [candidate.cell for candidate in find_most_likely(policy, top)]
         if not within:
             limits = " and ".join(f"{limit:,g} {name}" for name, limit in self.targets.items())
             raise RunFailed(

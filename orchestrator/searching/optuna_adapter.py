@@ -72,8 +72,8 @@ def speed_up_space_inference(sampler: BaseSampler, study: optuna.Study) -> None:
     names gives the same result.
     """
     ended = study.get_trials(deepcopy=False, states=(TrialState.COMPLETE,))
-    each = list({tuple(trial.params): trial for trial in ended}.values())
-    small_study = optuna.create_study(directions=study.directions, storage=_HistoryStorage(each))
+    examples = list({tuple(trial.params): trial for trial in ended}.values())
+    small_study = optuna.create_study(directions=study.directions, storage=_HistoryStorage(examples))
     infer = sampler.infer_relative_search_space
     sampler.infer_relative_search_space = lambda study, trial: infer(small_study, trial)  # type: ignore[method-assign]
 

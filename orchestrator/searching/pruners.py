@@ -37,10 +37,10 @@ class Pruner(Protocol):
     def admit(self) -> PruningState:
         """Return the standing of a new trial."""
 
-    def find_next_step(self, standing: PruningState) -> float:
+    def find_next_step(self, pruning: PruningState) -> float:
         """Return the step of the trial's next comparison; inf if there is none."""
 
-    def compare(self, standing: PruningState, step: float, score: float) -> bool:
+    def compare(self, pruning: PruningState, step: float, score: float) -> bool:
         """Record a score at or after that step, update the standing, and return True if the trial continues."""
 
 
@@ -56,9 +56,9 @@ class HalvingPruner:
         max_step: The length of a trial; may be inf.
     """
 
-    def __init__(self, eta: float, firsts: Sequence[float], shares: Sequence[float], max_step: float) -> None:
+    def __init__(self, eta: float, first_rungs: Sequence[float], shares: Sequence[float], max_step: float) -> None:
         self._eta, self._shares = eta, shares
-        self._rungs = [[*compute_rung_budgets(first, eta, min(max_step, LAST_RUNG))[:-1], inf] for first in firsts]
+        self._rungs = [[*compute_rung_budgets(first, eta, min(max_step, LAST_RUNG))[:-1], inf] for first in first_rungs]
         self.state = Comparisons()
 
     def admit(self) -> PruningState:
@@ -67,14 +67,14 @@ class HalvingPruner:
         sizes[bracket] = sizes.get(bracket, 0) + 1
         return PruningState(bracket)
 
-    def find_next_step(self, standing: PruningState) -> float:
-        return self._rungs[standing.bracket][standing.passed] * (1 - BUDGET_TOLERANCE)
+    def find_next_step(self, pruning: PruningState) -> float:
+        return self._rungs[pruning.bracket][pruning.passed] * (1 - BUDGET_TOLERANCE)
 
-    def compare(self, standing: PruningState, step: float, score: float) -> bool:
-        while step >= self.find_next_step(standing):
-            scores = self.state.scores.setdefault(standing.passed * len(self._shares) + standing.bracket, [])
+    def compare(self, pruning: PruningState, step: float, score: float) -> bool:
+        while step >= self.find_next_step(pruning):
+            scores = self.state.scores.setdefault(pruning.passed * len(self._shares) + pruning.bracket, [])
             insort(scores, score)
-            standing.passed += 1
+            pruning.passed += 1
             if score < scores[-max(1, int(len(scores) / self._eta + BUDGET_TOLERANCE))]:
                 return False
         return True
@@ -90,13 +90,13 @@ class MedianPruner:
     def admit(self) -> PruningState:
         return PruningState()
 
-    def find_next_step(self, standing: PruningState) -> float:
-        step = (standing.passed + 1) * self._interval
+    def find_next_step(self, pruning: PruningState) -> float:
+        step = (pruning.passed + 1) * self._interval
         return step * (1 - BUDGET_TOLERANCE) if step < self._max_step * (1 - BUDGET_TOLERANCE) else inf
 
-    def compare(self, standing: PruningState, step: float, score: float) -> bool:
-        standing.passed = max(standing.passed + 1, floor(min(step / self._interval + BUDGET_TOLERANCE, LAST_RUNG)))
-        standing.best = score if standing.best is None else max(standing.best, score)
-        bests = self.state.scores.setdefault(standing.passed, [])
-        insort(bests, standing.best)
-        return len(bests) < self._compared or standing.best >= bests[len(bests) // 2]
+    def compare(self, pruning: PruningState, step: float, score: float) -> bool:
+        pruning.passed = max(pruning.passed + 1, floor(min(step / self._interval + BUDGET_TOLERANCE, LAST_RUNG)))
+        pruning.best = score if pruning.best is None else max(pruning.best, score)
+        bests = self.state.scores.setdefault(pruning.passed, [])
+        insort(bests, pruning.best)
+        return len(bests) < self._compared or pruning.best >= bests[len(bests) // 2]

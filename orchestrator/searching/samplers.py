@@ -192,8 +192,8 @@ def sample_from_policy(space: Space, history: Sequence[TrialRecord], seed: int) 
     decisions, random = discretize(space, BINS), Random(seed)
     policy = Policy(decisions, PolicySettings(floor=FLOOR))
     ended = [(record.config, record.score) for record in history if record.score is not None]
-    places = {score: place for place, score in enumerate(sorted(score for _, score in ended))}
-    rewards = ((discretize_config(space, decisions, config), places[score] / len(ended)) for config, score in ended)
+    ranks = {score: rank for rank, score in enumerate(sorted(score for _, score in ended))}
+    rewards = ((discretize_config(space, decisions, config), ranks[score] / len(ended)) for config, score in ended)
     while batch := list(islice(rewards, BATCH)):
         policy.update([Sample(cell, reward, policy.log_probability(cell)) for cell, reward in batch])
     cell = policy.draw(random)
@@ -207,7 +207,7 @@ def sample_from_policy(space: Space, history: Sequence[TrialRecord], seed: int) 
 def discretize_config(space: Space, decisions: Sequence[Category], config: Config) -> Cell:
     """Return the bin of each range and the option of each choice for a configuration."""
     cell: list[int] = []
-    for decision, place in zip(decisions, encode_config(space.parameters, config), strict=True):
+    for decision, position in zip(decisions, encode_config(space.parameters, config), strict=True):
         parts = len(decision.options)
-        cell.append(min(int(place * parts), parts - 1) if is_decision_active(decision, cell) else NOT_MADE)
+        cell.append(min(int(position * parts), parts - 1) if is_decision_active(decision, cell) else NOT_MADE)
     return tuple(cell)

@@ -186,9 +186,9 @@ class Space:
 
     def complete(self, config: Config, random: Random) -> Config:
         """Keep the active, in-range values of `config` and sample the other active parameters."""
-        whole: dict[str, Json] = {}
-        _fill(self.parameters, config, random, whole)
-        return whole
+        filled: dict[str, Json] = {}
+        _fill(self.parameters, config, random, filled)
+        return filled
 
     def allows(self, config: Config) -> bool:
         """Return True if the configuration satisfies all constraints."""
@@ -231,12 +231,12 @@ def _count_values(domain: Domain) -> float:
     return inf if isinstance(domain, Float) else domain.high - domain.low + 1
 
 
-def _fill(parameters: Sequence[Parameter], partial: Config, random: Random, whole: dict[str, Json]) -> None:
+def _fill(parameters: Sequence[Parameter], partial: Config, random: Random, config: dict[str, Json]) -> None:
     for parameter in parameters:
         name, domain = parameter.name, parameter.domain
-        whole[name] = partial[name] if name in partial and partial[name] in domain else domain.at(random.random())
+        config[name] = partial[name] if name in partial and partial[name] in domain else domain.at(random.random())
         if isinstance(domain, Choice):
-            _fill(domain.options[domain.index(whole[name])].then, partial, random, whole)
+            _fill(domain.options[domain.index(config[name])].then, partial, random, config)
 
 
 def _iterate_active(parameters: Sequence[Parameter], config: Config) -> Iterator[Parameter]:

@@ -128,7 +128,7 @@ def _evaluate(node: ast.expr, config: Mapping[str, Any]) -> Any:
 
 
 def _require_number(value: Any) -> Any:
-    if isinstance(value, str | list):  # repeating or padding one could take any amount of memory
+    if isinstance(value, str | list):  # repeating or padding it could exhaust the memory
         raise TypeError(f"* and % need numbers, not {value!r}")
     return value
 

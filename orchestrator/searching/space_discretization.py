@@ -42,19 +42,19 @@ def discretize(space: Space, n: int | None) -> tuple[Category, ...]:
 
 def find_active_decisions(categories: Sequence[Category], picks: Sequence[int]) -> tuple[bool, ...]:
     """Return which decisions are active when decision d takes option picks[d]. Picks of inactive ones are ignored."""
-    exist: list[bool] = []
+    active: list[bool] = []
     for category in categories:
         parent = category.parent
-        exist.append(parent is None or (exist[parent] and picks[parent] == category.parent_option))
-    return tuple(exist)
+        active.append(parent is None or (active[parent] and picks[parent] == category.parent_option))
+    return tuple(active)
 
 
 def build_config(categories: Sequence[Category], picks: Sequence[int]) -> Config:
     """Build the configuration for these picks, omitting inactive decisions."""
-    exist = find_active_decisions(categories, picks)
+    active = find_active_decisions(categories, picks)
     return {
         category.name: category.options[pick]
-        for category, pick, exists in zip(categories, picks, exist, strict=True)
+        for category, pick, exists in zip(categories, picks, active, strict=True)
         if exists
     }
 
@@ -94,8 +94,8 @@ def _list_grid_values(domain: Domain, n: int | None) -> Iterator[Json]:
     if n is None:
         decades = log10(domain.high) - log10(domain.low) if domain.log else 0.0
         n = max(MIN_GRID_POINTS, 1 + ceil(round(POINTS_PER_DECADE * decades, 9)))
-    places = (number / (n - 1) for number in range(n)) if n > 1 else (0.5,)
-    yield from dict.fromkeys(domain.at(place) for place in places)
+    positions = (number / (n - 1) for number in range(n)) if n > 1 else (0.5,)
+    yield from dict.fromkeys(domain.at(position) for position in positions)
 
 
 def count_combinations(parameters: Sequence[Parameter], values: int) -> int:
@@ -132,10 +132,10 @@ def _fill(parameters: Sequence[Parameter], number: int, values: int, config: dic
     for parameter in parameters:
         sizes = _count_per_value(parameter.domain, values)
         number, below = divmod(number, sum(sizes))
-        for value, (place, size) in zip(_list_values(parameter.domain, values), enumerate(sizes), strict=True):
+        for value, (index, size) in zip(_list_values(parameter.domain, values), enumerate(sizes), strict=True):
             if below < size:
                 config[parameter.name] = value
                 if isinstance(parameter.domain, Choice):
-                    _fill(parameter.domain.options[place].then, below, values, config)
+                    _fill(parameter.domain.options[index].then, below, values, config)
                 break
             below -= size

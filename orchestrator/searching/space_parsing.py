@@ -187,18 +187,18 @@ def _parse_choice(declared: object, keys: Keys, faults: list[SpaceProblem]) -> C
         return None
     options = []
     seen: set[str] = set()
-    for place, value, children in _iterate_options(declared):
+    for path, value, children in _iterate_options(declared):
         if (text := json.dumps(value, sort_keys=True)) in seen:
-            faults.append(SpaceProblem((*keys, place), f"is {_format_value(value)}, a duplicate option. Remove it."))
+            faults.append(SpaceProblem((*keys, path), f"is {_format_value(value)}, a duplicate option. Remove it."))
         seen.add(text)
         if not isinstance(children, Mapping):
             why = (
                 f"is {_format_value(children)}, but must be a mapping of the parameters to search when this option is "
                 f"chosen, such as {{optimizer.momentum: {{float: [0.5, 0.95]}}}}. Write {{}} if there are none."
             )
-            faults.append(SpaceProblem((*keys, place), why))
+            faults.append(SpaceProblem((*keys, path), why))
         else:
-            options.append(Option(value, _parse_parameters(children, (*keys, place), faults)))
+            options.append(Option(value, _parse_parameters(children, (*keys, path), faults)))
     return Choice(tuple(options)) if options else None
 
 
@@ -209,8 +209,8 @@ def _iterate_options(value: Sequence[Any] | Mapping[Any, Any]) -> Iterator[tuple
             yield name, name, {} if children is None else children
         return
     for number, option in enumerate(value):
-        spelled_out = isinstance(option, Mapping) and option.keys() == {"value", "then"}
-        yield (number, option["value"], option["then"]) if spelled_out else (number, option, {})
+        is_long_form = isinstance(option, Mapping) and option.keys() == {"value", "then"}
+        yield (number, option["value"], option["then"]) if is_long_form else (number, option, {})
 
 
 def _find_name_conflicts(space: Space) -> Iterator[SpaceProblem]:
@@ -223,7 +223,7 @@ def _find_name_conflicts(space: Space) -> Iterator[SpaceProblem]:
         # None: one is conditional on the other
         first_difference = next((number for number, pair in pairs if pair[0] != pair[1]), None)
         if first_difference is not None and first_difference % 3 == 2:
-            continue  # under different options of one choice
+            continue  # the two belong to different options of one choice
         if name == other:
             yield SpaceProblem(
                 other_keys,

@@ -83,7 +83,7 @@ class Brackets:
         self._proposals, self._model_based, self._startup = Proposals(scope, draw), draw is not sample_uniform, startup
         self._descending = sorted(
             ((bracket, rung) for bracket, budgets in enumerate(self._budgets) for rung in range(len(budgets) - 1)),
-            key=lambda place: len(self._budgets[place[0]]) - place[1],
+            key=lambda item: len(self._budgets[item[0]]) - item[1],
         )
         self.state = State([[Rung() for _ in budgets] for budgets in self._budgets], [0] * len(shares))
 
@@ -103,12 +103,12 @@ class Brackets:
         return self._make_segment(proposal, 0)
 
     def told(self, trial: int, score: float) -> None:
-        state, place = self.state, (-score, trial)
+        state, entry = self.state, (-score, trial)
         number, threshold = state.running.pop(trial)
         rung = state.brackets[state.members[trial]][number]
-        insort(rung.order, place)
+        insort(rung.order, entry)
         if score > WORST and score >= threshold:
-            insort(rung.waiting, place)
+            insort(rung.waiting, entry)
         if (promotable := self._count_promotable(len(rung.order))) <= len(rung.order):
             rung.last = rung.order[promotable - 1]
         while rung.waiting and rung.waiting[-1] > rung.last:

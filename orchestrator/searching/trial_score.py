@@ -81,9 +81,9 @@ def infer_direction(metric: str) -> Mode | None:
 
 def _drop_qualifier(words: list[str]) -> list[str]:
     """Drop a trailing qualifier: `fpr_at_recall` is a rate, but `mean_per_class_recall` is a recall."""
-    for place, word in enumerate(words):
-        if word in PREPOSITIONS and not all(map(_is_neutral, words[:place])):
-            return words[:place]
+    for index, word in enumerate(words):
+        if word in PREPOSITIONS and not all(map(_is_neutral, words[:index])):
+            return words[:index]
     return words
 
 

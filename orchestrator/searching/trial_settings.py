@@ -54,11 +54,11 @@ class TrialSettings:
         }
         for path, value in config.items():
             *above, last = path.split(".")
-            place = params
+            node = params
             for key in above:
-                place[key] = dict(place.get(key, {}))  # copy, to leave the shared settings unchanged
-                place = place[key]
-            place[last] = value
+                node[key] = dict(node.get(key, {}))  # copy, to leave the shared settings unchanged
+                node = node[key]
+            node[last] = value
         return params
 
     def build_model_arguments(self, config: Config) -> dict[str, Json]:

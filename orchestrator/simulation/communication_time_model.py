@@ -102,7 +102,7 @@ class Network:
         if self.hosts == 1:
             return CONTROL_HOPS * self.latency_s
         sending_s = self._estimate_transfer_s(size_bytes * 2 * (self.workers - 1) / self.workers)
-        hops = 2 * (self.hosts - 1) + 1  # with one for the bucket's exponents
+        hops = 2 * (self.hosts - 1) + 1  # the extra hop exchanges the bucket's exponents
         bucket_s = sending_s / buckets + hops * self.latency_s
         backlog_s = (buckets - 1) * max(bucket_s - backward_s / buckets, 0.0)
         return backlog_s + bucket_s + CONTROL_HOPS * self.latency_s

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from ripieno.orchestrator.simulation.simulated_training_run import Point, VirtualRun, subsample_points
 
-MAX_POINTS = 600  # per row
+MAX_POINTS = 600  # points in the curve of each row
 
 
 @dataclass(frozen=True, slots=True)

@@ -62,14 +62,14 @@ def simulate_quorums(
     rows = [
         summarize_virtual_run(
             name,
-            each,
+            run,
             chosen=name == chosen,
             workers=workers,
             epochs=epochs,
             target=target,
             price=assumptions.price,
         )
-        for name, each in simulated.items()
+        for name, run in simulated.items()
     ]
     return Simulated(workers, target, sort_by_target_time(rows), scenario.descriptions)
 

@@ -30,7 +30,7 @@ def build_policy_table(results: Mapping[str, TraceResult]) -> Table:
         stopped = sum(job.stopped for job in result.outcomes)
         fair = f"{result.fairness:.2f}" if len(result.satisfied) > 1 else ""
         table.add_row(
-            policy, *(format_duration(float(each)) for each in times), f"{stopped:,}", f"{result.used:.1%}", fair
+            policy, *(format_duration(float(time_s)) for time_s in times), f"{stopped:,}", f"{result.used:.1%}", fair
         )
     return table
 

@@ -131,5 +131,5 @@ def _get_epoch(simulated: VirtualRun) -> float:
 
 def subsample_points(points: Sequence[Point], limit: int) -> Sequence[Point]:
     """Subsample the points evenly, keeping the last."""
-    every = -(-len(points) // limit)
-    return [*points[:-1:every], *points[-1:]] if points else points
+    stride = -(-len(points) // limit)
+    return [*points[:-1:stride], *points[-1:]] if points else points

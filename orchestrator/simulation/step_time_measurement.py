@@ -48,7 +48,7 @@ def run_probe(spec: Spec, local: LocalTask) -> Probe:
     """
     found, learner = Probe(), TaskLearner(local, GRADIENTS)
 
-    def timed(work: Work) -> Answer:
+    def execute_timed(work: Work) -> Answer:
         start_s = perf_counter()
         try:
             return learner.execute(work)
@@ -58,7 +58,7 @@ def run_probe(spec: Spec, local: LocalTask) -> Probe:
             found.elapsed_s.setdefault(work.kind, []).append(perf_counter() - start_s)
 
     core = build_core(_make_probe_spec(spec), make_quorum("full"), ready=True)
-    pool = VirtualPool(GRADIENTS, timed, seed=spec.seed, latency=Latency())
+    pool = VirtualPool(GRADIENTS, execute_timed, seed=spec.seed, latency=Latency())
     for _, actions in run_event_loop(core, pool):
         found.watch.observe(actions)
         if actions.closed:

@@ -87,6 +87,6 @@ TRAINER = Field(
 )
 
 
-def count_ranks(each: PerWorker) -> int:
+def count_ranks(per_worker: PerWorker) -> int:
     """Return the number of processes of a worker: one per GPU, or one per core without GPUs."""
-    return max(1, int(each.gpu)) if each.gpu else max(1, int(each.cpu))
+    return max(1, int(per_worker.gpu)) if per_worker.gpu else max(1, int(per_worker.cpu))

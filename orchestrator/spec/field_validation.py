@@ -181,8 +181,8 @@ def _repair(data: Any, keys: Keys) -> None:
             data = data[key]
         else:
             data = data.get(key, {}) if isinstance(data, dict) else {}
-    if (stand_in := _get_placeholder(keys)) is not None:
-        data[keys[-1]] = deepcopy(stand_in)
+    if (placeholder := _get_placeholder(keys)) is not None:
+        data[keys[-1]] = deepcopy(placeholder)
     elif isinstance(keys[-1], int):  # an invalid stage keeps its index
         data[keys[-1]] = {}
     elif isinstance(data, dict):  # unless a placeholder replaced the parent

@@ -172,8 +172,8 @@ def count_source_models(source: str) -> int:
 
 def normalize_methods(value: Any) -> Any:
     """Expand the short forms of `method` to a list of {name: options}."""
-    several = value if isinstance(value, list) else [value]
-    return [{method: {}} if isinstance(method, str) else _fill_empty_options(method) for method in several]
+    values = value if isinstance(value, list) else [value]
+    return [{method: {}} if isinstance(method, str) else _fill_empty_options(method) for method in values]
 
 
 def _fill_empty_options(method: Any) -> Any:

@@ -96,7 +96,7 @@ def count_kept_models(search: Search) -> int:
     """Return the maximum number of models that a search keeps."""
     confirm = search.confirm
     if search.autohas is not None and confirm is not None:
-        trainings = search.autohas.trainings  # retraining gets a third of them
+        trainings = search.autohas.trainings  # a third of this budget is for retraining
         return min(search.keep, confirm.top * confirm.seeds, max(1, int(trainings / 3)) if trainings else search.keep)
     return min(search.keep, search.trials)
 

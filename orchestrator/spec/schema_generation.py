@@ -20,13 +20,13 @@ LIMITS = ("gt", "ge", "lt", "le")
 def add_choices(registered: Mapping[str, Callable[..., object]]) -> Callable[[type[T]], type[T]]:
     """Return a decorator that gives a `OneOf` one field for each registered name, holding that component's options."""
 
-    def filled(section: type[T]) -> type[T]:
+    def decorate(section: type[T]) -> type[T]:
         fields: dict[str, Any] = {
             name: (build_options_section(factory) | None, None) for name, factory in registered.items()
         }
         return create_model(section.__name__, __base__=section, __module__=section.__module__, **fields)
 
-    return filled
+    return decorate
 
 
 def build_options_section(factory: Callable[..., object]) -> type[Section]:

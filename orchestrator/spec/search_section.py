@@ -281,7 +281,7 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
 
     @property
     def slots(self) -> int:
-        return self.trials_per_worker + bool(self.objective or self.command)  # one more for stopping a trial
+        return self.trials_per_worker + bool(self.objective or self.command)  # an extra slot for stopping a trial
 
     @property
     def autohas(self) -> AutohasOptions | None:

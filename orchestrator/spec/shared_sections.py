@@ -39,7 +39,7 @@ class OneOf(Section):
     def _expand_shorthand(cls, value: Any) -> Any:
         if isinstance(value, str):
             return {value: {}}
-        if isinstance(value, dict) and list(value.values()) == [None]:  # `{fedavg: }`
+        if isinstance(value, dict) and list(value.values()) == [None]:  # YAML reads `{fedavg: }` as None
             return {name: {} for name in value}
         return value
 
@@ -51,15 +51,15 @@ class OneOf(Section):
 
     @classmethod
     def __get_pydantic_json_schema__(cls, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
-        spelled_out = handler.resolve_ref_schema(handler(schema))
+        long_form = handler.resolve_ref_schema(handler(schema))
         optional = [name for name in cls.model_fields if not cls.required(name)]
-        options = {name: value["anyOf"][0] for name, value in spelled_out["properties"].items()}  # and null
-        return {"anyOf": [{"type": "string", "enum": optional}, {**spelled_out, "properties": options}]}
+        options = {name: value["anyOf"][0] for name, value in long_form["properties"].items()}  # [1] is null
+        return {"anyOf": [{"type": "string", "enum": optional}, {**long_form, "properties": options}]}
 
     @classmethod
     def required(cls, name: str) -> Sequence[str]:
         """Return the required options of the alternative `name`."""
-        sections = get_args(cls.model_fields[name].annotation)  # and None
+        sections = get_args(cls.model_fields[name].annotation)  # (the section, None)
         return [option for option, field in sections[0].model_fields.items() if field.is_required()]
 
     @model_serializer(mode="plain")

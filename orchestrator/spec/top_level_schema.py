@@ -109,12 +109,12 @@ class Stage(OneVerb):
 
 def _compute_default_threads(values: Mapping[str, Any]) -> int:
     """Compute the default of `threads` from the fields validated so far."""
-    each = values.get("resources", Resources()).per_worker
+    per_worker = values.get("resources", Resources()).per_worker
     first = (section.trainer for verb in MULTI_PROCESS_VERBS if (section := values.get(verb)))
-    processes = count_ranks(each) if any((*first, *(stage.trainer for stage in values.get("then", ())))) else 1
+    processes = count_ranks(per_worker) if any((*first, *(stage.trainer for stage in values.get("then", ())))) else 1
     if (command := values.get("command")) is not None:
-        processes = command.count_ranks(each)
-    return max(1, int(each.cpu) // processes)
+        processes = command.count_ranks(per_worker)
+    return max(1, int(per_worker.cpu) // processes)
 
 
 class Spec(OneVerb):

@@ -82,45 +82,45 @@ def read_file(file: Path) -> Source:
 
 def apply_overrides(source: Source, overrides: Sequence[str]) -> Source:
     """Apply `--set a.b=value` overrides in order. Values are YAML; a scalar on the path is replaced by a mapping."""
-    data, places, problems = dict(source.data), dict(source.locations), list(source.problems)
+    data, locations, problems = dict(source.data), dict(source.locations), list(source.problems)
     if isinstance(data.get("command"), list | str):  # the shorthand, which an override of another key must not replace
         data["command"] = {"args": data["command"]}
     for override in overrides:
-        place = f"--set {truncate_text(override)}"
+        location = f"--set {truncate_text(override)}"
         name, equals, text = override.partition("=")
         keys = tuple(name.strip().split("."))
         if not equals or not all(keys) or len(keys) > MAX_DEPTH:
-            problems.append(Problem(place, (), "is not of the form KEY=VALUE, such as train.workers=8."))
+            problems.append(Problem(location, (), "is not of the form KEY=VALUE, such as train.workers=8."))
             continue
         try:
-            parsed = _parse(text, partial(_get_fixed_place, place), keys)
+            parsed = _parse(text, partial(_get_fixed_place, location), keys)
         except SpecInvalid as invalid:
             problems.extend(invalid.problems)
             continue
         problems.extend(parsed.problems)
         _put(data, keys, parsed.data)
-        places = {known: line for known, line in places.items() if known[: len(keys)] != keys}
+        locations = {known: line for known, line in locations.items() if known[: len(keys)] != keys}
         for n in range(1, len(keys) + 1):
-            places.setdefault(keys[:n], place)
-    return Source(data, places, tuple(problems))
+            locations.setdefault(keys[:n], location)
+    return Source(data, locations, tuple(problems))
 
 
-def _get_fixed_place(place: str, line: int) -> str:
-    return place
+def _get_fixed_place(location: str, line: int) -> str:
+    return location
 
 
 def _put(data: dict[str, Any], keys: Sequence[str], value: object) -> None:
     """Set a value in nested mappings and lists, copying each container on the path."""
-    inside: Any = data
+    node: Any = data
     for key, following in pairwise(keys):
-        index: Any = int(key) if isinstance(inside, list) else key
-        inner = inside[index] if isinstance(inside, list) else inside.get(index)
+        index: Any = int(key) if isinstance(node, list) else key
+        inner = node[index] if isinstance(node, list) else node.get(index)
         if isinstance(inner, list) and following.isdecimal() and int(following) < len(inner):
-            inside[index] = list(inner)
+            node[index] = list(inner)
         else:
-            inside[index] = dict(inner) if isinstance(inner, dict) else {}
-        inside = inside[index]
-    inside[int(keys[-1]) if isinstance(inside, list) else keys[-1]] = value
+            node[index] = dict(inner) if isinstance(inner, dict) else {}
+        node = node[index]
+    node[int(keys[-1]) if isinstance(node, list) else keys[-1]] = value
 
 
 def _parse(text: str, locate: Callable[[int], str], outer: Keys = ()) -> Source:
@@ -133,9 +133,9 @@ def _parse(text: str, locate: Callable[[int], str], outer: Keys = ()) -> Source:
     for keys, first_line, line in document.duplicates:
         message = f"{format_keys((*outer, *keys))}: duplicate key, first set at {locate(first_line)}. Remove one."
         problems.append(Problem(locate(line), (*outer, *keys), message))
-    places = {(*outer, *keys): locate(line) for keys, line in document.lines.items()}
-    return Source(document.data, places, tuple(problems))
+    locations = {(*outer, *keys): locate(line) for keys, line in document.lines.items()}
+    return Source(document.data, locations, tuple(problems))
 
 
-def _make_read_error(place: str, message: str) -> SpecInvalid:
-    return SpecInvalid((Problem(place, (), collapse_lines(message)),))
+def _make_read_error(location: str, message: str) -> SpecInvalid:
+    return SpecInvalid((Problem(location, (), collapse_lines(message)),))

@@ -21,8 +21,8 @@ class RejectionLog:
         """Record a rejection. `peer` is a site name, or the host of an unauthenticated caller."""
         self._reasons.pop(peer, None)
         self._reasons[peer] = reason
-        for forgotten in list(self._reasons)[:-MAX_REJECTIONS]:
-            del self._reasons[forgotten]
+        for oldest in list(self._reasons)[:-MAX_REJECTIONS]:
+            del self._reasons[oldest]
         temporary = self._file.with_suffix(".new")
         with suppress(OSError):
             temporary.write_text(json.dumps(self._reasons))

@@ -12,7 +12,7 @@ from msgspec import Struct, field
 
 CLOSE = 1e-9  # relative tolerance for rounding errors in epoch counts
 UNBOUNDED = 1 << 62
-PATIENCE = 3  # rounds
+PATIENCE = 3  # in rounds
 
 
 def count_blocks_per_epoch(samples: int, batch_size: int, drop_last: bool = False) -> int:

@@ -14,7 +14,7 @@ from ripieno.orchestrator.core.event_and_action_types import Counts, Failure, Js
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
 
-PART_SAMPLES = 1000  # samples
+PART_SAMPLES = 1000  # in samples
 ATTEMPTS = 3  # failures of one part, each after the core's own retries, that end the run
 SUMMARY = -1  # key of the summary among the parts, which are keyed by their first sample
 

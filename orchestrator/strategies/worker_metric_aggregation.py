@@ -47,6 +47,6 @@ def select_hook_metrics(metrics: Mapping[str, float]) -> dict[str, float]:
 def weighted_mean(pairs: Iterable[tuple[float, float]]) -> float:
     """Return the mean of one or more (value, weight >= 0) pairs, summed in order; unweighted if all weights are 0."""
     pairs = list(pairs)
-    if not (whole := sum(weight for _, weight in pairs)):
+    if not (total := sum(weight for _, weight in pairs)):
         return sum(value for value, _ in pairs) / len(pairs)
-    return sum(value * weight for value, weight in pairs) / whole
+    return sum(value * weight for value, weight in pairs) / total

@@ -101,8 +101,8 @@ class Failovers:
     def _join(self, joined: Joined) -> None:
         self._roles[joined.worker] = joined.role
         if joined.role == WORKER and self._lost_s:
-            instead_of = joined.worker if joined.worker in self._lost_s else next(iter(self._lost_s))
-            self._returning_s[joined.worker] = self._lost_s.pop(instead_of)
+            replaced = joined.worker if joined.worker in self._lost_s else next(iter(self._lost_s))
+            self._returning_s[joined.worker] = self._lost_s.pop(replaced)
             self.replaced += 1
 
     def _record_return(self, worker: str, now_s: float) -> None:
@@ -204,8 +204,8 @@ class Summary:
     @property
     def useful_time(self) -> float:
         """Fraction of worker time, since each worker first joined, spent on results that were used."""
-        in_all_s = sum(self.elapsed_s - worker.joined_s for worker in self._workers.values())
-        return min(1.0, self.useful_s / in_all_s) if in_all_s > 0 else 0.0
+        worker_s = sum(self.elapsed_s - worker.joined_s for worker in self._workers.values())
+        return min(1.0, self.useful_s / worker_s) if worker_s > 0 else 0.0
 
     @property
     def workers(self) -> tuple[WorkerStats, ...]:
@@ -220,11 +220,11 @@ class Summary:
 
     @property
     def faults(self) -> Faults:
-        attendance, failovers = self.classifier, self.failovers
+        classifier, failovers = self.classifier, self.failovers
         return Faults(
             self.failures,
-            attendance.retried,
-            attendance.repeats,
+            classifier.retried,
+            classifier.repeats,
             failovers.left,
             failovers.replaced,
             tuple(failovers.worker_s),

@@ -59,9 +59,9 @@ class TieredValues:
     """
 
     def __init__(
-        self, carrier: BufferStore, persisted: PersistedValues | None = None, kept: PersistedValues | None = None
+        self, buffers: BufferStore, persisted: PersistedValues | None = None, kept: PersistedValues | None = None
     ) -> None:
-        self._carrier, self._persisted = carrier, persisted or PersistedValues(MemoryFiles())
+        self._carrier, self._persisted = buffers, persisted or PersistedValues(MemoryFiles())
         self._kept = kept or PersistedValues(MemoryFiles())
         self._one = Lock()
 

@@ -109,11 +109,11 @@ def save_final(folder: Path, final: FinalRecord) -> None:
 def load_final(folder: Path) -> FinalRecord | None:
     """Load the record, resolving paths against the folder's current location. Return None if missing or damaged."""
 
-    def absolute(kind: type, value: Any) -> Any:
+    def decode(kind: type, value: Any) -> Any:
         return folder / value if kind is Path else from_wire(kind, value)
 
     try:
-        return msgspec.msgpack.decode(read_file(folder / FILE), type=FinalRecord, dec_hook=absolute)
+        return msgspec.msgpack.decode(read_file(folder / FILE), type=FinalRecord, dec_hook=decode)
     except (OSError, msgspec.DecodeError):
         return None
 

@@ -82,7 +82,7 @@ def _describe_datasets(
     for split in map(Split, splits):
         try:
             hashed, samples = hash_split(task, split)
-        except Exception:  # from the user's code
+        except Exception:  # the user's code may raise anything
             _log.warning("data_not_described", exc_info=True, extra={"split": split})
             continue
         profile = json.dumps({"num_rows": samples})

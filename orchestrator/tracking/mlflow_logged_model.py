@@ -140,7 +140,7 @@ def _get_or_create_model(run: MlflowRun) -> LoggedModel:
     return logged
 
 
-def register(run: MlflowRun, registered: str, our_run: str) -> bool:
+def register(run: MlflowRun, registered: str, run_name: str) -> bool:
     """Register the run's logged model once, as NAME or NAME@ALIAS. Return False if MLflow cannot load it.
 
     The alias is set only the first time, so sending the run again does not take the alias back from a newer version.
@@ -156,7 +156,7 @@ def register(run: MlflowRun, registered: str, our_run: str) -> bool:
         mlflow.set_tracking_uri(run.client.tracking_uri)  # `register_model` uses MLflow's default client
         mlflow.set_registry_uri(run.client.tracking_uri)
         source = f"models:/{logged.model_id}"
-        version = mlflow.register_model(source, name, await_registration_for=0, tags={RUN: our_run})
+        version = mlflow.register_model(source, name, await_registration_for=0, tags={RUN: run_name})
     if alias and version.tags.get(ALIAS) != alias:
         run.client.set_registered_model_alias(name, alias, version.version)
         run.client.set_model_version_tag(name, version.version, ALIAS, alias)

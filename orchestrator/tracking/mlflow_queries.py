@@ -37,7 +37,7 @@ def fetch_model(uri: str, run_id: str, target: str) -> None:
             try:
                 file = download_artifacts(artifact_uri=location, dst_path=folder)
             except (MlflowException, OSError):
-                continue  # another kind of model
+                continue  # a model of another kind has no such file
             shutil.move(file, target)
             return
     raise LookupError(f"the run has no model with a {MODEL_FILE}" if models else "the run has no model")
@@ -48,10 +48,10 @@ def fetch_search(uri: str, run_id: str, target: str) -> None:
     with tempfile.TemporaryDirectory(dir=Path(target).parent) as folder:
         run = Path(folder) / "run"
         for file in SEARCH_FILES:
-            place = (run / file).parent
-            place.mkdir(parents=True, exist_ok=True)
+            path = (run / file).parent
+            path.mkdir(parents=True, exist_ok=True)
             try:
-                download_artifacts(run_id=run_id, artifact_path=file, dst_path=str(place), tracking_uri=uri)
+                download_artifacts(run_id=run_id, artifact_path=file, dst_path=str(path), tracking_uri=uri)
             except (MlflowException, OSError) as error:
                 raise LookupError(
                     f"the MLflow run has no {file}, so it is not a completed search ({error}); "
@@ -68,7 +68,7 @@ def find_source_run(uri: str, registered: str) -> str:
         return str(client.get_model_version_by_alias(name, alias).run_id)
     name, _, version = name.rpartition("/")
     if version == "latest":
-        version = str(max(int(each.version) for each in client.search_model_versions(f"name = '{name}'")))
+        version = str(max(int(entry.version) for entry in client.search_model_versions(f"name = '{name}'")))
     return str(client.get_model_version(name, version).run_id)
 
 

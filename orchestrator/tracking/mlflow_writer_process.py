@@ -74,7 +74,7 @@ ENVIRONMENT = {
     "CUDA_VISIBLE_DEVICES": "",  # the model is exported on the CPU
 }
 LONGEST_PAUSE_S = 30.0
-USER_RECORDS_S = 2.0  # spent on what the task logged before the run's own metrics have their turn again
+USER_RECORDS_S = 2.0  # maximum time spent on the task's records before logging the run's own metrics again
 SYSTEM_METRICS_INTERVAL_S = 5.0  # interval of the system metrics
 IMPORT_DELAY_S = 10.0  # longest delay of the MLflow import, which would compete with worker startup for the CPU
 REFUSALS = ("INVALID_PARAMETER_VALUE", "RESOURCE_DOES_NOT_EXIST", "INVALID_STATE")
@@ -121,7 +121,7 @@ class Writer:
             self._catching_up, self._zero_ms = hello.catching_up, get_start_ms(started)
             if not self._catching_up:
                 self._spans = self._start_trace(started, is_new=not load_identity(hello.folder, hello.uri))
-                self._inbox.wait_for_more(0 if is_command(started.spec) else IMPORT_DELAY_S)  # it waits for the ID
+                self._inbox.wait_for_more(0 if is_command(started.spec) else IMPORT_DELAY_S)  # a command needs the ID
             run = self._retry_with_backoff(lambda: _open(hello, started))
             subject = "the latest metrics and the outcome"
             if not self._catching_up:
@@ -158,11 +158,11 @@ class Writer:
         measured = {name: (self._zero_ms + round(now_s * 1000), step) for name, (now_s, step) in final.measured.items()}
         last = max(measured.values(), default=self._get_last_point(), key=lambda point: point[1])
 
-        def points_of(metrics: Mapping[str, float]) -> list[Point]:
+        def to_points(metrics: Mapping[str, float]) -> list[Point]:
             return [Point(sanitize_name(name), value, *measured.get(name, last)) for name, value in metrics.items()]
 
-        model_points = points_of(final.metrics)
-        points = model_points + points_of(final.figures)
+        model_points = to_points(final.metrics)
+        points = model_points + to_points(final.figures)
         self._try("the final metrics", lambda: run.log(points))
         self._try("the outcome", lambda: run.end(final.outcome, self._get_end_ms() or final.ended_ms, final.tags))
         if artifacts := final.artifacts:
@@ -180,10 +180,10 @@ class Writer:
         missing = [f"{', '.join(items)} ({reason})" for reason, items in self._missing.items()]
         return Report(missing, " ".join(dict.fromkeys(self._remarks)), self._registered)
 
-    def _register(self, run: MlflowRun, name: str, our_run: str) -> None:
+    def _register(self, run: MlflowRun, name: str, run_name: str) -> None:
         from ripieno.orchestrator.tracking.mlflow_logged_model import register
 
-        self._registered = register(run, name, our_run)
+        self._registered = register(run, name, run_name)
 
     def _log_all(
         self, run: MlflowRun, messages: Sequence[object], hello: Hello, paths: Sequence[str], records: UserRecords

@@ -40,7 +40,7 @@ def export_traced(model: nn.Module, calls: Sequence[Call], folder: Path, logged:
     `mlflow.pytorch.save_model` writes the same files, but takes several seconds longer: it imports Lightning and scans
     all installed packages.
     """
-    # A size of 1 would be fixed.
+    # Use the largest example, because the export treats a dimension of size 1 as static.
     call = max(calls, key=lambda example: sum(tensor.numel() for _, tensor in example.tensors()))
     dynamic = _find_dynamic([dict(example.tensors()) for example in calls], tokens=True)
     (folder / DATA).mkdir(parents=True)
@@ -59,10 +59,10 @@ def export_traced(model: nn.Module, calls: Sequence[Call], folder: Path, logged:
     mlmodel.model_size_bytes = (folder / DATA / GRAPH).stat().st_size
     mlmodel.add_flavor(FLAVOR, model_data=DATA, pytorch_version=str(torch.__version__), code=None)
     write_environment(folder)
-    only = call.args[0] if len(call.args) == 1 and not call.kwargs else None
-    if isinstance(only, Tensor) and isinstance(outputs, Tensor):
-        (folder / EXAMPLE).write_text(json.dumps(only.tolist()))
-        (folder / SERVED).write_text(json.dumps({"inputs": only.tolist()}))
+    argument = call.args[0] if len(call.args) == 1 and not call.kwargs else None
+    if isinstance(argument, Tensor) and isinstance(outputs, Tensor):
+        (folder / EXAMPLE).write_text(json.dumps(argument.tolist()))
+        (folder / SERVED).write_text(json.dumps({"inputs": argument.tolist()}))
         mlmodel.saved_input_example_info = {"artifact_path": EXAMPLE, "serving_input_path": SERVED, "type": "ndarray"}
         mlflow.pyfunc.add_to_model(
             mlmodel,

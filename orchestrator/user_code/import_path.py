@@ -26,17 +26,17 @@ def add_import_paths(*folders: Path | str) -> None:
     paths = list(dict.fromkeys(map(str, folders)))
     copies = [folder for folder in paths if _is_another_ripieno(folder)]
     others = [folder for folder in sys.path if folder not in paths]
-    place = max((number for number, folder in enumerate(others, start=1) if _is_stdlib(folder)), default=0)
+    index = max((number for number, folder in enumerate(others, start=1) if _is_stdlib(folder)), default=0)
     users = [folder for folder in paths if folder not in copies]
     last = [str(ROOT), *copies] if copies else []
-    sys.path[:] = dict.fromkeys([*others[:place], *users, *others[place:], *last])
+    sys.path[:] = dict.fromkeys([*others[:index], *users, *others[index:], *last])
 
 
 def add_package_path(packages: str) -> None:
     """Put a run's extra packages after the user's folders, and before all other installed packages."""
     others = [folder for folder in sys.path if folder != packages]
-    place = next((number for number, folder in enumerate(others) if _is_installed(folder)), len(others))
-    sys.path[:] = [*others[:place], packages, *others[place:]]
+    index = next((number for number, folder in enumerate(others) if _is_installed(folder)), len(others))
+    sys.path[:] = [*others[:index], packages, *others[index:]]
 
 
 def list_user_folders() -> tuple[str, ...]:

@@ -102,9 +102,9 @@ class GradientAuditor:
             audit.checksums[result.metrics[AUDIT_MACHINE]][result.worker] = result.metrics[AUDIT]
         for checksums in () if audit.pending else audit.checksums.values():
             if len(checksums) > 1:
-                ((usual, votes),) = Counter(checksums.values()).most_common(1)
+                ((common, votes),) = Counter(checksums.values()).most_common(1)
                 majority = sorted(
-                    name for name, checksum in checksums.items() if checksum == usual and 2 * votes > len(checksums)
+                    name for name, checksum in checksums.items() if checksum == common and 2 * votes > len(checksums)
                 )
                 others = sorted(checksums.keys() - majority)
                 for name in others if majority else ():

@@ -160,14 +160,14 @@ class RemotePool:
         if self._deferred:
             inputs = ((ref, self._peers.get(item.worker)) for item in assignments for ref in item.work.inputs.values())
             self.gather({ref for ref, peer in inputs if self._deferred.get(ref, peer) is not peer})
-        if left := {event.worker for event in self._held if isinstance(event, Left)}:  # during `execute`
+        if left := {event.worker for event in self._held if isinstance(event, Left)}:  # left during `execute`
             failure = Failure(Cause.PREEMPTED, "the worker disconnected before it received the work assigned to it")
             self._held[:0] = [self._make_failure(item, failure) for item in assignments if item.worker in left]
             assignments = [item for item in assignments if item.worker not in left]
         audits = (self._auditor.make_audit(item, self._direct_attempts) for item in assignments)
         self._assign([*filter(None, audits), *assignments])
 
-    def execute(self, works: Sequence[Work], patience_s: float) -> dict[int, Result]:
+    def execute(self, items: Sequence[Work], patience_s: float) -> dict[int, Result]:
         """Run work items for the engine itself on launched workers of their roles. Call it on the engine's thread.
 
         Work that is lost with its worker is retried. All other events are held for the next `wait`.
@@ -176,7 +176,7 @@ class RemotePool:
             The results by work ID. A work item is missing if no worker of its role connected within `patience_s`, or
             before an interrupt.
         """
-        queued, results, tries = list(works), dict[int, Result](), Counter[int]()
+        queued, results, tries = list(items), dict[int, Result](), Counter[int]()
         running: dict[int, Assignment] = {}  # by attempt
         deadline_s, interrupted = self._now_s() + patience_s, False
         while True:
@@ -277,7 +277,7 @@ class RemotePool:
         """Wait for a notification or a timeout. Return the resulting events, and whether an interrupt came."""
         ends_s = (deadline_s, self._outstanding.find_next_due_s(), self._next_check_s if self._members else None)
         notifications = self._notifications.drain(min((end_s for end_s in ends_s if end_s is not None), default=None))
-        events = [event for one in notifications if one is not None for event in self._convert_notification(one)]
+        events = [event for item in notifications if item is not None for event in self._convert_notification(item)]
         events += [*self._fail_overdue(), *self._fail_silent()]
         return [*map(_sanitize_event, self._take_audits(events))], None in notifications
 
@@ -286,11 +286,11 @@ class RemotePool:
     ) -> None:
         """Fail all work and workers of the previous engine. Workers exit with their engine, so none survive."""
         self._zero_s = monotonic() - now_s
-        gone = Failure(
+        failure = Failure(
             Cause.PREEMPTED,
             "the run was interrupted during this computation; no action is needed, as the run has resumed",
         )
-        lost = [self._make_failure(assignment, gone) for assignment in outstanding]
+        lost = [self._make_failure(assignment, failure) for assignment in outstanding]
         self._held[:0] = [*lost, *(Left(worker, Cause.PREEMPTED) for worker in present)]
 
     def interrupt(self) -> None:

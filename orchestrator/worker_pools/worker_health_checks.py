@@ -35,8 +35,8 @@ class StragglerDetector:
         self._answers = Counter[tuple[str, str]]()
 
     def record(self, worker: str, kind: str, duration_s: float) -> None:
-        quickest_s = self._quickest_s[kind]
-        quickest_s[worker] = min(duration_s, quickest_s.get(worker, duration_s))
+        fastest_s = self._quickest_s[kind]
+        fastest_s[worker] = min(duration_s, fastest_s.get(worker, duration_s))
         self._answers[kind, worker] += 1
 
     def find_stragglers(self, now_s: float) -> Set[str]:
@@ -44,14 +44,14 @@ class StragglerDetector:
         if now_s < self._checked_s + CHECK_INTERVAL_S:
             return frozenset()
         slow = set[str]()
-        for kind, quickest_s in self._quickest_s.items():
+        for kind, fastest_s in self._quickest_s.items():
             known = {
                 worker: duration_s
-                for worker, duration_s in quickest_s.items()
+                for worker, duration_s in fastest_s.items()
                 if self._answers[kind, worker] >= MIN_RESULTS
             }
-            usual_s = median_low(known.values()) if known else 0.0
-            slow |= {worker for worker, duration_s in known.items() if duration_s > SLOWDOWN_THRESHOLD * usual_s}
+            median_s = median_low(known.values()) if known else 0.0
+            slow |= {worker for worker, duration_s in known.items() if duration_s > SLOWDOWN_THRESHOLD * median_s}
         self._checked_s = now_s
         self._quickest_s.clear()
         self._answers.clear()

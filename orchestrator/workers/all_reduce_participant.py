@@ -103,16 +103,16 @@ class Member:
         self._execute, self._slow_factor, self._extra_s = execute, slow_factor, extra_s
         self._replica: Replica | None = None
         self._version = -1
-        self._frozen: Tensors = {}  # of the latest replica; they outlive it, so that no peer sends them again
+        self._frozen: Tensors = {}  # frozen weights of the latest replica, kept so that no peer sends them again
         self._mean: MeanGradient | None = None
-        self._room: torch.Tensor | None = None  # for the next mean; glibc would often extend the heap for a new one
+        self._room: torch.Tensor | None = None  # reused for the next mean, to keep glibc's heap from growing
         self._gradients: dict[int, LocalGradient] = {}  # by work id, of the current version
         self._inner: dict[str, Tensors] = {}  # inner optimizer states by reference
         self._may_overlap = True
         self._sharing: FlatModel | None = None  # the model whose parameters are views of the replica
-        self._using_model = RLock()  # and the global RNGs; both threads do, if the task has a step hook
+        self._using_model = RLock()  # guards the model and the global RNGs; with a step hook, both threads use them
         self._has_hook = has_hook(context.task, "after_step")
-        self._stream: Any = None  # of the control work, on an accelerator with peers
+        self._stream: Any = None  # accelerator stream for control work, if there are peers
         self._stepped: Any = None  # an event on that stream, after the latest step's kernels
         self._group, self._generation, self._mailbox = Group(context.device), 0, Mailbox()
         self._address = ""
@@ -164,7 +164,7 @@ class Member:
         ref, params = Ref(f"{work.id}.audited"), {key: value for key, value in work.params.items() if key != RESIDENT}
         self._values.put(ref, self._require_replica(version).weights)
         try:
-            self._require_version(version)  # or a step has changed the weights while they were copied
+            self._require_version(version)  # detect a step that changed the weights during the copy
             return Member.execute(self, work._replace(inputs={"weights": ref}, params=params))
         finally:
             self._values.release([ref])
@@ -382,7 +382,7 @@ class Member:
         replica = Replica.load(inputs, self._context.device)
         if "optimizer" in params:
             model = self._context.model(_get_model_arguments(work))
-            if is_elementwise(model.layout, params["optimizer"]):  # its bits do not depend on the alignment
+            if is_elementwise(model.layout, params["optimizer"]):  # its results do not depend on memory alignment
                 replica.parts["weights"] = model.align(replica.weights)
         self._replace_replica(replica, params["version"])
         self._frozen = replica.frozen
@@ -432,7 +432,7 @@ class Member:
         single = self._group.size == 1
         self._mean = reduce(self._group) if single else self._block_on(reduce, params["timeout_s"], wait=False)
         metrics = {
-            f"{name}.{at}": value for at, gradient in gradients.items() for name, value in gradient.metrics.items()
+            f"{name}.{i}": value for i, gradient in gradients.items() for name, value in gradient.metrics.items()
         }
         metrics |= {name: value for name, value in self._mean.measured.items() if name in ("checksum", "copied")}
         return {}, {**metrics, "gradient_bytes": float(weights[PARAMETERS].nbytes)}
@@ -478,7 +478,7 @@ class Member:
         outputs |= {name: self._inner[ref] for name, ref in params.get("inner", {}).items()}
         refs = {name: Ref(f"{work.id}.{name}") for name in outputs}
         self._room = None
-        release_freed_memory()  # makes room for the copy
+        release_freed_memory()  # free memory for the copy
         self._values.trim()
         for name, value in outputs.items():
             self._values.put(refs[name], value)

@@ -107,16 +107,16 @@ def join(site: SiteConfig, notify: Callable[[str], None]) -> None:
     released = False
     while True:
         try:
-            with WorkerSession(credentials, identity.name, patience_s=site.patience_s, tell=notify) as session:
+            with WorkerSession(credentials, identity.name, patience_s=site.patience_s, report=notify) as session:
                 if session.welcome() is not None:
                     released = False
                     _serve_session(site, identity.name, session, notify)
         except Refused as refused:
             raise SiteRejected(identity.name, str(address), refused.reason) from None
-        except EngineGone as gone:
+        except EngineGone as error:
             if not released:
                 _check_config(site)  # its certificate may have expired meanwhile
-                raise ServerUnreachable(str(address), site.patience_s, gone.last) from None
+                raise ServerUnreachable(str(address), site.patience_s, error.last) from None
             notify(f"left: no server answered at {address} for {site.patience_s:g} s")
             return
         if session.replaced:

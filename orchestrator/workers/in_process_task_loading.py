@@ -53,11 +53,11 @@ class LocalTask:
         on_cpu = make_executor(values, self._context)
         on_device = make_executor(values, self._context.to(resolve_device(self._device)))
 
-        def alone(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
+        def execute_by_role(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
             return (on_cpu if work.place.role == AGGREGATOR else on_device)(work)
 
         if self._spec.trainer is None:
-            return isolate_user_code()(_with_resident_outputs(alone, values))
+            return isolate_user_code()(_with_resident_outputs(execute_by_role, values))
         spec = self._spec
         training = TaskSettings(
             spec.task,
@@ -73,7 +73,7 @@ class LocalTask:
             compute=spec.compute,
         )
         return isolate_user_code()(
-            _with_resident_outputs(route_to_gang(alone, make_gang_executor(training, values)), values)
+            _with_resident_outputs(route_to_gang(execute_by_role, make_gang_executor(training, values)), values)
         )
 
     @isolate_user_code()
@@ -96,7 +96,7 @@ class LocalTask:
 def _with_resident_outputs(execute: Execute, values: Values) -> Execute:
     """Wrap an executor to store worker-resident outputs under the references that the strategy uses."""
 
-    def renaming(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
+    def execute_and_rename(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         outputs, metrics = execute(work)
         if RESIDENT not in work.params:
             return outputs, metrics
@@ -106,7 +106,7 @@ def _with_resident_outputs(execute: Execute, values: Values) -> Execute:
         values.release(outputs.values())
         return renamed, metrics
 
-    return renaming
+    return execute_and_rename
 
 
 def read_model_arguments(model: Path) -> dict[str, Any]:

@@ -42,10 +42,10 @@ class Slowdown:
     def wrap_executor(self, execute: Execute) -> Execute:
         """Wrap an executor with this slowdown."""
 
-        def slowly(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
+        def execute_slowly(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
             self._since_s = time.perf_counter() if STOP_AFTER in work.params else None
             answer = execute(work)
             self.poll()
             return answer
 
-        return slowly
+        return execute_slowly

@@ -62,5 +62,5 @@ def _get_labels(spec: Spec) -> Mapping[str, str]:
     if (chosen := os.environ.get(NODES_VARIABLE)) is not None:
         labels: dict[str, str] = json.loads(chosen)
         return labels
-    each = spec.resources.per_worker
-    return each.labels if each.gpu_type is None else {GPU_TYPE: each.gpu_type, **each.labels}
+    per_worker = spec.resources.per_worker
+    return per_worker.labels if per_worker.gpu_type is None else {GPU_TYPE: per_worker.gpu_type, **per_worker.labels}

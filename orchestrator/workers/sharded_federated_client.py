@@ -25,8 +25,8 @@ def make_sharded_runner(training: TaskSettings, interrupted: Callable[[], bool])
     values = MemoryValues()
     gang = make_gang_executor(training, values, interrupted)
 
-    def together(kind: str) -> Kind:
-        def do(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    def make_gang_operation(kind: str) -> Kind:
+        def execute(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
             refs = {name: Ref(GIVEN + name) for name in inputs.keys() & {"weights"}}
             for name, ref in refs.items():
                 values.put(ref, inputs[name])
@@ -40,9 +40,9 @@ def make_sharded_runner(training: TaskSettings, interrupted: Callable[[], bool])
                 values.release([*refs.values(), *produced.values()])
             return outputs, {name: metric for name, metric in metrics.items() if name != RANKS}
 
-        return do
+        return execute
 
-    kinds = {PREPARE: together(PREPARE), UPDATE: with_compression(together(UPDATE), "update")}
+    kinds = {PREPARE: make_gang_operation(PREPARE), UPDATE: with_compression(make_gang_operation(UPDATE), "update")}
 
     def run(kind: str, inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
         if kind not in kinds or any(map(params.get, UNSHARDED_PARAMS)):

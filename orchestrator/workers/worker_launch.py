@@ -89,7 +89,7 @@ def make_ray_pool_opener(
     pool raises NoPlace if the cluster is unreachable or currently full, or if a node cannot connect to the engine.
     """
 
-    def waits(waited_s: float) -> bool:
+    def should_wait(waited_s: float) -> bool:
         return not stopped() and (waited_s < READY_S or NODES_VARIABLE in os.environ)
 
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
@@ -100,7 +100,7 @@ def make_ray_pool_opener(
                 find_own_host(prestart.address),
             )
             code = pack_code(started.folder, started.paths) if host else {}
-            launcher = RayLauncher(prestart.address, fork_server, code, waits, spec.resources.placement)
+            launcher = RayLauncher(prestart.address, fork_server, code, should_wait, spec.resources.placement)
             return open_remote_pool(started, spec, values, launcher, host=host, scaling=scaling, describe=describe)
         except ClusterError as error:  # the run can still be resumed
             raise NoPlace(f"{error} Then continue with `ripieno resume {started.run}`.") from error
@@ -159,13 +159,13 @@ def open_remote_pool(
 def pack_code(working_folder: str, paths: Sequence[str]) -> Mapping[str, bytes | str]:
     """Pack the run's top-level code folders for nodes that cannot access them. A failure is stored as its message."""
     folders = sorted({folder for folder in (working_folder, *paths) if Path(folder).is_dir()})
-    apart = [
+    separate = [
         folder
         for folder in folders
         if not any(Path(folder).is_relative_to(other) for other in folders if other != folder)
     ]
     found: dict[str, bytes | str] = {}
-    for folder in apart:
+    for folder in separate:
         try:
             found[folder] = pack_folder(Path(folder), ZIP_STORED)  # uncompressed for speed: every cluster run does this
         except (FolderTooLarge, OSError) as error:
@@ -185,7 +185,7 @@ def find_own_host(address: str | None) -> str:
         local_host: str = probe.getsockname()[0]
     if ip_address(local_host).is_loopback:
         local_host = get_node_host(address)
-    return "" if ip_address(local_host).is_loopback else local_host  # a single-machine Ray
+    return "" if ip_address(local_host).is_loopback else local_host  # loopback means that Ray has a single machine
 
 
 def describe_members(started: Started, spec: Spec, endpoint: SessionCredentials) -> Sequence[Member]:

@@ -92,13 +92,13 @@ class WorkerSettings:
 
     @classmethod
     def from_json(cls, text: str) -> Self:
-        given = json.loads(text)
-        given["endpoint"] = SessionCredentials.of(given["endpoint"])
-        if given["delay"] is not None:
-            given["delay"] = Pareto(**given["delay"])
-        if given["training"] is not None:
-            given["training"] = msgspec.convert(given["training"], TaskSettings)
-        return cls(**given)
+        data = json.loads(text)
+        data["endpoint"] = SessionCredentials.of(data["endpoint"])
+        if data["delay"] is not None:
+            data["delay"] = Pareto(**data["delay"])
+        if data["training"] is not None:
+            data["training"] = msgspec.convert(data["training"], TaskSettings)
+        return cls(**data)
 
 
 def serve(argument: str) -> None:
@@ -154,8 +154,8 @@ def serve_work(
     Raises:
         Refused, EngineGone: See `WorkerSession.take`.
     """
-    while (given := session.take()) is not None:
-        assignment = assignment_from_proto(given.assignment, session.worker)
+    while (received := session.take()) is not None:
+        assignment = assignment_from_proto(received.assignment, session.worker)
         work = assignment.work
         damage = "; ".join(filter(None, map(session.damage, work.inputs.values())))
         result = (
@@ -171,7 +171,7 @@ def serve_work(
             result = _make_failed_result(assignment, Failure(Cause.USER_ERROR, str(error)), result.computed_s)
             message = result_to_proto(result)
         message.deferred.extend(_find_deferred(work, result))
-        session.answer(given, message, _make_placeholders(work, result))
+        session.answer(received, message, _make_placeholders(work, result))
         yield work, result
 
 
@@ -204,10 +204,10 @@ def _make_placeholders(work: Work, result: Result) -> Mapping[str, bytes]:
 
     These are error-feedback residuals (as large as an uncompressed gradient), outputs sent later, and deferred outputs.
     """
-    later, deferred = SENT_LATER in work.params, _find_deferred(work, result)
-    if ONLY_OUTPUTS in work.params or not (later or deferred or RESIDUAL in result.outputs):
+    sent_later, deferred = SENT_LATER in work.params, _find_deferred(work, result)
+    if ONLY_OUTPUTS in work.params or not (sent_later or deferred or RESIDUAL in result.outputs):
         return {}
-    kept = [ref for name, ref in result.outputs.items() if later or name in (RESIDUAL, "inner")]
+    kept = [ref for name, ref in result.outputs.items() if sent_later or name in (RESIDUAL, "inner")]
     return dict.fromkeys([*kept, *deferred], _encode_placeholder())
 
 
@@ -265,11 +265,11 @@ def prepare(
         return lambda session: _make_failing_executor(failure, session)
 
     def make(session: WorkerSession) -> Execute:
-        pace = Slowdown(slow_factor, session.interrupted)
+        slowdown = Slowdown(slow_factor, session.interrupted)
         values = SharedValues(session.folder)
-        alone = pace.wrap_executor(make_executor(values, replace(context, interrupted=pace.poll)))
+        single_rank = slowdown.wrap_executor(make_executor(values, replace(context, interrupted=slowdown.poll)))
         gang = Gang(training, session.folder.path, slow_factor, session.interrupted, secret=secret)
-        execute = route_to_gang(alone, gang.execute)
+        execute = route_to_gang(single_rank, gang.execute)
         if launched is None:
             return execute
         if not launched.gang:
@@ -285,10 +285,10 @@ def prepare(
 def _make_failing_executor(failure: Failure, session: WorkerSession) -> Execute:
     """Fail every work item, control work included."""
 
-    def fail_control_work(given: ReceivedWork) -> None:
+    def fail_control_work(received: ReceivedWork) -> None:
         session.answer(
-            given,
-            result_to_proto(_make_failed_result(assignment_from_proto(given.assignment, session.worker), failure)),
+            received,
+            result_to_proto(_make_failed_result(assignment_from_proto(received.assignment, session.worker), failure)),
         )
 
     session.on_control = fail_control_work

@@ -105,8 +105,8 @@ class Krum(Rule, frozen=True):
         from ripieno.trainers.aggregation.update_statistics import compute_squared_distances
 
         updates = cohort.updates
-        near = max(1, len(updates) - self.byzantine - 2)
-        scores = compute_squared_distances(updates).sort(dim=1).values[:, 1 : near + 1].sum(dim=1).tolist()
+        neighbors = max(1, len(updates) - self.byzantine - 2)
+        scores = compute_squared_distances(updates).sort(dim=1).values[:, 1 : neighbors + 1].sum(dim=1).tolist()
         best = sorted(range(len(updates)), key=lambda number: (scores[number], number))[: self.keep]
         kept = Cohort(cohort.weights, [updates[number] for number in sorted(best)], cohort.population)
         chosen = {f"kept.{update.client}": float(number in best) for number, update in enumerate(updates)}
@@ -136,8 +136,8 @@ class GeometricMedian(Rule, frozen=True):
         samples = torch.tensor([update.weight for update in updates], dtype=torch.float64)
         gram, shares = compute_update_gram(updates), samples / samples.sum()
         for _ in range(self.steps):
-            nearness = samples / compute_distances_to_mean(shares, gram).clamp_min(MIN_DISTANCE)
-            shares = nearness / nearness.sum()
+            inverse_distance = samples / compute_distances_to_mean(shares, gram).clamp_min(MIN_DISTANCE)
+            shares = inverse_distance / inverse_distance.sum()
         weights = average_models([update.weights for update in updates], shares.tolist())
         return Combined({**weights, **_reduce_buffers(cohort, partial(_find_weighted_median, samples))}, {}, {})
 

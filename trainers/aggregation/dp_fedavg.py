@@ -67,7 +67,7 @@ def compute_private_mean(
     """
     bound = float(state[CLIP_NORM]) if state else privacy.clip_norm
     before = weights[PARAMETERS]
-    lengths = [sqrt(squared_distance(one.weights[PARAMETERS], one.base[PARAMETERS])) for one in updates]
+    lengths = [sqrt(squared_distance(update.weights[PARAMETERS], update.base[PARAMETERS])) for update in updates]
     factors = [min(1.0, bound / length) if length else 1.0 for length in lengths]
     rng = make_secret_rng()
     new = torch.empty_like(before)
@@ -90,8 +90,8 @@ def _adapt_clip_norm(bound: float, factors: Sequence[float], privacy: Privacy, r
     """Return the next C. Each update counts as ±1/2, so the sum has sensitivity 1/2."""
     assert privacy.quantile is not None
     noise = privacy.count_deviation * float(rng.standard_normal()) if privacy.noise_multiplier else 0.0
-    short = (sum(0.5 if factor == 1 else -0.5 for factor in factors) + noise) / privacy.expected + 0.5
-    return torch.tensor(bound * exp(CLIP_LEARNING_RATE * (privacy.quantile - short)), dtype=torch.float64)
+    unclipped_share = (sum(0.5 if factor == 1 else -0.5 for factor in factors) + noise) / privacy.expected + 0.5
+    return torch.tensor(bound * exp(CLIP_LEARNING_RATE * (privacy.quantile - unclipped_share)), dtype=torch.float64)
 
 
 def _draw_normal(rng: np.random.Generator, count: int) -> Tensor:

@@ -37,8 +37,8 @@ class FedAwa(Rule, frozen=True):
 
         shares = self._learn_client_weights(cohort)
         weights = average_models([update.weights for update in cohort.updates], shares)
-        named = (f"lambda.{update.client}" for update in cohort.updates)
-        return Combined(weights, {}, dict(zip(named, shares, strict=True)))
+        names = (f"lambda.{update.client}" for update in cohort.updates)
+        return Combined(weights, {}, dict(zip(names, shares, strict=True)))
 
     def _learn_client_weights(self, cohort: Cohort) -> list[float]:
         import torch
@@ -50,7 +50,7 @@ class FedAwa(Rule, frozen=True):
         gram = compute_update_gram(cohort.updates)
         weights = cohort.weights[PARAMETERS].double()
         distances = torch.stack(
-            [1 - torch.cosine_similarity(weights, one.weights[PARAMETERS].double(), dim=0) for one in cohort.updates]
+            [1 - torch.cosine_similarity(weights, u.weights[PARAMETERS].double(), dim=0) for u in cohort.updates]
         )
         logits = torch.nn.Parameter(torch.zeros(len(cohort.updates), dtype=torch.float64))
         optimizer = make_optimizer({"name": "adam", "lr": self.lr, "betas": [0.5, 0.999]}, [logits])

@@ -35,7 +35,7 @@ def _average_normalized(cohort: Cohort, reaches: list[float]) -> Tensors:
 
     samples = [update.weight for update in cohort.updates]
     models = [update.weights for update in cohort.updates]
-    whole = sum(count * reach for count, reach in zip(samples, reaches, strict=True)) / sum(samples) ** 2
-    factors = [whole * count / reach for count, reach in zip(samples, reaches, strict=True)]
+    scale = sum(count * reach for count, reach in zip(samples, reaches, strict=True)) / sum(samples) ** 2
+    factors = [scale * count / reach for count, reach in zip(samples, reaches, strict=True)]
     flats = [cohort.weights[PARAMETERS], *(model[PARAMETERS] for model in models)]
     return add_mean_buffers(weighted_sum(flats, [1 - sum(factors), *factors]), models, samples)

@@ -47,8 +47,8 @@ def reduce_elementwise(values: Sequence[Tensors], middle: Callable[[Tensor], Ten
         if not tensor.is_floating_point():
             tensor.view(-1).copy_(_vote(flats))
         for start in range(0, len(flats[0]) if tensor.is_floating_point() else 0, step):
-            numbers = torch.stack([flat[start : start + step] for flat in flats])
-            tensor.view(-1)[start : start + step] = middle(numbers)
+            stacked = torch.stack([flat[start : start + step] for flat in flats])
+            tensor.view(-1)[start : start + step] = middle(stacked)
     return averaged
 
 
@@ -76,5 +76,5 @@ def _require_same_shape(name: str, tensors: Sequence[Tensor]) -> None:
     first, *rest = tensors
     for other in rest:
         if (other.shape, other.dtype) != (first.shape, first.dtype):
-            given, due = (f"{tensor.dtype} of shape {list(tensor.shape)}" for tensor in (other, first))
-            raise WeightsMismatch(name, due, given)
+            given, expected = (f"{tensor.dtype} of shape {list(tensor.shape)}" for tensor in (other, first))
+            raise WeightsMismatch(name, expected, given)

@@ -47,7 +47,7 @@ def measure_updates(moved: Sequence[tuple[Tensor, Tensor]], norms2: Sequence[flo
     """
     if not moved:
         return UpdateStatistics(nan, 0.0, 0.0)
-    norms2 = norms2 or [squared_distance(*one) for one in moved]
+    norms2 = norms2 or [squared_distance(*pair) for pair in moved]
     if len(moved) == 1:
         return UpdateStatistics(nan, norms2[0], norms2[0])
     lengths2 = torch.tensor(norms2, dtype=torch.float64)
@@ -78,7 +78,7 @@ def iter_update_chunks(moved: Sequence[tuple[Tensor, Tensor]], dtype: torch.dtyp
 def compute_update_gram(updates: Sequence[Update]) -> Tensor:
     """Return Δᵢ·Δⱼ with Δᵢ = yᵢ - wᵢ, as float64 [m, m]. Cost: one pass, with m² products per element."""
     gram = torch.zeros(len(updates), len(updates), dtype=torch.float64)
-    for moved in iter_update_chunks([(one.weights[PARAMETERS], one.base[PARAMETERS]) for one in updates]):
+    for moved in iter_update_chunks([(update.weights[PARAMETERS], update.base[PARAMETERS]) for update in updates]):
         gram.addmm_(moved, moved.T)
     return gram
 

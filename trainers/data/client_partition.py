@@ -169,11 +169,11 @@ def _split_by_class(
 
 
 def _split_into_shards(
-    labels: np.ndarray[Any, Any], random: np.random.Generator, clients: int, each: int
+    labels: np.ndarray[Any, Any], random: np.random.Generator, clients: int, per_client: int
 ) -> list[np.ndarray[Any, Any]]:
     ordered = np.concatenate([random.permutation(members) for members in _group_by_class(labels)])
-    shards = np.array_split(ordered, clients * each)
-    return [np.concatenate([shards[one] for one in own]) for own in random.permutation(len(shards)).reshape(-1, each)]
+    shards = np.array_split(ordered, clients * per_client)
+    return [np.concatenate([shards[i] for i in ids]) for ids in random.permutation(len(shards)).reshape(-1, per_client)]
 
 
 def _group_by_class(labels: np.ndarray[Any, Any]) -> list[np.ndarray[Any, Any]]:
@@ -190,17 +190,17 @@ def _enforce_minimum(
     parts: Sequence[np.ndarray[Any, Any]], minimum: int, random: np.random.Generator
 ) -> list[np.ndarray[Any, Any]]:
     """Move samples from the largest clients to those below the minimum. Cost: O(log clients) per move."""
-    held = [random.permutation(part).tolist() for part in parts]
-    largest = [(-len(client), number) for number, client in enumerate(held)]  # a heap whose sizes may be stale
+    shuffled = [random.permutation(part).tolist() for part in parts]
+    largest = [(-len(client), number) for number, client in enumerate(shuffled)]  # a heap whose sizes may be stale
     heapify(largest)
-    for client in held:
+    for client in shuffled:
         while len(client) < minimum:
             size, number = largest[0]
-            if -size != len(held[number]):
-                heapreplace(largest, (-len(held[number]), number))
+            if -size != len(shuffled[number]):
+                heapreplace(largest, (-len(shuffled[number]), number))
                 continue
-            client.append(held[number].pop())
-    return [np.array(client, dtype=np.int64) for client in held]
+            client.append(shuffled[number].pop())
+    return [np.array(client, dtype=np.int64) for client in shuffled]
 
 
 def read_client_ids(dataset: Dataset[Any]) -> Tensor:
@@ -292,7 +292,7 @@ class SampledClients:
         even = sizes / sizes.sum()
         shares = even if self.alpha is None else random.dirichlet(self.alpha * len(sizes) * even)
         counts = random.multinomial(self.samples, shares)
-        drawn = [
+        draws = [
             members[random.integers(len(members), size=n)] for members, n in zip(self.classes, counts, strict=True)
         ]
-        return torch.from_numpy(np.sort(np.concatenate(drawn)))
+        return torch.from_numpy(np.sort(np.concatenate(draws)))

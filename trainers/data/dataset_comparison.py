@@ -85,10 +85,10 @@ def datasets_overlap(probed: Dataset[Any], indices: Tensor, other: Dataset[Any],
     Returns False if the check is inconclusive: `other` has many duplicates itself, or loading is random or slow.
     Cost: about one second.
     """
-    looked_at = torch.linspace(0, size - 1, min(size, MAX_COMPARED)).long()
-    if min(_time_read(other, one) for one in looked_at[:10].split(1)) * len(looked_at) > TIME_LIMIT_S:
+    probes = torch.linspace(0, size - 1, min(size, MAX_COMPARED)).long()
+    if min(_time_read(other, index) for index in probes[:10].split(1)) * len(probes) > TIME_LIMIT_S:
         return False
-    marks = _hash_samples(other, looked_at)
+    marks = _hash_samples(other, probes)
     known = set(marks)
     if len(known) < (1 - DUPLICATE_TOLERANCE) * len(marks):
         return False

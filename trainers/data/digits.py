@@ -49,28 +49,28 @@ def _read() -> tuple[np.ndarray, np.ndarray]:
 
 def _split_stratified(labels: np.ndarray, second: int) -> tuple[np.ndarray, np.ndarray]:
     """Split the indices into two stratified parts, the second of size `second`."""
-    drawn = np.random.RandomState(0)
+    rng = np.random.RandomState(0)
     counts = np.bincount(labels)
-    first_counts = _allocate_counts(counts, len(labels) - second, drawn)
-    second_counts = _allocate_counts(counts - first_counts, second, drawn)
+    first_counts = _allocate_counts(counts, len(labels) - second, rng)
+    second_counts = _allocate_counts(counts - first_counts, second, rng)
     parts: tuple[list[int], list[int]] = ([], [])
     for number, count in enumerate(counts):
-        members = np.flatnonzero(labels == number)[drawn.permutation(count)]
+        members = np.flatnonzero(labels == number)[rng.permutation(count)]
         parts[0].extend(members[: first_counts[number]])
         parts[1].extend(members[first_counts[number] : first_counts[number] + second_counts[number]])
-    return drawn.permutation(parts[0]), drawn.permutation(parts[1])
+    return rng.permutation(parts[0]), rng.permutation(parts[1])
 
 
-def _allocate_counts(counts: np.ndarray, total: int, drawn: np.random.RandomState) -> np.ndarray:
+def _allocate_counts(counts: np.ndarray, total: int, rng: np.random.RandomState) -> np.ndarray:
     """Allocate `total` samples to the classes in proportion to `counts`, by largest remainder."""
     exact = counts / counts.sum() * total
     shares = np.floor(exact)
     missing = int(total - shares.sum())
     for cut in np.unique(exact - shares)[::-1] if missing else ():
         equal = np.flatnonzero(exact - np.floor(exact) == cut)
-        more = drawn.choice(equal, size=min(len(equal), missing), replace=False)
-        shares[more] += 1
-        missing -= len(more)
+        extra = rng.choice(equal, size=min(len(equal), missing), replace=False)
+        shares[extra] += 1
+        missing -= len(extra)
         if not missing:
             break
     rounded: np.ndarray = shares.astype(int)

@@ -11,7 +11,7 @@ from ripieno.trainers.tasks.dataset_splits import Split
 
 SAMPLES = {Split.TRAIN: 40_000, Split.VALIDATION: 5_000, Split.TEST: 5_000}
 LENGTH = 40
-PADDING = (36, 60)  # zeros after a template of 12
+PADDING = (36, 60)  # range of the number of zeros appended to a 12-point template
 CANVAS = 72
 MEAN, DEVIATION = -0.0056, 0.1549  # of the generated signals
 
@@ -76,13 +76,13 @@ def _generate_signals(templates: NDArray[np.float64], random: np.random.Generato
     return _interpolate(canvas, np.broadcast_to(np.linspace(0, CANVAS - 1, LENGTH), (count, LENGTH)))
 
 
-def _interpolate(rows: NDArray[np.float64], at: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Interpolate each row linearly at the fractional indices `at`, [N, m]."""
-    below = np.minimum(at.astype(np.int64), rows.shape[1] - 2)
-    share = at - below
+def _interpolate(rows: NDArray[np.float64], positions: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Interpolate each row linearly at the fractional indices `positions`, [N, m]."""
+    below = np.minimum(positions.astype(np.int64), rows.shape[1] - 2)
+    share = positions - below
     low, high = (np.take_along_axis(rows, below + step, axis=1) for step in (0, 1))
-    between: NDArray[np.float64] = low + share * (high - low)
-    return between
+    interpolated: NDArray[np.float64] = low + share * (high - low)
+    return interpolated
 
 
 def _smooth(noise: NDArray[np.float64]) -> NDArray[np.float64]:

@@ -44,14 +44,14 @@ class VectorTransfer:
         owners = self.given = tuple(owners)
         self._broadcasts = replicated and bool(ranks.remote_ranks)
         self.owners = tuple(_drop_ranges(owners) if replicated and not ranks.is_on_first_host else owners)
-        ranges = [one for owner in self.owners for one in owner.ranges]
-        self._row = sum(one.size for one in ranges)
+        ranges = [span for owner in self.owners for span in owner.ranges]
+        self._row = sum(span.size for span in ranges)
         self._first_host_size = ranks.rank % ranks.first_host_size  # the local rank that serves this one
         self._served: Mapping[int, Sequence[Range]] = {}
         if ranks.remote_ranks:
             by_rank = ranks.all_gather_objects(ranges)
             served = ranks.remote_ranks[ranks.rank :: ranks.first_host_size] if ranks.is_on_first_host else ()
-            self._served = {rank: by_rank[rank] for rank in served if any(one.size for one in by_rank[rank])}
+            self._served = {rank: by_rank[rank] for rank in served if any(span.size for span in by_rank[rank])}
         if not ranks.is_on_first_host:
             self.owners = tuple(_pack_ranges(self.owners))
         self.writers = () if replicated and ranks.rank else self.owners
@@ -83,10 +83,10 @@ class VectorTransfer:
             return
         yield flat
         for rank, ranges in self._served.items():
-            row = torch.empty(sum(one.size for one in ranges), dtype=flat.dtype)
+            row = torch.empty(sum(span.size for span in ranges), dtype=flat.dtype)
             dist.recv(row, rank)
-            for one, part in zip(ranges, row.split([one.size for one in ranges]), strict=True):
-                flat[one.start : one.start + one.size] = part
+            for r, part in zip(ranges, row.split([span.size for span in ranges]), strict=True):
+                flat[r.start : r.start + r.size] = part
 
 
 def _drop_ranges(owners: Iterable[Owner]) -> Iterator[Owner]:
@@ -98,7 +98,7 @@ def _pack_ranges(owners: Iterable[Owner]) -> Iterator[Owner]:
     end = 0
     for owner in owners:
         ranges = []
-        for _, at, size in owner.ranges:
-            ranges.append(Range(end, at, size))
+        for _, offset, size in owner.ranges:
+            ranges.append(Range(end, offset, size))
             end += size
         yield Owner(owner.tensor, ranges)

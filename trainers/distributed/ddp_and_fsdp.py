@@ -91,6 +91,6 @@ def build_fsdp_backend(module: LossModule, layout: Layout, training: TrainerSett
 def _get_shard_range(piece: ParameterSlice, start: int, ranks: Ranks) -> Range:
     """Return this rank's range of a parameter, split along dimension 0 as by torch.chunk."""
     rows = piece.shape[0] if piece.shape else 1
-    each, row = -(-rows // ranks.size), piece.size // max(rows, 1)
-    first = min(ranks.rank * each, rows)
-    return Range(start + first * row, 0, (min(first + each, rows) - first) * row)
+    per_rank, row = -(-rows // ranks.size), piece.size // max(rows, 1)
+    first = min(ranks.rank * per_rank, rows)
+    return Range(start + first * row, 0, (min(first + per_rank, rows) - first) * row)

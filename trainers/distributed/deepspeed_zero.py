@@ -74,7 +74,7 @@ class ZeroBackend:
 
     def _iter_partitions(self, trained: Iterable[nn.Parameter], layout: Layout, ranks: Ranks) -> Iterable[Owner]:
         """Yield the owners of stages 1 and 2. Each parameter group is one flat buffer, split equally among ranks."""
-        begins = dict(zip(map(id, trained), iter_offsets(layout.pieces), strict=True))
+        starts = dict(zip(map(id, trained), iter_offsets(layout.pieces), strict=True))
         zero = self._zero
         groups = zip(zero.single_partition_of_fp32_groups, zero.bit16_groups_flat, zero.bit16_groups, strict=True)
         for partition, flat, parameters in groups:
@@ -83,18 +83,18 @@ class ZeroBackend:
                 offset = (parameter.data_ptr() - flat.data_ptr()) // flat.element_size()
                 first, end = max(offset, low), min(offset + parameter.numel(), high)
                 if first < end:
-                    ranges.append(Range(begins[id(parameter)] + first - offset, first - low, end - first))
+                    ranges.append(Range(starts[id(parameter)] + first - offset, first - low, end - first))
             yield Owner(partition, ranges)
 
     def _iter_stage3_owners(self, trained: Iterable[nn.Parameter], layout: Layout, ranks: Ranks) -> Iterable[Owner]:
         """Yield the stage 3 owners. Each parameter is sharded, and a rank's shards are concatenated."""
-        begins = dict(zip(map(id, trained), iter_offsets(layout.pieces), strict=True))
+        starts = dict(zip(map(id, trained), iter_offsets(layout.pieces), strict=True))
         for flat, parameters in zip(self._zero.fp32_partitioned_groups_flat, self._zero.fp16_groups, strict=True):
             ranges, at = [], 0
             for parameter in parameters:
                 part = parameter.ds_tensor.numel()
                 first = min(ranks.rank * part, parameter.ds_numel)
-                ranges.append(Range(begins[id(parameter)] + first, at, min(first + part, parameter.ds_numel) - first))
+                ranges.append(Range(starts[id(parameter)] + first, at, min(first + part, parameter.ds_numel) - first))
                 at += part
             yield Owner(flat, ranges)
 

@@ -75,18 +75,18 @@ class GangModel:
     ) -> None:
         require_shardable(module, training)
         self.module, self._ranks = module, ranks
-        self._places = {place.name: place for place in iter_slots(module)}
+        self._places = {slot.name: slot for slot in iter_slots(module)}
         layout = Layout.from_module(module, values=False)
-        own = _get_frozen(module, layout)
-        if build_whole is None or not own:
-            known_hash, loader = hash_frozen(own), ParameterLoader(ranks, {}, {})
+        unsharded = _get_frozen(module, layout)
+        if build_whole is None or not unsharded:
+            known_hash, loader = hash_frozen(unsharded), ParameterLoader(ranks, {}, {})
             module.load_state_dict(frozen, strict=False)
         else:
             values = _get_frozen(build_whole(), layout) if ranks.rank == 0 else {}
             known_hash = ranks.broadcast_object(hash_frozen(values))
             values.update(frozen)
-            loader = ParameterLoader(ranks, own, values)
-        del own  # so that each whole parameter is freed when it has been sharded
+            loader = ParameterLoader(ranks, unsharded, values)
+        del unsharded  # so that each whole parameter is freed when it has been sharded
         self.layout = replace(layout, known_hash=known_hash)
         move_quantized(module, ranks.device)
         unregister_quantized(module)  # no backend can shard them, so every rank keeps them whole
@@ -104,11 +104,11 @@ class GangModel:
         self.engine.model.train()
         self.engine.shards.read(weights[PARAMETERS])
         for name, buffer in self.buffers():
-            place, value = self._places[name.removeprefix(BUFFER)], weights[name]
-            if place.key != EXTRA and (buffer.shape, buffer.dtype) == (value.shape, value.dtype):
+            slot, value = self._places[name.removeprefix(BUFFER)], weights[name]
+            if slot.key != EXTRA and (buffer.shape, buffer.dtype) == (value.shape, value.dtype):
                 buffer.copy_(value)
             else:
-                place.put(value.to(self._ranks.device, copy=True))
+                slot.put(value.to(self._ranks.device, copy=True))
 
     def require_lockstep(self) -> None:
         """Raise ModelUnsupported if the ranks' control flow differed. Call before returning any result."""
@@ -167,7 +167,7 @@ class Gang:
 
 def _get_frozen(module: nn.Module, layout: Layout) -> dict[str, Tensor]:
     """Return the module's frozen parameters, uncopied."""
-    tensors = {place.name: place.table[place.key] for place in iter_slots(module) if place.is_parameter}
+    tensors = {slot.name: slot.table[slot.key] for slot in iter_slots(module) if slot.is_parameter}
     tensors |= list_quantized_parts(module)
     return {name: tensors[name] for name in layout.frozen}
 
@@ -192,7 +192,7 @@ class ParameterLoader:
             name = self._names.pop(id(parameter), None)
             if name is None and not parameter.is_meta:
                 continue
-            release_freed_memory()  # of the parameters that were sharded before
+            release_freed_memory()  # return the memory of the parameters already sharded
             value = torch.empty_like(parameter, device=self._ranks.device)
             if name is None:
                 value.normal_(std=PLACEHOLDER_STD)

@@ -36,8 +36,8 @@ class LossModule(nn.Module):
         for name, parameter in before.items():
             parameter.data = parameter.data.contiguous()
             parameter.requires_grad_(name not in layout.frozen)
-        scalars = [place for place in iter_slots(module) if place.is_parameter and not place.table[place.key].dim()]
-        for owner, key in dict.fromkeys((place.owner, place.key) for place in scalars):
+        scalars = [slot for slot in iter_slots(module) if slot.is_parameter and not slot.table[slot.key].dim()]
+        for owner, key in dict.fromkeys((slot.owner, slot.key) for slot in scalars):
             register_parametrization(owner, key, _Scalar(), unsafe=True)
         now = {id(parameter): name for name, parameter in self.named_parameters()}
         self._trained = [now[id(before[piece.name])] for piece in layout.pieces]

@@ -129,24 +129,24 @@ def run_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     training = msgspec.structs.replace(
         parse_training(params), optimizer=request.optimizer, **encode_options(request, StepOptions)
     )
-    own = context.with_seed(derive_seed(context.seed, "trial", request.number))
+    seeded = context.with_seed(derive_seed(context.seed, "trial", request.number))
     weights = inputs["weights"] if "weights" in inputs else _initialize_weights(request, context, ranks)
     model = gang.model(request.model, training, context, weights)
     model.load(weights)
     shards = model.engine.shards
     shards.read_optimizer_state(inputs.get("optimizer", {}))
-    seen = _train_segment(request, model, own, ranks)
+    seen = _train_segment(request, model, seeded, ranks)
     value = allocate_result(model, weights, context, ranks)
     shards.write(value[PARAMETERS])
     ranks.barrier()
 
     def validate(count: int) -> Mapping[str, float]:
-        collected = collect_across_ranks(model, Split.VALIDATION, range(count), own, ranks)
-        return compute_validation_metrics(collected, own, request.metric)
+        collected = collect_across_ranks(model, Split.VALIDATION, range(count), seeded, ranks)
+        return compute_validation_metrics(collected, seeded, request.metric)
 
     sizes = {name: float(value[PARAMETERS].numel()) for name in request.costs}  # gangs support no other cost
     metrics = sizes | compute_segment_metrics(
-        request, seen, compute_gang_norm2(value, ranks), validate, own.samples(Split.VALIDATION)
+        request, seen, compute_gang_norm2(value, ranks), validate, seeded.samples(Split.VALIDATION)
     )
     if metrics["diverged"] or "beaten" in metrics:
         return {}, metrics
@@ -158,13 +158,13 @@ def run_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     return {"weights": value, "optimizer": memory}, metrics
 
 
-def _train_segment(request: TrialParams, model: GangModel, own: Context, ranks: Ranks) -> SegmentTotals:
+def _train_segment(request: TrialParams, model: GangModel, seeded: Context, ranks: Ranks) -> SegmentTotals:
     """Train the segment, stopping at the first non-finite loss."""
     samples, weight, lost = 0, 0.0, 0.0
-    for number, batch in iter_segment_steps(request, own, model.engine.shards.optimizer):
-        with seed_rank(own.for_work(number), ranks):
-            of_batch, weighs, _ = run_gang_step(model, batch, BackwardOptions(), 1.0, own, ranks).tolist()
-        samples, weight, lost = samples + len(batch), weight + weighs, lost + of_batch
+    for number, batch in iter_segment_steps(request, seeded, model.engine.shards.optimizer):
+        with seed_rank(seeded.for_work(number), ranks):
+            batch_loss, batch_weight, _ = run_gang_step(model, batch, BackwardOptions(), 1.0, seeded, ranks).tolist()
+        samples, weight, lost = samples + len(batch), weight + batch_weight, lost + batch_loss
         if not isfinite(lost):
             break
     return SegmentTotals(samples, weight, lost)
@@ -268,9 +268,9 @@ def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     model.engine.model.train()
     ranks, block = gang.ranks, get_block(context.order(0), 0, request.batch_size)
     with seed_rank(context, ranks), _explain_sharding_errors(training):
-        own = count_flops(lambda: run_gang_step(model, block, request, 1.0, context, ranks), context.device)
+        flops = count_flops(lambda: run_gang_step(model, block, request, 1.0, context, ranks), context.device)
         metrics |= measure_workload(
-            block, float(ranks.all_reduce_sum(torch.tensor([own]))), context, devices=ranks.size
+            block, float(ranks.all_reduce_sum(torch.tensor([flops]))), context, devices=ranks.size
         )
     model.require_lockstep()
     return {}, {**metrics, "rehearsed": 1.0, "parameters": float(model.layout.parameters)}

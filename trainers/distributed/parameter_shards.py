@@ -77,7 +77,7 @@ class Shards:
     def read_optimizer_state(self, memory: Tensors) -> None:
         """Replace the optimizer state with this rank's ranges of `memory`. An empty mapping resets it."""
         self.optimizer.state.clear()
-        devices = {  # of step counts
+        devices = {  # where each parameter's step count is stored
             id(tensor): tensor.device if group.get("fused") or group.get("capturable") else "cpu"
             for group in self.optimizer.param_groups
             for tensor in group["params"]
@@ -100,9 +100,9 @@ class Shards:
                     tensor.fill_(nan)
 
     def _read(self, buffer: Tensor, owner: Owner, tensor: Tensor) -> None:
-        numbers = _view_local(tensor)
-        for start, at, size in owner.ranges:
-            numbers[at : at + size].copy_(buffer[start : start + size])
+        local = _view_local(tensor)
+        for start, offset, size in owner.ranges:
+            local[offset : offset + size].copy_(buffer[start : start + size])
         self._delivery.broadcast_if_replicated(tensor)
 
 
@@ -124,6 +124,6 @@ def _is_per_element(value: Tensor, owner: Owner) -> bool:
 
 
 def _write(flat: Tensor, owner: Owner, tensor: Tensor) -> None:
-    numbers = _view_local(tensor)
-    for start, at, size in owner.ranges:
-        flat[start : start + size].copy_(numbers[at : at + size])
+    local = _view_local(tensor)
+    for start, offset, size in owner.ranges:
+        flat[start : start + size].copy_(local[offset : offset + size])

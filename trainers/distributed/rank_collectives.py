@@ -56,9 +56,9 @@ class Ranks:
         """Return the largest number of samples that any rank gets."""
         return -(-samples // self.size)
 
-    def all_reduce_sum(self, numbers: Tensor) -> Tensor:
+    def all_reduce_sum(self, values: Tensor) -> Tensor:
         """Sum over all ranks. The result is float64 on the CPU and bit-identical on every rank."""
-        summed = numbers.to(self.device, torch.float64, copy=True)
+        summed = values.to(self.device, torch.float64, copy=True)
         dist.all_reduce(summed)
         return summed.cpu()
 

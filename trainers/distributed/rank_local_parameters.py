@@ -26,13 +26,13 @@ from ripieno.trainers.weights.flat_parameter_layout import ParameterSlice, is_sh
 
 def can_shard(model: GangModel, optimizer: Mapping[str, Any], ranks: Ranks) -> bool:
     """Return whether stepping each shard separately is bit-identical to one process. Collective."""
-    owned = ranks.all_gather_objects(sum(one.size for owner in model.engine.shards.owners for one in owner.ranges))
+    owned = ranks.all_gather_objects(sum(span.size for owner in model.engine.shards.owners for span in owner.ranges))
     return is_elementwise(model.layout, optimizer) and all(owned) and sum(owned) == model.layout.size
 
 
 def list_cuts(model: GangModel, ranks: Ranks) -> Tensor:
     """Return every offset in the whole flat vector at which a rank's range begins. Called in all ranks."""
-    starts = ranks.all_gather_objects([one.start for owner in model.engine.shards.owners for one in owner.ranges])
+    starts = ranks.all_gather_objects([span.start for owner in model.engine.shards.owners for span in owner.ranges])
     return torch.tensor(sorted({start for rank_starts in starts for start in rank_starts}))
 
 
@@ -47,16 +47,16 @@ class LocalView:
 
     def __init__(self, model: GangModel, ranks: Ranks) -> None:
         self.model, self._ranks, whole = model, ranks, model.engine.shards
-        self._ranges = sorted((one.start, one.size) for owner in whole.owners for one in owner.ranges if one.size)
+        self._ranges = sorted((span.start, span.size) for owner in whole.owners for span in owner.ranges if span.size)
         self._before = list(accumulate((size for _, size in self._ranges), initial=0))
         self._starts = list(accumulate((piece.size for piece in model.layout.pieces), initial=0))
         sizes = [self._localize(end) - self._localize(start) for start, end in pairwise(self._starts)]
         pieces = (
-            ParameterSlice(one.name, (size,), size, (1,)) for one, size in zip(model.layout.pieces, sizes, strict=True)
+            ParameterSlice(p.name, (size,), size, (1,)) for p, size in zip(model.layout.pieces, sizes, strict=True)
         )
         self.layout = replace(model.layout, pieces=tuple(pieces))
         owners = [
-            Owner(owner.tensor, [one._replace(start=self._localize(one.start)) for one in owner.ranges])
+            Owner(owner.tensor, [span._replace(start=self._localize(span.start)) for span in owner.ranges])
             for owner in whole.owners
         ]
         single = Ranks(0, 1, ranks.device, first_host_size=1)
@@ -92,14 +92,14 @@ class LocalView:
 
     def gather(self, local: Tensors, context: Context, window: int = 0, windows: int = 1) -> Tensors:
         """Invert `scatter` for one of `windows` windows. The result is an output of the first rank."""
-        own = {key: tensor.to("meta" if is_shardable(key, tensor) else "cpu") for key, tensor in local.items()}
+        own_forms = {key: tensor.to("meta" if is_shardable(key, tensor) else "cpu") for key, tensor in local.items()}
         # A rank has no optimizer state for parameters of which it owns nothing, not even their step count.
         gathered = self._ranks.all_gather_objects(
-            {key: tensor for key, tensor in own.items() if tensor.is_meta or not tensor.dim()}
+            {key: tensor for key, tensor in own_forms.items() if tensor.is_meta or not tensor.dim()}
         )
         templates, offsets = dict[str, Tensor](), dict[str, int]()
         for key, tensor in sorted(
-            {key: one for forms in (own, *reversed(gathered)) for key, one in forms.items()}.items()
+            {key: form for forms in (own_forms, *reversed(gathered)) for key, form in forms.items()}.items()
         ):
             if tensor.is_meta:
                 whole = torch.empty(
@@ -127,7 +127,7 @@ class LocalView:
 
     def _localize(self, offset: int) -> int:
         """Return how many of this rank's elements lie before an offset of the whole vector."""
-        number = bisect_right(self._ranges, offset, key=lambda one: one[0]) - 1
+        number = bisect_right(self._ranges, offset, key=lambda span: span[0]) - 1
         if number < 0:
             return 0
         start, size = self._ranges[number]

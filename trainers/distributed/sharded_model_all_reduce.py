@@ -59,7 +59,7 @@ class ShardedReplica:
     def __init__(self, gang: Gang) -> None:
         self._gang, self._ranks = gang, gang.ranks
         self._replica: Replica | None = None
-        self._frozen: Tensors = {}  # of the previous replica, so that no peer sends them again
+        self._frozen: Tensors = {}  # frozen weights of the previous replica, kept so that no peer sends them again
         self._group: Group | None = None
         self._mean: MeanGradient | None = None
         self._gradients: dict[int, LocalGradient] = {}  # by work id
@@ -162,8 +162,8 @@ class ShardedReplica:
     def _allocate(self, like: Tensors) -> Tensors:
         """Allocate on the device, except scalars: optimizers keep their step counts on the CPU."""
         return {
-            name: torch.empty(one.shape, dtype=one.dtype, device=self._ranks.device if one.dim() else "cpu")
-            for name, one in like.items()
+            name: torch.empty(tensor.shape, dtype=tensor.dtype, device=self._ranks.device if tensor.dim() else "cpu")
+            for name, tensor in like.items()
         }
 
     def _reduce(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
@@ -192,10 +192,10 @@ class ShardedReplica:
         )
         by_rank = self._ranks.all_gather_objects(replica.step(mean, request, stepper, context))
         names = [name for name in ("norm2", "slice_norm2", *SUMMED) if name in by_rank[0]]
-        metrics = by_rank[0] | {name: sum(one[name] for one in by_rank) for name in names}
-        metrics["checksum"] = float(sum(int(one["checksum"]) for one in by_rank) % (2**CHECKSUM_BITS - 1))
+        metrics = by_rank[0] | {name: sum(part[name] for part in by_rank) for name in names}
+        metrics["checksum"] = float(sum(int(part["checksum"]) for part in by_rank) % (2**CHECKSUM_BITS - 1))
         if metrics.get("slice_norm2"):
-            pushed = sum(one["effective_learning_rate"] * one["slice_norm2"] for one in by_rank)
+            pushed = sum(part["effective_learning_rate"] * part["slice_norm2"] for part in by_rank)
             metrics["effective_learning_rate"] = pushed / metrics["slice_norm2"]
         return {}, metrics
 
@@ -209,8 +209,8 @@ class ShardedReplica:
             outputs["shard"] = view.gather(replica.shard(0, 1), context, *params["shard"])
         return outputs, {}
 
-    def _add_up(self, numbers: list[float]) -> list[float]:
-        total: list[float] = self._ranks.all_reduce_sum(torch.tensor(numbers, dtype=torch.float64)).tolist()
+    def _add_up(self, values: list[float]) -> list[float]:
+        total: list[float] = self._ranks.all_reduce_sum(torch.tensor(values, dtype=torch.float64)).tolist()
         return total
 
     def _block_on(self, operation: Callable[[Group], Any], params: Any, context: Context) -> Any:

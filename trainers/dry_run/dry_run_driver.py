@@ -115,9 +115,9 @@ class _DryRun:
             )
             self.findings.append(Finding(FindingTopic.TASK, problem))
             return
-        whole = self.plan.batch_size
-        attempts = [pick_spaced_indices(self.context.dataset(split), min(size, whole)) for size in self.sizes]
-        attempts.append(get_block(torch.arange(count), 0, whole))
+        batch_size = self.plan.batch_size
+        attempts = [pick_spaced_indices(self.context.dataset(split), min(size, batch_size)) for size in self.sizes]
+        attempts.append(get_block(torch.arange(count), 0, batch_size))
         found = len(self.findings)
         with self._record_errors(FindingTopic.TASK):
             model_and_data_checks.require_order(self.context, split, count)
@@ -155,9 +155,9 @@ class _DryRun:
                 require_finite_samples(self.context, model, split)
             with suppress(TooFewSamples):
                 found = _try_in_order(attempts, check_metrics)
-                for more in attempts[1:] if split is Split.VALIDATION else ():
+                for larger in attempts[1:] if split is Split.VALIDATION else ():
                     if not self.plan.chosen_by <= found:  # some metrics appear only in some batches
-                        found |= check_metrics(more)
+                        found |= check_metrics(larger)
                 self.metrics[split] = found
 
     @contextmanager
@@ -167,9 +167,9 @@ class _DryRun:
             yield
         except FreezePatternUnmatched as unknown:
             self.findings.append(Finding(FindingTopic.FROZEN, str(unknown)))
-        except CheckFailed as unfit:
-            if not isinstance(unfit.__cause__, torch.OutOfMemoryError):  # the run may shard the model, or split batches
-                self.findings.append(Finding(topic, unfit.problem, unfit.raised, optimizer))
+        except CheckFailed as error:
+            if not isinstance(error.__cause__, torch.OutOfMemoryError):  # the run may shard the model, or split batches
+                self.findings.append(Finding(topic, error.problem, error.raised, optimizer))
 
 
 def _try_in_order(attempts: Sequence[Tensor], attempt: Callable[[Tensor], T]) -> T:
@@ -246,8 +246,8 @@ def _find_non_finite(dataset: Dataset[Any]) -> tuple[int, float] | None:
         return None
     for tensor in dataset.tensors:
         if tensor.is_floating_point() and tensor.numel() and not _compute_min_max(tensor).isfinite().all():
-            wrong = ~tensor.isfinite()
-            return int(wrong.nonzero()[0, 0]), float(tensor[wrong][0])
+            non_finite = ~tensor.isfinite()
+            return int(non_finite.nonzero()[0, 0]), float(tensor[non_finite][0])
     return None
 
 

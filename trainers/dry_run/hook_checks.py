@@ -77,14 +77,14 @@ def _check_steps(
     state: Tensors = {}
     for number, progress in (*FIRST_STEPS, *LATER_STEPS):
         state = {**state, HOOK + COUNT: torch.tensor(number - 1)}
-        weights = {**weights, **{name: one for name, one in gradient.items() if name not in (PARAMETERS, UNUSED)}}
+        weights = {**weights, **{name: tensor for name, tensor in gradient.items() if name not in (PARAMETERS, UNUSED)}}
         step = FlatStep(plan.model, optimizer, weights, gradient[PARAMETERS], progress, 0.0, _list_unused(gradient))
         try:
             with _watch_task(context, context.model(plan.model).module, "after_step", "step.memory or a buffer"):
                 weights, state = _step_twice(context, step, state, take)
         except CheckFailed as failure:
             if failure.raised and (number, progress) in LATER_STEPS:
-                return  # the hook may rely on the steps in between
+                return  # the hook may depend on steps that the dry run skips
             raise
 
 
@@ -103,7 +103,7 @@ def _check_initialise(context: Context, pair: ModelPair, split: Split) -> None:
             first, second = (call_initialise(pair.used, pair.first, iter_batches(), context) for _ in range(2))
             _require_equal(context, "initialise", first, second)
     except CheckFailed as failure:
-        if not (failure.raised and truncated):  # it may need more batches
+        if not (failure.raised and truncated):  # the hook may need more batches than the dry run gives it
             raise
 
 
@@ -127,8 +127,8 @@ def _step_twice(context: Context, step: FlatStep, state: Tensors, take: TakeStep
 
     def take_on_copies() -> tuple[Tensors, Tensors]:
         weights = {**step.weights, **{name: tensor.clone() for name, tensor in select_mutable(step.weights).items()}}
-        own = replace(step, weights=weights, gradient=step.gradient.clone())
-        return weights, copy_to_host(take(context, own, state))
+        probe = replace(step, weights=weights, gradient=step.gradient.clone())
+        return weights, copy_to_host(take(context, probe, state))
 
     module = context.model(step.model).module
     before = _describe_plain_attributes(module)
@@ -148,9 +148,9 @@ def _take_flat_step(context: Context, step: FlatStep, state: Tensors) -> Tensors
     stepper = None if step.optimizer is None else context.stepper(step.model, step.optimizer)
     lr = 1.0 if stepper is None else float(stepper.options["lr"])
 
-    def take(own: Tensors, out: Tensors | None) -> Tensors:
+    def take(state: Tensors, out: Tensors | None) -> Tensors:
         if stepper is not None:
-            return stepper.step(flat, step.gradient, own or stepper.first_state(), unused=step.unused)
+            return stepper.step(flat, step.gradient, state or stepper.first_state(), unused=step.unused)
         flat.sub_(step.gradient, alpha=PSEUDO_GRADIENT_SCALE)
         return {}
 
@@ -191,12 +191,12 @@ def _watch_task(context: Context, model: nn.Module, hook: str, advice: str) -> I
     """Raise CheckFailed if the block raises or changes an attribute of the task, which takes precedence."""
     task, call = context.task, f"{type(context.task).__name__}.{hook}()"
 
-    own = {id(part) for part in (*model.modules(), *model.parameters(), *model.buffers())}
+    model_ids = {id(part) for part in (*model.modules(), *model.parameters(), *model.buffers())}
 
     def describe() -> dict[str, object]:
         attributes = {name: value for base in type(task).__mro__[::-1] for name, value in vars(base).items()}
         attributes |= vars(task)
-        return {name: _describe(value, own) for name, value in attributes.items() if not name.startswith("__")}
+        return {name: _describe(value, model_ids) for name, value in attributes.items() if not name.startswith("__")}
 
     before = describe()
     try:

@@ -74,16 +74,16 @@ def load_checked_batch(context: Context, split: Split, indices: Tensor) -> Any:
 def _try_collate(context: Context, split: Split, indices: Tensor) -> None:
     """Check that a custom `Task.collate` works and is repeatable."""
 
-    def number(read: Callable[[], Any]) -> float:
+    def compute_fingerprint(read: Callable[[], Any]) -> float:
         with seed_rngs(context.run_seed, context.device):
             return fingerprint_batch(len(indices), read())
 
     data = f"{type(context.task).__name__}.data({split})"
     with report_user_errors(f"reading samples of {data}"):  # before collate can modify them
-        samples = [number(partial(load_samples, context.dataset(split), indices)) for _ in range(2)]
-    first = number(partial(load_checked_batch, context, split, indices))
+        samples = [compute_fingerprint(partial(load_samples, context.dataset(split), indices)) for _ in range(2)]
+    first = compute_fingerprint(partial(load_checked_batch, context, split, indices))
     with suppress(*USER_ERRORS):
-        if samples[0] != samples[1] or number(partial(context.batch, split, indices)) == first:
+        if samples[0] != samples[1] or compute_fingerprint(partial(context.batch, split, indices)) == first:
             return
     raise CheckFailed(
         f"{type(context.task).__name__}.collate() returns a different batch when called again on the same samples, "
@@ -192,9 +192,9 @@ def require_classes(context: Context, model: FlatModel, split: Split, indices: T
             classes = model.module.eval()(inputs).shape[1]
     except USER_ERRORS:  # the loss or metrics check reports this error
         return
-    wrong = ((labels != IGNORE_INDEX) & ((labels < 0) | (labels >= classes))).nonzero()
-    if len(wrong):
-        first = int(wrong[0])
+    invalid = ((labels != IGNORE_INDEX) & ((labels < 0) | (labels >= classes))).nonzero()
+    if len(invalid):
+        first = int(invalid[0])
         raise CheckFailed(
             f"{type(context.task).__name__}.data({split}) has the label {int(labels[first])} in sample {first:,}, "
             f"but the model outputs {classes} classes, 0 to {classes - 1}. "

@@ -95,16 +95,16 @@ def require_no_hidden_state(context: Context, pair: ModelPair, split: Split, ind
                 )
 
 
-def _is_rounding(context: Context, one: str, other: str) -> bool:
+def _is_rounding(context: Context, first: str, other: str) -> bool:
     """Return whether two losses may differ only because a GPU picks its kernels by the tensors' alignment."""
-    return context.device.type != "cpu" and bool(one and other) and isclose(float(one), float(other), rel_tol=1e-4)
+    return context.device.type != "cpu" and bool(first and other) and isclose(float(first), float(other), rel_tol=1e-4)
 
 
 def _format_loss(context: Context, module: nn.Module, batch: Any, training: bool) -> str:
     """Return the formatted loss, or "" if it fails in eval mode. The batch is not modified."""
-    own = map_batch(batch, _copy_leaf)
+    copied = map_batch(batch, _copy_leaf)
     with context.randomness(), suppress(*(() if training else USER_ERRORS)):
-        loss, _ = compute_raw_loss(context.task, module.train() if training else module.eval(), own, 1)
+        loss, _ = compute_raw_loss(context.task, module.train() if training else module.eval(), copied, 1)
         return f"{float(loss):.9g}"
     return ""
 
@@ -132,14 +132,14 @@ def _build_if_small(context: Context, part: DryRunPlan, call: str) -> object:
 def _require_memory(part: DryRunPlan, call: str, size_bytes: int) -> None:
     """Raise CheckFailed if the model and its offloaded state exceed this machine's memory."""
     limit_bytes = memory_bytes()
-    if (whole := size_bytes * (part.offloaded + (not part.on_disk))) > limit_bytes:
-        more = f" ({whole / 1e9:,.1f} GB with offloaded state)" if part.offloaded else ""
+    if (total_bytes := size_bytes * (part.offloaded + (not part.on_disk))) > limit_bytes:
+        note = f" ({total_bytes / 1e9:,.1f} GB with offloaded state)" if part.offloaded else ""
         fix = (
             ". With fsdp or ZeRO stage 3, set RIPIENO_SHARED_DIR to a folder on disk to keep the weights there "
             "instead of in memory"
         )
         raise CheckFailed(
-            f"{call} needs {size_bytes / 1e9:,.1f} GB{more}, but this machine has {limit_bytes / 1e9:,.1f} GB of memory"
+            f"{call} needs {size_bytes / 1e9:,.1f} GB{note}, but this machine has {limit_bytes / 1e9:,.1f} GB of memory"
             f"{fix if part.trainer and not part.on_disk else ''}"
         )
 

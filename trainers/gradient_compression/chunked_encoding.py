@@ -66,11 +66,11 @@ def encode(codec: Codec, vector: Tensor, before: Tensor | None, codes: Tensors, 
 
     def encode_range(start: int, end: int) -> list[float]:
         squares = []
-        for at in range(start, end, rows.chunk):
-            part = lost[at : min(at + rows.chunk, end)].copy_(vector[at : min(at + rows.chunk, end)])
+        for offset in range(start, end, rows.chunk):
+            part = lost[offset : min(offset + rows.chunk, end)].copy_(vector[offset : min(offset + rows.chunk, end)])
             if before is not None:
-                part.add_(before[at : at + len(part)])
-            into = {name: code[at // rows.width :] for name, code in codes.items()}
+                part.add_(before[offset : offset + len(part)])
+            into = {name: code[offset // rows.width :] for name, code in codes.items()}
             squares.append(_encode_part(codec, part, rows, into))
         return squares
 
@@ -105,11 +105,11 @@ def decode(codec: Codec, codes: Tensors, like: Tensor) -> Tensor:
     rows, vector = Rows.for_size(len(like), codec.row), torch.empty_like(like)
 
     def decode_range(start: int, end: int) -> None:
-        for at in range(start, end, rows.chunk):
-            part = vector[at : min(at + rows.chunk, end)]
-            first, last = at // rows.width, -(-(at + len(part)) // rows.width)
-            numbers = codec.decode({name: code[first:last] for name, code in codes.items()}, rows.width)
-            part.copy_(numbers.view(-1)[: len(part)])
+        for offset in range(start, end, rows.chunk):
+            part = vector[offset : min(offset + rows.chunk, end)]
+            first, last = offset // rows.width, -(-(offset + len(part)) // rows.width)
+            values = codec.decode({name: code[first:last] for name, code in codes.items()}, rows.width)
+            part.copy_(values.view(-1)[: len(part)])
 
     map_ranges(len(like), rows.chunk, decode_range)
     return vector

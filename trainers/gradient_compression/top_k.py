@@ -36,9 +36,9 @@ class TopK(Codec, frozen=True):
     def encode(self, rows: Tensor) -> Mapping[str, Tensor]:
         import torch
 
-        places = rows.abs().topk(ceil(self.fraction * rows.shape[1]), dim=1, sorted=False).indices
-        return {"values": rows.gather(1, places), "places": places.to(torch.int16)}
+        indices = rows.abs().topk(ceil(self.fraction * rows.shape[1]), dim=1, sorted=False).indices
+        return {"values": rows.gather(1, indices), "places": indices.to(torch.int16)}
 
     def decode(self, codes: Tensors, width: int) -> Tensor:
-        places = codes["places"].long().remainder_(width)  # keeps untrusted indices within the row
-        return codes["values"].new_zeros(len(places), width).scatter_(1, places, codes["values"])
+        indices = codes["places"].long().remainder_(width)  # keeps untrusted indices within the row
+        return codes["values"].new_zeros(len(indices), width).scatter_(1, indices, codes["values"])

@@ -35,8 +35,8 @@ class LocalGradient:
         self.verify: Callable[[Mapping[str, float]], None] = lambda values: None
         self.dropped = False
         self.timeout_s: float | None = None
-        self._events: dict[int, torch.Event] = {}  # on an accelerator: when each tensor's kernels have run
-        self._end: torch.Event | None = None  # and those of the whole pass
+        self._events: dict[int, torch.Event] = {}  # accelerator events: each tensor's kernels have run
+        self._end: torch.Event | None = None  # accelerator event: the whole pass has run
         self._finished = False
         self._error: BaseException | None = None
         self._changed = Condition()
@@ -64,8 +64,8 @@ class LocalGradient:
 
     def finish(self, tensors: Iterable[Tensor | None], buffers: Tensors) -> None:
         """Make everything available that `publish` has not."""
-        rest = {n: one.reshape(-1) for n, one in enumerate(tensors) if one is not None and self.tensors[n] is None}
-        if device := next((one.device for one in (*rest.values(), *buffers.values()) if not one.is_cpu), None):
+        rest = {n: t.reshape(-1) for n, t in enumerate(tensors) if t is not None and self.tensors[n] is None}
+        if device := next((tensor.device for tensor in (*rest.values(), *buffers.values()) if not tensor.is_cpu), None):
             self._end = torch.accelerator.current_stream(device).record_event()
         with self._changed:
             for number, tensor in rest.items():

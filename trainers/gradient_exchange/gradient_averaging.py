@@ -109,12 +109,12 @@ def _read_and_verify(
     """Read the scalars and the flags, and verify the gradients, with one wait for the device."""
     parts = [scalars, *(gradient.unread for gradient in own), {"flags": flags}]
     tensors = {
-        (at, name): one for at, part in enumerate(parts) for name, one in part.items() if isinstance(one, Tensor)
+        (i, name): value for i, part in enumerate(parts) for name, value in part.items() if isinstance(value, Tensor)
     }
     copies = copy_to_host(tensors)
     measured, *unread = (
-        read_scalars({name: copies.get((at, name), one) for name, one in part.items()})
-        for at, part in enumerate(parts[:-1])
+        read_scalars({name: copies.get((index, name), value) for name, value in part.items()})
+        for index, part in enumerate(parts[:-1])
     )
     for gradient, values in zip(own, unread, strict=True):
         gradient.verify(values)
@@ -132,7 +132,7 @@ def _take_whole(
     gradient.wait()
     mean = torch.empty_like(weights[PARAMETERS]) if out is None else out
     pairs = zip(gradient.tensors, layout.pieces, strict=True)
-    torch.cat([mean.new_zeros(piece.size) if one is None else one.to(mean.device) for one, piece in pairs], out=mean)
+    torch.cat([mean.new_zeros(piece.size) if t is None else t.to(mean.device) for t, piece in pairs], out=mean)
     buffers = {name: new for name, new in gradient.buffers.items() if not new.is_cpu or differ(new, weights[name])}
     measured, _ = _read_and_verify(measure(mean), [gradient], torch.empty(0))
     return MeanGradient(mean, buffers, frozenset(gradient.list_unused()), measured)
@@ -157,8 +157,8 @@ def _sum_integers(terms: Terms, out: Tensor, group: Group) -> Callable[[], Tenso
 
 def _copy_bits(terms: Terms, out: Tensor, group: Group) -> Callable[[], Tensor]:
     """Start a broadcast of a single gradient, by adding its bit patterns to the other members' zeros."""
-    own = out.copy_(terms[0][0]) if terms else out.zero_()
-    wait = group.start_sum(own.view(choose_format(out.dtype).integer))
+    local_sum = out.copy_(terms[0][0]) if terms else out.zero_()
+    wait = group.start_sum(local_sum.view(choose_format(out.dtype).integer))
     return lambda: wait().view(out.dtype)
 
 

@@ -40,8 +40,8 @@ class Bucket(NamedTuple):
         zeros, parts = torch.zeros(BLOCK, dtype=dtype, device=device), list[Tensor]()
         for parameter, size, in_parameter, _, _ in self.segments:
             gradient = gradients[parameter]
-            own = zeros[:1].expand(size) if gradient is None else gradient[in_parameter : in_parameter + size]
-            parts.append(own.to(device, dtype))
+            values = zeros[:1].expand(size) if gradient is None else gradient[in_parameter : in_parameter + size]
+            parts.append(values.to(device, dtype))
             if size % BLOCK:
                 parts.append(zeros[size % BLOCK :])
         return (torch.cat(parts) if len(parts) > 1 else parts[0]).view(-1, BLOCK)
@@ -55,9 +55,9 @@ class Bucket(NamedTuple):
 
     def unpack(self, packed: Tensor, flat: Tensor) -> None:
         """Copy a packed tensor to its places in the flat vector, unless it is there already."""
-        targets = [flat[one.in_flat : one.in_flat + one.size] for one in self.segments]
+        targets = [flat[segment.in_flat : segment.in_flat + segment.size] for segment in self.segments]
         if packed.data_ptr() != targets[0].data_ptr():
-            sources = [packed.view(-1)[one.in_bucket : one.in_bucket + one.size] for one in self.segments]
+            sources = [packed.view(-1)[s.in_bucket : s.in_bucket + s.size] for s in self.segments]
             torch._foreach_copy_(targets, sources)
 
 

@@ -92,7 +92,7 @@ class BufferMean:
         for position in self._after.keys() & range(rows):
             pairs = zip((self._after[position][name] for name in names), before, strict=True)
             fitting = (new if _has_same_form(new, old) else old for new, old in pairs)
-            torch.cat([one.to(self._device).reshape(-1) for one in fitting], out=table[position])
+            torch.cat([tensor.to(self._device).reshape(-1) for tensor in fitting], out=table[position])
         wait = self._group.start_sum(table.view(torch.uint8))
 
         def finish() -> Tensors:
@@ -113,5 +113,5 @@ class BufferMean:
         }
 
 
-def _has_same_form(one: Tensor, other: Tensor) -> bool:
-    return (one.dtype, one.shape) == (other.dtype, other.shape)
+def _has_same_form(first: Tensor, other: Tensor) -> bool:
+    return (first.dtype, first.shape) == (other.dtype, other.shape)

@@ -66,7 +66,7 @@ class Group:
             else:
                 self._bulk = _make_gloo(PrefixStore("bulk", store), rank, size, address)
                 self._small = _make_gloo(PrefixStore("small", store), rank, size, address)
-        if self._closed:  # while it was connecting
+        if self._closed:  # closed by another thread while connecting
             self.close()
         self.gather(b"")  # NCCL connects at its first collective
 
@@ -119,9 +119,7 @@ class Group:
 
     def send(self, tensors: Tensors, rank: int) -> None:
         """Send tensors to a member that calls `receive`."""
-        forms = [
-            (name, str(one.dtype).removeprefix("torch."), list(one.shape), one.is_cpu) for name, one in tensors.items()
-        ]
+        forms = [(name, str(t.dtype).removeprefix("torch."), list(t.shape), t.is_cpu) for name, t in tensors.items()]
         header = self._to_tensor(json.dumps(forms).encode())
         with self._open() as (bulk, _):
             for tensor in (torch.tensor([len(header)]), header, *tensors.values()):

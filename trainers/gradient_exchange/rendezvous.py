@@ -104,7 +104,7 @@ def find_own_address(remote_host: str) -> str:
     if name := os.environ.get(INTERFACE, "").partition(",")[0]:
         interfaces = psutil.net_if_addrs()
         families = (socket.AF_INET, socket.AF_INET6)
-        for address in (one.address for family in families for one in interfaces.get(name, ()) if one.family == family):
+        for address in (nic.address for family in families for nic in interfaces.get(name, ()) if nic.family == family):
             return address
         raise ExchangeAborted(
             f"{INTERFACE} is {name!r}, but this host's interfaces are {', '.join(sorted(interfaces))}"

@@ -107,7 +107,7 @@ class DynamicSparsity:
         pruned, grow = self._memory[PRUNED + name], self._options.grow
         if gradient is None or grow == "random":
             return torch.zeros_like(pruned, dtype=torch.float32)  # ties are broken at random
-        if grow == "momentum":  # without momentum it is the gradient
+        if grow == "momentum":  # falls back to the gradient if the optimizer has no momentum
             momentum = state.get("exp_avg", state.get("momentum_buffer", gradient))
             momentum = (momentum if momentum.shape == gradient.shape else gradient).abs()
             second = state.get("exp_avg_sq")

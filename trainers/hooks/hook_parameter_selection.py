@@ -23,7 +23,7 @@ def select_parameters(layout: Layout, patterns: Sequence[str], key: str) -> dict
             )
             raise HookInvalid(f"{key}.parameters", f"is invalid: {problem}")
     if patterns:
-        return {number: name for number, name in names.items() if any(fnmatchcase(name, one) for one in patterns)}
+        return {number: name for number, name in names.items() if any(fnmatchcase(name, p) for p in patterns)}
     if not (matrices := {number: name for number, name in names.items() if len(layout.pieces[number].shape) > 1}):
         raise HookInvalid(
             key,

@@ -94,7 +94,7 @@ def mask_merge(layout: Layout, merged: Tensors, sources: Sequence[Tensors], task
 
 
 def _list_possible_masks(weights: Tensors) -> list[str]:
-    return [name for name, one in weights.items() if name.startswith(BUFFER) and one.dim() and one.is_floating_point()]
+    return [name for name, t in weights.items() if name.startswith(BUFFER) and t.dim() and t.is_floating_point()]
 
 
 def _is_binary(tensor: Tensor) -> Tensor:

@@ -122,14 +122,14 @@ class _Hooks:
         """Call the task with the memory as it would be after a resume: sorted, on the device and sharing nothing."""
 
         def state(parameter: nn.Parameter) -> Mapping[str, Tensor]:
-            number = next((number for number, own in self._model.trained.items() if own is parameter), None)
+            number = next((number for number, trained in self._model.trained.items() if trained is parameter), None)
             if number is None:
                 raise HookInvalid(
                     "Task.after_step",
                     "called step.state() with a tensor that is not a trainable parameter. Pass the parameter itself, "
                     "not a copy or its .data",
                 )
-            return MappingProxyType({key: one if one.dim() else one.clone() for key, one in get_state(number).items()})
+            return MappingProxyType({key: t if t.dim() else t.clone() for key, t in get_state(number).items()})
 
         memory, device = self._memory, self._context.device
         names = sorted(name for name in memory if name.startswith(TASK))
@@ -277,7 +277,7 @@ class _FlatHooks(_Hooks):
         self._state = take()
         metrics = read_scalars(self._after_step(self._step.progress, self._step.learning_rate))
         device = self._step.gradient.device
-        memory = {name: one.to(device if one.dim() else "cpu") for name, one in self._export_memory().items()}
+        memory = {name: tensor.to(device if tensor.dim() else "cpu") for name, tensor in self._export_memory().items()}
         return {**self._state, **memory}, metrics
 
     def _get_weights(self) -> Sequence[Tensor]:
@@ -298,7 +298,7 @@ class _FlatHooks(_Hooks):
             if number not in shared_state:
                 views = self._get_state(number).items()
                 shared_state[number] = {
-                    key: _place(one, self._context.device) if one.dim() else one for key, one in views
+                    key: _place(tensor, self._context.device) if tensor.dim() else tensor for key, tensor in views
                 }
             return shared_state[number]
 

@@ -107,8 +107,8 @@ class SourcesDiffer(MergeError):
         self.source, self.peer, self.differing = source, peer, differing
 
     def __str__(self) -> str:
-        more = len(self.differing) - MAX_LISTED
-        shown = "; ".join(self.differing[:MAX_LISTED]) + (f"; and {more} more" if more > 0 else "")
+        omitted = len(self.differing) - MAX_LISTED
+        shown = "; ".join(self.differing[:MAX_LISTED]) + (f"; and {omitted} more" if omitted > 0 else "")
         return (
             f"sources {self.source!r} and {self.peer!r} cannot be merged: {shown}. Merging needs the same "
             "architecture and dtype (convert with model.to(dtype)). If only the heads differ, use "
@@ -170,9 +170,9 @@ class SourcesFactored(MergeError):
         self.tensors = tensors
 
     def __str__(self) -> str:
-        one, other = self.tensors
+        a, b = self.tensors
         return (
-            f"{one!r} and {other!r} are the two low-rank factors of one weight matrix, and averaging each factor does "
+            f"{a!r} and {b!r} are the two low-rank factors of one weight matrix, and averaging each factor does "
             "not average their product. Merge each adapter into its base first (peft's merge_and_unload), or use "
             "method: ensemble."
         )

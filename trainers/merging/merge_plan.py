@@ -58,7 +58,7 @@ class Plan:
     def result(self) -> Mapping[str, Header]:
         """Shapes and dtypes of the output tensors."""
         headers = self.sources[0].headers
-        return headers if self.dtype is None else {name: one.cast(self.dtype) for name, one in headers.items()}
+        return headers if self.dtype is None else {name: header.cast(self.dtype) for name, header in headers.items()}
 
     @property
     def result_bytes(self) -> int:

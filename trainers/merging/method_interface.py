@@ -122,8 +122,8 @@ class Recipe:
             count = f"exactly {self.fewest}" if self.fewest == self.most else f"at least {self.fewest}"
             raise MethodNeeds(self.name, sources, f"{count} source{'' if self.fewest == 1 else 's'}")
         for name, value in options.items():
-            if wrong := next((count for count in iter_source_counts(value) if count != sources), None):
-                raise MethodNeeds(self.name, sources, f"{wrong} sources, one for each value of {name}")
+            if mismatch := next((count for count in iter_source_counts(value) if count != sources), None):
+                raise MethodNeeds(self.name, sources, f"{mismatch} sources, one for each value of {name}")
 
     def _check_option(self, name: str, option: Option, given: object) -> object:
         try:

@@ -194,9 +194,9 @@ class Similarity:
 
     cosines: dict[str, float] = field(default_factory=dict)
 
-    def add(self, name: str, one: Tensor, other: Tensor) -> None:
+    def add(self, name: str, first: Tensor, other: Tensor) -> None:
         """Record the centered cosine of two flat tensors."""
-        left, right = one - one.mean(), other - other.mean()
+        left, right = first - first.mean(), other - other.mean()
         product, lengths = float(left @ right), float(left.norm() * right.norm())
         if 0 < lengths < inf:
             self.cosines[name] = product / lengths
@@ -233,10 +233,10 @@ def check_vocabularies(models: Sequence[Source]) -> Iterator[VocabulariesDiffer]
     vocabularies = [(model.name, tokens) for model in models if (tokens := _read_tokens(model))]
     for name, tokens in vocabularies[1:]:
         peer, expected = vocabularies[0]
-        places = sorted(place for place in tokens.keys() & expected.keys() if tokens[place] != expected[place])
-        if places:
-            place = places[0]
-            yield VocabulariesDiffer(name, peer, len(places), place, tokens[place], expected[place])
+        ids = sorted(id_ for id_ in tokens.keys() & expected.keys() if tokens[id_] != expected[id_])
+        if ids:
+            token_id = ids[0]
+            yield VocabulariesDiffer(name, peer, len(ids), token_id, tokens[token_id], expected[token_id])
 
 
 def _read_tokens(model: Source) -> Mapping[int, str]:
@@ -262,4 +262,4 @@ def _read_tokens(model: Source) -> Mapping[int, str]:
 
 
 def _invert(vocabulary: Mapping[str, int]) -> Iterator[tuple[int, str]]:
-    return ((place, token) for token, place in vocabulary.items())
+    return ((token_id, token) for token, token_id in vocabulary.items())

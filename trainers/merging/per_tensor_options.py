@@ -27,14 +27,14 @@ def has_varying_options(options: Mapping[str, Any]) -> bool:
 def iter_source_counts(value: Any) -> Iterator[int]:
     """Yield the source counts that an option value requires. A searched option states its count as an integer."""
     if isinstance(value, Mapping) and isinstance(by_name := value.get(MATCH), Mapping):
-        yield from (count for one in by_name.values() for count in iter_source_counts(one))
+        yield from (count for item in by_name.values() for count in iter_source_counts(item))
     elif isinstance(value, Mapping) and isinstance(given := value.get(EACH), int | list):
         yield given if isinstance(given, int) else len(given)
 
 
-def resolve_tensor_options(options: Mapping[str, Any], tensor: str, place: float) -> Mapping[str, Any]:
-    """Resolve the options for one tensor. `place` is its position, from 0 (first) to 1 (last)."""
-    return {name: _resolve(value, tensor, place) for name, value in options.items()}
+def resolve_tensor_options(options: Mapping[str, Any], tensor: str, depth: float) -> Mapping[str, Any]:
+    """Resolve the options for one tensor. `depth` is its position, from 0 (first) to 1 (last)."""
+    return {name: _resolve(value, tensor, depth) for name, value in options.items()}
 
 
 def require_matching_patterns(method: str, options: Mapping[str, Any], tensors: Collection[str]) -> None:
@@ -48,23 +48,23 @@ def require_matching_patterns(method: str, options: Mapping[str, Any], tensors: 
 def _iter_patterns(value: object) -> Iterator[str]:
     if isinstance(value, Mapping) and isinstance(by_name := value.get(MATCH), Mapping):
         yield from by_name
-        for one in by_name.values():
-            yield from _iter_patterns(one)
+        for item in by_name.values():
+            yield from _iter_patterns(item)
 
 
-def _resolve(value: Any, tensor: str, place: float) -> Any:
+def _resolve(value: Any, tensor: str, depth: float) -> Any:
     if _has_key(value, MATCH):
         fitting = (pattern for pattern in value[MATCH] if fnmatchcase(tensor, pattern))
-        return _resolve(value[MATCH][max(fitting, key=lambda pattern: (len(pattern), pattern))], tensor, place)
+        return _resolve(value[MATCH][max(fitting, key=lambda pattern: (len(pattern), pattern))], tensor, depth)
     if _has_key(value, EACH):
         return tuple(value[EACH])
-    return _interpolate(value[ALONG], place) if _has_key(value, ALONG) else value
+    return _interpolate(value[ALONG], depth) if _has_key(value, ALONG) else value
 
 
-def _interpolate(values: Sequence[float], place: float) -> float:
+def _interpolate(values: Sequence[float], depth: float) -> float:
     """Interpolate linearly between the two nearest values."""
-    before = min(int(place * (len(values) - 1)), len(values) - 2)
-    share = place * (len(values) - 1) - before
+    before = min(int(depth * (len(values) - 1)), len(values) - 2)
+    share = depth * (len(values) - 1) - before
     return (1 - share) * values[before] + share * values[before + 1]
 
 

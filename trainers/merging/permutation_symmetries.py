@@ -82,10 +82,10 @@ def _trace_pointwise(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Ax
 
 def _broadcast(tracer: AxisTracer, operands: Sequence[Axes], shape: Sequence[int]) -> Axes:
     axes = [tracer.factors.create_axis(size) for size in shape]
-    for given in operands:
-        for one, other in zip(reversed(axes), reversed(given), strict=False):
+    for operand in operands:
+        for first, other in zip(reversed(axes), reversed(operand), strict=False):
             if tracer.factors.resolve(other):
-                tracer.factors.join(one, other)
+                tracer.factors.join(first, other)
     return axes
 
 
@@ -103,14 +103,14 @@ def _trace_reshape(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes
 def _trace_permute(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace `t`, `transpose` and `permute`."""
     tensor, *order = args
-    axes, places = tracer.axes(tensor), list(range(tensor.dim()))
+    axes, permutation = tracer.axes(tensor), list(range(tensor.dim()))
     if not order:
         return axes[::-1]
     if isinstance(order[0], int):
-        places[order[0]], places[order[1]] = places[order[1]], places[order[0]]
+        permutation[order[0]], permutation[order[1]] = permutation[order[1]], permutation[order[0]]
     else:
-        places = list(order[0])
-    return [axes[place] for place in places]
+        permutation = list(order[0])
+    return [axes[dim] for dim in permutation]
 
 
 def _trace_select(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
@@ -122,12 +122,12 @@ def _trace_select(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
 
 def _trace_matmul(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace a matrix product, optionally batched or with a leading addend."""
-    *added, (*batch, rows, inner), (*other_batch, same, columns) = (
+    *added, (*batch, rows, inner), (*other_batch, other_inner, columns) = (
         tracer.axes(tensor) for tensor in _list_tensors(args)
     )
-    tracer.factors.join(inner, same)
-    for one, other in zip(batch, other_batch, strict=True):
-        tracer.factors.join(one, other)
+    tracer.factors.join(inner, other_inner)
+    for first, other in zip(batch, other_batch, strict=True):
+        tracer.factors.join(first, other)
     return _broadcast(tracer, [[*batch, rows, columns], *added], output.shape)
 
 
@@ -136,13 +136,13 @@ def _trace_convolution(tracer: AxisTracer, args: Sequence[Any], output: Any) -> 
     images, kernels, bias, *_, transposed, _, groups = args
     if transposed:
         return None
-    (batch, channels, *places), (outputs, inputs, *window) = tracer.axes(images), tracer.axes(kernels)
+    (batch, channels, *spatial), (outputs, inputs, *window) = tracer.axes(images), tracer.axes(kernels)
     group, group_outputs = tracer.factors.create_axis(groups), tracer.factors.create_axis(kernels.shape[0] // groups)
     tracer.factors.join(channels, (*group, *inputs))
     tracer.factors.join(outputs, (*group, *group_outputs))
     if bias is not None:
         tracer.factors.join(outputs, tracer.axes(bias)[0])
-    tracer.factors.fix(*places, *window)
+    tracer.factors.fix(*spatial, *window)
     return [batch, outputs, *(tracer.factors.create_axis(size, fixed=True) for size in output.shape[2:])]
 
 
@@ -179,11 +179,11 @@ def _trace_embedding(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Ax
 
 def _trace_reduction(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
     """Trace a sum or mean over some or all axes."""
-    tensor, dims, keeps = (*args, None, None)[:3]
+    tensor, dims, keepdim = (*args, None, None)[:3]
     dims = range(tensor.dim()) if dims is None or dims == [] else [dims] if isinstance(dims, int) else dims
-    reduced = {place % tensor.dim() for place in dims} if tensor.dim() else set()
-    axes = [() if place in reduced else axis for place, axis in enumerate(tracer.axes(tensor))]
-    return axes if keeps is True else [axis for place, axis in enumerate(axes) if place not in reduced]
+    reduced = {dim % tensor.dim() for dim in dims} if tensor.dim() else set()
+    axes = [() if dim in reduced else axis for dim, axis in enumerate(tracer.axes(tensor))]
+    return axes if keepdim is True else [axis for dim, axis in enumerate(axes) if dim not in reduced]
 
 
 def _trace_pooling(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes:
@@ -196,12 +196,12 @@ def _trace_pooling(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes
 
 def _trace_split(tracer: AxisTracer, args: Sequence[Any], output: Any) -> Axes | None:
     """Trace a split into equal pieces. The axis becomes pieces times elements per piece."""
-    tensor, _, place = (*args, 0)[:3]
+    tensor, _, dim = (*args, 0)[:3]
     if len({piece.shape for piece in output}) > 1:
         return None
-    axes, within = list(tracer.axes(tensor)), tracer.factors.create_axis(output[0].shape[place])
-    tracer.factors.join(axes[place], (*tracer.factors.create_axis(len(output), fixed=True), *within))
-    axes[place] = within
+    axes, within = list(tracer.axes(tensor)), tracer.factors.create_axis(output[0].shape[dim])
+    tracer.factors.join(axes[dim], (*tracer.factors.create_axis(len(output), fixed=True), *within))
+    axes[dim] = within
     return axes
 
 
@@ -249,8 +249,8 @@ class Factors:
         """Resolve an axis to its current factors."""
         return tuple(
             factor
-            for one in axis
-            for factor in (self.resolve(self._replacements[one]) if one in self._replacements else (one,))
+            for item in axis
+            for factor in (self.resolve(self._replacements[item]) if item in self._replacements else (item,))
         )
 
     def size(self, factor: int) -> int:
@@ -263,17 +263,17 @@ class Factors:
         for axis in axes:
             self._fixed.update(self.resolve(axis))
 
-    def join(self, one: Axis, other: Axis) -> None:
+    def join(self, first: Axis, other: Axis) -> None:
         """Record that two axes, or two sequences of axes, are the same and have the same order."""
         while True:
-            one, other = self.resolve(one), self.resolve(other)
-            while one and other and one[0] == other[0]:
-                one, other = one[1:], other[1:]
-            if not (one and other):
+            first, other = self.resolve(first), self.resolve(other)
+            while first and other and first[0] == other[0]:
+                first, other = first[1:], other[1:]
+            if not (first and other):
                 return
-            long, short = sorted((one[0], other[0]), key=self.size, reverse=True)
+            long, short = sorted((first[0], other[0]), key=self.size, reverse=True)
             if self.size(long) % self.size(short):
-                self.fix(one, other)  # the sizes have no common split
+                self.fix(first, other)  # the sizes have no common split
                 return
             self._replace(long, (short, *self.create_axis(self.size(long) // self.size(short))))
 

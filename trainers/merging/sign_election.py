@@ -24,13 +24,13 @@ def merge_by_sign_election(
     election = _Election(weights)
     result = add_to_base(base, election.steps(parts), alpha)
     if election.places:
-        places = torch.frombuffer(election.places, dtype=torch.int64)
+        indices = torch.frombuffer(election.places, dtype=torch.int64)
         cancelled = torch.frombuffer(election.cancelled, dtype=election.dtype)
-        changes = cancelled.view(len(places), -1).T.contiguous()
+        changes = cancelled.view(len(indices), -1).T.contiguous()
         signs = torch.full_like(changes[0], tie_sign or (election.balance > 0) - (election.balance < 0))
-        both = zip(changes.split(CHUNK, dim=1), signs.split(CHUNK), strict=True)
-        steps = (election.step(part, sign) for part, sign in both)
-        result.view(-1)[places] = add_to_base(base.reshape(-1)[places], steps, alpha)
+        pairs = zip(changes.split(CHUNK, dim=1), signs.split(CHUNK), strict=True)
+        steps = (election.step(part, sign) for part, sign in pairs)
+        result.view(-1)[indices] = add_to_base(base.reshape(-1)[indices], steps, alpha)
     return result
 
 
@@ -61,12 +61,12 @@ class _Election:
             elected = reduce(torch.add, changes.unbind()).sign()
             self.balance += float(elected.sum())
             signs = elected.numpy()  # NumPy comparisons are ten times faster than torch's
-            numbers = changes.numpy()
+            values = changes.numpy()
             # the last row cannot cancel on its own
-            places = ((signs == 0) & (numbers[:-1] != 0).any(axis=0)).nonzero()[0]
-            if len(places):
-                self.places += (places + start).tobytes()
-                self.cancelled += numbers[:, places].T.tobytes()
+            indices = ((signs == 0) & (values[:-1] != 0).any(axis=0)).nonzero()[0]
+            if len(indices):
+                self.places += (indices + start).tobytes()
+                self.cancelled += values[:, indices].T.tobytes()
             yield self.step(changes, elected)
             start += changes.shape[1]
 

@@ -82,7 +82,7 @@ def merge(plan: Plan, sink: Sink) -> None:
     result = plan.result
     sizes = {name: result[name].like().nbytes for name in sink.order(result)}
     put: Callable[..., None] = sink.put
-    takes_name = sum(each.default is each.empty for each in signature(put).parameters.values()) == 2  # first release
+    takes_name = sum(p.default is p.empty for p in signature(put).parameters.values()) == 2  # old-style sink
     with open_single_threaded_pool(plan.threads) as pool:
         for merged in map_with_prefetch(
             pool, partial(_merge_named, plan, shared), sizes, sum(nlargest(plan.threads + 1, sizes.values()))

@@ -59,7 +59,7 @@ def keep_at_random(base: Tensor, sources: Sequence[Tensor], densities: Sequence[
 
 def keep_rank_range(base: Tensor, sources: Sequence[Tensor], ranks: Sequence[tuple[int, int]]) -> ChunkFactory:
     """Keep each model's deltas from a first to a last rank of magnitude, where 1 is the largest. Ties are kept."""
-    limits = np.array([find_magnitudes_at_ranks(base, one, *pair) for one, pair in zip(sources, ranks, strict=True)])
+    limits = np.array([find_magnitudes_at_ranks(base, s, *pair) for s, pair in zip(sources, ranks, strict=True)])
 
     def iterate() -> Iterator[Tensor]:
         for deltas in iter_delta_chunks(base, sources):
@@ -81,9 +81,9 @@ def keep_exact_ranks(base: Tensor, sources: Sequence[Tensor], ranks: Sequence[tu
             for pair in zip(thresholds, cuts, strict=True)
         ]
         for deltas in iter_delta_chunks(base, sources):
-            for delta, own in zip(deltas.numpy(), selectors, strict=True):
+            for delta, row_selectors in zip(deltas.numpy(), selectors, strict=True):
                 sizes = np.abs(delta)
-                delta *= reduce(np.logical_xor, [selector.select(sizes) for selector in own])
+                delta *= reduce(np.logical_xor, [selector.select(sizes) for selector in row_selectors])
             yield deltas
 
     return iterate
@@ -96,7 +96,7 @@ def keep_by_rank(
 
     Cost: sorts every row, and holds one bit per element and model.
     """
-    masks = [_draw_ranked_mask(base, *one, seed) for one in zip(sources, densities, epsilons, strict=True)]
+    masks = [_draw_ranked_mask(base, *args, seed) for args in zip(sources, densities, epsilons, strict=True)]
 
     def iterate() -> Iterator[Tensor]:
         start = 0
@@ -170,8 +170,8 @@ def _iter_dropped(base: Tensor, sources: Sequence[Tensor], densities: Sequence[f
     for changes in iter_delta_chunks(base, sources):
         for change, share in zip(changes.numpy(), shares, strict=True):
             if share < STEPS:
-                own = np.random.SFC64([seed, crc32(change[::HASH_STRIDE].astype(np.float64).tobytes())])
-                np.multiply(change, _draw_mask(own, share, len(change)), out=change)
+                bit_generator = np.random.SFC64([seed, crc32(change[::HASH_STRIDE].astype(np.float64).tobytes())])
+                np.multiply(change, _draw_mask(bit_generator, share, len(change)), out=change)
         yield changes
 
 
@@ -231,8 +231,8 @@ class _Window:
     @classmethod
     def from_sample(cls, sample: np.ndarray, share: float) -> _Window:
         """Return the window likely to contain the threshold of the top `share`, given a sorted sample."""
-        place, margin = (1 - share) * len(sample), WINDOW_SIGMAS * sqrt(share * (1 - share) * len(sample)) + 1
-        first, last = int(place - margin), int(place + margin) + 1
+        index, margin = (1 - share) * len(sample), WINDOW_SIGMAS * sqrt(share * (1 - share) * len(sample)) + 1
+        first, last = int(index - margin), int(index + margin) + 1
         return cls(sample[first] if first > 0 else 0, sample[last] if last < len(sample) else inf)
 
     def has(self, rank: int) -> bool:
@@ -240,9 +240,9 @@ class _Window:
 
     def selected(self, rank: int) -> Threshold:
         sizes = np.concatenate(self.inside)
-        place = len(sizes) - (rank - self.above)
-        sizes.partition(place)  # vectorized; torch's kthvalue is seven times slower
-        size = sizes[place]
+        index = len(sizes) - (rank - self.above)
+        sizes.partition(index)  # vectorized; torch's kthvalue is seven times slower
+        size = sizes[index]
         return Threshold(size, self.above + int(np.count_nonzero(sizes > size)), int(np.count_nonzero(sizes == size)))
 
 

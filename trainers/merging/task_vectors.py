@@ -9,7 +9,7 @@ from torch import Tensor
 
 from ripieno.trainers.tensors.float64_downcasting import round_into
 
-CHUNK = 1 << 18  # elements
+CHUNK = 1 << 18  # in elements
 MAX_CHUNK_ELEMENTS = 1 << 19  # elements per chunk over all sources: at most 4 MiB
 
 
@@ -52,9 +52,9 @@ def sum_rows(part: Tensor) -> Tensor:
 
 def combine_linearly(sources: Sequence[Tensor], factors: Sequence[float]) -> Tensor:
     """Return Σᵢ fᵢ·θᵢ as a new tensor of the sources' shape and dtype, rounded once."""
-    own = torch.tensor(factors, dtype=torch.float64).unsqueeze(1)
+    scales = torch.tensor(factors, dtype=torch.float64).unsqueeze(1)
     return assemble_chunks(
-        (sum_rows(part.mul_(own)) for part in iter_delta_chunks(None, sources, torch.float64)), sources[0]
+        (sum_rows(part.mul_(scales)) for part in iter_delta_chunks(None, sources, torch.float64)), sources[0]
     )
 
 

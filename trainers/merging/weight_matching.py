@@ -43,32 +43,30 @@ def find_symmetries(tensors: Mapping[str, Tensor], compute: Callable[[], object]
     ):  # the math backend shows attention's matrix products
         seen.fix(compute())
     known = seen.factors
-    factors = {
-        name: [factor for axis in seen.axes(own) for factor in known.resolve(axis)] for name, own in tensors.items()
-    }
-    parts = {name: [known.size(factor) for factor in own] for name, own in factors.items()}
-    free = sorted({factor for own in factors.values() for factor in own if not known.is_fixed(factor)})
+    factors = {name: [factor for axis in seen.axes(t) for factor in known.resolve(axis)] for name, t in tensors.items()}
+    parts = {name: [known.size(factor) for factor in group] for name, group in factors.items()}
+    free = sorted({factor for group in factors.values() for factor in group if not known.is_fixed(factor)})
     return Symmetries(parts, factors, {factor: known.size(factor) for factor in free if known.size(factor)})
 
 
-def match_weights(orders: Symmetries, weights: Tensors, to: Tensors, by: Set[str]) -> Tensors:
-    """Return a network equivalent to `weights`, with its units permuted to align with `to`.
+def match_weights(orders: Symmetries, weights: Tensors, target: Tensors, names: Set[str]) -> Tensors:
+    """Return a network equivalent to `weights`, with its units permuted to align with `target`.
 
-    The objective is Σ ⟨tensor, its counterpart⟩ over the tensors named in `by`. The first sweep goes from the inputs
+    The objective is Σ ⟨tensor, its counterpart⟩ over the tensors named in `names`. The first sweep goes from the inputs
     onward and matches each factor using only tensors whose other factors are already matched. Later sweeps use all
     tensors, until nothing improves. A permuted copy of a network is thus recovered exactly, at any depth.
 
     Cost: one assignment problem per factor and sweep, O(n³) for n units.
     Source: Ainsworth, Hayase, Srinivasa 2022, arXiv:2209.04836, algorithm 1. We add the first sweep.
     """
-    matching = _Matching(orders, {name: (to[name], weights[name]) for name in sorted(by)})
+    matching = _Matching(orders, {name: (target[name], weights[name]) for name in sorted(names)})
     waiting = set(orders.units)
     while waiting:
-        factor = max(sorted(waiting), key=lambda one: matching.count_elements(matching.clear(waiting - {one}), one))
+        factor = max(sorted(waiting), key=lambda f: matching.count_elements(matching.clear(waiting - {f}), f))
         waiting.remove(factor)
         matching.assign(factor, matching.clear(waiting))
     for _ in range(SWEEPS):
-        if not sum(matching.assign(factor, by) for factor in orders.units):
+        if not sum(matching.assign(factor, names) for factor in orders.units):
             break
     return {
         name: matching.permute(name, tensor).reshape(tensor.shape) if name in orders.parts else tensor
@@ -111,8 +109,8 @@ class _Matching:
             peer, own = self._pairs[name]
             for part, runs in enumerate(self._orders.factors[name]):
                 if runs == factor:
-                    both = peer.reshape(list(self._orders.parts[name])), self.permute(name, own, skip_axis=part)
-                    rows, columns = (one.movedim(part, 0).reshape(len(units), -1).double() for one in both)
+                    pair = peer.reshape(list(self._orders.parts[name])), self.permute(name, own, skip_axis=part)
+                    rows, columns = (tensor.movedim(part, 0).reshape(len(units), -1).double() for tensor in pair)
                     similarity += rows @ columns.T
         best = torch.from_numpy(linear_sum_assignment(similarity.numpy(), maximize=True)[1])
         gain = float((similarity[units, best] - similarity[units, self._places[factor]]).sum())

@@ -55,7 +55,7 @@ class _Rounding:
         if rank:
             divisor = [torch.zeros(rows, rank), torch.randn(rank, columns) / rank**0.5, torch.zeros(1, columns)]
         initial = (torch.zeros_like(factor.scale), torch.zeros(rows, 1), *divisor)
-        self.parameters = [one.to(device).requires_grad_() for one in initial]
+        self.parameters = [tensor.to(device).requires_grad_() for tensor in initial]
 
     def quantize(self) -> tuple[Tensor, Tensor]:
         """Return the codes [groups, size] with a straight-through gradient, and the scales [groups, 1]."""
@@ -71,14 +71,14 @@ class _Rounding:
         return (codes * scale).reshape(self.values.shape)
 
     def to_factor(self) -> Factor:
-        codes, scale = (one.detach().cpu() for one in self.quantize())
+        codes, scale = (tensor.detach().cpu() for tensor in self.quantize())
         return replace(self._factor, codes=codes.int().reshape(self.values.shape), scale=scale)
 
 
 def _reconstruct(tensor: FactoredTensor, gram: Tensor, steps: int, lr: float, rank: int) -> FactoredTensor:
     """Minimize ‖(W - Ŵ)Xᵀ‖² with Adam, given XᵀX. Keep the given rounding unless the learned one is better."""
     roundings = [_Rounding(factor, rank, gram.device) for factor in tensor.factors]
-    target = tensor.compose([one.values for one in roundings])
+    target = tensor.compose([rounding.values for rounding in roundings])
 
     def compute_error(weight: Tensor) -> Tensor:
         """Return the error, whose gradient is correct up to a factor of 2 and needs no second matrix product."""
@@ -88,12 +88,12 @@ def _reconstruct(tensor: FactoredTensor, gram: Tensor, steps: int, lr: float, ra
     given_error = float(compute_error(tensor.to_dense().to(target)))
     if not steps or not given_error > 0:
         return tensor
-    optimizer = torch.optim.Adam([parameter for one in roundings for parameter in one.parameters], lr)
+    optimizer = torch.optim.Adam([parameter for rounding in roundings for parameter in rounding.parameters], lr)
     for step in range(steps):
         optimizer.param_groups[0]["lr"] = lr * (1 - step / steps)
         optimizer.zero_grad()
         with torch.enable_grad():
-            (compute_error(tensor.compose([one.dequantize() for one in roundings])) / given_error).backward()
+            (compute_error(tensor.compose([rounding.dequantize() for rounding in roundings])) / given_error).backward()
         optimizer.step()
-    learned = replace(tensor, factors=tuple(one.to_factor() for one in roundings))
+    learned = replace(tensor, factors=tuple(rounding.to_factor() for rounding in roundings))
     return learned if float(compute_error(learned.to_dense().to(target))) < given_error else tensor

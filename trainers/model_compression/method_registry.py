@@ -25,7 +25,7 @@ from ripieno.trainers.model_compression.quantization import (
 from ripieno.trainers.tasks.class_import_by_name import PATH_SEPARATOR, ImportPathError, import_object
 
 BUILT_IN = (factorize_low_rank, prune, quantize, round_to_step, flexround, lrq, convert_to_half, enable_entropy_coding)
-METHODS: Mapping[str, CompressionMethod] = Registry("compression_methods", {one.name: one for one in BUILT_IN})
+METHODS: Mapping[str, CompressionMethod] = Registry("compression_methods", {method.name: method for method in BUILT_IN})
 
 Pipeline: TypeAlias = Sequence[tuple[CompressionMethod, Options]]
 """Methods with all their options, in the order in which they run."""
@@ -53,9 +53,9 @@ def build_pipeline(methods: Mapping[str, Mapping[str, Any]]) -> Pipeline:
     names = {phase: [method.name for method, _ in found if method.phase == phase] for phase in PHASES}
     for phase in ("factorize", "quantize"):
         if len(names[phase]) > 1:
-            both = " and ".join(names[phase])
+            listed = " and ".join(names[phase])
             raise CompressionInvalid(
-                f"{both} cannot be combined, because only one method can {phase} the weights; put them in separate "
+                f"{listed} cannot be combined, because only one method can {phase} the weights; put them in separate "
                 "entries of compress.method"
             )
     if names["refine"] and not names["quantize"]:

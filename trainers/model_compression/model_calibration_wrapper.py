@@ -30,8 +30,8 @@ def select_parameters(module: nn.Module, layers: Sequence[str], skip: Sequence[s
         CompressionInvalid: A pattern matches no parameter, or a pattern of `layers` matches no matrix.
     """
     named = dict(module.named_parameters(remove_duplicate=False))
-    usable = {id(one) for one in named.values() if one.is_floating_point() and one.numel() and not is_quantized(one)}
-    matrices = {id(one) for one in named.values() if one.dim() >= 2} & usable
+    usable = {id(p) for p in named.values() if p.is_floating_point() and p.numel() and not is_quantized(p)}
+    matrices = {id(p) for p in named.values() if p.dim() >= 2} & usable
     matched: dict[str, set[int]] = {"layers": set(), "skip": set()}
     for key, patterns in (("layers", layers), ("skip", skip)):
         for pattern in patterns:
@@ -48,7 +48,7 @@ def select_parameters(module: nn.Module, layers: Sequence[str], skip: Sequence[s
     selected = (matched["layers"] - matched["skip"]) & usable
     if not selected & matrices:
         raise CompressionInvalid("compress.skip matches every weight matrix in compress.layers. Remove a pattern")
-    return {name: tuple(one.shape) for name, one in module.named_parameters() if id(one) in selected}
+    return {name: tuple(p.shape) for name, p in module.named_parameters() if id(p) in selected}
 
 
 class _TaskLoss(nn.Module):
@@ -137,8 +137,8 @@ class CompressibleModel:
         outputs: list[Any] = []
         with self._loss.model.register_forward_hook(lambda _, inputs, output: outputs.extend(tree_leaves(output))):
             loss = self.compute_loss(batch, replaced)
-        found = [one for one in outputs if isinstance(one, Tensor) and one.is_floating_point() and one.dim()]
-        return torch.cat([one.float().reshape(-1) for one in found or [loss]])
+        found = [t for t in outputs if isinstance(t, Tensor) and t.is_floating_point() and t.dim()]
+        return torch.cat([output.float().reshape(-1) for output in found or [loss]])
 
     def compute_input_grams(self) -> Tensors:
         """Compute XᵀX of the inputs X of each matrix on the calibration data.
@@ -146,7 +146,7 @@ class CompressibleModel:
         Returns:
             float32 [columns, columns] on the CPU, by name, for the `Linear` and ungrouped `Conv2d` layers that ran.
         """
-        layers = {name: one for name, one in find_linear_layers(self._loss.model).items() if name in self.matrices}
+        layers = {name: layer for name, layer in find_linear_layers(self._loss.model).items() if name in self.matrices}
         with torch.no_grad(), record_input_grams(layers) as grams:
             for batch in self.iter_batches():
                 self.compute_loss(batch)

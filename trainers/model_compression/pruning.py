@@ -36,7 +36,7 @@ def prune(
     Cost: for `distortion`, about ten passes over the calibration data per layer.
     """
     magnitudes = {name: _list_magnitudes(model.tensors[name]) for name in model.matrices}
-    sizes = [len(one) for one in magnitudes.values()]
+    sizes = [len(values) for values in magnitudes.values()]
     budget = int(density * sum(sizes))
     if allocation == "uniform":
         counts = [int(density * size) for size in sizes]
@@ -44,9 +44,9 @@ def prune(
         counts = [int(part.sum()) for part in _mask_largest(torch.cat([*magnitudes.values()]), budget).split(sizes)]
     else:
         densities = sorted({*DENSITIES, *(min(1.0, density * share) for share in (0.5, 0.75, 0.9, 1.0))})
-        choices = [[int(one * size) for one in densities] for size in sizes]
+        choices = [[int(density * size) for density in densities] for size in sizes]
         chosen = allocate(choices, _measure_distortions(model, choices), budget)
-        counts = [own[index] for own, index in zip(choices, chosen, strict=True)]
+        counts = [row[index] for row, index in zip(choices, chosen, strict=True)]
     for name, count in zip(model.matrices, counts, strict=True):
         model.tensors[name] = _keep_largest(model.tensors[name], count)
 
@@ -58,7 +58,7 @@ def allocate(costs: Sequence[Sequence[int]], distortions: Sequence[Sequence[floa
     above, costs are rounded up to a fraction of the budget.
     """
     unit = max(1, budget // BUDGET_UNITS)
-    units, left = [[-(-cost // unit) for cost in own] for own in costs], budget // unit
+    units, left = [[-(-cost // unit) for cost in row] for row in costs], budget // unit
     best, picks = np.zeros(left + 1), []  # the least distortion within each budget
     for own_units, own_distortions in zip(units, distortions, strict=True):
         totals = np.full((len(own_units), left + 1), inf)
@@ -81,10 +81,10 @@ def _measure_distortions(model: CompressibleModel, choices: Sequence[Sequence[in
 
     def measure(name: str, count: int) -> float:
         replaced = {name: _keep_largest(model.tensors[name], count).to_dense().to(model.device)}
-        changes = (model.compute_outputs(batch, replaced) - one for batch, one in zip(batches, references, strict=True))
+        changes = (model.compute_outputs(batch, replaced) - ref for batch, ref in zip(batches, references, strict=True))
         return sum(float(change.nan_to_num(1e9, 1e9, -1e9).square().sum()) for change in changes)
 
-    return [[measure(name, count) for count in own] for name, own in zip(model.matrices, choices, strict=True)]
+    return [[measure(name, count) for count in row] for name, row in zip(model.matrices, choices, strict=True)]
 
 
 def _list_magnitudes(tensor: FactoredTensor) -> Tensor:
@@ -92,7 +92,7 @@ def _list_magnitudes(tensor: FactoredTensor) -> Tensor:
 
 
 def _keep_largest(tensor: FactoredTensor, count: int) -> FactoredTensor:
-    masks = iter(_mask_largest(_list_magnitudes(tensor), count).split([one.values.numel() for one in tensor.factors]))
+    masks = iter(_mask_largest(_list_magnitudes(tensor), count).split([f.values.numel() for f in tensor.factors]))
     return tensor.map(lambda factor: Factor(factor.values.where(next(masks).reshape(factor.values.shape), 0)))
 
 

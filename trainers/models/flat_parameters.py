@@ -50,20 +50,20 @@ class FlatModel:
         self.layout = Layout.from_module(module)
         self.module, self._device = module.to(device), device
         self._quantized = QuantizedParts(self.module, device)
-        places = {place.name: place for place in iter_slots(self.module)}
-        self._trained = [_get_parameter(places[piece.name]) for piece in self.layout.pieces]
+        slots = {slot.name: slot for slot in iter_slots(self.module)}
+        self._trained = [_get_parameter(slots[piece.name]) for piece in self.layout.pieces]
         self._storage = TrainedParameters(self._trained, device)
         self._flat_template = torch.empty(self.layout.size, dtype=self.layout.dtype, device="meta")
-        plain = [name for name in self.layout.frozen if name in places]
-        frozen = {name: _get_parameter(places[name]).requires_grad_(False) for name in plain}
+        plain = [name for name in self.layout.frozen if name in slots]
+        frozen = {name: _get_parameter(slots[name]).requires_grad_(False) for name in plain}
         self._frozen = FrozenParameters(frozen, self.layout.frozen, device)
         self._others: Tensors = {}  # frozen parameters that the loaded weights override
         names = (piece.name for piece in self.layout.pieces)
         own = {**dict(zip(names, self._trained, strict=True)), **frozen}
         first = dict(self.layout.names)
-        self._parameters = [(place, own[first[place.name]]) for place in places.values() if place.is_parameter]
-        self._buffers = [(place, first[place.name]) for place in places.values() if not place.is_parameter]
-        self._own = {name: _get_buffer(places[name]) for name in self.layout.buffers}
+        self._parameters = [(slot, own[first[slot.name]]) for slot in slots.values() if slot.is_parameter]
+        self._buffers = [(slot, first[slot.name]) for slot in slots.values() if not slot.is_parameter]
+        self._own = {name: _get_buffer(slots[name]) for name in self.layout.buffers}
         self._forms = {name: [_get_shape_and_dtype(buffer)] for name, buffer in self._own.items()}
         self._modules = list(self.module.modules())
         self._own_train = any(
@@ -104,11 +104,11 @@ class FlatModel:
         self._frozen.verified &= training
         if self._own_train or not training:
             self.module.train()
-        for place, parameter in self._parameters:
+        for slot, parameter in self._parameters:
             if parameter.grad is not None:
                 parameter.grad = None
-            if place.table.get(place.key) is not parameter:
-                place.put(parameter)
+            if slot.table.get(slot.key) is not parameter:
+                slot.put(parameter)
         self._storage.load(weights[PARAMETERS], weights if share else None)
         self._others = select_frozen_overrides(weights)
         if self._frozen.parameters:
@@ -132,8 +132,8 @@ class FlatModel:
 
     def load_buffers(self, weights: Tensors) -> None:
         """Copy in only the buffers. Raises WeightsMismatch."""
-        for place, name in self._buffers:
-            self._load_buffer(place, name, weights[BUFFER + name])
+        for slot, name in self._buffers:
+            self._load_buffer(slot, name, weights[BUFFER + name])
 
     def weights(self, *, on_device: bool = False) -> Tensors:
         """Return a copy of the current weights, including in-place changes made by the module itself.
@@ -200,7 +200,7 @@ class FlatModel:
 
     def like(self) -> Tensors:
         """Return tensors with the names, shapes and dtypes that `take_gradient` would return now."""
-        unused = {UNUSED: self._find_unused()} if any(one.grad is None for one in self._trained) else {}
+        unused = {UNUSED: self._find_unused()} if any(p.grad is None for p in self._trained) else {}
         return {PARAMETERS: self._flat_template, **dict(self.buffers()), **unused}
 
     def take_gradient(self, out: Tensors | None = None) -> Tensors:
@@ -219,7 +219,7 @@ class FlatModel:
         if UNUSED in out:
             out[UNUSED].copy_(self._find_unused())
         gradients = self.take_gradients()
-        found: dict[int | str, Tensor] = {n: one.reshape(-1) for n, one in enumerate(gradients) if one is not None}
+        found: dict[int | str, Tensor] = {n: g.reshape(-1) for n, g in enumerate(gradients) if g is not None}
         found.update(self.buffers())
         found = copy_to_host(found)
         flat, pieces = out[PARAMETERS], enumerate(self.layout.pieces)
@@ -244,25 +244,25 @@ class FlatModel:
             ModelChanged: A buffer was added or removed, or has a shape or dtype that a new model could not load.
         """
         first: dict[str, Tensor | None] = {}
-        for place, name in self._buffers:
+        for slot, name in self._buffers:
             own = self._own[name]
-            buffer = place.table.get(place.key)
+            buffer = slot.table.get(slot.key)
             if first.setdefault(name, buffer) is not buffer:
-                raise ModelChanged(place.name, f"was untied from {name} in the forward pass", MAKE_TWO)
+                raise ModelChanged(slot.name, f"was untied from {name} in the forward pass", MAKE_TWO)
             if buffer is not own:
-                buffer = place.get()
+                buffer = slot.get()
                 if buffer is None:
-                    raise ModelChanged(place.name, "was removed in the forward pass", MAKE_EARLY)
-                self._require_apart(place, buffer)
+                    raise ModelChanged(slot.name, "was removed in the forward pass", MAKE_EARLY)
+                self._require_apart(slot, buffer)
             if _get_shape_and_dtype(buffer) not in self._forms[name]:
-                self._require_loadable(place, name, buffer)
-            if place.name == name:
+                self._require_loadable(slot, name, buffer)
+            if slot.name == name:
                 yield BUFFER + name, buffer.detach()
         if (counted := self._count_registrations()) != self._registrations:
             known = dict(self.layout.names)
-            for place in iter_slots(self.module):
-                if place.name not in known:
-                    raise ModelChanged(place.name, "was added in the forward pass", MAKE_EARLY)
+            for slot in iter_slots(self.module):
+                if slot.name not in known:
+                    raise ModelChanged(slot.name, "was added in the forward pass", MAKE_EARLY)
             self._registrations = counted
 
     def rebase_frozen(self, layout: Layout) -> None:
@@ -272,9 +272,9 @@ class FlatModel:
 
     def _require_original_parameters(self) -> None:
         """Check that no parameter was replaced, reshaped or unfrozen."""
-        for place, parameter in self._parameters:
-            if place.table.get(place.key) is not parameter:
-                raise ModelChanged(place.name, "was replaced by another parameter", MAKE_A_BUFFER)
+        for slot, parameter in self._parameters:
+            if slot.table.get(slot.key) is not parameter:
+                raise ModelChanged(slot.name, "was replaced by another parameter", MAKE_A_BUFFER)
         if (number := self._storage.find_reshaped()) is not None:
             changed = f"was changed to {_describe_tensor(self._trained[number])}"
             raise ModelChanged(self.layout.pieces[number].name, changed, MAKE_A_BUFFER)
@@ -282,44 +282,44 @@ class FlatModel:
             if parameter.requires_grad:
                 raise ModelChanged(name, "was unfrozen after the model was built", "Make it trainable in Task.model")
 
-    def _load_buffer(self, place: TensorSlot, name: str, value: Tensor) -> None:
+    def _load_buffer(self, slot: TensorSlot, name: str, value: Tensor) -> None:
         """Copy into the original buffer, since a reassigned one may be a view of another tensor."""
-        if place.key == EXTRA:
-            place.put(copy_to_device(value, self._device))
+        if slot.key == EXTRA:
+            slot.put(copy_to_device(value, self._device))
             return
         own = self._own[name]
-        place.put(own)
+        slot.put(own)
         if _get_shape_and_dtype(own) == _get_shape_and_dtype(value):
             own.detach().copy_(pin_for(value, own.device), non_blocking=not own.is_cpu)
-        elif not self._try_load_buffer(place, name, value):
+        elif not self._try_load_buffer(slot, name, value):
             raise WeightsMismatch(BUFFER + name, _describe_tensor(own), _describe_tensor(value))
         else:
-            self._own[name] = _get_buffer(place)
+            self._own[name] = _get_buffer(slot)
 
-    def _require_apart(self, place: TensorSlot, buffer: Tensor) -> None:
+    def _require_apart(self, slot: TensorSlot, buffer: Tensor) -> None:
         """Reject a buffer that is a view of a parameter, since optimizer steps would modify it."""
         memory = buffer.untyped_storage().data_ptr()
         for owner, parameter in self._parameters:
             if parameter.untyped_storage().data_ptr() == memory:
-                raise ModelChanged(place.name, f"shares memory with {owner.name} after the forward pass", CLONE)
+                raise ModelChanged(slot.name, f"shares memory with {owner.name} after the forward pass", CLONE)
 
-    def _require_loadable(self, place: TensorSlot, name: str, buffer: Tensor) -> None:
+    def _require_loadable(self, slot: TensorSlot, name: str, buffer: Tensor) -> None:
         value = buffer.detach().clone()
         shape, dtype = self._forms[name][0]
-        place.put(torch.empty(shape, dtype=dtype, device=buffer.device))
-        taken = self._try_load_buffer(place, name, value)
-        place.put(buffer)
-        if not taken:
-            raise ModelChanged(place.name, f"was changed to {_describe_tensor(buffer)} in the forward pass", MAKE_EARLY)
+        slot.put(torch.empty(shape, dtype=dtype, device=buffer.device))
+        loaded = self._try_load_buffer(slot, name, value)
+        slot.put(buffer)
+        if not loaded:
+            raise ModelChanged(slot.name, f"was changed to {_describe_tensor(buffer)} in the forward pass", MAKE_EARLY)
         self._forms[name].append(_get_shape_and_dtype(buffer))
 
-    def _try_load_buffer(self, place: TensorSlot, name: str, value: Tensor) -> bool:
+    def _try_load_buffer(self, slot: TensorSlot, name: str, value: Tensor) -> bool:
         """Try to load a buffer of another shape or dtype, as quantization observers can. Return success."""
         try:
             nn.Module.load_state_dict(self.module, {name: value}, strict=False)
         except RuntimeError:
             return False
-        now = place.get()
+        now = slot.get()
         return now is not None and same_bits(now, value)
 
     def _find_unused(self) -> Tensor:
@@ -346,14 +346,14 @@ def unflatten(module: nn.Module, weights: Tensors) -> nn.Module:
     return module
 
 
-def _get_parameter(place: TensorSlot) -> nn.Parameter:
-    found = place.get()
+def _get_parameter(slot: TensorSlot) -> nn.Parameter:
+    found = slot.get()
     assert isinstance(found, nn.Parameter)
     return found
 
 
-def _get_buffer(place: TensorSlot) -> Tensor:
-    found = place.get()
+def _get_buffer(slot: TensorSlot) -> Tensor:
+    found = slot.get()
     assert found is not None
     return found
 

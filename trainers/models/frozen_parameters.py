@@ -47,4 +47,4 @@ class FrozenParameters:
         if self._sums is not None:
             return find_first_difference(sum_bits(self.parameters.values()), self._sums)
         pairs = enumerate(self.parameters.items())
-        return next((number for number, (name, one) in pairs if not same_bits(one, self._sources[name])), -1)
+        return next((number for number, (name, tensor) in pairs if not same_bits(tensor, self._sources[name])), -1)

@@ -46,9 +46,9 @@ def _is_a_matrix(layer: nn.Conv2d) -> bool:
     return layer.groups == 1 and not isinstance(layer.padding, str) and layer.padding_mode == "zeros"
 
 
-def _accumulate_gram(grams: dict[str, Tensor], name: str, layer: nn.Linear | nn.Conv2d, given: tuple[Any, ...]) -> None:
+def _accumulate_gram(grams: dict[str, Tensor], name: str, layer: nn.Linear | nn.Conv2d, args: tuple[Any, ...]) -> None:
     with torch.no_grad():
-        inputs = given[0].float()
+        inputs = args[0].float()
         if isinstance(layer, nn.Conv2d):
             assert not isinstance(layer.padding, str)
             patches = unfold(inputs, layer.kernel_size, layer.dilation, layer.padding, layer.stride)

@@ -106,11 +106,11 @@ class _MetaBuild:
 
     def find_problem(self, model: nn.Module, task: Task) -> str:
         """Return why the meta parameters cannot simply be given values later, or ""."""
-        own = {id(parameter) for parameter in model.parameters()}
+        ids = {id(parameter) for parameter in model.parameters()}
 
         def has_strays() -> bool:
             created = (reference() for reference in self._created)
-            return any(self._replacements.values()) or any(one is not None and id(one) not in own for one in created)
+            return any(self._replacements.values()) or any(t is not None and id(t) not in ids for t in created)
 
         if has_strays() and (gc.collect(), has_strays())[1]:
             return "Task.model creates parameters that are not part of the model that it returns"
@@ -121,10 +121,8 @@ class _MetaBuild:
             plain = type(parameter) is nn.Parameter and "parametrizations" not in name.split(".")
             if parameter.is_meta and (not plain or parameter._backward_hooks or weakref.getweakrefs(parameter)):
                 return f"{name} is a tensor subclass, has a hook or a parametrization, or is in a recurrent layer"
-        tensors = (*model.buffers(), *(one for one in _iter_constants(model, task) if isinstance(one, Tensor)))
-        return (
-            "the model has tensors that are computed from its parameters" if any(one.is_meta for one in tensors) else ""
-        )
+        tensors = (*model.buffers(), *(tensor for tensor in _iter_constants(model, task) if isinstance(tensor, Tensor)))
+        return "the model has tensors that are computed from its parameters" if any(t.is_meta for t in tensors) else ""
 
     def _replace(self, parameter: nn.Parameter) -> nn.Parameter:
         """Return the parameter to use in place of a new one."""
@@ -148,19 +146,19 @@ class _MetaBuild:
 
 def _iter_constants(model: nn.Module, task: Task) -> Iterator[Any]:
     """Yield the tensors, arrays and scalars in the modules and the task that loading the weights does not replace."""
-    own, state = {id(parameter) for parameter in model.parameters()}, list[Any]([vars(task)])
+    parameter_ids, state = {id(parameter) for parameter in model.parameters()}, list[Any]([vars(task)])
     for module in model.modules():
         state += (value for name, value in vars(module).items() if name not in ("_parameters", "_buffers"))
         state += (module._buffers.get(name) for name in sorted(module._non_persistent_buffers_set))
     for value in tree_leaves(state):
-        if isinstance(value, Tensor | numpy.ndarray | int | float | str) and id(value) not in own:
+        if isinstance(value, Tensor | numpy.ndarray | int | float | str) and id(value) not in parameter_ids:
             yield value
 
 
 def _are_equal(first: list[Any], second: list[Any]) -> bool:
-    def is_same(one: Any, other: Any) -> bool:
-        if isinstance(one, Tensor):
-            return one is other or same_bits(one.to_dense(), other.to_dense())
-        return bool(numpy.array_equal(one, other)) if isinstance(one, numpy.ndarray) else repr(one) == repr(other)
+    def is_same(first: Any, other: Any) -> bool:
+        if isinstance(first, Tensor):
+            return first is other or same_bits(first.to_dense(), other.to_dense())
+        return bool(numpy.array_equal(first, other)) if isinstance(first, numpy.ndarray) else repr(first) == repr(other)
 
     return [*map(type, first)] == [*map(type, second)] and all(map(is_same, first, second))

@@ -40,7 +40,7 @@ def build_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
     if COVERING in arguments:
         largest = {name: value for name, value in arguments.items() if name != COVERING}
         changed = (({**largest, **changes}, removed) for changes, removed in arguments[COVERING])
-        others = [{name: value for name, value in one.items() if name not in removed} for one, removed in changed]
+        others = [{name: value for name, value in given.items() if name not in removed} for given, removed in changed]
         return Supernet(partial(build_model, task), [*others, largest])
     if MEMBERS in arguments:
         members = [build_model(task, member) for member in arguments[MEMBERS]]
@@ -78,7 +78,7 @@ def store_complex_as_real(model: nn.Module) -> None:
     """
     replaced: dict[nn.Parameter, nn.Parameter] = {}
     for module in model.modules():
-        found = {name: one for name, one in module._parameters.items() if one is not None and one.is_complex()}
+        found = {name: p for name, p in module._parameters.items() if p is not None and p.is_complex()}
         for name, parameter in found.items():
             if parameter not in replaced:
                 pairs = torch.view_as_real(parameter.detach().resolve_conj()).contiguous()

@@ -56,14 +56,14 @@ class SubnetMapping:
         pieces = zip(self.keys, self.layout.pieces, strict=True)
         return {key: self.region(key, piece.shape, shapes[key]) for key, piece in pieces}
 
-    def region(self, key: str, shape: Sequence[int], whole: Sequence[int]) -> Region:
-        """Return the slice for one parameter of this shape in a shared tensor of shape `whole`."""
-        return find_region(shape, whole, key in self.kernels)
+    def region(self, key: str, shape: Sequence[int], full_shape: Sequence[int]) -> Region:
+        """Return the slice for one parameter of this shape in a shared tensor of shape `full_shape`."""
+        return find_region(shape, full_shape, key in self.kernels)
 
 
-def find_region(shape: Sequence[int], whole: Sequence[int], kernel: bool) -> Region:
-    """Return the leading slice of this shape in a tensor of shape `whole`. A kernel is centered spatially."""
-    sizes = enumerate(zip(shape, whole, strict=True))
+def find_region(shape: Sequence[int], full_shape: Sequence[int], kernel: bool) -> Region:
+    """Return the leading slice of this shape in a tensor of shape `full_shape`. A kernel is centered spatially."""
+    sizes = enumerate(zip(shape, full_shape, strict=True))
     starts = [(available - size) // 2 if kernel and number >= 2 else 0 for number, (size, available) in sizes]
     return tuple(slice(start, start + size) for start, size in zip(starts, shape, strict=True))
 
@@ -75,7 +75,7 @@ def grow_supernet(shared: Tensors, model: FlatModel) -> Tensors:
     Elements that no architecture has used yet are NaN.
     """
     outline = SubnetMapping.from_model(model)
-    more = dict(shared)
+    grown = dict(shared)
     for key, own in zip(outline.keys, outline.layout.views(model.weights()[PARAMETERS]), strict=True):
         known = shared.get(key, own)
         shape = tuple(map(max, known.shape, own.shape))
@@ -86,8 +86,8 @@ def grow_supernet(shared: Tensors, model: FlatModel) -> Tensors:
         whole[region] = own
         before = whole[outline.region(key, known.shape, shape)]
         before.copy_(torch.where(known.isnan(), before, known))
-        more[key] = whole
-    return more
+        grown[key] = whole
+    return grown
 
 
 def extract_subnet(shared: Tensors, outline: SubnetMapping) -> Tensor:
@@ -125,8 +125,8 @@ def get_group_weights(shared: Tensors, group: str) -> Tensors:
     """Return a group's shared tensors, or those of the common group "" if it has none yet."""
     groups: dict[str, dict[str, Tensor]] = {"": {}}
     for key, tensor in shared.items():
-        whose, _, name = key.rpartition("|")
-        groups.setdefault(whose, {})[name] = tensor
+        owner, _, name = key.rpartition("|")
+        groups.setdefault(owner, {})[name] = tensor
     return groups.get(group, groups[""])
 
 

@@ -24,16 +24,16 @@ class TrainedParameters:
 
     def __init__(self, parameters: Sequence[nn.Parameter], device: torch.device) -> None:
         self.parameters, self._device = parameters, device
-        self._offsets = [_get_offset(one) for one in parameters]
+        self._offsets = [_get_offset(p) for p in parameters]
         self._movable = [
-            not offset % one.element_size() and one.is_contiguous() and is_sole_user(one)
-            for one, offset in zip(parameters, self._offsets, strict=True)
+            not offset % p.element_size() and p.is_contiguous() and is_sole_user(p)
+            for p, offset in zip(parameters, self._offsets, strict=True)
         ]
         self._sizes = [parameter.numel() for parameter in parameters]
         self._shared: Tensor | None = None
-        self._views: set[int] = set()  # the numbers of the homes that are views of `_shared`
+        self._views: set[int] = set()  # indices of the storages that are views of `_shared`
         self._version: object = None
-        self._sums: Tensor | None = None  # of the loaded values, unless they can be compared directly
+        self._sums: Tensor | None = None  # checksums of the loaded values, unless they can be compared directly
         self._set_storages([parameter.detach() for parameter in parameters])
 
     def load(self, flat: Tensor, version: object = None) -> None:
@@ -47,17 +47,17 @@ class TrainedParameters:
             self.unshare()
         elif flat is not self._shared:
             self._share(flat)
-        for parameter, storage, at in zip(self.parameters, self.storages, self._addresses, strict=True):
-            if parameter.data_ptr() != at:
+        for parameter, storage, address in zip(self.parameters, self.storages, self._addresses, strict=True):
+            if parameter.data_ptr() != address:
                 parameter.data = storage
         if len(self._views) < len(self.storages):
-            into, from_ = [], []
+            into, sources = [], []
             parts = pin_for(flat, self._device).split_with_sizes(self._sizes)
             for number, (storage, row, part) in enumerate(zip(self.storages, self._rows, parts, strict=True)):
                 if number not in self._views:
                     into.append(storage if row is None else row)
-                    from_.append(part.view(storage.shape) if row is None else part)
-            torch._foreach_copy_(into, from_, non_blocking=self._device.type != "cpu")
+                    sources.append(part.view(storage.shape) if row is None else part)
+            torch._foreach_copy_(into, sources, non_blocking=self._device.type != "cpu")
         if version is None or version is not self._version:  # else a modification of `flat` would become the reference
             self._sums = None if self._device.type == "cpu" and not self._views else sum_bits(self.flatten())
         self._version = version
@@ -67,7 +67,7 @@ class TrainedParameters:
 
         Parameters that map a checkpoint, as those of `from_pretrained` do, are not aligned as a new tensor is.
         """
-        shared, start = Counter({_get_offset(flat): 0}), 0  # elements, by the offset that `flat` would have
+        shared, start = Counter({_get_offset(flat): 0}), 0  # number of elements aligned by each offset of `flat`
         for size, offset, movable in zip(self._sizes, self._offsets, self._movable, strict=True):
             shared[(offset - start) % CPU_ALIGNMENT] += size * movable
             start += size * flat.element_size()
@@ -84,8 +84,8 @@ class TrainedParameters:
     def flatten(self) -> list[Tensor]:
         """Return each parameter's current data, flattened."""
         return [
-            row if row is not None and parameter.data_ptr() == at else parameter.detach().reshape(-1)
-            for parameter, at, row in zip(self.parameters, self._addresses, self._rows, strict=True)
+            row if row is not None and parameter.data_ptr() == address else parameter.detach().reshape(-1)
+            for parameter, address, row in zip(self.parameters, self._addresses, self._rows, strict=True)
         ]
 
     def find_modified(self, flat: Tensor) -> Scalar:
@@ -97,10 +97,10 @@ class TrainedParameters:
 
     def find_reshaped(self) -> int | None:
         """Return the index of the first parameter whose shape or dtype has changed."""
-        for number, (parameter, storage, at) in enumerate(
+        for number, (parameter, storage, address) in enumerate(
             zip(self.parameters, self.storages, self._addresses, strict=True)
         ):
-            if parameter.data_ptr() != at and (parameter.shape, parameter.dtype) != (storage.shape, storage.dtype):
+            if parameter.data_ptr() != address and (parameter.shape, parameter.dtype) != (storage.shape, storage.dtype):
                 return number
         return None
 
@@ -119,9 +119,9 @@ class TrainedParameters:
         self.storages, self._addresses = storages, [storage.data_ptr() for storage in storages]
         self._rows = [storage.view(-1) if storage.is_contiguous() else None for storage in storages]
 
-    def _copy_storages(self, numbers: set[int]) -> list[Tensor]:
+    def _copy_storages(self, indices: set[int]) -> list[Tensor]:
         return [
-            _copy_at(storage, self._offsets[n]) if n in numbers else storage for n, storage in enumerate(self.storages)
+            _copy_at(storage, self._offsets[n]) if n in indices else storage for n, storage in enumerate(self.storages)
         ]
 
 
@@ -147,4 +147,4 @@ def _copy_at(tensor: Tensor, offset_bytes: int) -> Tensor:
 def is_sole_user(parameter: nn.Parameter) -> bool:
     """Return False if another tensor uses the parameter's memory, and would go stale if the parameter moved."""
     storage = parameter.untyped_storage()
-    return bool(torch._C._storage_Use_Count(storage._cdata) <= 2)  # the parameter and `storage`
+    return bool(torch._C._storage_Use_Count(storage._cdata) <= 2)  # 2 = the parameter and `storage`

@@ -157,10 +157,10 @@ class Replica:
         """
         flat, clip_norm = self.weights[PARAMETERS], request.clip_norm
         shard = slice(len(flat) * request.rank // request.size, len(flat) * (request.rank + 1) // request.size)
-        compares = request.keep_mean and shard == self._previous_slice
-        self._previous = self._previous if compares else {}
+        has_previous = request.keep_mean and shard == self._previous_slice
+        self._previous = self._previous if has_previous else {}
         found = mean.measured or self._measure_gradient(mean.gradient)
-        metrics = {name: value for name, value in found.items() if compares or name not in SUMMED}
+        metrics = {name: value for name, value in found.items() if has_previous or name not in SUMMED}
         self._previous, self._previous_slice = {}, shard
         if request.keep_mean:
             self._previous = {"mean": mean.gradient[shard].clone(), "update": flat[shard].clone()}
@@ -173,7 +173,7 @@ class Replica:
         buffers = {name: pin_for(buffer, flat.device) for name, buffer in mean.buffers.items()}
         weights = {
             **self.weights,
-            **{n: one.to(flat.device, non_blocking=not flat.is_cpu) for n, one in buffers.items()},
+            **{n: tensor.to(flat.device, non_blocking=not flat.is_cpu) for n, tensor in buffers.items()},
         }
         lr = float(options["lr"])
         state, logged = step_with_hooks(
@@ -226,7 +226,7 @@ def join_names(parts: Mapping[str, Tensors]) -> dict[str, Tensor]:
 
 def strip_frozen(tensors: Tensors) -> dict[str, Tensor]:
     """Return a value, or the result of `join_names`, without its frozen parameters. Their hash stays."""
-    return {key: one for key, one in tensors.items() if not key.split("/", 1)[-1].startswith(f"{FROZEN}.")}
+    return {key: tensor for key, tensor in tensors.items() if not key.split("/", 1)[-1].startswith(f"{FROZEN}.")}
 
 
 def _copy_to(device: torch.device, key: str, tensor: Tensor) -> Tensor:
@@ -235,19 +235,19 @@ def _copy_to(device: torch.device, key: str, tensor: Tensor) -> Tensor:
     return tensor.to("cpu" if on_cpu else device, copy=True)
 
 
-def dot(one: Tensor, other: Tensor) -> float:
+def dot(first: Tensor, other: Tensor) -> float:
     """Return the dot product, computed on the device with one synchronization. Partial sums are at least float32."""
-    return float(_start_dot(one, other))
+    return float(_start_dot(first, other))
 
 
 def _start_norm2(flat: Tensor) -> Scalar:
     return squared_norm(flat, rough=True) if flat.is_cpu else _start_dot(flat, flat)
 
 
-def _start_dot(one: Tensor, other: Tensor) -> Tensor:
-    dtype = torch.promote_types(one.dtype, torch.float32)
-    chunk = CHUNK if one.is_cpu else DEVICE_CHUNK
-    pairs = zip(one.split(chunk), other.split(chunk), strict=True)
+def _start_dot(first: Tensor, other: Tensor) -> Tensor:
+    dtype = torch.promote_types(first.dtype, torch.float32)
+    chunk = CHUNK if first.is_cpu else DEVICE_CHUNK
+    pairs = zip(first.split(chunk), other.split(chunk), strict=True)
     return torch.stack([torch.dot(left.to(dtype), right.to(dtype)) for left, right in pairs]).double().sum()
 
 

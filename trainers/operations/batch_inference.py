@@ -141,16 +141,16 @@ def load_new_files(task: Task, files: Sequence[str]) -> Dataset[Any]:
         return dataset
     if isinstance(task, HuggingFaceTask):
         names = task.text
-        strings = () if task.head.endswith("ForTokenClassification") else names  # its texts are lists of words
+        strings = () if task.head.endswith("ForTokenClassification") else names  # tagging takes lists of words
         return ArrowData(files, names, lambda *columns: dict(zip(names, columns, strict=True)), strings=strings)
-    own = task.data(Split.TEST)
-    while isinstance(own, Subset):
-        own = own.dataset
-    if type(own) is not ArrowData:
+    data = task.data(Split.TEST)
+    while isinstance(data, Subset):
+        data = data.dataset
+    if type(data) is not ArrowData:
         name = type(task).__name__
         raise DataInvalid(
             ", ".join(files),
-            f"{name}.data(test) is a {type(own).__name__} and not an ArrowData, so the format of its samples in a "
+            f"{name}.data(test) is a {type(data).__name__} and not an ArrowData, so the format of its samples in a "
             f"file is unknown. Define {name}.load_files(files)",
         )
-    return own.with_files(files)
+    return data.with_files(files)

@@ -65,4 +65,4 @@ def compress_model(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
 
 
 def _measure_file(tensors: Tensors, metadata: Mapping[str, str]) -> float:
-    return float(len(make_safetensors_header(tensors, metadata)[0]) + sum(one.nbytes for one in tensors.values()))
+    return float(len(make_safetensors_header(tensors, metadata)[0]) + sum(tensor.nbytes for tensor in tensors.values()))

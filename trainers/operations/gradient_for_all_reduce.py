@@ -61,7 +61,7 @@ def stream_gradient(
     measure = partial(_measure, model, weights, rough=request.rough_norm)
     stopwatch: Stopwatch | None = None  # started by the announcement
 
-    def before_last(result: BackwardResult, divisor: float) -> None:
+    def before_last_backward(result: BackwardResult, divisor: float) -> None:
         nonlocal stopwatch
         if announce is not None and isfinite(result.loss):
             publisher.register_hooks(hooks, divisor)
@@ -80,7 +80,7 @@ def stream_gradient(
         rewards = select_subnet(request.subnet, model, context)
         with request.get_rng_context(context).randomness(), ExitStack() as hooks:
             result = accumulate_gradient(
-                model, indices, request, scale, context, before_last if overlaps else None, measure
+                model, indices, request, scale, context, before_last_backward if overlaps else None, measure
             )
         scalars = result.measured or measure()
         buffers, tensors = {name: buffer.clone() for name, buffer in model.buffers()}, model.take_gradients()
@@ -108,7 +108,7 @@ class _Publisher:
 
     def __init__(self, model: FlatModel, gradient: LocalGradient, between_parameters: Callable[[], object]) -> None:
         self._model, self._gradient, self._between_parameters = model, gradient, between_parameters
-        self._published: dict[int, tuple[Tensor, int]] = {}  # each tensor, and the version that it will have in the end
+        self._published: dict[int, tuple[Tensor, int]] = {}  # each tensor and its expected final version
 
     def register_hooks(self, hooks: ExitStack, divisor: float) -> None:
         """Publish the gradients, divided by `divisor`, until `hooks` is closed."""

@@ -105,7 +105,7 @@ def aggregate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     request.transform_gradient(stepped)
     state, logged = step_with_hooks(
         FlatStep(request.model, request.optimizer, new, stepped, request.progress, float(options["lr"]), unused),
-        lambda state, room: stepper.step(new[PARAMETERS], stepped, state, request.clip_norm, options, room, unused),
+        lambda state, into: stepper.step(new[PARAMETERS], stepped, state, request.clip_norm, options, into, unused),
         inputs["optimizer"],
         context.room(inputs["optimizer"]),
         context,
@@ -140,7 +140,7 @@ def _average_gradients(
         new[name].copy_(tensor)
     for name in names:
         average_buffer(name, [value[name] for value in gradients], samples, new[name])
-    unused = frozenset.intersection(*(frozenset(one[UNUSED].tolist() if UNUSED in one else ()) for one in gradients))
+    unused = frozenset.intersection(*(frozenset(g[UNUSED].tolist() if UNUSED in g else ()) for g in gradients))
     return output or {PARAMETERS: mean}, new, unused
 
 

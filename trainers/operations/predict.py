@@ -73,7 +73,7 @@ def compute_predictions(
             if not isinstance(outputs, Tensor):
                 raise PredictionsInvalid(f"the model returns {type(outputs).__name__} instead of a tensor")
             if targets.is_floating_point():
-                outputs, targets = (numbers.reshape(len(targets), -1) for numbers in (outputs, targets))
+                outputs, targets = (values.reshape(len(targets), -1) for values in (outputs, targets))
             elif outputs.dim() != 2 or len(outputs) != len(targets):
                 raise PredictionsInvalid(
                     f"the model's outputs have shape {list(outputs.shape)}, not [batch, classes]"

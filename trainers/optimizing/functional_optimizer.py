@@ -68,8 +68,8 @@ class Portion(NamedTuple):
     last: int
 
     def slice_flat(self, flat: Tensor) -> Tensor:
-        numbers = flat[self.span.start + self.first : self.span.start + self.last]
-        return numbers.view(self.span.shape) if self.whole else numbers
+        values = flat[self.span.start + self.first : self.span.start + self.last]
+        return values.view(self.span.shape) if self.whole else values
 
     def slice_state(self, tensor: Tensor) -> Tensor:
         """Return this portion of a state tensor; a scalar such as `step` is returned whole."""
@@ -172,7 +172,7 @@ class Stepper:
         try:
             cores = min(count_useful_threads(len(flat)), len(self._shares)) if flat.is_cpu else 1
             shares = (self._shares[core::cores] for core in range(cores))
-            run_concurrently([partial(_step, some, state, now, out, created) for some in shares])
+            run_concurrently([partial(_step, share, state, now, out, created) for share in shares])
             new_state = self._collect_state({**created, **(out or {})})
         finally:
             for optimizer, _ in self._shares:
@@ -202,12 +202,12 @@ class Stepper:
             self._shares = [(optimizer, share)]
         load_optimizer_state(optimizer, parameters, state)
         set_options(optimizer, options)
-        own = gradient.clone()
+        copied = gradient.clone()
         for portion, parameter in share.items():
-            parameter.grad = None if portion.number in unused else portion.slice_flat(own)
+            parameter.grad = None if portion.number in unused else portion.slice_flat(copied)
         if clip_norm is not None:
-            nn.utils.clip_grads_with_norm_(parameters.values(), clip_norm, self._norm(own, unused))
-            gradient.copy_(own)
+            nn.utils.clip_grads_with_norm_(parameters.values(), clip_norm, self._norm(copied, unused))
+            gradient.copy_(copied)
         step_once(optimizer)
         for portion, parameter in share.items():
             parameter.grad = None
@@ -249,17 +249,17 @@ class Stepper:
             first, last = max(span.start, start), min(span.start + span.size, start + len(gradient))
             if first >= last:
                 continue
-            numbers = gradient[first - start : last - start]
+            values = gradient[first - start : last - start]
             if number not in adaptive:
-                squared = sum_squares([numbers])
+                squared = sum_squares([values])
                 total, pushed = total + squared, pushed + plain[number] * squared
                 continue
             lr, (_, beta, *_), eps = (options[number][name] for name in ("lr", "betas", "eps"))
             steps = memory.get(f"{STATE}{number}.step", options[number].get("step") or inf)
             steps = steps.double() if isinstance(steps, Tensor) and not steps.is_cpu else float(steps)
             second = memory[f"{STATE}{number}.exp_avg_sq"].reshape(-1)[first - span.start : last - span.start]
-            chunk = CHUNK if numbers.is_cpu else DEVICE_CHUNK
-            for part, mean in zip(torch.split(numbers, chunk), torch.split(second, chunk), strict=True):
+            chunk = CHUNK if values.is_cpu else DEVICE_CHUNK
+            for part, mean in zip(torch.split(values, chunk), torch.split(second, chunk), strict=True):
                 root = (mean / (1 - beta**steps)).sqrt_().add_(eps)
                 wide = part.to(torch.promote_types(part.dtype, torch.float32))
                 total = total + torch.dot(wide, wide).double()
@@ -345,7 +345,7 @@ def view_parameter_state(layout: Layout, settings: Mapping[str, Any], state: Ten
     start, fused = sum(earlier.size for earlier in layout.pieces[first:number]), owners.get(first, {})
     if any(tensor.dim() and start >= len(tensor) for tensor in fused.values()):
         return {}
-    return {key: one[start : start + piece.size].view(piece.shape) if one.dim() else one for key, one in fused.items()}
+    return {key: t[start : start + piece.size].view(piece.shape) if t.dim() else t for key, t in fused.items()}
 
 
 def _fuse_spans(
@@ -434,12 +434,12 @@ def _step(
         set_options(optimizer, options)
         step_once(optimizer)
         for portion, parameter in share.items():
-            own = {} if portion.whole or portion.number in by_span else optimizer.state.get(parameter, {})
-            for key, part in own.items():
+            own_state = {} if portion.whole or portion.number in by_span else optimizer.state.get(parameter, {})
+            for key, part in own_state.items():
                 if part is not None and part.dim():
                     if (name := f"{STATE}{portion.number}.{key}") not in created:
                         created.setdefault(name, part.new_empty(portion.span.size))  # another thread may be first
-                    own[key] = portion.slice_state(created[name]).copy_(part)
+                    own_state[key] = portion.slice_state(created[name]).copy_(part)
 
 
 def _join_portions(parts: Sequence[Tensor], out: Tensor | None) -> Tensor:

@@ -75,7 +75,7 @@ class Schedule:
 
     def __init__(self, settings: Mapping[str, Any], optimizer: Mapping[str, Any]) -> None:
         self._settings, self._base_settings = settings, optimizer
-        self.end: int | None = None  # its last step, once stepped past it
+        self.end: int | None = None  # the schedule's last step, known once it has been exceeded
         self._begin()
 
     def at(self, count: int) -> Mapping[str, Any]:
@@ -110,7 +110,7 @@ class Schedule:
         )
         self._optimizer.param_groups[0]["lr"] = self._optimizer.defaults["lr"]
         self._schedule = _instantiate(self._settings, self._optimizer)
-        self._optimizer._opt_called = True  # type: ignore[attr-defined]  # or the schedule warns: it never steps
+        self._optimizer._opt_called = True  # type: ignore[attr-defined]  # avoids torch's warning about step order
         self._count = 0
         self.end = None
 
@@ -121,7 +121,7 @@ def resolve_percentages(settings: Any, steps: int) -> Any:
         return {name: resolve_percentages(value, steps) for name, value in settings.items()}
     if isinstance(settings, str) and settings.endswith("%") and settings[:-1].replace(".", "", 1).isdigit():
         return max(1, round(steps * float(settings[:-1]) / 100))
-    return [resolve_percentages(one, steps) for one in settings] if isinstance(settings, list | tuple) else settings
+    return [resolve_percentages(item, steps) for item in settings] if isinstance(settings, list | tuple) else settings
 
 
 def check_schedule(settings: Mapping[str, Any], optimizer: Mapping[str, Any], steps: int = 0) -> None:
@@ -149,7 +149,7 @@ def check_schedule(settings: Mapping[str, Any], optimizer: Mapping[str, Any], st
 def _get_required_options(optimizer: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Return the first group's options, except scheduled ones. A custom class may require some in every group."""
     groups = [group for group in optimizer.get(GROUPS, ()) if NAME not in group] if is_custom(optimizer) else []
-    return [{key: value for key, value in extract_options(one).items() if key not in SCHEDULED} for one in groups[:1]]
+    return [{key: value for key, value in extract_options(g).items() if key not in SCHEDULED} for g in groups[:1]]
 
 
 def _instantiate(settings: Mapping[str, Any], optimizer: optim.Optimizer) -> LRScheduler:
@@ -164,16 +164,16 @@ def _instantiate(settings: Mapping[str, Any], optimizer: optim.Optimizer) -> LRS
     try:
         if NESTED_OPTION in allowed:
             parts = [_instantiate(part, optimizer) for part in options.pop(NESTED_OPTION, ())]
-            whole: LRScheduler = (
+            scheduler: LRScheduler = (
                 chosen(parts, **options) if name == "chainedscheduler" else chosen(optimizer, parts, **options)
             )
         else:
-            whole = chosen(optimizer, **options)
+            scheduler = chosen(optimizer, **options)
     except ScheduleInvalid:
         raise
     except Exception as error:  # torch validates few of its options
         raise ScheduleInvalid(given, f"invalid options: {error}") from error
-    return whole
+    return scheduler
 
 
 def resolve_scheduler(given: str) -> Any:

@@ -50,7 +50,7 @@ class Keep(StrEnum):
     """The coefficients to return, provided that they beat the initial ones."""
 
     LAST = "last"
-    BEST = "best"  # among those evaluated
+    BEST = "best"  # the best of the evaluated coefficients
 
 
 @dataclass(frozen=True, slots=True)

@@ -58,7 +58,7 @@ TYPO_SIMILARITY = 0.87
 
 def is_custom(settings: Mapping[str, Any]) -> bool:
     """Return whether the main optimizer, or that of a group, is named by its import path."""
-    return any(PATH_SEPARATOR in one.get(NAME, "") for one in (settings, *settings.get(GROUPS, ())))
+    return any(PATH_SEPARATOR in group.get(NAME, "") for group in (settings, *settings.get(GROUPS, ())))
 
 
 def step_once(optimizer: optim.Optimizer) -> None:
@@ -98,11 +98,11 @@ def resolve_group_options(settings: Mapping[str, Any], names: Sequence[str]) -> 
 def set_options(optimizer: optim.Optimizer, options: Mapping[str, Any]) -> None:
     """Set options for the next steps. A group keeps its overrides, and its own lr is scaled proportionally."""
     for group in optimizer.param_groups:
-        own = group.get(OWN, {})
-        changed = {name: value for name, value in options.items() if name not in own}
+        overrides = group.get(OWN, {})
+        changed = {name: value for name, value in options.items() if name not in overrides}
         baseline = group.get(BASELINE)
-        base_lr = own.get("lr") if baseline is None else baseline.constructed.get("lr")
-        if "lr" in options and base_lr is not None and ("lr" in own or base_lr != optimizer.defaults["lr"]):
+        base_lr = overrides.get("lr") if baseline is None else baseline.constructed.get("lr")
+        if "lr" in options and base_lr is not None and ("lr" in overrides or base_lr != optimizer.defaults["lr"]):
             changed["lr"] = base_lr * (options["lr"] / optimizer.defaults["lr"])
         if baseline is not None:  # the optimizer may adapt an option itself, as long as no schedule changes it
             changed = {
@@ -115,19 +115,19 @@ def set_options(optimizer: optim.Optimizer, options: Mapping[str, Any]) -> None:
 
 
 def make_optimizer(
-    settings: Mapping[str, Any], parameters: Sequence[nn.Parameter], own: Sequence[Mapping[str, Any]] = ()
+    settings: Mapping[str, Any], parameters: Sequence[nn.Parameter], overrides: Sequence[Mapping[str, Any]] = ()
 ) -> optim.Optimizer:
     """Create a torch optimizer. See `check_optimizer` for the settings and errors.
 
     Args:
-        own: Per-parameter options from `resolve_group_options`. Empty ignores groups.
+        overrides: Per-parameter options from `resolve_group_options`. Empty ignores groups.
 
     Cost: 0.1 ms.
     """
-    if not any(own):
+    if not any(overrides):
         return _instantiate(settings, parameters)
-    separate = [group for group in _make_param_groups(parameters, own) if NAME in group[OWN]]
-    others = [group for group in _make_param_groups(parameters, own) if NAME not in group[OWN]]
+    separate = [group for group in _make_param_groups(parameters, overrides) if NAME in group[OWN]]
+    others = [group for group in _make_param_groups(parameters, overrides) if NAME not in group[OWN]]
     members = [_instantiate(group[OWN], group["params"]) for group in separate]
     if not separate:
         return _instantiate(settings, others)
@@ -207,7 +207,7 @@ def load_optimizer_state(optimizer: optim.Optimizer, parameters: Mapping[int, nn
         optimizer.param_groups = [group for member in members for group in member.param_groups]
         return
     require_known_parameters(state, len(parameters))
-    owners = {id(one): member for member in members for group in member.param_groups for one in group["params"]}
+    owners = {id(p): member for member in members for group in member.param_groups for p in group["params"]}
     step_on_device = bool(optimizer.defaults.get("fused") or optimizer.defaults.get("capturable"))
     for name, tensor in state.items():
         number, key = parse_state_name(name)
@@ -239,7 +239,7 @@ def _instantiate(settings: Mapping[str, Any], parameters: Any) -> optim.Optimize
             return _instantiate(settings, [{"params": parameters}])
         raise OptimizerInvalid(name, f"invalid options: {error}") from error
     if PATH_SEPARATOR in name:
-        optimizer.defaults.setdefault("lr", options.get("lr", 1.0))  # the base of `set_options`
+        optimizer.defaults.setdefault("lr", options.get("lr", 1.0))  # `set_options` needs a base rate
         record_baseline(optimizer)
     return optimizer
 
@@ -281,10 +281,10 @@ def extract_options(settings: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _make_param_groups(parameters: Sequence[nn.Parameter], own: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def _make_param_groups(parameters: Sequence[nn.Parameter], extra: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Build torch parameter groups, with the group without overrides first."""
     groups: list[dict[str, Any]] = []
-    for parameter, options in sorted(zip(parameters, own, strict=True), key=lambda pair: bool(pair[1])):
+    for parameter, options in sorted(zip(parameters, extra, strict=True), key=lambda pair: bool(pair[1])):
         group = next((group for group in groups if group[OWN] == options), None)
         if group is None:
             group = {"params": [], OWN: options, **options}

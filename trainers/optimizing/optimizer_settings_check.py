@@ -81,7 +81,7 @@ def _check_interface(name: str) -> None:
         if argument.default is argument.empty and argument.name in UNSUPPORTED_ARGUMENTS:
             raise OptimizerInvalid(name, f"is not supported: it {UNSUPPORTED_ARGUMENTS[argument.name]}")
     _, *arguments = inspect.signature(kind.step).parameters.values()
-    if any(one.default is one.empty and one.kind is one.POSITIONAL_OR_KEYWORD for one in arguments):
+    if any(arg.default is arg.empty and arg.kind is arg.POSITIONAL_OR_KEYWORD for arg in arguments):
         raise OptimizerInvalid(
             name,
             f"is not supported: the optimizer's step() needs `{arguments[0].name}`, but Ripieno calls step() "
@@ -104,8 +104,8 @@ def _reject_dropped_options(settings: Mapping[str, Any]) -> None:
         return
     signature = get_signature(kind)
     named = {option for option, found in signature.items() if found.kind is not found.VAR_KEYWORD}
-    drops_others = any(len(re.findall(rf"\b({rest}|locals)\b", constructor)) == 1 for rest in signature.keys() - named)
-    if drops_others and (unknown := sorted(extract_options(settings).keys() - named - {"lr"})):
+    drops_kwargs = any(len(re.findall(rf"\b({rest}|locals)\b", constructor)) == 1 for rest in signature.keys() - named)
+    if drops_kwargs and (unknown := sorted(extract_options(settings).keys() - named - {"lr"})):
         raise OptimizerInvalid(name, f"has no option {unknown[0]!r}{suggest_name(unknown[0], named - {'params'})}")
 
 
@@ -114,14 +114,14 @@ def _check_group_option(settings: Mapping[str, Any], group: Mapping[str, Any], o
     others = {key: value for key, value in group.items() if key != option}
 
     def train(first: Mapping[str, Any], second: Mapping[str, Any]) -> tuple[Tensor, optim.Optimizer]:
-        own = [first, {**second, "ripieno_probe": True}]  # always two groups
-        return _take_steps({**settings, **first}, own, PROBE_STEPS, slope=1.0)
+        groups = [first, {**second, "ripieno_probe": True}]  # always two groups
+        return _take_steps({**settings, **first}, groups, PROBE_STEPS, slope=1.0)
 
     try:
         (neither, plain), (one, _), (both, _) = train(others, others), train(others, group), train(group, group)
     except OptimizerInvalid:  # every group needs the option
         return
-    if any(map(_same_bits, neither.chunk(2), both.chunk(2))):  # these steps do not show its effect on each matrix
+    if any(map(_same_bits, neither.chunk(2), both.chunk(2))):  # the option showed no effect on some matrix
         is_shared = _same_bits(neither, one) and option in vars(plain) and option not in plain.param_groups[0]
     else:
         is_shared = _same_bits(one, neither) or _same_bits(one, both)
@@ -137,17 +137,17 @@ def _check_group_option(settings: Mapping[str, Any], group: Mapping[str, Any], o
 
 def _check_resume(settings: Mapping[str, Any], group: Mapping[str, Any]) -> None:
     """Raise OptimizerInvalid unless recreating the optimizer before every step changes nothing."""
-    signature, own = get_signature(resolve_class(settings[NAME])), [group, group]
+    signature, overrides = get_signature(resolve_class(settings[NAME])), [group, group]
     is_lr_unnamed = "lr" in settings and "lr" not in signature
     if is_lr_unnamed and all(argument.kind is not argument.VAR_KEYWORD for argument in signature.values()):
         raise OptimizerInvalid(settings[NAME], NO_LEARNING_RATE)
-    expected, uninterrupted = _take_steps(settings, own, PROBE_STEPS)
+    expected, uninterrupted = _take_steps(settings, overrides, PROBE_STEPS)
     if is_lr_unnamed and "lr" not in uninterrupted.param_groups[0]:
         raise OptimizerInvalid(settings[NAME], NO_LEARNING_RATE)
-    actual, resumed = _take_steps(settings, own, PROBE_STEPS, resume=True)
+    actual, resumed = _take_steps(settings, overrides, PROBE_STEPS, resume=True)
     if _same_bits(actual, expected):
         return
-    if not _same_bits(_take_steps(settings, own, PROBE_STEPS)[0], expected):
+    if not _same_bits(_take_steps(settings, overrides, PROBE_STEPS)[0], expected):
         reason = (
             "the optimizer draws random numbers, so different workers, or a replay of the run, would take different "
             "steps. Use another optimizer"
@@ -168,7 +168,7 @@ def _check_resume(settings: Mapping[str, Any], group: Mapping[str, Any]) -> None
 
 def _take_steps(
     settings: Mapping[str, Any],
-    own: Sequence[Mapping[str, Any]],
+    overrides: Sequence[Mapping[str, Any]],
     steps: int,
     *,
     resume: bool = False,
@@ -177,21 +177,21 @@ def _take_steps(
     """Return the weights and the optimizer after some steps. With `resume`, each step uses a new optimizer.
 
     Args:
-        own: The group options of each of the two matrices.
+        overrides: The group options of each of the two matrices.
         slope: The mean of the random gradients. Adaptive learning rates grow only if it is not 0.
     """
     generator = torch.Generator().manual_seed(0)
     parameters = [
         nn.Parameter(torch.randn(shape, generator=generator)) for shape in ((4, 6), (6, 4))
-    ]  # also a LoRA pair
+    ]  # these shapes also fit optimizers that expect a LoRA pair
     numbered = dict(enumerate(parameters))
-    optimizer, action = make_optimizer(settings, parameters, own), ""
+    optimizer, action = make_optimizer(settings, parameters, overrides), ""
     try:
         for step in range(steps):
             if resume and step:
                 action = "state_dict() or load_state_dict()"
                 state = export_optimizer_state(optimizer, numbered)
-                optimizer = make_optimizer(settings, parameters, own)
+                optimizer = make_optimizer(settings, parameters, overrides)
                 load_optimizer_state(optimizer, numbered, state)
             for parameter in parameters:
                 parameter.grad = torch.randn(parameter.shape, generator=generator) + slope
@@ -199,7 +199,7 @@ def _take_steps(
             step_once(optimizer)
     except OptimizerInvalid as error:
         raise OptimizerInvalid(settings[NAME], error.problem) from error
-    except Exception as error:  # differentiable, capturable, betas: []
+    except Exception as error:  # from options such as `differentiable`, `capturable` or `betas: []`
         if "does not require grad" in str(error):
             reason = (
                 "the optimizer's step() needs second derivatives, but Ripieno passes gradients without their "
@@ -210,5 +210,5 @@ def _take_steps(
     return torch.cat([parameter.detach().flatten() for parameter in parameters]), optimizer
 
 
-def _same_bits(one: Tensor, other: Tensor) -> bool:
-    return torch.equal(one.view(torch.uint8), other.view(torch.uint8))
+def _same_bits(first: Tensor, other: Tensor) -> bool:
+    return torch.equal(first.view(torch.uint8), other.view(torch.uint8))

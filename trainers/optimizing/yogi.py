@@ -37,10 +37,10 @@ class Yogi(Optimizer):
                     self._step(parameter, parameter.grad.add(parameter, alpha=group["weight_decay"]), group)
 
     def _step(self, parameter: Tensor, gradient: Tensor, group: dict[str, Any]) -> None:
-        state, (kept, kept2), eps = self.state[parameter], group["betas"], group["eps"]
+        state, (beta1, beta2), eps = self.state[parameter], group["betas"], group["eps"]
         if not state:
             state["mean"], state["square"] = torch.zeros_like(parameter), torch.full_like(parameter, eps**2)
         mean, square, gradient2 = state["mean"], state["square"], gradient**2
-        mean.mul_(kept).add_(gradient, alpha=1 - kept)
-        square.addcmul_((square - gradient2).sign_(), gradient2, value=kept2 - 1)
+        mean.mul_(beta1).add_(gradient, alpha=1 - beta1)
+        square.addcmul_((square - gradient2).sign_(), gradient2, value=beta2 - 1)
         parameter.addcdiv_(mean, square.sqrt().add_(eps), value=-group["lr"])

@@ -106,8 +106,8 @@ class Party:
         }
         return self._sealed
 
-    def mask(self, numbers: Tensor, sealed: Mapping[str, bytes]) -> Tensor:
-        """Mask int64 [D] `numbers` in place and return them. `sealed` has the other sites' shares for this site.
+    def mask(self, values: Tensor, sealed: Mapping[str, bytes]) -> Tensor:
+        """Mask int64 [D] `values` in place and return them. `sealed` has the other sites' shares for this site.
 
         Raises:
             SecureSumRefused: Shares are missing or fail authentication, or the masks were used for other values.
@@ -118,7 +118,7 @@ class Party:
                 f"only {len(sealed) + 1} sites are participating, but secure aggregation needs at least "
                 f"{self._threshold}",
             )
-        fingerprint = blake2b(numbers.numpy().data).digest(), sealed
+        fingerprint = blake2b(values.numpy().data).digest(), sealed
         if self._masked not in (None, fingerprint):
             raise SecureSumRefused(
                 self.name,
@@ -131,14 +131,14 @@ class Party:
             except InvalidTag:
                 raise SecureSumRefused(self.name, f"the encrypted shares from {site} failed authentication") from None
         self._masked = fingerprint
-        add_mask(numbers, self._own, 1)
+        add_mask(values, self._own, 1)
         for site in sealed:
             add_mask(
-                numbers,
+                values,
                 derive_shared_secret(self._masking, self._keys[site][SECRET_BYTES:], "mask"),
                 _get_mask_sign(self.name, site),
             )
-        return numbers
+        return values
 
     def reveal_shares(self, present: frozenset[str], dropped: frozenset[str]) -> Mapping[str, bytes]:
         """Reveal one share per site: of the self mask for sites in `present`, and of the key for those in `dropped`.
@@ -165,9 +165,9 @@ class Party:
             for site in present | dropped
         }
 
-    def _make_cipher(self, other: str, by: str, to: str) -> ChaCha20Poly1305:
+    def _make_cipher(self, other: str, sender: str, recipient: str) -> ChaCha20Poly1305:
         return ChaCha20Poly1305(
-            derive_shared_secret(self._sealing, self._keys[other][:SECRET_BYTES], f"shares of {by} for {to}")
+            derive_shared_secret(self._sealing, self._keys[other][:SECRET_BYTES], f"shares of {sender} for {recipient}")
         )
 
 
@@ -187,8 +187,8 @@ def unmask_sum(
     """
     points = {site: point for point, site in enumerate(keys, 1)}
     total = next(iter(masked.values())).new_zeros(len(next(iter(masked.values()))))
-    for site, numbers in masked.items():
-        total += numbers
+    for site, values in masked.items():
+        total += values
         add_mask(total, _recover_secret(site, points, opened), -1)
     for site in dropped:
         key = X25519PrivateKey.from_private_bytes(_recover_secret(site, points, opened))
@@ -212,12 +212,12 @@ def derive_shared_secret(own: X25519PrivateKey, other: bytes, purpose: str) -> b
     return HKDF(SHA256(), SECRET_BYTES, salt=None, info=f"ripieno {purpose}".encode()).derive(common)
 
 
-def add_mask(numbers: Tensor, seed: bytes, sign: int) -> None:
-    """Add `sign` (1 or -1) times the seed's mask to int64 [D] `numbers` in place, modulo 2^64.
+def add_mask(values: Tensor, seed: bytes, sign: int) -> None:
+    """Add `sign` (1 or -1) times the seed's mask to int64 [D] `values` in place, modulo 2^64.
 
     Use each seed for one mask only. Cost: 10 ms per million elements.
     """
     stream = Cipher(ChaCha20(seed, bytes(16)), mode=None).encryptor()
-    for part in numbers.split(CHUNK):
+    for part in values.split(CHUNK):
         mask = torch.frombuffer(bytearray(stream.update(bytes(8 * len(part)))), dtype=torch.int64)
         part.add_(mask, alpha=sign)

@@ -20,8 +20,8 @@ def split_secret(secret: bytes, points: Sequence[int], threshold: int) -> Sequen
 
     Points must be distinct and positive.
     """
-    numbers = [int.from_bytes(secret), *(randbelow(PRIME) for _ in range(threshold - 1))]
-    return [_evaluate_polynomial(numbers, point).to_bytes(SHARE_BYTES) for point in points]
+    coefficients = [int.from_bytes(secret), *(randbelow(PRIME) for _ in range(threshold - 1))]
+    return [_evaluate_polynomial(coefficients, point).to_bytes(SHARE_BYTES) for point in points]
 
 
 def combine_shares(shares: Mapping[int, bytes], size: int) -> bytes:
@@ -39,9 +39,9 @@ def combine_shares(shares: Mapping[int, bytes], size: int) -> bytes:
     return (total % PRIME).to_bytes(size)
 
 
-def _evaluate_polynomial(numbers: Sequence[int], point: int) -> int:
+def _evaluate_polynomial(coefficients: Sequence[int], point: int) -> int:
     """Evaluate a polynomial whose coefficients start with the constant term."""
     value = 0
-    for number in reversed(numbers):
+    for number in reversed(coefficients):
         value = (value * point + number) % PRIME
     return value

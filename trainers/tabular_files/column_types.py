@@ -63,15 +63,15 @@ def select_schema(schemas: Mapping[Path, Any], names: Sequence[str]) -> Any:
         for file, schema in schemas.items():
             kind = simplify_type(_find_field(schema, name, file).type)
             try:
-                wider = kind if kind == common or common == pa.null() else find_common_type([common, kind])
+                widened = kind if kind == common or common == pa.null() else find_common_type([common, kind])
             except pa.ArrowException:
                 problem = (
                     f"column {name!r} is {kind} in this file, but {common} in {origin}. Give it the same "
                     "type in all files"
                 )
                 raise DataInvalid(str(file), problem) from None
-            if wider != common:
-                common, origin = wider, file
+            if widened != common:
+                common, origin = widened, file
         fields.append(pa.field(name, common))
     return pa.schema(fields)
 

@@ -65,7 +65,7 @@ def read_batches(file: DataFile, strings: Collection[str] = ()) -> tuple[Any, It
         schema, batches = table.schema, iter(table.to_batches(BATCH_ROWS))
     added = {name: pa.scalar(value) for name, value in file.partition.items() if name not in schema.names}
     # a decimal may not fit its simpler type, which matters only if the column is selected
-    fields = [it if pa.types.is_decimal(it.type) else it.with_type(simplify_type(it.type)) for it in schema]
+    fields = [f if pa.types.is_decimal(f.type) else f.with_type(simplify_type(f.type)) for f in schema]
     target = pa.schema([*fields, *((name, value.type) for name, value in added.items())], schema.metadata)
 
     def convert(batch: Any) -> Any:

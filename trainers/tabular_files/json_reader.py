@@ -112,8 +112,8 @@ def _decode_values(text: str, file: Path, first_line: int) -> Iterator[Any]:
             yield value
     except json.JSONDecodeError as error:
         line = first_line + text.count("\n", 0, min(error.pos, len(text) - 1))
-        near = text[max(0, error.pos - 20) : error.pos + 20].strip()
-        raise DataInvalid(str(file), f"line {line} is not valid JSON near {near!r}: {error.msg}") from None
+        excerpt = text[max(0, error.pos - 20) : error.pos + 20].strip()
+        raise DataInvalid(str(file), f"line {line} is not valid JSON near {excerpt!r}: {error.msg}") from None
     except (RecursionError, ValueError) as error:  # nesting or an integer beyond Python's limits
         raise DataInvalid(
             str(file),

@@ -52,7 +52,7 @@ def resolve_data_files(path: Paths) -> list[DataFile]:
     if not isinstance(path, str | os.PathLike):
         if not path:
             raise DataInvalid("[]", "the list of data files is empty; give at least one path")
-        return [file for one in path for file in resolve_data_files(one)]
+        return [file for item in path for file in resolve_data_files(item)]
     root = Path(path).expanduser()
     if has_magic(str(root)) and not root.exists():
         files = [Path(name) for name in sorted(iglob(str(root), recursive=True))]  # noqa: PTH207  may be absolute

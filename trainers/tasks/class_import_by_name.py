@@ -69,8 +69,8 @@ def _import_module(name: str) -> ModuleType:
     except ModuleNotFoundError as error:
         if error.name is None or not f"{name}.".startswith(f"{error.name}."):
             raise  # a dependency of the user's module is missing
-        looked = "".join(f"in {folder} or " for folder in _list_user_folders()[:MAX_LISTED_FOLDERS])
-        raise ImportPathError(f"there is no module {error.name!r} {looked}among the installed packages") from error
+        searched = "".join(f"in {folder} or " for folder in _list_user_folders()[:MAX_LISTED_FOLDERS])
+        raise ImportPathError(f"there is no module {error.name!r} {searched}among the installed packages") from error
     finally:
         _importing.pop()
 

@@ -77,7 +77,7 @@ def make_default_columns(outputs: Any, targets: Any, known: Targets, *, classifi
 def make_value_columns(outputs: Tensor, targets: Tensor | None) -> dict[str, Any]:
     """Return `prediction` and `target`, as plain numbers if a sample has only one."""
     columns = {"prediction": outputs, "target": targets}
-    return {name: it[:, 0] if it.shape[1:] == (1,) else it for name, it in columns.items() if it is not None}
+    return {name: t[:, 0] if t.shape[1:] == (1,) else t for name, t in columns.items() if t is not None}
 
 
 def make_class_columns(logits: Tensor, targets: Tensor | None, classes: Sequence[Any]) -> dict[str, Any]:

@@ -188,7 +188,7 @@ def load_call(file: Path) -> Call:
         metadata = opened.metadata() or {}
         if CALL not in metadata:
             raise CallUnknown(metadata.get(FAILURE_REASON, "the model's example inputs were not recorded"))
-        tensors = {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118  # no mapping
+        tensors = {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118  # not a dict
     args, kwargs = json.loads(metadata[CALL])
     return Call(
         tuple(rebuild_argument(arg, tensors) for arg in args),

@@ -146,7 +146,7 @@ class HuggingFaceTask(Task):
         if self._objective == "causal":
             self._require_causal(model.config)
         if self.head.endswith("ForSequenceClassification") and "pad_token_id" not in config:
-            model.config.pad_token_id = self.tokenizer.pad_token_id  # a decoder finds the last token by it
+            model.config.pad_token_id = self.tokenizer.pad_token_id  # decoders need it to find the last token
         module: nn.Module = model
         return module
 
@@ -175,17 +175,17 @@ class HuggingFaceTask(Task):
             first = next(label for index in range(len(rows)) if (label := self._get_label(rows[index])) != [])
         except Exception:  # this machine may have no data; where data is needed, the error is raised again
             return config
-        several = isinstance(first, list)
-        if not isinstance(first[0] if several else first, str):
+        is_list = isinstance(first, list)
+        if not isinstance(first[0] if is_list else first, str):
             return config | self._infer_from_numbers(rows, first)
         if not config:
             labels = (self._get_label(rows[index]) for index in range(len(rows)))
-            found = {name for label in labels for name in (label if several else [label]) if name}
+            found = {name for label in labels for name in (label if is_list else [label]) if name}
             known = [name for _, name in sorted(getattr(self._config, "id2label", {}).items())]
             config["names"] = known if found <= set(known) else sorted(map(str, found))
             require_distinct(found - set(known))
         if self._objective == "classification":
-            config["problem_type"] = "multi_label_classification" if several else "single_label_classification"
+            config["problem_type"] = "multi_label_classification" if is_list else "single_label_classification"
         return config
 
     def _infer_from_numbers(self, rows: Any, first: Any) -> dict[str, Any]:
@@ -386,13 +386,13 @@ class HuggingFaceTask(Task):
             )
         if not isinstance(label, list):
             return {LABELS: get_class_id(label, self._class_ids, numbers_are_names=self._has_integer_names)}
-        are_names = self._has_integer_names and self._objective == "tagging"  # or else they are multi-hot
-        ids = [get_class_id(one, self._class_ids, numbers_are_names=are_names) for one in label]
+        are_names = self._has_integer_names and self._objective == "tagging"  # otherwise a multi-hot vector
+        ids = [get_class_id(item, self._class_ids, numbers_are_names=are_names) for item in label]
         if self._objective == "tagging":
             return {LABELS: ids}
-        if all(isinstance(one, str) for one in label):
+        if all(isinstance(item, str) for item in label):
             ids = [index in ids for index in range(len(self._class_ids))]
-        elif any(isinstance(one, int) and one not in (0, 1) for one in label) and float not in map(type, label):
+        elif any(isinstance(item, int) and item not in (0, 1) for item in label) and float not in map(type, label):
             raise ValueError(
                 f"a row has the labels {label}, which may be class ids or regression targets; for multi-label "
                 "classification, give class names or a 0 or 1 for each class; for regression, give floats"
@@ -401,13 +401,13 @@ class HuggingFaceTask(Task):
 
     def _tokenize(self, row: Mapping[str, Any]) -> dict[str, Any]:
         """Return the unpadded model inputs and labels of a row."""
-        if self._objective != "answering":  # its labels are positions
+        if self._objective != "answering":  # answer labels are token positions, which stripping would shift
             row = strip_left_padding(row, () if self._objective in TOKEN_OBJECTIVES else self._label_columns)
         label = self._encode(row).get(LABELS)
         if "input_ids" not in row:
             texts = [row[column] for column in self.text]
-            if wrong := [column for column in self.text if not isinstance(row[column], str | list)]:
-                raise ValueError(f"the column {wrong[0]!r} has the value {row[wrong[0]]!r}, but must hold text")
+            if invalid := [column for column in self.text if not isinstance(row[column], str | list)]:
+                raise ValueError(f"the column {invalid[0]!r} has the value {row[invalid[0]]!r}, but must hold text")
             words = isinstance(texts[0], list)
             if words and self._is_byte_level:  # in running text, a word's first token includes the space before it
                 texts = [[*text[:1], *(f" {word}" for word in text[1:])] for text in texts]
@@ -421,7 +421,7 @@ class HuggingFaceTask(Task):
                 "when you tokenize them, or remove max_length"
             )
         inputs = {name: to_python(value) for name, value in row.items() if name in self._input_columns}
-        is_plain_text = self._objective == "causal" and not self.target  # its tokens are its labels
+        is_plain_text = self._objective == "causal" and not self.target  # the tokens are also the labels
         if self._is_unlabeled(row) and not is_plain_text:
             return inputs
         if self._objective == "answering":

@@ -15,18 +15,18 @@ from ripieno.trainers.tasks.metrics import IGNORE_INDEX
 def infer_numeric_config(labels: Sequence[Any], objective: str, known_classes: int) -> dict[str, Any]:
     """Return `num_labels` and `problem_type` for numeric labels, given the checkpoint's number of classes."""
     first = labels[0]
-    values = {one for label in labels for one in (label if isinstance(label, list) else [label])}
-    numbers = {value for value in values if isinstance(value, int | float) and value != IGNORE_INDEX}
+    values = {item for label in labels for item in (label if isinstance(label, list) else [label])}
+    numeric = {value for value in values if isinstance(value, int | float) and value != IGNORE_INDEX}
     if objective == "classification" and isinstance(first, list):
-        is_regression = any(isinstance(number, float) and not 0 <= number <= 1 for number in numbers)
+        is_regression = any(isinstance(number, float) and not 0 <= number <= 1 for number in numeric)
         return {
             "num_labels": len(first),
             "problem_type": "regression" if is_regression else "multi_label_classification",
         }
     if objective == "classification" and isinstance(first, float):
         return {"num_labels": 1, "problem_type": "regression"}
-    count = max(numbers, default=0) + 1
-    are_ids = isinstance(count, int) and count <= 2 * len(numbers)  # and not, say, prices
+    count = max(numeric, default=0) + 1
+    are_ids = isinstance(count, int) and count <= 2 * len(numeric)  # class ids are dense, unlike prices
     return {"num_labels": count} if are_ids and count > known_classes > 1 else {}
 
 
@@ -46,7 +46,7 @@ def align_word_labels(labels: Any, word_ids: Sequence[int | None], words: int) -
     if not isinstance(labels, list) or len(labels) != words:
         raise ValueError(f"a row has {words} words, but its labels are {labels}; give one label per word")
     previous = [None, *word_ids]
-    return [IGNORE_INDEX if word in (None, previous[at]) else labels[word or 0] for at, word in enumerate(word_ids)]
+    return [IGNORE_INDEX if word in (None, previous[i]) else labels[word or 0] for i, word in enumerate(word_ids)]
 
 
 def renumber(labels: Tensor, names: Sequence[str], id2label: Mapping[int, str]) -> Tensor:
@@ -81,12 +81,12 @@ def get_class_id(label: Any, class_ids: Mapping[str, int], *, numbers_are_names:
 def require_class_ids(labels: Tensor, count: int) -> None:
     """Reject integer labels that are neither ids of `count` classes nor ignored."""
     try:
-        wrong = labels[(labels != IGNORE_INDEX) & ((labels < 0) | (labels >= count))].tolist()
+        bad = labels[(labels != IGNORE_INDEX) & ((labels < 0) | (labels >= count))].tolist()
     except RuntimeError:  # vmap does not expose values
         return
-    if wrong:
+    if bad:
         raise ValueError(
-            f"a row has the label {wrong[0]}, but the model's class ids are 0 to {count - 1}; list all label values as "
+            f"a row has the label {bad[0]}, but the model's class ids are 0 to {count - 1}; list all label values as "
             "`classes` in the task, as in classes = (-1, 1), or remove the row if it is unlabeled"
         )
 

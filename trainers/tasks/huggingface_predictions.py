@@ -46,7 +46,7 @@ def tag(logits: Tensor, labels: Tensor | None, ids: Tensor, config: Any, tokeniz
         return [row[mask].tolist() for row, mask in zip(rows.cpu(), used, strict=True)]
 
     classes = {"prediction": logits.argmax(2), **({} if labels is None else {"target": labels})}
-    named = {name: [[config.id2label[it] for it in row] for row in select(rows)] for name, rows in classes.items()}
+    named = {name: [[config.id2label[i] for i in row] for row in select(rows)] for name, rows in classes.items()}
     return {"tokens": [tokenizer.convert_ids_to_tokens(row) for row in select(ids)], **named}
 
 

@@ -118,8 +118,8 @@ def run_backward(loss: Tensor) -> None:
 
 def compute_mean_loss(task: Task, module: nn.Module, batches: Iterable[tuple[int, Any]]) -> float:
     """Return the weighted mean loss of (size, batch) pairs, or NaN if all weights are 0. Call under no_grad."""
-    total = whole = 0.0
+    total = weight_sum = 0.0
     for samples, batch in batches:
         loss, weight = compute_loss(task, module, batch, samples)
-        total, whole = total + loss.item() * weight, whole + weight
-    return total / whole if whole else nan
+        total, weight_sum = total + loss.item() * weight, weight_sum + weight
+    return total / weight_sum if weight_sum else nan

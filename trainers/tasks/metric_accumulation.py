@@ -53,21 +53,21 @@ class MetricState:
     @classmethod
     def from_parts(cls, parts: Sequence[Tensors]) -> MetricState:
         """Merge serialized states, given in sample order."""
-        whole = cls()
+        merged = cls()
         for part in parts:
-            for place, tensor in part.items():
-                kind, _, name = place.partition(".")
+            for key, tensor in part.items():
+                kind, _, name = key.partition(".")
                 if kind == "sum":
-                    whole._add_mean(name, float(tensor[0]), float(tensor[1]))
+                    merged._add_mean(name, float(tensor[0]), float(tensor[1]))
                 elif kind == "lost":
-                    whole.lost = True
+                    merged.lost = True
                 elif kind == "idle":
-                    whole.idle[name] = float(tensor)
+                    merged.idle[name] = float(tensor)
                 elif kind == "total":
-                    whole._add_to_total(name, tensor)
+                    merged._add_to_total(name, tensor)
                 else:
-                    whole.rows.setdefault(name, []).append(tensor)
-        return whole
+                    merged.rows.setdefault(name, []).append(tensor)
+        return merged
 
     def add(self, metrics: Any, samples: int) -> None:
         """Add the result of `Task.metrics` for one batch. Raises MetricsInvalid."""
@@ -97,8 +97,8 @@ class MetricState:
 
     def means(self) -> dict[str, float]:
         """Return the means that are defined."""
-        counted = {name: total / self.weights[name] for name, total in self.sums.items() if self.weights[name]}
-        return dict.fromkeys(("loss", *self.idle, *counted), nan) if self.lost else {**self.idle, **counted}
+        means = {name: total / self.weights[name] for name, total in self.sums.items() if self.weights[name]}
+        return dict.fromkeys(("loss", *self.idle, *means), nan) if self.lost else {**self.idle, **means}
 
     def get_custom_weights(self) -> dict[str, float]:
         """Return the weights that differ from the sample count."""

@@ -195,8 +195,8 @@ class Task(ABC):
             weight = int(count_cross_entropy_targets(targets, len(targets)))
             loss = make_mean(compute_cross_entropy(outputs, targets), weight, len(targets))
         else:
-            own = self.loss(model, batch)
-            loss = own if isinstance(own, Weighted) else own.item()
+            result = self.loss(model, batch)
+            loss = result if isinstance(result, Weighted) else result.item()
             outputs, targets = _predict_pair(model, batch)
         if self.quantiles and outputs is not None:
             return {"loss": loss, "coverage": compute_coverage(outputs, targets, self.quantiles)}

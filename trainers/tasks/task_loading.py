@@ -69,9 +69,9 @@ def require_model_arguments(task: Task, given: Iterable[str]) -> None:
     parameters = {parameter.name: parameter for parameter in _list_keyword_parameters(task.model)}
     takes_any = any(p.kind is p.VAR_KEYWORD for p in inspect.signature(task.model).parameters.values())
     needed = {name for name, parameter in parameters.items() if parameter.default is parameter.empty}
-    wrong = sorted(needed - names) + ([] if takes_any else sorted(names - parameters.keys()))
-    if wrong:
-        raise ArgumentInvalid(type(task).__name__, wrong[0], tuple(parameters))
+    mismatched = sorted(needed - names) + ([] if takes_any else sorted(names - parameters.keys()))
+    if mismatched:
+        raise ArgumentInvalid(type(task).__name__, mismatched[0], tuple(parameters))
 
 
 def _is_task(value: object) -> bool:

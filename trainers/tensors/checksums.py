@@ -30,11 +30,11 @@ def find_first_difference(sums: Tensor, expected: Tensor) -> Scalar:
     return torch.where(differs, index, -1)
 
 
-def differ(one: Tensor, other: Tensor) -> Scalar:
+def differ(first: Tensor, other: Tensor) -> Scalar:
     """Return 1 unless the two tensors have the same dtype, shape and bytes, and then 0."""
-    if one.is_cpu or other.is_cpu or (one.dtype, one.shape) != (other.dtype, other.shape):
-        return not same_bits(one, other)
-    return (_view_bytes(one) != _view_bytes(other)).any()
+    if first.is_cpu or other.is_cpu or (first.dtype, first.shape) != (other.dtype, other.shape):
+        return not same_bits(first, other)
+    return (_view_bytes(first) != _view_bytes(other)).any()
 
 
 def _sum_words(tensor: Tensor) -> Tensor:
@@ -42,11 +42,11 @@ def _sum_words(tensor: Tensor) -> Tensor:
     if data.storage_offset() % 8:
         data = data.clone()
     rest = data.numel() % 8
-    whole = data.numel() - rest
-    if whole and not rest:
+    aligned = data.numel() - rest
+    if aligned and not rest:
         return data.view(torch.int64).sum()
-    total = (data[whole:].long() << 8 * torch.arange(rest, device=data.device)).sum()
-    return total + data[:whole].view(torch.int64).sum() if whole else total
+    total = (data[aligned:].long() << 8 * torch.arange(rest, device=data.device)).sum()
+    return total + data[:aligned].view(torch.int64).sum() if aligned else total
 
 
 def _view_bytes(tensor: Tensor) -> Tensor:

@@ -71,25 +71,23 @@ def _sum_into(total: Tensor, flats: Sequence[Tensor], factors: Sequence[float], 
     scratch = [total.new_empty(min(chunk, last - first), dtype=torch.float64) for _ in range(3)]
     for start in range(first, last, chunk):
         end = min(start + chunk, last)
-        whole, partial, term = (buffer[: end - start] for buffer in scratch)
+        acc, partial, term = (buffer[: end - start] for buffer in scratch)
         for block in range(0, len(flats), BLOCK):
-            target = partial if block else whole
+            target = partial if block else acc
             for number in range(block, min(block + BLOCK, len(flats))):
                 addend = target if number == block else term
                 addend.copy_(flats[number][start:end]).mul_(factors[number])
                 if number > block:
                     target.add_(term)
             if block:
-                whole.add_(partial)
-        round_into(total[start:end], whole)
+                acc.add_(partial)
+        round_into(total[start:end], acc)
     return None
 
 
 def _is_exact_mean(total: Tensor, flats: Sequence[Tensor], factors: Sequence[float]) -> bool:
     """Return True for 2 to BLOCK float32 tensors with one factor that is a power of two, as with equal batches."""
-    plain = all(
-        (one.dtype, one.shape, one.requires_grad) == (torch.float32, total.shape, False) for one in (total, *flats)
-    )
+    plain = all((t.dtype, t.shape, t.requires_grad) == (torch.float32, total.shape, False) for t in (total, *flats))
     return plain and 1 < len(flats) <= BLOCK and set(factors) == {1 / len(flats)} and len(flats).bit_count() == 1
 
 
@@ -102,11 +100,11 @@ def _average_into(total: Any, flats: Sequence[Any], factor: float, first: int, l
     with np.errstate(all="ignore"):
         for start in range(first, last, CHUNK):
             end = min(start + CHUNK, last)
-            whole = scratch[: end - start]
-            whole[:] = flats[0][start:end]
+            acc = scratch[: end - start]
+            acc[:] = flats[0][start:end]
             for flat in flats[1:]:
-                np.add(whole, flat[start:end], out=whole)
-            np.multiply(whole, factor, out=total[start:end], casting="same_kind")
+                np.add(acc, flat[start:end], out=acc)
+            np.multiply(acc, factor, out=total[start:end], casting="same_kind")
 
 
 def copy_flat(source: Tensor, into: Tensor) -> None:
@@ -138,9 +136,9 @@ def sum_squares(tensors: Sequence[Tensor], *, rough: bool = False) -> Scalar:
     return torch.stack(torch._foreach_norm(chunks, 2, dtype=torch.float64)).square().sum()
 
 
-def squared_distance(one: Tensor, other: Tensor) -> float:
+def squared_distance(first: Tensor, other: Tensor) -> float:
     """Return ‖t - u‖² for flat tensors. Cost: 0.4 ms per million float32 elements."""
-    parts = zip(one.split(CHUNK), other.split(CHUNK), strict=True)
+    parts = zip(first.split(CHUNK), other.split(CHUNK), strict=True)
     differences = (left.to(torch.float64, copy=True).sub_(right) for left, right in parts)
     return sum(_dot(difference, difference) for difference in differences)
 
@@ -179,5 +177,5 @@ def _iterate_chunks(*flats: Tensor) -> Iterator[tuple[Tensor, ...]]:
         )
 
 
-def _dot(one: Tensor, other: Tensor) -> float:
-    return float(torch.dot(one, other))
+def _dot(first: Tensor, other: Tensor) -> float:
+    return float(torch.dot(first, other))

@@ -99,11 +99,11 @@ def decode(buffer: Bytes) -> dict[str, Tensor]:
     data = view[8 + header_bytes :]
     try:
         read = _parse_header if header_bytes <= _MAX_CACHED_BYTES else _parse_header.__wrapped__
-        places = read(bytes(view[8 : 8 + header_bytes]))
-        size_bytes = sum(place.size_bytes for place in places)
+        locations = read(bytes(view[8 : 8 + header_bytes]))
+        size_bytes = sum(location.size_bytes for location in locations)
         if size_bytes != len(data):
             raise ValueError(f"there are {len(data)} bytes of tensor data, but the header declares {size_bytes}")
-        return {place.name: place.of(data) for place in places}
+        return {location.name: location.of(data) for location in locations}
     except DtypeUnsupported:
         raise
     except Exception as error:  # the header is untrusted and can trigger almost any exception
@@ -136,11 +136,11 @@ def is_storable(dtype: torch.dtype) -> bool:
     return dtype in _CODES
 
 
-def same_bits(one: Tensor, other: Tensor) -> bool:
+def same_bits(first: Tensor, other: Tensor) -> bool:
     """Return True for equal dtypes, shapes and bytes (-0.0 differs from 0.0). Cost: 0.1 ms per million float32."""
-    if (one.dtype, one.shape) != (other.dtype, other.shape):
+    if (first.dtype, first.shape) != (other.dtype, other.shape):
         return False
-    left, right = (t if t.is_cpu and t.is_contiguous() else t.detach().cpu().contiguous() for t in (one, other))
+    left, right = (t if t.is_cpu and t.is_contiguous() else t.detach().cpu().contiguous() for t in (first, other))
     return left.data_ptr() == right.data_ptr() or not _memcmp(left.data_ptr(), right.data_ptr(), left.nbytes)
 
 
@@ -150,12 +150,12 @@ def find_first_mismatch(rows: Iterable[Tensor], flat: Tensor) -> int | None:
     The rows are contiguous and one-dimensional, with the dtype and total length of `flat`.
     Cost: as `same_bits`, plus 0.5 µs per row.
     """
-    at = flat.data_ptr()
+    address = flat.data_ptr()
     for number, row in enumerate(rows):
         size_bytes = row.nbytes
-        if _memcmp(row.data_ptr(), at, size_bytes):
+        if _memcmp(row.data_ptr(), address, size_bytes):
             return number
-        at += size_bytes
+        address += size_bytes
     return None
 
 
@@ -201,12 +201,12 @@ def _parse_header(text: bytes) -> Sequence[_TensorLocation]:
     """Parse a header into tensor locations, which must be contiguous. May raise any exception."""
     entries = json.loads(text)
     entries.pop("__metadata__", None)
-    places: list[_TensorLocation] = []
+    locations: list[_TensorLocation] = []
     end = 0
     for name, entry in sorted(entries.items(), key=lambda item: item[1]["data_offsets"]):
-        places.append(_parse_entry(name, entry, end))
-        end += places[-1].size_bytes
-    return places
+        locations.append(_parse_entry(name, entry, end))
+        end += locations[-1].size_bytes
+    return locations
 
 
 def _parse_entry(name: str, entry: Mapping[str, Any], next_start: int) -> _TensorLocation:

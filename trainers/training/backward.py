@@ -75,9 +75,9 @@ def accumulate_gradient(
     Cost: One wait for the device. With micro-batches whose loss weight is on the device, one more for each.
     """
     parts = split_into_micro_batches(indices, options.micro_batch_size)
-    losses: list[tuple[Scalar, float]] = []  # each with its share
+    losses: list[tuple[Scalar, float]] = []  # (loss, share) of each micro-batch
     weight = 0.0
-    whole = 1.0  # sum of the shares
+    share_sum = 1.0  # sum of the shares
     normalizer = 0.0  # weight per sample in the first micro-batch; normalizing by it keeps the factors near 1
     early: BackwardResult | None = None
     for number, part in enumerate(parts):
@@ -96,13 +96,13 @@ def accumulate_gradient(
         weight += count
         normalizer = normalizer or count / len(part)
         share = len(part) / len(indices) * (count / len(part) / normalizer)
-        factor, whole = share * scale, weight / normalizer / len(indices)
+        factor, share_sum = share * scale, weight / normalizer / len(indices)
         losses.append((mean, share))
         if before_last is not None and number == len(parts) - 1:
-            before_last(early := _read_result(losses, whole, weight, {}), scale * whole)
+            before_last(early := _read_result(losses, share_sum, weight, {}), scale * share_sum)
         run_backward(loss if factor == 1 else loss * factor)
-    _divide_gradients(model, scale * whole)
-    return early or _read_result(losses, whole, weight, measure())
+    _divide_gradients(model, scale * share_sum)
+    return early or _read_result(losses, share_sum, weight, measure())
 
 
 def _finish_unweighted(
@@ -126,10 +126,10 @@ def _divide_gradients(model: FlatModel, divisor: float) -> None:
 
 
 def _read_result(
-    losses: Sequence[tuple[Scalar, float]], whole: float, weight: float, measured: Mapping[str, Scalar]
+    losses: Sequence[tuple[Scalar, float]], share_sum: float, weight: float, measured: Mapping[str, Scalar]
 ) -> BackwardResult:
     read = read_scalars({**measured, **{f"loss.{number}": mean for number, (mean, _) in enumerate(losses)}})
     total = 0.0
     for number, (_, share) in enumerate(losses):
         total += read.pop(f"loss.{number}") * share
-    return BackwardResult(total / whole, weight, read)
+    return BackwardResult(total / share_sum, weight, read)

@@ -90,7 +90,7 @@ def train_privately(
             for parameter in parameters:
                 parameter.grad = None
             lost = run_batch_backward(context.task, model.module, batch)
-            gradient = _flatten([torch.zeros_like(one) if one.grad is None else one.grad for one in parameters])
+            gradient = _flatten([torch.zeros_like(p) if p.grad is None else p.grad for p in parameters])
             model.load_buffers(buffers)
             length = float(gradient.norm())
             total.add_(gradient, alpha=min(1.0, privacy.clip_norm / length) if length else 1.0)
@@ -107,9 +107,9 @@ def train_privately(
         losses.append(loss / batch_size)
         if enough(len(losses)):
             break
-    counted = torch.full((len(losses),), len(samples) / per_epoch, dtype=torch.float64)
+    weights = torch.full((len(losses),), len(samples) / per_epoch, dtype=torch.float64)
     return PrivateTrainingResult(
-        TrainingResult(torch.tensor(losses, dtype=torch.float64), counted, per_epoch), clipped / max(seen, 1)
+        TrainingResult(torch.tensor(losses, dtype=torch.float64), weights, per_epoch), clipped / max(seen, 1)
     )
 
 

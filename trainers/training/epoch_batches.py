@@ -55,8 +55,8 @@ def get_block(order: Tensor, block: int, batch_size: int) -> Tensor:
 
 def split_into_batches(indices: Tensor, batch_size: int) -> list[Tensor]:
     """Split one or more indices into batches by the rule of `count_blocks`."""
-    whole = count_blocks(len(indices), batch_size) - 1
-    return list(indices.split([*[batch_size] * whole, len(indices) - whole * batch_size]))
+    full_blocks = count_blocks(len(indices), batch_size) - 1
+    return list(indices.split([*[batch_size] * full_blocks, len(indices) - full_blocks * batch_size]))
 
 
 def split_into_micro_batches(indices: Tensor, micro_batch_size: int | None) -> list[Tensor]:

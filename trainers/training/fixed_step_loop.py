@@ -63,7 +63,7 @@ def take_steps(
     """
     trainable = list(model.trained.values())
     live = model.optimizer(optimizer)
-    taken, loss = 0, float("nan")
+    steps_done, loss = 0, float("nan")
     for indices in sequence.indices(context):
         live.zero_grad()
         batch = context.batch(Split.TRAIN, indices)
@@ -72,6 +72,6 @@ def take_steps(
             break
         options.prepare_step(trainable)
         step_once(live)
-        taken += 1
+        steps_done += 1
     live.zero_grad()
-    return StepsResult(taken, loss, taken == sequence.steps)
+    return StepsResult(steps_done, loss, steps_done == sequence.steps)

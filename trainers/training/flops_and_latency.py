@@ -83,7 +83,7 @@ def measure_costs(names: Collection[str], module: nn.Module, context: Context) -
     multiply-add counts as two.
     latency_s: The shortest of `PASSES` timings of that call on this worker.
     """
-    costs = {PARAMETERS: float(sum(one.numel() for one in module.parameters() if one.requires_grad))}
+    costs = {PARAMETERS: float(sum(p.numel() for p in module.parameters() if p.requires_grad))}
     if not {FLOPS, LATENCY}.isdisjoint(names):
         batch = context.batch(Split.VALIDATION, torch.arange(1))
         with context.evaluation_mode():

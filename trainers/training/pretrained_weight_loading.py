@@ -29,8 +29,8 @@ def load_pretrained(arguments: Mapping[str, Any], given: Tensors, context: Conte
     model = context.new_model(arguments)
     first = dict(model.layout.names)
     fresh = dict(model.layout.to_untied_state(model.weights()))
-    own = context.task.start(model.module, {name: tensor.clone() for name, tensor in given.items()})
-    return model.layout.flatten_state({**fresh, **{first.get(name, name): tensor for name, tensor in own.items()}})
+    selected = context.task.start(model.module, {name: tensor.clone() for name, tensor in given.items()})
+    return model.layout.flatten_state({**fresh, **{first.get(name, name): tensor for name, tensor in selected.items()}})
 
 
 def stream_initial_weights(arguments: Mapping[str, Any], given: Tensors | None, context: Context) -> Tensors:
@@ -46,6 +46,6 @@ def stream_initial_weights(arguments: Mapping[str, Any], given: Tensors | None, 
     state = {first[name]: tensor for name, tensor in get_state(module).items()}
     if given is not None:
         state = {name: copy_to_disk(tensor) for name, tensor in state.items()}  # `start` may modify the model
-        own = context.task.start(module, {name: copy_to_disk(tensor) for name, tensor in given.items()})
-        state |= {first.get(name, name): tensor for name, tensor in own.items()}
+        selected = context.task.start(module, {name: copy_to_disk(tensor) for name, tensor in given.items()})
+        state |= {first.get(name, name): tensor for name, tensor in selected.items()}
     return layout.stream_state(state, context.room)

@@ -134,7 +134,7 @@ class _StepGradients:
     def add(self, gradients: Gradients, rows: Sequence[int], counts: Sequence[bool]) -> Sequence[int]:
         """Add one pass's gradients. Return the rows whose batch had weight 0."""
         self._parts.append(gradients)
-        self.places |= {row: self._passed + at for at, row in enumerate(rows) if counts[at]}
+        self.places |= {row: self._passed + index for index, row in enumerate(rows) if counts[index]}
         self._passed += len(rows)
         return [row for row, count in zip(rows, counts, strict=True) if not count]
 

@@ -123,7 +123,7 @@ def require_constant_buffers(model: FlatModel, buffers: Tensors) -> None:
 
 def check_vmap(context: Context, model: FlatModel, split: Split, samples: Tensor) -> None:
     """Run a trial pass for two clients, which also triggers 0.4 s of torch imports. Raises NotVectorizable."""
-    parameters = [one.detach().expand(2, *one.shape).clone().requires_grad_() for one in model.trained.values()]
+    parameters = [p.detach().expand(2, *p.shape).clone().requires_grad_() for p in model.trained.values()]
     passes, half = StackedPasses(context.task, model), samples[: len(samples) // 2]
     with context.randomness():
         passes.gradients(parameters, stack_batches(context, split, [samples, samples]), len(samples))
@@ -161,15 +161,15 @@ def stack_batches(context: Context, split: Split, samples: Sequence[Tensor]) -> 
         return _stack_equal_batches(context, split, samples)
     filled = [torch.cat([indices, indices[:1].expand(largest - len(indices))]) for indices in samples]
     inputs, targets = _stack_equal_batches(context, split, filled)
-    more = torch.arange(largest) >= torch.tensor(sizes)[:, None]
-    ignored = more.to(targets.device).view(*more.shape, *[1] * (targets.dim() - 2))
+    padding = torch.arange(largest) >= torch.tensor(sizes)[:, None]
+    ignored = padding.to(targets.device).view(*padding.shape, *[1] * (targets.dim() - 2))
     return inputs, targets.long().masked_fill(ignored, IGNORE_INDEX)
 
 
 def _stack_equal_batches(context: Context, split: Split, samples: Sequence[Tensor]) -> Any:
     if context.collate is default_collate:
-        whole = context.batch(split, torch.cat(list(samples)))
-        return map_batch(whole, lambda part: _require_tensor(part).unflatten(0, (len(samples), -1)))
+        joined = context.batch(split, torch.cat(list(samples)))
+        return map_batch(joined, lambda part: _require_tensor(part).unflatten(0, (len(samples), -1)))
     batches = [context.batch(split, indices) for indices in samples]
     parts: list[list[Tensor]] = []
     for batch in batches:

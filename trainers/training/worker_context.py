@@ -78,7 +78,7 @@ class SingleItemCache(Generic[T]):
 
 @dataclass(slots=True)
 class _Steps:
-    seed: int | None = None  # of the current step's batches
+    seed: int | None = None  # seed of the current step's batches
     profiler: StepProfiler = field(default_factory=StepProfiler)
 
 
@@ -331,8 +331,8 @@ class Context:
     @property
     def collate(self) -> Collate:
         """The task's collate function, or `default_collate`, which lets a dataset build whole batches itself."""
-        own = self.task.collate
-        return default_collate if getattr(own, "__func__", None) is Task.collate else own
+        collate = self.task.collate
+        return default_collate if getattr(collate, "__func__", None) is Task.collate else collate
 
     def _get_collate(self, split: Split) -> Collate:
         return default_collate if self.collate is default_collate else self.task._bind_split(split).collate
@@ -340,7 +340,7 @@ class Context:
     def batches(self, split: Split, indices: Tensor) -> Iterator[tuple[int, Any]]:
         """Yield (size, batch) for these samples in batches of `evaluation_batch`."""
         parts = ((part, self.run_seed) for part in torch.split(indices, self.evaluation_batch))
-        for part, seed in self._read_ahead(split, parts, lambda whole: [whole]):
+        for part, seed in self._read_ahead(split, parts, lambda samples: [samples]):
             yield len(part), self._load_batch(split, part, seed if self.task._compute.seed_batches else None)
 
     def randomness(self) -> AbstractContextManager[None]:
@@ -375,10 +375,10 @@ def sample_balanced(labels: Tensor, samples: int, seed: int) -> Tensor:
     generator = torch.Generator().manual_seed(derive_seed(seed, "balanced", samples))
     shuffled = torch.randperm(len(labels), generator=generator)
     classes, positions = torch.unique(labels[shuffled], return_inverse=True)
-    turn = torch.randperm(len(classes), generator=generator)  # order of the classes in each round-robin pass
-    lap = torch.empty_like(positions)
+    class_order = torch.randperm(len(classes), generator=generator)  # order of the classes in each round-robin pass
+    passes = torch.empty_like(positions)
     for number in range(len(classes)):
         members = positions == number
-        lap[members] = torch.arange(int(members.sum()))
-    order = torch.argsort(lap * len(classes) + turn[positions])
+        passes[members] = torch.arange(int(members.sum()))
+    order = torch.argsort(passes * len(classes) + class_order[positions])
     return shuffled[order[:samples]].sort().values

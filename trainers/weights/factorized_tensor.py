@@ -58,7 +58,7 @@ class FactoredTensor:
     def factorize(self, equation: str, *factors: Tensor) -> FactoredTensor:
         """Return this tensor with the product `torch.einsum(equation, *factors)` in place of its factors."""
         stored = torch.float32 if self.dtype == torch.float64 else self.dtype
-        return replace(self, factors=tuple(Factor(one.to(stored).contiguous()) for one in factors), equation=equation)
+        return replace(self, factors=tuple(Factor(f.to(stored).contiguous()) for f in factors), equation=equation)
 
     def map(self, change: Callable[[Factor], Factor]) -> FactoredTensor:
         """Return this tensor with every factor changed."""
@@ -72,4 +72,4 @@ class FactoredTensor:
     def to_dense(self) -> Tensor:
         """Return the tensor as it will be loaded. Products use float64, so that summation order hardly matters."""
         factors = [factor.dequantize() for factor in self.factors]
-        return self.compose([one.double() for one in factors] if self.equation else factors).to(self.dtype).contiguous()
+        return self.compose([f.double() for f in factors] if self.equation else factors).to(self.dtype).contiguous()

@@ -86,19 +86,19 @@ class Layout:
         frozen: dict[str, Tensor] = {}
         buffers: dict[str, Tensor] = {}
         names: list[tuple[str, str]] = []
-        handed = {id(parameter) for parameter in module.parameters()}
-        for place in iter_slots(module):
-            tensor = place.get()
+        parameter_ids = {id(parameter) for parameter in module.parameters()}
+        for slot in iter_slots(module):
+            tensor = slot.get()
             assert tensor is not None
-            require_storable(place.name, tensor, allow_meta=place.is_parameter and not values)
-            name = first.setdefault(id(tensor), place.name) if place.key != EXTRA else place.name
-            if isinstance(tensor, nn.Parameter) and tensor.requires_grad and id(tensor) in handed:
+            require_storable(slot.name, tensor, allow_meta=slot.is_parameter and not values)
+            name = first.setdefault(id(tensor), slot.name) if slot.key != EXTRA else slot.name
+            if isinstance(tensor, nn.Parameter) and tensor.requires_grad and id(tensor) in parameter_ids:
                 trained[name] = tensor
-            elif place.is_parameter:
+            elif slot.is_parameter:
                 frozen[name] = tensor
             else:
                 buffers[name] = tensor
-            names.append((place.name, name))
+            names.append((slot.name, name))
         parts = list_quantized_parts(module)
         frozen |= parts
         names += zip(parts, parts, strict=True)
@@ -180,7 +180,7 @@ class Layout:
         others = {
             **{BUFFER + name: found[name] for name in self.buffers},
             **self.frozen_hash,
-            **{f"{FROZEN}.{name}": found[name] for name, own in self.frozen.items() if not same_bits(found[name], own)},
+            **{f"{FROZEN}.{name}": found[name] for name, t in self.frozen.items() if not same_bits(found[name], t)},
         }
         value = allocate({PARAMETERS: torch.empty(self.size, dtype=self.dtype, device="meta"), **others})
         for piece, view in zip(self.pieces, self.views(value[PARAMETERS]), strict=True):
@@ -193,7 +193,7 @@ class Layout:
         """Return a state dict's tensors by their first names. Raises WeightsMismatch."""
         first = dict(self.names)
         found = {first[name]: tensor for name, tensor in state.items() if name in first}
-        missing = sorted(name for name, one in self.names if one not in found)
+        missing = sorted(name for name, key in self.names if key not in found)
         unknown = sorted(state.keys() - first.keys())
         if missing or unknown:
             expected, given = ", ".join(missing) or "no such tensor", ", ".join(unknown) or "no such tensor"

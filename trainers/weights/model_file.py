@@ -73,7 +73,7 @@ def load_model(module: nn.Module, file: Path) -> nn.Module:
     found = {first.get(name, name): tensor for name, tensor in stored.items()}
     if base := read_base_reference(_read_metadata(file)):
         found |= base.verify(file, layout.frozen)
-    module.load_state_dict({**found, **{name: found[one] for name, one in first.items() if one in found}})
+    module.load_state_dict({**found, **{name: found[key] for name, key in first.items() if key in found}})
     return module
 
 
@@ -91,7 +91,7 @@ def require_loadable(layout: Layout, weights: Tensors, fresh: nn.Module) -> None
     state = layout.to_state_dict(weights)
     on_meta = {name for name, parameter in fresh.named_parameters(remove_duplicate=False) if parameter.is_meta}
     try:
-        fresh.load_state_dict({name: one.to("meta") if name in on_meta else one for name, one in state.items()})
+        fresh.load_state_dict({name: t.to("meta") if name in on_meta else t for name, t in state.items()})
     except Exception as error:  # from the user's code, or from torch about the keys
         description = " ".join(str(error).split())
         raise ModelUnsupported(
@@ -107,9 +107,9 @@ def require_loadable(layout: Layout, weights: Tensors, fresh: nn.Module) -> None
 
 def find_first_mismatch(module: nn.Module, state: Tensors) -> str:
     """Return the name of the module's first tensor with values that differ bitwise from `state`, or ""."""
-    for place in iter_slots(module):
-        tensor = place.get()
-        if place.name not in state or tensor is None or not (tensor.is_meta or same_bits(tensor, state[place.name])):
-            return place.name
+    for slot in iter_slots(module):
+        tensor = slot.get()
+        if slot.name not in state or tensor is None or not (tensor.is_meta or same_bits(tensor, state[slot.name])):
+            return slot.name
     parts = list_quantized_parts(module).items()
     return next((name for name, part in parts if name not in state or not same_bits(part, state[name])), "")

@@ -72,8 +72,8 @@ class ScriptModuleTable(MutableMapping[str, Any]):
 
 def get_tables(owner: nn.Module) -> tuple[MutableMapping[str, Any], ...]:
     """Return the module's own tables of parameters, buffers and children."""
-    own: tuple[Any, ...] = (owner._parameters, owner._buffers, owner._modules)
-    return tuple(table if isinstance(table, dict) else ScriptModuleTable(table) for table in own)
+    tables: tuple[Any, ...] = (owner._parameters, owner._buffers, owner._modules)
+    return tuple(table if isinstance(table, dict) else ScriptModuleTable(table) for table in tables)
 
 
 def iter_slots(module: nn.Module) -> Iterator[TensorSlot]:
@@ -94,14 +94,14 @@ def iter_slots(module: nn.Module) -> Iterator[TensorSlot]:
             if buffer is not None and key not in owner._non_persistent_buffers_set:
                 yield TensorSlot(start + key, owner, key, buffers)
         if type(owner).get_extra_state is not nn.Module.get_extra_state:
-            place = TensorSlot(start + EXTRA, owner, EXTRA, {})
-            if place.get() is None:
+            slot = TensorSlot(start + EXTRA, owner, EXTRA, {})
+            if slot.get() is None:
                 kind = type(owner.get_extra_state()).__name__
                 raise ModelUnsupported(
                     f"the extra state of {prefix or 'the model'} has type {kind}, which safetensors cannot store; "
                     "return a tensor from get_extra_state, or use buffers"
                 )
-            yield place
+            yield slot
 
 
 def require_storable(name: str, tensor: Tensor, *, allow_meta: bool = False) -> None:
@@ -130,7 +130,7 @@ def require_no_overlap(tensors: Mapping[str, Tensor], moving: Collection[str]) -
     """Raise ModelUnsupported if a trainable tensor (named in `moving`) overlaps another tensor in memory."""
     # furthest end so far, keyed by whether the tensor is trainable
     end, last = {True: 0, False: 0}, {True: "", False: ""}
-    dense = [(name, one) for name, one in tensors.items() if one.is_contiguous() and one.numel() and not one.is_meta]
+    dense = [(name, t) for name, t in tensors.items() if t.is_contiguous() and t.numel() and not t.is_meta]
     for name, tensor in sorted(dense, key=lambda item: item[1].data_ptr()):
         start, trained = tensor.data_ptr(), name in moving
         for other in (True, False):

@@ -29,10 +29,10 @@ def gather_spans(flat: Tensor, spans: Sequence[slice]) -> Tensor:
     return torch.cat([flat[span] for span in spans])
 
 
-def replace_spans(flat: Tensor, spans: Sequence[slice], numbers: Tensor) -> Tensor:
-    """Return a copy of `flat` with `spans` replaced by `numbers`."""
+def replace_spans(flat: Tensor, spans: Sequence[slice], values: Tensor) -> Tensor:
+    """Return a copy of `flat` with `spans` replaced by `values`."""
     new = flat.clone()
-    for span, part in zip(spans, numbers.split([span.stop - span.start for span in spans]), strict=True):
+    for span, part in zip(spans, values.split([span.stop - span.start for span in spans]), strict=True):
         new[span] = part
     return new
 

@@ -68,7 +68,7 @@ def _read_file(file: Path) -> PrivacyRecord | None:
     except (OSError, KeyError, SafetensorError, msgspec.MsgspecError):
         return None
     events = filter(None, (*record.clients.values(), *record.samples.values()))
-    return record if all(0 < one.part <= 1 and one.times >= 1 and one.noise_multiplier >= 0 for one in events) else None
+    return record if all(0 < e.part <= 1 and e.times >= 1 and e.noise_multiplier >= 0 for e in events) else None
 
 
 def write_privacy_record(record: PrivacyRecord, file: Path) -> None:

@@ -23,7 +23,7 @@ def is_quantized(parameter: Tensor) -> bool:
         return False
     if _is_bitsandbytes(parameter):
         return not getattr(parameter, "has_fp16_weights", False)
-    return is_traceable_wrapper_subclass(parameter) and not hasattr(parameter, "device_mesh")  # not FSDP's DTensor
+    return is_traceable_wrapper_subclass(parameter) and not hasattr(parameter, "device_mesh")  # excludes FSDP's DTensor
 
 
 def prepare_quantized(model: nn.Module) -> None:

@@ -118,9 +118,9 @@ class Median:
             if not member.stopped and member.turns:
                 yield Checkpoint(trial, self._end(member.turns))
 
-    def _end(self, turns: int) -> float:
-        """Return the epochs trained after `turns` segments."""
-        end = turns * self._interval
+    def _end(self, segments: int) -> float:
+        """Return the epochs trained after `segments` segments."""
+        end = segments * self._interval
         return self._scope.epochs if end > self._scope.epochs * (1 - BUDGET_TOLERANCE) else end
 
     def _list_history(self) -> list[TrialRecord]:

@@ -254,9 +254,9 @@ def suggest_pb2(
     from sklearn.gaussian_process.kernels import RBF, ConstantKernel, WhiteKernel
     from threadpoolctl import threadpool_limits
 
-    parameters, looked_at = space.parameters, gains[-MAX_GAINS:]
-    inputs = np.array([[gain.at, *encode_config(parameters, gain.config)] for gain in looked_at])
-    rates = np.array([gain.per_epoch for gain in looked_at])
+    parameters, recent = space.parameters, gains[-MAX_GAINS:]
+    inputs = np.array([[gain.at, *encode_config(parameters, gain.config)] for gain in recent])
+    rates = np.array([gain.per_epoch for gain in recent])
     outputs = np.clip((rates - rates.mean()) / (rates.std() or 1.0), -CLIP_SIGMAS, CLIP_SIGMAS)
     points = [[random.random() for _ in range(count_dimensions(parameters))] for _ in range(UCB_CANDIDATES)]
     queries = np.array([[progress, *point] for point in points])

@@ -90,10 +90,10 @@ def validate_trial_trainer(spec: Spec, search: Search) -> Iterator[Violation]:
         "optimizer.name": [(("search", "optimizer", "name"), search.optimizer.name)],
     }
     keys: Keys
-    for place, parameter in walk_parameters(read_space(search.space)[0]):
+    for location, parameter in walk_parameters(read_space(search.space)[0]):
         domain = parameter.domain
         values = [option.value for option in domain.options] if isinstance(domain, Choice) else [domain.low]
-        used.setdefault(parameter.name, []).extend((("search", "space", *place), value) for value in values)
+        used.setdefault(parameter.name, []).extend((("search", "space", *location), value) for value in values)
     for keys, value in used["optimizer.name"]:
         if str(value).lower() not in ELEMENTWISE:
             allowed = ", ".join(sorted(ELEMENTWISE))
@@ -138,8 +138,8 @@ def _validate_deepspeed_config(spec: Spec, train: Train, options: DeepspeedOptio
             yield reject((*keys, *path), why, spec_key)
     known = {path[0] for path in (*implied_values, *UNSUPPORTED_KEYS)} | {"scheduler", *PASSED_KEYS}
     for key in sorted(_list_active_keys(options.config) - known):  # DeepSpeed ignores unknown keys
-        if near := get_close_matches(key, known, 1, TYPO_SIMILARITY):
-            yield reject((*keys, key), f"is not a DeepSpeed key; did you mean {near[0]!r}?", TRAINER)
+        if matches := get_close_matches(key, known, 1, TYPO_SIMILARITY):
+            yield reject((*keys, key), f"is not a DeepSpeed key; did you mean {matches[0]!r}?", TRAINER)
         elif spec.behavior >= 2:
             why = "is not supported: Ripieno uses DeepSpeed for ZeRO data parallelism only. Remove the key."
             yield reject((*keys, key), why, TRAINER)
@@ -222,12 +222,12 @@ def _derive_deepspeed_values(
     train: Train, options: DeepspeedOptions, ranks: int
 ) -> Mapping[tuple[str, ...], tuple[Keys, Any]]:
     """Map each DeepSpeed key that the spec also determines to the spec's key path and value."""
-    optimizer, each = train.optimizer, ceil(train.batch_size / ranks)
-    pass_size = min(train.micro_batch_size or each, each)
+    optimizer, per_rank = train.optimizer, ceil(train.batch_size / ranks)
+    pass_size = min(train.micro_batch_size or per_rank, per_rank)
     return {
         ("train_batch_size",): (("train", "batch_size"), train.batch_size),
         ("train_micro_batch_size_per_gpu",): (("train", "micro_batch_size"), pass_size),
-        ("gradient_accumulation_steps",): (("train", "micro_batch_size"), ceil(each / pass_size)),
+        ("gradient_accumulation_steps",): (("train", "micro_batch_size"), ceil(per_rank / pass_size)),
         ("gradient_clipping",): (("train", "clip_norm"), train.clip_norm or 0.0),
         ("bf16", "enabled"): (PRECISION, train.precision == "bfloat16"),
         ("fp16", "enabled"): (PRECISION, train.precision == "float16"),

@@ -80,21 +80,21 @@ def _validate_same_model(stage: Spec, prefix: Keys, model: Mapping[str, Any]) ->
             )
 
 
-def _validate_merge_after_search(merge: Merge, prefix: Keys, search: Search, place: Keys) -> Iterator[Violation]:
+def _validate_merge_after_search(merge: Merge, prefix: Keys, search: Search, search_keys: Keys) -> Iterator[Violation]:
     """Check that the models of the preceding search can be merged."""
     if count_kept_models(search) < 2 and merge.base is None:
-        why = f"needs at least 2 models, but the preceding search ({format_keys(place)}) keeps 1. "
+        why = f"needs at least 2 models, but the preceding search ({format_keys(search_keys)}) keeps 1. "
         budget = ", and search.method.autohas.trainings to at least 6" if search.has_supernet else ""
         fix = f"Set search.keep, search.trials and search.confirm.top (if used) to at least 2{budget}."
-        yield reject((*prefix, "merge"), why + fix, place)
+        yield reject((*prefix, "merge"), why + fix, search_keys)
     by_weights = [name for recipe in merge.method for name in recipe if name not in ANY_ARCHITECTURE]
     if by_weights and (searched := _list_architecture_parameters(search)):
         why = (
             f"is {by_weights[0]}, which needs models of one architecture, but the preceding search tries several "
             f"values of {searched[0]}. Use method: ensemble, or remove the model.* keys from "
-            f"{format_keys(place)}.space."
+            f"{format_keys(search_keys)}.space."
         )
-        yield reject((*prefix, "merge", "method"), why, (*place, "space"))
+        yield reject((*prefix, "merge", "method"), why, (*search_keys, "space"))
 
 
 def _list_architecture_parameters(search: Search) -> list[str]:

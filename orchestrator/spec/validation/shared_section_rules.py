@@ -107,7 +107,7 @@ def validate_serve(spec: Spec) -> Iterator[Violation]:
     """Check that `serve` agrees with every stage of the spec."""
     stages: list[tuple[Keys, OneVerb]] = [((), spec)]
     stages += [(("then", number), stage) for number, stage in enumerate(spec.then) if len(stage.given) == 1]
-    served = [((*place, stage.verb), stage.section) for place, stage in stages if stage.section.has_real_sites]
+    served = [((*prefix, stage.verb), stage.section) for prefix, stage in stages if stage.section.has_real_sites]
     serve = spec.serve
     if serve is None:
         if served:
@@ -132,10 +132,10 @@ def validate_serve(spec: Spec) -> Iterator[Violation]:
     if duplicates := sorted(name for name, times in Counter(serve.sites).items() if times > 1):
         yield reject(("serve", "sites"), f"lists {', '.join(duplicates)} more than once. Remove the duplicates.")
     for keys, section in served:
-        if (n := section.max_worker_count) > (named := len(serve.sites)):
+        if (n := section.max_worker_count) > (sites := len(serve.sites)):
             max_keys: Keys = ("workers",) if isinstance(section.workers, int) else ("workers", "max")
             why = (
-                f"is {n} but serve.sites lists only {named}. Use {format_keys(max_keys)} <= {named}, "
+                f"is {n} but serve.sites lists only {sites}. Use {format_keys(max_keys)} <= {sites}, "
                 "or list more sites."
             )
             yield reject((*keys, *max_keys), why, ("serve", "sites"))
@@ -153,34 +153,34 @@ def validate_registered_name(spec: Spec) -> Iterator[Violation]:
 
 def validate_resources(spec: Spec) -> Iterator[Violation]:
     """Validate GPUs, hosts and labels. Labels follow the syntax of Ray and Kubernetes."""
-    each = spec.resources.per_worker
-    if each.gpu > 1 and each.gpu % 1:
-        why = f"is {each.gpu:g}, but values above 1 must be integers. Use {int(each.gpu)} or {int(each.gpu) + 1}."
+    worker = spec.resources.per_worker
+    if worker.gpu > 1 and worker.gpu % 1:
+        why = f"is {worker.gpu:g}, but values above 1 must be integers. Use {int(worker.gpu)} or {int(worker.gpu) + 1}."
         yield reject((*PER_WORKER, "gpu"), why)
-    if each.gpu_type is not None and not each.gpu:
+    if worker.gpu_type is not None and not worker.gpu:
         yield reject(
             (*PER_WORKER, "gpu_type"),
-            f"is {format_value(each.gpu_type)} but {format_keys(PER_WORKER)}.gpu is 0. Use gpu: 1.",
+            f"is {format_value(worker.gpu_type)} but {format_keys(PER_WORKER)}.gpu is 0. Use gpu: 1.",
         )
-    if each.gpu_type is not None and not re.fullmatch(WORD, each.gpu_type):
+    if worker.gpu_type is not None and not re.fullmatch(WORD, worker.gpu_type):
         yield reject(
             (*PER_WORKER, "gpu_type"),
-            f"is {format_value(each.gpu_type)}, which is not a valid GPU type. Use a name like H100.",
+            f"is {format_value(worker.gpu_type)}, which is not a valid GPU type. Use a name like H100.",
         )
-    for name, value in each.labels.items():
+    for name, value in worker.labels.items():
         if not re.fullmatch(LABEL_NAME, name) or not re.fullmatch(WORD, value):
             why = (
                 f"has the invalid label {format_value(name)}: {format_value(value)}. Use only letters and digits, "
                 "optionally joined by '-', '_' or '.'."
             )
             yield reject((*PER_WORKER, "labels"), why)
-    if each.hosts > 1:
+    if worker.hosts > 1:
         yield from _validate_multi_host(spec)
 
 
 def _validate_multi_host(spec: Spec) -> Iterator[Violation]:
-    each, keys = spec.resources.per_worker, (*PER_WORKER, "hosts")
-    hosts, ranks = each.hosts, count_ranks(each)
+    per_worker, keys = spec.resources.per_worker, (*PER_WORKER, "hosts")
+    hosts, ranks = per_worker.hosts, count_ranks(per_worker)
     if spec.trainer is None and not any(stage.trainer for stage in spec.then):
         fix = (
             f"Set {spec.verb}.trainer: fsdp, or remove hosts." if spec.verb in MULTI_PROCESS_VERBS else "Remove hosts."
@@ -189,7 +189,7 @@ def _validate_multi_host(spec: Spec) -> Iterator[Violation]:
             fix = "Set command.workers to the number of nodes, and remove hosts."
         yield reject(keys, f"is {hosts}, but each worker is a single process. {fix}")
     elif ranks % hosts:
-        resource, fits = "gpu" if each.gpu else "cpu", hosts * max(1, ranks // hosts)
+        resource, fits = "gpu" if per_worker.gpu else "cpu", hosts * max(1, ranks // hosts)
         why = f"is {hosts}, but the {ranks} processes of a worker cannot be split equally among that many hosts. "
         yield reject(keys, f"{why}Use {resource}: {fits} or {resource}: {fits + hosts}.", (*PER_WORKER, resource))
     if spec.resources.placement == "strict_pack":

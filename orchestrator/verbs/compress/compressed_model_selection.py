@@ -111,15 +111,15 @@ class Compression:
         state, free_slots = self.state, sum(idle.free.values())
         if not state.entries:
             return [self._add_entry("init", {"given": START}, {"source": True})] if free_slots else []
-        works: list[Work] = []
-        while state.pending and len(works) < free_slots:
+        items: list[Work] = []
+        while state.pending and len(items) < free_slots:
             number = state.pending.pop(0)
             if (evaluation := state.entries[number].evaluation) is not None and not state.entries[number].failure:
-                works.extend(self._make_work(number, request) for request in evaluation.take_requests())
-        while state.samples and len(state.entries) <= len(self.settings.candidates) and len(works) < free_slots:
+                items.extend(self._make_work(number, request) for request in evaluation.take_requests())
+        while state.samples and len(state.entries) <= len(self.settings.candidates) and len(items) < free_slots:
             params = {**self.settings.shared, "methods": self.settings.candidates[len(state.entries) - 1]}
-            works.append(self._add_entry("compress_model", {"weights": self.source.weights}, params))
-        return works
+            items.append(self._add_entry("compress_model", {"weights": self.source.weights}, params))
+        return items
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
         rows: list[Row] = []
@@ -164,7 +164,7 @@ class Compression:
 
     def compute_loss(self, entry: Entry, split: str = "validation") -> float:
         """Return how much worse than the source an entry is; NaN if it has no finite metric."""
-        source, value = (each.metrics.get(f"{split}_{self.settings.metric}", nan) for each in (self.source, entry))
+        source, value = (item.metrics.get(f"{split}_{self.settings.metric}", nan) for item in (self.source, entry))
         loss = source - value if self.settings.mode == "max" else value - source
         return loss if isfinite(loss) else nan
 
@@ -200,7 +200,7 @@ class Compression:
         self._begin_evaluation(number, "validation")
 
     def _require_candidate(self, failed: Entry, traceback: str) -> None:
-        if sum(bool(each.failure) for each in self.state.entries) == len(self.settings.candidates):
+        if sum(bool(item.failure) for item in self.state.entries) == len(self.settings.candidates):
             raise RunFailed(f"every candidate failed, the last with: {failed.failure}", traceback=traceback)
 
     def _begin_evaluation(self, number: int, split: str) -> None:
@@ -220,7 +220,7 @@ class Compression:
             rows, entry.failure = (), error.reason
             self._require_candidate(entry, error.traceback)
         if entry.failure:
-            if not entry.evaluation.in_flight:  # its other parts have returned
+            if not entry.evaluation.in_flight:  # no other part of the evaluation is still running
                 entry.evaluation, entry.file, entry.weights = None, NONE, NONE
                 yield from self._settle(number)
             return

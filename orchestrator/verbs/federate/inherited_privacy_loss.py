@@ -82,7 +82,7 @@ def _trace(source: str, spec: Spec, visited: frozenset[Path]) -> PrivacyRecord:
     from ripieno.orchestrator.models.model_reference_resolution import find_models  # imports torch
 
     is_private = spec.federate is not None and bool(spec.federate.privacy or spec.federate.local.privacy)
-    if source.startswith("hf:") or (source.startswith("models:") and not is_private):  # not worth a request
+    if source.startswith("hf:") or (source.startswith("models:") and not is_private):  # skip the network request
         return PrivacyRecord.unknown(source)
     state = Path(spec.state)
     try:

@@ -34,18 +34,18 @@ def report_client_privacy(spec: Spec) -> Pairs:
     return [("privacy", f"{epsilon}, for each client after {rounds}{_describe_uncounted(ledger)}")]
 
 
-def report_sample_privacy_bound(spec: Spec, each: int) -> Pairs:
-    """Report an upper bound on the sample-level privacy loss of a client with `each` samples."""
+def report_sample_privacy_bound(spec: Spec, per_client: int) -> Pairs:
+    """Report an upper bound on the sample-level privacy loss of a client with `per_client` samples."""
     federate = spec.federate
     if federate is None or federate.local.privacy is None:
         return []
     ledger = load_prior_record(spec).samples
     before = list_events(ledger)
-    epsilon = _format_epsilon(federate.local.privacy, *federate.steps(each), before)
+    epsilon = _format_epsilon(federate.local.privacy, *federate.steps(per_client), before)
     whole = (
         f"all {federate.rounds} rounds" + (" and in the earlier runs" if before else "") + _describe_uncounted(ledger)
     )
-    return [(SAMPLES, f"at most {epsilon}, for a client with {each:,} samples that takes part in {whole}")]
+    return [(SAMPLES, f"at most {epsilon}, for a client with {per_client:,} samples that takes part in {whole}")]
 
 
 def collect_sample_privacy_events(spec: Spec, step_counts: PrivateStepCounts) -> Sequence[PrivacyEvent]:

@@ -236,10 +236,10 @@ def _validate_together(federate: Federate) -> Iterator[Violation]:
         )
         yield reject(keys, why, ("federate", "clients"))
     if rule.rule.is_buffered or rule.rule.control:
-        ones = [name for name, other in RULES.items() if not (other.is_buffered or other.control)]
+        supported = [name for name, other in RULES.items() if not (other.is_buffered or other.control)]
         why = (
             f"{text} {rule.name} handles each client separately. Remove federate.together, or set "
-            f"federate.aggregation to one of {', '.join(ones)}."
+            f"federate.aggregation to one of {', '.join(supported)}."
         )
         yield reject(keys, why, ("federate", "aggregation"))
     elif (

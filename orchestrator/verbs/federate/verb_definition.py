@@ -159,11 +159,11 @@ def _plan(spec: Spec, local: LocalTask) -> Pairs:
     if federate.has_real_sites:
         return [("data", "each site's own"), *pairs, *report_sample_privacy_bound(spec, EXAMPLE_SITE_SAMPLES)]
     samples = local.samples(Split.TRAIN)
-    each = federate.count_client_samples(samples)
+    per_client = federate.count_client_samples(samples)
     return [
-        ("data", f"{samples:,} samples, about {each:,} per client"),
+        ("data", f"{samples:,} samples, about {per_client:,} per client"),
         *pairs,
-        *report_sample_privacy_bound(spec, each),
+        *report_sample_privacy_bound(spec, per_client),
     ]
 
 
@@ -249,18 +249,18 @@ def _write_results(finished: FinishedRun) -> Results:
     assert isinstance(finished.strategy, Federation | BufferedFederation | SecureFederation)
     partition = finished.strategy.partition
     rows: Sequence[tuple[str, str]] = write_federation(finished, finished.values.get(partition) if partition else {})
-    from_where = build_start_lineage(finished, _get_section(finished.spec).start)
+    lineage = build_start_lineage(finished, _get_section(finished.spec).start)
     sums = collect_sample_privacy_events(finished.spec, finished.strategy.state.versions.private_steps)
     if sums:
         save_privacy_events(sums, finished.files.results)
     private = [*report_client_privacy(finished.spec), *report_sample_privacy(finished.spec, sums)]
     rows = [*write_client_metrics(finished.strategy.state.versions, finished.files.results), *rows]
     rows = [*rows, *private, *finished.strategy.excluded.rows(), *finished.strategy.state.traffic.rows()]
-    tags = {**from_where.tags, **{f"ripieno.{name}": text for name, text in private}}
+    tags = {**lineage.tags, **{f"ripieno.{name}": text for name, text in private}}
     return Results(
         tags=tags,
         rows=rows,
-        parents=from_where.parents,
+        parents=lineage.parents,
         partition_tags=_make_partition_tags(_get_section(finished.spec)),
     )
 

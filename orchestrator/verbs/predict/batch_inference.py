@@ -36,8 +36,8 @@ class State(Struct):
     next_id: int = 0
     weights: Ref = NONE
     samples: int = 0
-    fingerprint: float | None = None  # of the data when the run began
-    requested: int = 0  # samples
+    fingerprint: float | None = None  # fingerprint of the data at the start of the run
+    requested: int = 0  # samples requested so far
     done: int = 0  # samples
     to_retry: list[int] = []
     failures: dict[int, int] = {}
@@ -66,18 +66,18 @@ class Prediction:
             request = WorkRequest("load_predictor", {"given": START}, self._source, Place(), Counts.REQUIRED)
             state.next_id = 1
             return [request.to_work(0, 0, self._model)]
-        works: list[Work] = []
+        items: list[Work] = []
         free = sum(idle.free.values())
-        while len(works) < free and (state.to_retry or state.requested < state.samples):
+        while len(items) < free and (state.to_retry or state.requested < state.samples):
             if state.to_retry:
                 start = state.to_retry.pop()
             else:
                 start, state.requested = state.requested, state.requested + self._part_size
             params = {**self._source, "start": start, "count": self._count_samples(start)}
             request = WorkRequest("predict_rows", {"weights": state.weights}, params, Place(), Counts.QUORUM, Late.KEEP)
-            works.append(request.to_work(state.next_id, 1, self._model, irreplaceable=True))
+            items.append(request.to_work(state.next_id, 1, self._model, irreplaceable=True))
             state.next_id += 1
-        return works
+        return items
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
         state, rows = self.state, []

@@ -142,7 +142,7 @@ def _write_results(finished: FinishedRun) -> Results:
     return write_results(finished, autohas, early_note if autohas.updates < autohas.settings.updates else "")
 
 
-def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, about_updates: str) -> Results:
+def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, updates_note: str) -> Results:
     """Write the tables and plots of either variant, and return its summary."""
     from ripieno.orchestrator.verbs.search.results.autohas_policy_report import (  # imports matplotlib
         compute_rank_agreement,
@@ -185,7 +185,7 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, abou
     summary = [
         (
             "policy",
-            f"{autohas.updates} updates{about_updates}, which cost as much as {autohas.cost_steps:,.0f} training steps",
+            f"{autohas.updates} updates{updates_note}, which cost as much as {autohas.cost_steps:,.0f} training steps",
         ),
         (
             "chosen",

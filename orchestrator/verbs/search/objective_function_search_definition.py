@@ -49,7 +49,7 @@ PICKLE = "objective"
 
 
 def _build_strategy(spec: Spec) -> ObjectiveTrials:
-    search, each = get_search_section(spec), spec.resources.per_worker
+    search, per_worker = get_search_section(spec), spec.resources.per_worker
     share = search.trial_resources
     settings = ObjectiveSearchSettings(
         search.metric,
@@ -58,12 +58,12 @@ def _build_strategy(spec: Spec) -> ObjectiveTrials:
         search.max_step,
         inputs={PICKLE: Ref(GIVEN + PICKLE)} if search.pickled else {},
         per_worker=search.trials_per_worker,
-        resources=TrialResources(share.cpu, share.gpu, each.cpu, each.gpu) if share else None,
+        resources=TrialResources(share.cpu, share.gpu, per_worker.cpu, per_worker.gpu) if share else None,
         timeout_s=spec.times.hard_deadline_s,
         budget_s=search.budget_s or inf,
         budget_steps=search.budget_steps or inf,
         budget_gpu_s=search.budget_gpu_s or inf,
-        gpus=each.gpu,
+        gpus=per_worker.gpu,
         patience=search.patience or 0,
         may_fail=inf if search.max_failed_trials is None else search.max_failed_trials,
     )

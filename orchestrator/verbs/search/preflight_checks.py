@@ -60,7 +60,7 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
         return
     space = apply_constraints(spec, space)
     warn_of_unknown_choices(space)
-    places: dict[str, Keys] = {
+    locations: dict[str, Keys] = {
         parameter.name: (*SPACE, *keys) for keys, parameter in reversed([*walk_parameters(space)])
     }
     message: set[str] = set()
@@ -77,7 +77,7 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
         checked.add(text)
         if why := find_optimizer_error(settings):
             name = find_invalid_option(settings, why)
-            keys = places.get(f"optimizer.{name}", ("search", "optimizer", name))
+            keys = locations.get(f"optimizer.{name}", ("search", "optimizer", name))
             if why not in message:
                 yield Violation((keys, ("search", "optimizer")), f"{format_keys(keys)}: {why}")
             message.add(why)
@@ -158,8 +158,8 @@ def check_search_models(task: Task, training: TrialSettings, space: Space) -> It
     """
     from ripieno.trainers.tasks.task_loading import require_model_arguments
 
-    keys: list[Keys] = [("search", "space", *place) for place, _ in walk_parameters(space)]
-    searched = {str(place[-1]).split(".")[1] for place in keys if str(place[-1]).startswith("model.")}
+    keys: list[Keys] = [("search", "space", *path) for path, _ in walk_parameters(space)]
+    searched = {str(path[-1]).split(".")[1] for path in keys if str(path[-1]).startswith("model.")}
     try:
         require_model_arguments(task, {*strip_freeze_patterns(training.model), *searched})
     except (Exception, SystemExit):  # already reported

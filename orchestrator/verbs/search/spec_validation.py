@@ -181,19 +181,19 @@ def _validate_start(search: Search, space: Space) -> Iterator[Violation]:
             "search.method to asha."
         )
         yield reject(("search", "start"), why, ("search", "method"))
-    for place, parameter in walk_parameters(space):
+    for path, parameter in walk_parameters(space):
         if parameter.name.startswith("model."):
             why = (
                 f"cannot be searched, because all trials start from one model. Remove {parameter.name} from "
                 "search.space, or remove search.start."
             )
-            yield reject((*SPACE, *place), why, ("search", "start"))
+            yield reject((*SPACE, *path), why, ("search", "start"))
 
 
 def _validate_names(space: Space) -> Iterator[Violation]:
     """Reject unknown parameter names and invalid values in the space."""
-    for place, parameter in walk_parameters(space):
-        keys, name, domain = (*SPACE, *place), parameter.name, parameter.domain
+    for path, parameter in walk_parameters(space):
+        keys, name, domain = (*SPACE, *path), parameter.name, parameter.domain
         if not is_parameter_name(name):
             suggestion = did_you_mean(name, PLAIN)
             yield reject(keys, f"is not a searchable parameter{suggestion} Allowed: {ALLOWED}.")
@@ -216,8 +216,8 @@ def is_valid_value(name: str, value: object) -> bool:
 
 def _validate_pbt(search: Search, quantile: float, space: Space) -> Iterator[Violation]:
     """Validate population-based training, which copies weights and optimizer state between members."""
-    for place, parameter in walk_parameters(space):
-        keys, why = (*SPACE, *place), ""
+    for path, parameter in walk_parameters(space):
+        keys, why = (*SPACE, *path), ""
         if parameter.name.startswith("model."):
             why = "cannot be searched by pbt, which copies weights between trials and so needs one architecture"
         elif parameter.name.startswith("optimizer.") and not _is_numeric(parameter):

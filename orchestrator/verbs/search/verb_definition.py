@@ -123,17 +123,17 @@ def _write_results(finished: FinishedRun) -> Results:
     kept = write_trials(finished, trials.table, rows, chosen.trial)
     history = [TrialRecord(trial.config, trial.score) for _, trial in sorted(trials.table.trials.items())]
     write_importance(compute_importances(build_scope(finished.spec).space, history), finished.files.results)
-    from_where = build_start_lineage(finished, get_search_section(finished.spec).start)
+    lineage = build_start_lineage(finished, get_search_section(finished.spec).start)
     tags = {
         "ripieno.chosen_trial": str(chosen.trial),
         "ripieno.chosen": json.dumps(chosen.config),
-        **from_where.tags,
+        **lineage.tags,
     }
     return Results(
         children=kept.children,
         tags=tags,
         rows=[*_summarize_trials(trials, rows), *kept.rows],
-        parents=from_where.parents,
+        parents=lineage.parents,
     )
 
 
@@ -142,8 +142,8 @@ def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow]) -> Pairs:
     statuses: dict[str, int] = {}
     for row in rows:
         statuses[row.status] = statuses.get(row.status, 0) + 1
-    spent, whole = sum(row.epochs for row in rows), trials.settings.epochs
-    confirming = whole * len(trials.confirmation.runs)
+    spent, full_epochs = sum(row.epochs for row in rows), trials.settings.epochs
+    confirming = full_epochs * len(trials.confirmation.runs)
     counts = ", ".join(f"{count} {status}" for status, count in sorted(statuses.items()))
     found = len(trials.candidates)
     note = f" the {found} usable configurations" if 0 < found < trials.settings.top else ""
@@ -162,7 +162,7 @@ def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow]) -> Pairs:
         *(("failed trials" if not n else "", cause) for n, cause in enumerate(trials.table.causes())),
         (
             "training",
-            f"{format_progress(spent, whole * len(rows), 'epochs')} that full trials would take{confirmation}",
+            f"{format_progress(spent, full_epochs * len(rows), 'epochs')} that full trials would take{confirmation}",
         ),
         ("chosen", f"trial {chosen.trial}, {plan.metric} {plan.to_metric(chosen.score):.4g}{confirmed}"),
         ("", format_config(chosen.config)),

@@ -174,9 +174,9 @@ def _describe(spec: Spec) -> Pairs:
         )
         pairs.append(("per step", f"{batches}{growth}"))
     if train.trainer is not None:
-        each = spec.resources.per_worker
-        hosts_note = f" on {each.hosts} hosts" if each.hosts > 1 else ""
-        pairs.append(("trainer", f"{train.trainer.name}, {count_ranks(each)} processes per worker{hosts_note}"))
+        per_worker = spec.resources.per_worker
+        hosts_note = f" on {per_worker.hosts} hosts" if per_worker.hosts > 1 else ""
+        pairs.append(("trainer", f"{train.trainer.name}, {count_ranks(per_worker)} processes per worker{hosts_note}"))
     if train.local_steps > 1:
         overlap_note = "; overlapped with the exchange" if train.overlap else ""
         pairs.append(("local steps", f"{train.local_steps}, then {train.outer}{overlap_note}"))
@@ -273,12 +273,12 @@ def _write_results(finished: FinishedRun) -> Results:
 
     strategy, train = finished.strategy, _get_section(finished.spec)
     assert isinstance(strategy, SyncTraining)
-    stopped, from_where = (
+    stopped, lineage = (
         _summarize_early_stopping(strategy),
         build_start_lineage(finished, f"run:{train.continues}" if train.continues else train.start),
     )
     rows = [*_summarize_steps(train, strategy), *stopped.rows, *_summarize_exchange(train, strategy)]
-    return replace(stopped, rows=rows, tags={**stopped.tags, **from_where.tags}, parents=from_where.parents)
+    return replace(stopped, rows=rows, tags={**stopped.tags, **lineage.tags}, parents=lineage.parents)
 
 
 def _summarize_steps(train: Train, strategy: SyncTraining) -> Pairs:

@@ -120,23 +120,23 @@ def test_a_missing_cluster_is_reported_immediately(address: str) -> None:
 
 def test_a_member_that_keeps_dying_is_restarted_with_backoff_up_to_a_limit() -> None:
     restarts = RestartPolicy()
-    pauses_s = [restarts.record_death(lived_s=1.0) for _ in range(RESTARTS)]
+    pauses_s = [restarts.record_death(uptime_s=1.0) for _ in range(RESTARTS)]
     assert all(pauses_s)
     assert pauses_s == sorted(pauses_s, key=lambda pause_s: pause_s or 0.0)
-    assert restarts.record_death(lived_s=1.0) is None
+    assert restarts.record_death(uptime_s=1.0) is None
 
 
 def test_unlimited_restarts_have_a_bounded_backoff() -> None:
     restarts = RestartPolicy(limit=inf)
-    pauses_s = [restarts.record_death(lived_s=1.0) for _ in range(10 * RESTARTS)]
+    pauses_s = [restarts.record_death(uptime_s=1.0) for _ in range(10 * RESTARTS)]
     assert pauses_s[RESTARTS - 1 :] == [max(filter(None, pauses_s))] * (9 * RESTARTS + 1)
 
 
 def test_a_long_lived_member_resets_its_backoff() -> None:
     restarts = RestartPolicy()
-    first = restarts.record_death(lived_s=1.0)
+    first = restarts.record_death(uptime_s=1.0)
     for _ in range(3 * RESTARTS):
-        assert restarts.record_death(lived_s=HEALTHY_S) == first
+        assert restarts.record_death(uptime_s=HEALTHY_S) == first
 
 
 @pytest.mark.parametrize(

@@ -77,15 +77,15 @@ def compute_column_layout(name: str, chunks: Sequence[Any], addresses: Sequence[
     shape = tuple(size for size in sizes if size)
     if has_nulls or len(shape) < len(sizes) or (ragged and dtype == np.bool_):
         return Layout("irregular")
-    at = _to_file_offsets([_get_address(array, dtype) for array in values], addresses, bits=dtype == np.bool_)
+    offsets = _to_file_offsets([_get_address(array, dtype) for array in values], addresses, bits=dtype == np.bool_)
     if not ragged:
-        return Layout("numbers", dtype, shape, at)
+        return Layout("numbers", dtype, shape, offsets)
     lists = [_unwrap_extension(chunk) for chunk in chunks]
-    whole = [array.values for array in lists]  # offsets are relative to the unsliced array
+    children = [array.values for array in lists]  # offsets are relative to the unsliced array
     for _ in shape:
-        whole = [array.flatten() for array in whole]
-    at = _to_file_offsets([_get_address(array, dtype) for array in whole], addresses)
-    return Layout("list", dtype, shape, at, *_locate_offsets(lists, addresses))
+        children = [array.flatten() for array in children]
+    offsets = _to_file_offsets([_get_address(array, dtype) for array in children], addresses)
+    return Layout("list", dtype, shape, offsets, *_locate_offsets(lists, addresses))
 
 
 def _unwrap_extension(array: Any) -> Any:
@@ -117,8 +117,8 @@ def _make_bytes_layout(
     kind: Literal["text", "binary", "image"], chunks: Sequence[Any], addresses: Sequence[int]
 ) -> Layout:
     contents = [chunk.buffers()[2] for chunk in chunks]  # None where all are empty
-    at = _to_file_offsets([0 if content is None else content.address for content in contents], addresses)
-    return Layout(kind, None, (), at, *_locate_offsets(chunks, addresses))
+    offsets = _to_file_offsets([0 if content is None else content.address for content in contents], addresses)
+    return Layout(kind, None, (), offsets, *_locate_offsets(chunks, addresses))
 
 
 def _locate_offsets(chunks: Sequence[Any], addresses: Sequence[int]) -> tuple[Array, np.dtype[Any]]:

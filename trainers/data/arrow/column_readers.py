@@ -18,7 +18,7 @@ from ripieno.trainers.errors import DataInvalid
 
 Array: TypeAlias = np.ndarray[Any, Any]
 
-CONVERSIONS = {"1": "L", "CMYK": "RGB", "YCbCr": "RGB"}  # their channels would be mistaken for those of another mode
+CONVERSIONS = {"1": "L", "CMYK": "RGB", "YCbCr": "RGB"}  # these modes' channels are ambiguous in an array
 
 
 class Column(Protocol):
@@ -49,15 +49,15 @@ class Bytes:
 
     def take(self, chunk: Array, row: Array) -> Array:
         """Copy the rows into a new uint8 [B · width] array."""
-        at = self.base[chunk] + row * self.width
+        offsets = self.base[chunk] + row * self.width
         if len(self.windows) == 1:
-            gathered: Array = self.windows[0][at]
+            gathered: Array = self.windows[0][offsets]
             return gathered.view(np.uint8)
-        gathered = np.empty(len(at), f"V{self.width}")
+        gathered = np.empty(len(offsets), f"V{self.width}")
         files = self.file[chunk]
         for number in np.unique(files):
             in_file = files == number
-            gathered[in_file] = self.windows[number][at[in_file]]
+            gathered[in_file] = self.windows[number][offsets[in_file]]
         return gathered.view(np.uint8)
 
 
@@ -126,7 +126,7 @@ class ObjectColumn:
 
     def take(self, chunk: Array, row: Array) -> list[Any]:
         try:
-            return [self.chunks[number][at].as_py() for number, at in zip(chunk.tolist(), row.tolist(), strict=True)]
+            return [self.chunks[number][i].as_py() for number, i in zip(chunk.tolist(), row.tolist(), strict=True)]
         except (OverflowError, ValueError) as error:  # such as a date after the year 9999
             problem = f"column {self.name!r} has a value that Python cannot represent ({error}). Store it as a number"
             raise DataInvalid(self.where, problem) from error

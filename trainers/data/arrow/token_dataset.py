@@ -67,14 +67,14 @@ class Tokens(Dataset[Any]):
         Raises:
             IndexError: An index is out of range.
         """
-        numbers = indices.tolist()
-        if numbers and not 0 <= min(numbers) <= max(numbers) < len(self):
+        starts = indices.tolist()
+        if starts and not 0 <= min(starts) <= max(starts) < len(self):
             raise IndexError(
                 f"an index is out of range for {len(self):,} token windows: the batch's smallest index is "
-                f"{min(numbers)} and its largest is {max(numbers)}"
+                f"{min(starts)} and its largest is {max(starts)}"
             )
-        rows = np.empty((len(numbers), self._window + 1), np.int64)
-        for row, number in zip(rows, numbers, strict=True):
+        rows = np.empty((len(starts), self._window + 1), np.int64)
+        for row, number in zip(rows, starts, strict=True):
             self._read(number * self._window, row)
         text = torch.from_numpy(rows)
         return text[:, :-1], text[:, 1:]
@@ -82,11 +82,11 @@ class Tokens(Dataset[Any]):
     def _read(self, start: int, row: Array) -> None:
         """Fill `row` with tokens, starting at global position `start`."""
         number, done = int(self._ends.searchsorted(start, "right")), 0
-        at = start - int(self._ends[number]) + len(self._parts[number])
+        offset = start - int(self._ends[number]) + len(self._parts[number])
         while done < len(row):
-            piece = self._parts[number][at : at + len(row) - done]
+            piece = self._parts[number][offset : offset + len(row) - done]
             row[done : done + len(piece)] = piece
-            done, number, at = done + len(piece), number + 1, 0
+            done, number, offset = done + len(piece), number + 1, 0
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), self._arguments  # another process maps the files itself
@@ -100,5 +100,5 @@ def _flatten_tokens(column: Any, file: str, name: str) -> Array:
         raise DataInvalid(
             file, f"column {name!r} is {column.type}, but must be integers or lists of them, without nulls"
         )
-    numbers: Array = values.to_numpy(zero_copy_only=True)
-    return numbers
+    array: Array = values.to_numpy(zero_copy_only=True)
+    return array

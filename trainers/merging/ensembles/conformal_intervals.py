@@ -64,6 +64,6 @@ def minimize_pinball_loss(predicted: MemberPredictions) -> Tensor:
 
 def _compute_offset(errors: Tensor, level: float) -> Tensor:
     """Return the conformal offset of a quantile from its residuals [n]."""
-    place = (len(errors) + 1) * level
-    rank = floor(place + ROUNDING) if level < 0.5 else ceil(place - ROUNDING)
+    position = (len(errors) + 1) * level
+    rank = floor(position + ROUNDING) if level < 0.5 else ceil(position - ROUNDING)
     return errors.sort().values[rank - 1]

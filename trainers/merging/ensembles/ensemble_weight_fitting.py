@@ -58,8 +58,8 @@ def fit_greedy_weights(predicted: MemberPredictions) -> Tensor:
     marks = [crc32(member.numpy().tobytes()) for member in predicted.members]
     weights = torch.zeros(len(marks), dtype=torch.float64)
     for bag in range(BAGS):
-        drawn = sorted(range(len(marks)), key=lambda member: (Random(f"{marks[member]} {bag}").random(), member))
-        members = sorted(drawn[: len(marks) // 2 + 1])
+        shuffled = sorted(range(len(marks)), key=lambda member: (Random(f"{marks[member]} {bag}").random(), member))
+        members = sorted(shuffled[: len(marks) // 2 + 1])
         weights[members] += select(parts[members], loss)
     return weights / BAGS
 
@@ -76,11 +76,11 @@ def select(parts: Tensor, loss: Loss, rounds: int = ROUNDS) -> Tensor:
     best, best_loss = counts, inf
     for size in range(1, rounds + 1):
         losses: Sequence[float] = loss((parts + total) / size).tolist()
-        taken = losses.index(min(losses))
-        counts[taken] += 1
-        total += parts[taken]
-        if losses[taken] < best_loss:
-            best, best_loss = counts / size, losses[taken]
+        pick = losses.index(min(losses))
+        counts[pick] += 1
+        total += parts[pick]
+        if losses[pick] < best_loss:
+            best, best_loss = counts / size, losses[pick]
     return best
 
 
@@ -117,13 +117,13 @@ def _fit_classification(predicted: MemberPredictions) -> Tensor:
 
     count, samples, classes = predicted.members.shape
     parts = torch.cat((predicted.members.clamp_min(MIN_PROBABILITY).log(), torch.ones(1, samples, classes)))
-    held_to = torch.full((count + 1, classes), 1 / count, dtype=torch.float64)
-    held_to[-1] = 0
+    prior = torch.full((count + 1, classes), 1 / count, dtype=torch.float64)
+    prior[-1] = 0
 
     def loss_and_slopes(flat: np.ndarray) -> tuple[float, np.ndarray]:
         weights = torch.from_numpy(flat).view(count + 1, classes)
         log_probabilities = torch.einsum("msc,mc->sc", parts, weights).log_softmax(dim=1)
-        moved = weights - held_to
+        moved = weights - prior
         loss = PRIOR_STRENGTH * moved.square().sum() - (log_probabilities * predicted.targets).sum()
         slopes = 2 * PRIOR_STRENGTH * moved + torch.einsum(
             "msc,sc->mc", parts, log_probabilities.exp() - predicted.targets
@@ -134,7 +134,7 @@ def _fit_classification(predicted: MemberPredictions) -> Tensor:
     lower_bounds[-1] = -np.inf
     found = minimize(
         loss_and_slopes,
-        held_to.flatten().numpy(),
+        prior.flatten().numpy(),
         jac=True,
         method="L-BFGS-B",
         bounds=Bounds(lower_bounds.flatten(), np.inf),
@@ -164,11 +164,11 @@ def _fit_quantiles(predicted: MemberPredictions) -> Tensor:
     levels = [
         replace(
             predicted,
-            members=predicted.members[..., [place]],
-            targets=predicted.targets[:, [place]],
+            members=predicted.members[..., [index]],
+            targets=predicted.targets[:, [index]],
             quantiles=(level,),
         )
-        for place, level in enumerate(predicted.quantiles)
+        for index, level in enumerate(predicted.quantiles)
     ]
     return torch.stack([torch.cat((minimize_pinball_loss(level), torch.zeros(1))) for level in levels], dim=1)
 

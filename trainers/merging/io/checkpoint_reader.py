@@ -131,7 +131,7 @@ class CompressedFile:
             self._model = CompressedModel(stored.tensor(COMPRESSED), str(self.files[0]))
         except DataInvalid as error:
             raise SourceInvalid(self.name, str(error)) from error
-        self.headers = {name: Header(one.shape, DTYPES[one.dtype]) for name, one in self._model.packed.items()}
+        self.headers = {name: Header(packed.shape, DTYPES[packed.dtype]) for name, packed in self._model.packed.items()}
 
     def tensor(self, name: str) -> Tensor:
         try:
@@ -151,11 +151,11 @@ class ModelFolder:
 
     def __init__(self, name: str, path: Path) -> None:
         self._name = name
-        places = _read_weight_map(name, path)
-        self._shards = {file: _open_weights_file(name, file) for file in dict.fromkeys(places.values())}
-        _require_complete(name, path, places, self._shards)
+        weight_map = _read_weight_map(name, path)
+        self._shards = {file: _open_weights_file(name, file) for file in dict.fromkeys(weight_map.values())}
+        _require_complete(name, path, weight_map, self._shards)
         now = _update_legacy_name if (path / CONFIG_FILE).is_file() else str
-        self._place = {now(tensor): (self._shards[file], tensor) for tensor, file in places.items()}
+        self._place = {now(tensor): (self._shards[file], tensor) for tensor, file in weight_map.items()}
         self._headers = {
             now(tensor): header for shard in self._shards.values() for tensor, header in shard.headers.items()
         }
@@ -194,8 +194,8 @@ def open_source(name: str, path: Path, base: Source | None = None) -> Source:
     try:
         if (path / RESIDUAL).is_file():
             settings = _read_settings(name, path / RESIDUAL, Settings)
-            own = (path / settings.base).resolve()
-            base = open_source(str(own), own) if base is None or own.exists() else base
+            base_path = (path / settings.base).resolve()
+            base = open_source(str(base_path), base_path) if base is None or base_path.exists() else base
             return Residual(name, base, SafetensorsFile(name, path / CHANGES), settings)
         if (path / SIGNATURE).is_file():
             if base is None:
@@ -236,7 +236,7 @@ def read_model_config(folder: Path) -> dict[str, Any]:
 
 def _open_adapter(name: str, folder: Path, base: Source) -> Source:
     """Stream plain LoRA. If the base is a transformers model, let peft apply anything else."""
-    files = [folder / f"adapter_model{ending}" for ending in (".safetensors", ".bin")]
+    files = [folder / f"adapter_model{suffix}" for suffix in (".safetensors", ".bin")]
     settings = _read_settings(name, folder / ADAPTER_SETTINGS, dict[str, Any])
     adapter = _open_weights_file(name, next((file for file in files if file.exists()), files[0]))
     config = read_model_config(base.files[0].parent) if isinstance(base, ModelFolder) else {}
@@ -250,7 +250,7 @@ def _open_adapter(name: str, folder: Path, base: Source) -> Source:
     else:
         # Only the model class knows whether another tensor is tied to an embedding that the adapter changes.
         vocabulary = (config.get("text_config") or config).get("vocab_size")
-        changes_embedding = any(base.headers[one].shape[:1] == (vocabulary,) for one in streamed.changed)
+        changes_embedding = any(base.headers[key].shape[:1] == (vocabulary,) for key in streamed.changed)
         if "model_type" not in config or config.get("tie_word_embeddings") is False or not changes_embedding:
             return streamed
     return PeftSource(base, adapter, settings, partial(ModelFolder, name))
@@ -263,17 +263,17 @@ def _read_settings(name: str, file: Path, form: Any = Any) -> Any:
         raise SourceInvalid(name, f"{file} cannot be read ({error})") from error
 
 
-def _starts_with(path: Path, beginning: bytes) -> bool:
+def _starts_with(path: Path, prefix: bytes) -> bool:
     """Return whether a file starts with these bytes. Read errors are reported later, when it is opened."""
     try:
         with _open_regular_file(path) as stream:
-            return stream.read(len(beginning)) == beginning
+            return stream.read(len(prefix)) == prefix
     except (OSError, ValueError):
         return False
 
 
 def _update_legacy_name(tensor: str) -> str:
-    former = next((ending for ending in LEGACY_SUFFIXES if tensor.endswith(ending)), None)
+    former = next((suffix for suffix in LEGACY_SUFFIXES if tensor.endswith(suffix)), None)
     return tensor if former is None else tensor.removesuffix(former) + LEGACY_SUFFIXES[former]
 
 
@@ -291,16 +291,16 @@ def _map_tensor(stream: IO[bytes], header: Header, start: int) -> Tensor:
         return torch.empty(header.shape, dtype=header.dtype)
     page = start // mmap.ALLOCATIONGRANULARITY * mmap.ALLOCATIONGRANULARITY
     pages = mmap.mmap(stream.fileno(), start - page + size, access=mmap.ACCESS_COPY, offset=page)
-    whole = torch.frombuffer(pages, dtype=torch.uint8, offset=start - page)
-    aligned = whole if start % header.dtype.itemsize == 0 else whole.clone()
+    mapped = torch.frombuffer(pages, dtype=torch.uint8, offset=start - page)
+    aligned = mapped if start % header.dtype.itemsize == 0 else mapped.clone()
     return aligned.view(header.dtype).view(header.shape)
 
 
 def _locate_tensors(stream: IO[bytes]) -> Mapping[str, TensorLocation]:
     """Return the position of each tensor. Tensors fill the file without gaps. Raises ValueDamaged."""
     size = os.fstat(stream.fileno()).st_size
-    whole = memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ) if size else b"")
-    headers = get_headers(decode(whole))  # the tensors are views, so no data is read
+    mapped = memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ) if size else b"")
+    headers = get_headers(decode(mapped))  # the tensors are views, so no data is read
     sizes = [header.like().nbytes for header in headers.values()]
     starts = accumulate(sizes, initial=size - sum(sizes))
     return {name: TensorLocation(header, start) for (name, header), start in zip(headers.items(), starts, strict=False)}
@@ -309,8 +309,8 @@ def _locate_tensors(stream: IO[bytes]) -> Mapping[str, TensorLocation]:
 def _describe_format(path: Path, error: ValueDamaged) -> str:
     """Describe a file that is not valid safetensors."""
     with path.open("rb") as stream:
-        beginning = stream.read(32)
-    known = (description for start, description in OTHER_FORMATS.items() if beginning.startswith(start))
+        head = stream.read(32)
+    known = (description for start, description in OTHER_FORMATS.items() if head.startswith(start))
     return next(known, f"not a safetensors file, or is corrupt; save or download it again ({error.problem})")
 
 
@@ -325,11 +325,11 @@ def _read_weight_map(name: str, folder: Path) -> Mapping[str, Path]:
     if not index.exists():
         if adapter := next(folder.glob("adapter_*"), None):
             raise SourceInvalid(name, f"{folder} contains an adapter ({adapter.name}), not a model; {ADAPTER_HINT}")
-        none = f"contains no {INDEX}, {SINGLE} or {PICKLED}; convert other formats first"
-        raise SourceInvalid(name, f"{folder} {none}")
+        no_weights = f"contains no {INDEX}, {SINGLE} or {PICKLED}; convert other formats first"
+        raise SourceInvalid(name, f"{folder} {no_weights}")
     try:
-        places = json.loads(index.read_bytes())["weight_map"]
-        files = {str(tensor): folder / Path(str(file)).name for tensor, file in places.items()}
+        weight_map = json.loads(index.read_bytes())["weight_map"]
+        files = {str(tensor): folder / Path(str(file)).name for tensor, file in weight_map.items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise SourceInvalid(name, f"{index} is not a valid shard index ({error!r})") from error
     if not files:
@@ -339,26 +339,26 @@ def _read_weight_map(name: str, folder: Path) -> Mapping[str, Path]:
     return files
 
 
-def _require_complete(name: str, folder: Path, places: Mapping[str, Path], shards: Mapping[Path, Source]) -> None:
+def _require_complete(name: str, folder: Path, weight_map: Mapping[str, Path], shards: Mapping[Path, Source]) -> None:
     """Raise SourceInvalid unless the index matches the shards' contents and covers every numbered shard."""
-    for tensor, file in places.items():
+    for tensor, file in weight_map.items():
         if tensor not in shards[file].headers:
             raise SourceInvalid(
                 name, f"{INDEX} lists tensor {tensor!r} in {file.name}, which does not contain it; {DOWNLOAD_HINT}"
             )
     for file, shard in shards.items():
         for tensor in shard.headers:
-            if places.get(tensor) != file:
+            if weight_map.get(tensor) != file:
                 raise SourceInvalid(
                     name,
                     f"{file.name} contains tensor {tensor!r}, which {INDEX} does not assign to that file; "
                     f"{DOWNLOAD_HINT}",
                 )
-    named = {file.name for file in shards}
-    matches = [match for match in map(SHARD.fullmatch, named) if match]
+    file_names = {file.name for file in shards}
+    matches = [match for match in map(SHARD.fullmatch, file_names) if match]
     for stem, count, ending in {match.group("stem", "count", "ending") for match in matches}:
         peers = (f"{stem}-{number:0{len(count)}}-of-{count}{ending}" for number in range(1, int(count) + 1))
-        if missing := next((peer for peer in peers if peer not in named), None):
+        if missing := next((peer for peer in peers if peer not in file_names), None):
             raise SourceInvalid(
                 name, f"{INDEX} does not mention {missing}, one of {int(count)} shards; {DOWNLOAD_HINT}"
             )

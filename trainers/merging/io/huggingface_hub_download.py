@@ -51,8 +51,8 @@ def download_model(source: str, name: str) -> Path:
     class DelayedProgressBar(tqdm):
         """A progress bar that appears only after one second."""
 
-        def __init__(self, *given: Any, **named: Any) -> None:
-            super().__init__(*given, **{"delay": 1, **named})  # type: ignore[no-untyped-call]
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            super().__init__(*args, **{"delay": 1, **kwargs})  # type: ignore[no-untyped-call]
 
     options: dict[str, Any] = {
         "revision": found["revision"],

@@ -138,7 +138,7 @@ class AdapterSource:
     def _find_in_base(self, name: str, shape: tuple[int, ...]) -> str:
         """Return the base's name for a tensor. Checkpoints such as GPT-2's omit the leading `transformer.`."""
         headers = self.base.headers
-        found = next((one for one in (name, name.partition(".")[2]) if one in headers and one.count(".")), name)
+        found = next((key for key in (name, name.partition(".")[2]) if key in headers and key.count(".")), name)
         if found not in headers or headers[found].shape != shape:
             problem = f"has shape {list(headers[found].shape)}" if found in headers else "is missing"
             problem = f"tensor {name!r} of shape {list(shape)} {problem} in {self.base.name!r}"

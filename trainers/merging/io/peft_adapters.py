@@ -47,7 +47,7 @@ class PeftSource:
         self, base: Source, adapter: Source, settings: Mapping[str, Any], open_folder: Callable[[Path], Source]
     ) -> None:
         self.base, self.name, self.files = base, adapter.name, (*adapter.files, *base.files)
-        named = [*list_special_settings(settings)] or [
+        causes = [*list_special_settings(settings)] or [
             f"{field}: {settings[field]}"
             for field in ("task_type", "target_modules", "modules_to_save")
             if settings.get(field)
@@ -59,10 +59,10 @@ class PeftSource:
             self._names = _match_names(base.headers, self._merged.headers, prefix, ties)
         except ImportError as error:
             problem = f"needs peft and transformers ({error}): pip install peft"
-            raise SourceInvalid(self.name, f"the adapter ({', '.join(named)}) {problem}") from error
+            raise SourceInvalid(self.name, f"the adapter ({', '.join(causes)}) {problem}") from error
         except Exception as error:  # peft and transformers raise many types
             problem = " ".join(str(error).split())[:500].rstrip(".")
-            raise SourceInvalid(self.name, f"the adapter ({', '.join(named)}) cannot be merged: {problem}") from error
+            raise SourceInvalid(self.name, f"the adapter ({', '.join(causes)}) cannot be merged: {problem}") from error
 
     @property
     def headers(self) -> Mapping[str, Header]:
@@ -81,8 +81,8 @@ def _match_names(
     names: dict[str, str] = {}
     for name, header in merged.items():
         aliases = next((group for group in ties if name in group), [name])
-        spellings = (one for alias in aliases for one in (alias, alias.removeprefix(prefix), prefix + alias))
-        found = [one for one in spellings if one in base and base[one].shape == header.shape]
+        spellings = (key for alias in aliases for key in (alias, alias.removeprefix(prefix), prefix + alias))
+        found = [key for key in spellings if key in base and base[key].shape == header.shape]
         if not found:
             raise ValueError(f"the base has no tensor {name!r} of shape {list(header.shape)}; {MANUAL_FIX}")
         names |= dict.fromkeys(found, name)

@@ -52,13 +52,13 @@ def write_signature(model: Source, base: Source, folder: Path, layers: Sequence[
     """
     signature = dict[str, Tensor]()
     for name in _select_tensors(model, layers):
-        own, base_tensor = model.tensor(name), base.tensor(name)
-        if same_bits(own, base_tensor):
+        tuned, base_tensor = model.tensor(name), base.tensor(name)
+        if same_bits(tuned, base_tensor):
             continue
-        for source, tensor in ((model, own), (base, base_tensor)):
+        for source, tensor in ((model, tuned), (base, base_tensor)):
             if not is_finite(tensor):
                 raise SourceNonFinite(source.name, name, count_non_finite(tensor), tensor.numel())
-        signature[name] = round_to_dtype(_project_out(own.double() - base_tensor, base_tensor.double()), own.dtype)
+        signature[name] = round_to_dtype(_project_out(tuned.double() - base_tensor, base_tensor.double()), tuned.dtype)
     if not signature:
         raise SourceInvalid(
             model.name,

@@ -181,7 +181,7 @@ def merge_to_folder(
         needed = plan.result_bytes - sum((staging / file).stat().st_size for file in shard_log.completed)
         if (free := shutil.disk_usage(staging).free) < needed:
             raise DiskTooSmall(str(folder), needed, free)
-        records = (read_privacy_record(one.files) or PrivacyRecord.unknown(one.name) for one in plan.models)
+        records = (read_privacy_record(model.files) or PrivacyRecord.unknown(model.name) for model in plan.models)
         writer = ShardWriter(staging, shard_log, shard_bytes, seen, PrivacyRecord.combine(records).to_metadata())
         manifest = _write_staged(staging, writer, plan, folder)
         shard_log.close()
@@ -338,8 +338,8 @@ class ShardLog:
 def _hash_plan(plan: Plan) -> str:
     """Hash the method, options and file identities of a merge. Return "" if a source is in memory."""
     files = [[(str(file), *FileDigest(file).identity) for file in model.files] for model in plan.models]
-    own = {name: dict(options) for name, options in plan.own.items()}
-    identity = json.dumps([plan.method.name, dict(plan.options), own, files, [*plan.result]], default=str)
+    options_by_name = {name: dict(options) for name, options in plan.own.items()}
+    identity = json.dumps([plan.method.name, dict(plan.options), options_by_name, files, [*plan.result]], default=str)
     return sha256(identity.encode()).hexdigest() if all(files) else ""
 
 
@@ -352,7 +352,7 @@ def _read_completed(file: Path, merge: str) -> Mapping[str, CompletedShard]:
     with suppress(ValueError):  # the last line may be truncated
         for line in lines if first == merge else ():
             name, digest, tensors = json.loads(line)
-            shards[name] = CompletedShard(digest, {one: TensorOrigin(origin) for one, origin in tensors.items()})
+            shards[name] = CompletedShard(digest, {key: TensorOrigin(origin) for key, origin in tensors.items()})
     return {name: shard for name, shard in shards.items() if _hash_file(file.with_name(name)) == shard.sha256}
 
 

@@ -71,12 +71,12 @@ class Residual:
         return round_to_dtype(change.view(base_tensor.shape).double().add_(base_tensor), base_tensor.dtype)
 
 
-def compress_xor(own: Tensor, base: Tensor) -> Tensor:
+def compress_xor(tensor: Tensor, base: Tensor) -> Tensor:
     """Compress the XOR of two tensors by byte planes. For small differences the high planes are nearly all zero."""
     import pyarrow as pa  # imported late: takes 0.1 s
 
-    differing = np.bitwise_xor(np.frombuffer(view_bytes(own), np.uint8), np.frombuffer(view_bytes(base), np.uint8))
-    planes = differing.reshape(-1, own.element_size()).T.tobytes()
+    differing = np.bitwise_xor(np.frombuffer(view_bytes(tensor), np.uint8), np.frombuffer(view_bytes(base), np.uint8))
+    planes = differing.reshape(-1, tensor.element_size()).T.tobytes()
     return torch.frombuffer(bytearray(pa.compress(planes, codec=CODEC, asbytes=True)), dtype=torch.uint8)
 
 
@@ -85,5 +85,5 @@ def _decompress_xor(stored: Tensor, base: Tensor) -> Tensor:
 
     planes = pa.decompress(bytes(view_bytes(stored)), decompressed_size=base.nbytes, codec=CODEC, asbytes=True)
     differing = np.frombuffer(planes, np.uint8).reshape(base.element_size(), -1).T.reshape(-1)
-    own = np.bitwise_xor(differing, np.frombuffer(view_bytes(base), np.uint8))
-    return torch.from_numpy(own).view(base.dtype).view(base.shape)
+    tensor = np.bitwise_xor(differing, np.frombuffer(view_bytes(base), np.uint8))
+    return torch.from_numpy(tensor).view(base.dtype).view(base.shape)

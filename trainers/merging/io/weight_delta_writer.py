@@ -172,12 +172,12 @@ def _pack_low_rank(
     """Return the tensors to store, and the fraction of the matrix differences' squared norm that they keep."""
     factored, length2 = dict[str, LowRankFactors](), 0.0
     for name in names:
-        own, base_tensor = model.tensor(name), base.tensor(name)
-        if own.dim() > 1 and own.is_floating_point():
-            for source, tensor in ((model, own), (base, base_tensor)):
+        tuned, base_tensor = model.tensor(name), base.tensor(name)
+        if tuned.dim() > 1 and tuned.is_floating_point():
+            for source, tensor in ((model, tuned), (base, base_tensor)):
                 if not is_finite(tensor):
                     raise SourceNonFinite(source.name, name, count_non_finite(tensor), tensor.numel())
-            change = (own.float() - base_tensor.float()).flatten(1)
+            change = (tuned.float() - base_tensor.float()).flatten(1)
             length2 += float(change.square().sum())
             factored[name] = _factorize(change)
     stored = _pack_lossless(model, base, [name for name in names if name not in factored])
@@ -197,8 +197,8 @@ def _pack_low_rank(
 def _locate_base(base: Source, folder: Path) -> str:
     """Return the path of the base's file or folder, as recorded in the residual."""
     file = base.files[0].resolve()
-    place = file.parent if len(base.files) > 1 or (file.parent / CONFIG_FILE).is_file() else file
-    return f"../{place.name}" if place.parent == folder.resolve().parent else str(place)
+    path = file.parent if len(base.files) > 1 or (file.parent / CONFIG_FILE).is_file() else file
+    return f"../{path.name}" if path.parent == folder.resolve().parent else str(path)
 
 
 def _factorize(change: Tensor) -> LowRankFactors:
@@ -216,5 +216,5 @@ def _allocate_ranks(factored: Sequence[LowRankFactors], free_bytes: int) -> Sequ
     owners = torch.cat([torch.full((len(factors.gains),), number) for number, factors in enumerate(factored)])
     costs = torch.tensor([factors.cost_bytes for factors in factored])[owners]
     order = (torch.cat([factors.gains for factors in factored]) / costs).argsort(descending=True, stable=True)
-    taken = order[costs[order].cumsum(dim=0) <= free_bytes]
-    return torch.bincount(owners[taken], minlength=len(factored)).tolist()
+    selected = order[costs[order].cumsum(dim=0) <= free_bytes]
+    return torch.bincount(owners[selected], minlength=len(factored)).tolist()

@@ -154,9 +154,9 @@ class Method(NamedTuple):
     shared: Options = NONE
 
 
-def _sparse(keep: str, *, elect: bool, normalize: bool = False, rescale: bool = False, **more: float) -> Method:
+def _sparse(keep: str, *, elect: bool, normalize: bool = False, rescale: bool = False, **extra: float) -> Method:
     shared = {"normalize": normalize, "rescale": rescale, "lambda": 1.0}
-    return Method(task_vectors, {"keep": keep, "elect": elect}, {"weight": None, "density": 1.0, **more}, shared)
+    return Method(task_vectors, {"keep": keep, "elect": elect}, {"weight": None, "density": 1.0, **extra}, shared)
 
 
 SUPPORTED: Mapping[str, Method] = {
@@ -206,15 +206,15 @@ def resolve_options(
         ValueError: A parameter is missing or invalid.
     """
 
-    def resolve(name: str, default: Any, places: Sequence[Parameters], key: str) -> Any:
-        values = (_evaluate(name, (place or {}).get(name), key, depth) for place in places)
-        if (value := next((one for one in values if one is not None), default)) is None:
+    def resolve(name: str, default: Any, levels: Sequence[Parameters], key: str) -> Any:
+        values = (_evaluate(name, (scope or {}).get(name), key, depth) for scope in levels)
+        if (value := next((item for item in values if item is not None), default)) is None:
             raise ValueError(f"parameter {name!r} has no value for {key}")
         return value
 
     options = dict(method.fixed)
     for name, default in method.per_model.items():
-        values = [resolve(name, default, [one.parameters, *scopes], key) for one, key in inputs]
+        values = [resolve(name, default, [item.parameters, *scopes], key) for item, key in inputs]
         options[OUR_NAMES.get(name, name)] = values
     for name, default in method.shared.items():
         options[OUR_NAMES.get(name, name)] = resolve(name, default, scopes, tensor)
@@ -223,7 +223,7 @@ def resolve_options(
         fix = "change a model's `weight`" if is_slerp else "set normalize: false"
         raise ValueError(
             f"the models' merge coefficients (`weight`) for tensor {tensor} are "
-            f"{', '.join(f'{one:g}' for one in weights)} and sum to 0; {fix}"
+            f"{', '.join(f'{weight:g}' for weight in weights)} and sum to 0; {fix}"
         )
     for density, epsilon in zip(options.get("density", ()), options.get("epsilon", ()), strict=False):
         if 0 < density < 1 and not epsilon < min(density, 1 - density):
@@ -238,12 +238,12 @@ def _evaluate(name: str, setting: Any, tensor: str, depth: float) -> Any:
     if setting is None or setting == []:
         return None
     settings = setting if isinstance(setting, list) else [setting]
-    if all(isinstance(one, Mapping) for one in settings):
-        if invalid := next((one for one in settings if one.keys() - {"filter"} != {"value"}), None):
+    if all(isinstance(item, Mapping) for item in settings):
+        if invalid := next((item for item in settings if item.keys() - {"filter"} != {"value"}), None):
             raise ValueError(f"parameter {name!r} has the entry {invalid}, but needs {{filter: …, value: …}}")
-        matching = (one for one in settings if (one.get("filter") or "*") == "*" or str(one["filter"]) in tensor)
-        return next((_evaluate(name, one["value"], tensor, depth) for one in matching), None)
-    values = [_convert(name, one, tensor) for one in settings]
+        matching = (item for item in settings if (item.get("filter") or "*") == "*" or str(item["filter"]) in tensor)
+        return next((_evaluate(name, item["value"], tensor, depth) for item in matching), None)
+    values = [_convert(name, item, tensor) for item in settings]
     position = depth * (len(values) - 1)
     low, high = values[int(position)], values[min(int(position) + 1, len(values) - 1)]
     return low if name in BOOLEANS else low + position % 1 * (high - low)

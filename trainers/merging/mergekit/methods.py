@@ -42,7 +42,7 @@ def linear(
 ) -> Tensor:
     """Compute Σ wᵢ·θᵢ, divided by Σ wᵢ if `normalize`."""
     total = sum(weight) if normalize else 1.0
-    return combine_linearly(sources, [one / total for one in weight])
+    return combine_linearly(sources, [w / total for w in weight])
 
 
 @merge_method("slerp", source=slerp.source, fewest=2, most=2, whole=1)
@@ -94,7 +94,7 @@ def iterated_karcher(
 @merge_method("nearswap", source="mergekit", needs_base=True, most=1, scratch=8)
 def nearswap(base: Tensor, sources: Sequence[Tensor], *, t: float = 0.0) -> Tensor:
     """Move each element of the base toward the model's by at most `t`."""
-    start, end = (one.to(torch.promote_types(base.dtype, torch.float32)) for one in (base, sources[0]))
+    start, end = (tensor.to(torch.promote_types(base.dtype, torch.float32)) for tensor in (base, sources[0]))
     return start.lerp(end, (t / (end - start).abs_().clamp_(min=1e-6)).clamp_(0, 1))
 
 
@@ -104,8 +104,8 @@ def arcee_fusion(base: Tensor, sources: Sequence[Tensor]) -> Tensor:
 
     An element's importance is its change times the KL divergence between the softmaxes of its row in both models.
     """
-    start, end = (one.to(torch.promote_types(base.dtype, torch.float32)) for one in (base, sources[0]))
-    p, q = (one.softmax(-1).add_(EPSILON) for one in (end, start))
+    start, end = (tensor.to(torch.promote_types(base.dtype, torch.float32)) for tensor in (base, sources[0]))
+    p, q = (tensor.softmax(-1).add_(EPSILON) for tensor in (end, start))
     importance = (end - start).abs_() * (p * (p / q).log_()).sum(-1, keepdim=True)
     flat = importance.reshape(-1)
     low, median, high = (flat.kthvalue(1 + (len(flat) - 1) * quarter // 4).values for quarter in (1, 2, 3))
@@ -153,7 +153,7 @@ def task_vectors(
     if keep != "all":
         ratios = compute_l1_ratios(base, sources, chunks) if rescale else [1.0] * len(sources)
         amounts = counts if keep == "middle" else density
-        factors = [one * ratio if amount else 0.0 for one, ratio, amount in zip(weight, ratios, amounts, strict=True)]
+        factors = [w * ratio if amount else 0.0 for w, ratio, amount in zip(weight, ratios, amounts, strict=True)]
     weighted = scale_models(chunks, factors, get_delta_dtype(base.dtype))
     if elect:
         return merge_by_sign_election(base, weighted, strength, weight if normalize else (), tie_sign=1)

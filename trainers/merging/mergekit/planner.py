@@ -102,10 +102,10 @@ def _check_config(config: Config, note: Callable[[str], None]) -> Iterator[str]:
         yield "specify either models or slices" if config.models else "the configuration lists no models"
     if config.tokenizer and config.tokenizer_source:
         yield "specify either tokenizer or tokenizer_source"
-    if any(one.layer_range for one in config.models or ()):
+    if any(source.layer_range for source in config.models or ()):
         yield "layer_range is allowed only in `slices[].sources`, not in `models`"
-    for ranges in ([one.layer_range for one in part.sources] for part in slices):
-        if None in ranges or len({one[1] - one[0] for one in ranges if one}) > 1:
+    for ranges in ([source.layer_range for source in part.sources] for part in slices):
+        if None in ranges or len({span[1] - span[0] for span in ranges if span}) > 1:
             yield f"the sources of a slice need a layer_range of equal length, but have {ranges}"
     if name not in SUPPORTED:
         yield f"merge_method {name!r} is not supported{suggest_name(name, tuple(SUPPORTED))}"
@@ -113,8 +113,8 @@ def _check_config(config: Config, note: Callable[[str], None]) -> Iterator[str]:
     method = SUPPORTED[name]
     if method.method.needs_base and not (config.base_model or (slices and all(part.base_model for part in slices))):
         yield f"{name} needs a base_model"
-    inputs = [*(config.models or ()), *(one for part in slices for one in part.sources)]
-    scopes = [(one.parameters, True) for one in inputs] + [(one.parameters, False) for one in slices]
+    inputs = [*(config.models or ()), *(source for part in slices for source in part.sources)]
+    scopes = [(source.parameters, True) for source in inputs] + [(source.parameters, False) for source in slices]
     known = {key for other in SUPPORTED.values() for key in (*other.per_model, *other.shared)}
     notes: dict[str, None] = {}
     for parameters, is_per_model in [*scopes, (config.parameters, False)]:
@@ -145,7 +145,7 @@ def _build_plan(config: Config, threads: int) -> Plan:
 
     base_name = str(config.base_model or slices[0].sources[0].model)
     base = _open_model(base_name, None)
-    names = dict.fromkeys(str(one.model) for part in slices for one in part.sources)
+    names = dict.fromkeys(str(source.model) for part in slices for source in part.sources)
     models = {name: base if name == base_name else _open_model(name, base) for name in names}
     models = {base_name: base, **models} if config.base_model else models
     folders = {name: _find_folder(model) for name, model in models.items()}
@@ -155,7 +155,7 @@ def _build_plan(config: Config, threads: int) -> Plan:
     placements = [_place_tensors(slices, slot, models) for slot in range(len(slices[0].sources))]
     options = {}
     for name, place in placements[first].items():
-        named = [(one, place.rename(name, one)) for one in place.part.sources[first:]]
+        named = [(source, place.rename(name, source)) for source in place.part.sources[first:]]
         options[name] = resolve_options(method, named, [place.part.parameters, config.parameters], name, place.depth)
     dtype = getattr(torch, config.dtype) if config.dtype else None
     inputs = [_build_input(slot, places, models, tokenizer, dtype) for slot, places in enumerate(placements)]
@@ -185,7 +185,7 @@ def _unify_names(models: Mapping[str, Source], folders: Mapping[str, Path]) -> d
         names = {}
         for name in model.headers:
             spellings = (name, name.partition(".")[2], *(f"{prefix}.{name}" for prefix in sorted(prefixes)))
-            names[next((one for one in spellings if one in reference), name)] = name
+            names[next((key for key in spellings if key in reference), name)] = name
         embeddings = [name for name in model.headers if EMBEDDING.fullmatch(name)]
         if needs_head and is_tied[key] and len(embeddings) == 1:
             names.setdefault(HEAD, embeddings[0])
@@ -203,10 +203,10 @@ def _unify_names(models: Mapping[str, Source], folders: Mapping[str, Path]) -> d
 def _order_sources(part: Slice, config: Config, method: Method) -> Slice:
     """Put a slice's base first. A base that is not listed is added to `models`, and wherever the method needs one."""
     base = str(part.base_model or config.base_model or "")
-    listed = [one for one in part.sources if str(one.model) == base][:1]
+    listed = [source for source in part.sources if str(source.model) == base][:1]
     if not listed and base and (config.models or method.method.needs_base):
         listed = [Input(base, layer_range=part.sources[0].layer_range)]
-    others = [one for one in part.sources if not any(one is other for other in listed)]
+    others = [source for source in part.sources if not any(source is other for other in listed)]
     return Slice([*listed, *others], parameters=part.parameters)
 
 
@@ -267,7 +267,7 @@ def _build_input(
     """Build one input of the merge. Without `dtype`, each tensor gets the widest dtype of its versions."""
     headers, loaders, used = {}, {}, {}
     for name, place in places.items():
-        versions = [(str(one.model), place.rename(name, one)) for one in place.part.sources]
+        versions = [(str(source.model), place.rename(name, source)) for source in place.part.sources]
         dtypes = [header.dtype for model, key in versions if (header := models[model].headers.get(key))]
         model, key = versions[slot]
         header, loaders[name] = tokenizer.align(model, key, [other for other, _ in versions])
@@ -285,7 +285,7 @@ def _write_configs(
     original = read_model_config(folder)
     updated: dict[str, Any] = json.loads(json.dumps(original))
     tokenizer.write(folder, updated)
-    if has_head and any(read_model_config(_find_folder(one)).get("tie_word_embeddings") is False for one in models):
+    if has_head and any(read_model_config(_find_folder(model)).get("tie_word_embeddings") is False for model in models):
         updated["tie_word_embeddings"] = False
     if dtype := config.out_dtype or config.dtype:
         updated |= dict.fromkeys([key for key in ("dtype", "torch_dtype") if key in updated] or ["dtype"], dtype)

@@ -77,7 +77,7 @@ class OutputTokenizer:
     def _build(self, folders: Mapping[str, Path]) -> None:
         configs = {name: read_model_config(folder) for name, folder in folders.items()}
         self._sizes: dict[str, Any] = {
-            name: (one.get("text_config") or one).get("vocab_size") for name, one in configs.items()
+            name: (config.get("text_config") or config).get("vocab_size") for name, config in configs.items()
         }
         if unknown := next((name for name, size in self._sizes.items() if not isinstance(size, int)), None):
             raise ValueError(
@@ -87,8 +87,8 @@ class OutputTokenizer:
         fallback = folders[self._base] if _has_vocabulary(folders[self._base]) else self._donor
         loaded = {name: _load(folder if _has_vocabulary(folder) else fallback) for name, folder in folders.items()}
         self._vocabularies: dict[str, dict[str, int]] = {
-            name: {token: index for token, index in one.get_vocab().items() if index < self._sizes[name]}
-            for name, one in loaded.items()
+            name: {token: index for token, index in tokenizer.get_vocab().items() if index < self._sizes[name]}
+            for name, tokenizer in loaded.items()
         }
         self._tokenizer = _load(self._donor)
         for name, vocabulary in self._vocabularies.items() if self._settings.source == "union" else ():
@@ -132,7 +132,7 @@ class OutputTokenizer:
         result[list(rows)] = tensors[model][list(rows.values())]
         for token in (self._output.keys() - self._vocabularies[model].keys()) | forced:
             found = [(peer, self._vocabularies[peer][token]) for peer in peers if token in self._vocabularies[peer]]
-            base_entries = [one for one in found if self._has_base and one[0] == self._base]
+            base_entries = [entry for entry in found if self._has_base and entry[0] == self._base]
             vectors = [
                 tensors[peer][row] for peer, row in self._donors.get(token, base_entries or found) if peer in tensors
             ]
@@ -145,7 +145,7 @@ class OutputTokenizer:
         if self._is_requested:
             for name in TOKENIZER_FILES:
                 (folder / name).unlink(missing_ok=True)
-            for name in (GENERATION,) if self.aligns else (GENERATION, *TOKENIZER_FILES):  # it names the end tokens
+            for name in (GENERATION,) if self.aligns else (GENERATION, *TOKENIZER_FILES):  # GENERATION has the EOS ids
                 if (self._donor / name).is_file():
                     shutil.copyfile(self._donor / name, folder / name)
         if self.aligns:
@@ -157,7 +157,7 @@ class OutputTokenizer:
                 if key.endswith("_token_id") and type(ids) is int:
                     text[key] = moved.get(ids)
                 elif key.endswith("_token_id") and isinstance(ids, list):
-                    text[key] = [moved[one] for one in ids if moved.get(one) is not None] or None
+                    text[key] = [moved[old] for old in ids if moved.get(old) is not None] or None
         if self._template:
             (folder / TEMPLATE).write_text(self._template, encoding="utf-8")
             if "chat_template" in (settings := _read_settings(folder)):
@@ -198,7 +198,7 @@ def _read_template(folder: Path) -> str:
         return (folder / TEMPLATE).read_text(encoding="utf-8").strip()
     template = _read_settings(folder).get("chat_template")
     if isinstance(template, list):  # several named templates
-        template = next((one.get("template") for one in template if one.get("name") == "default"), None)
+        template = next((entry.get("template") for entry in template if entry.get("name") == "default"), None)
     return str(template or "").strip()
 
 

@@ -65,11 +65,11 @@ def iso_cts(
     if base.dim() != 2:
         return total.mul_(alpha / len(sources)).add_(base)
     rank, count = min(base.shape), len(sources)
-    each = round((rank - int(rank * common)) / count)
-    shared = truncate_svd(total, max(1, rank - each * count))
+    per_task = round((rank - int(rank * common)) / count)
+    shared = truncate_svd(total, max(1, rank - per_task * count))
     parts = [shared]
-    if each:
-        rests = (delta - shared.left @ (shared.left.T @ delta) for delta in compute_deltas(base, sources))
-        parts = [*(truncate_svd(rest, each) for rest in rests), shared]
+    if per_task:
+        residuals = (delta - shared.left @ (shared.left.T @ delta) for delta in compute_deltas(base, sources))
+        parts = [*(truncate_svd(rest, per_task) for rest in residuals), shared]
     left, sizes, right = concat_orthogonalized(parts)
     return (left @ right.T).mul_(alpha * float(sizes.mean()) if len(sizes) else 0.0).add_(base)

@@ -50,6 +50,6 @@ def _iter_row_steps(base: Tensor, sources: Sequence[Tensor]) -> Iterator[Tensor]
     for rows, *others in zip(*(matrix.split(step) for matrix in (base, *sources)), strict=True):
         changes = torch.stack([other.double() - rows.double() for other in others])
         directions = normalize(changes, dim=2)
-        both = directions.sum(0).square().sum(1) - directions.square().sum((0, 2))
-        steps = changes.mean(0) * _compute_ratio(both / (count * (count - 1)), count).unsqueeze(1)
+        cross_terms = directions.sum(0).square().sum(1) - directions.square().sum((0, 2))
+        steps = changes.mean(0) * _compute_ratio(cross_terms / (count * (count - 1)), count).unsqueeze(1)
         yield from steps.flatten().split(CHUNK)

@@ -40,12 +40,12 @@ def slerp(base: Tensor | None, sources: Sequence[Tensor], *, t: Annotated[float,
     Source: Shoemake 1985, doi:10.1145/325334.325242; per tensor and with mergekit's threshold.
     """
     first, second = sources
-    near, far = _compute_coefficients(compute_gram(None, sources), t)
-    if far == 0:
+    first_weight, second_weight = _compute_coefficients(compute_gram(None, sources), t)
+    if second_weight == 0:
         return first.clone()
-    if near == 0:
+    if first_weight == 0:
         return second.clone()
-    return combine_linearly(sources, [near, far])
+    return combine_linearly(sources, [first_weight, second_weight])
 
 
 @merge_method("nuslerp", source="doi:10.1145/325334.325242", needs_base=True, fewest=2, most=2, whole=1)

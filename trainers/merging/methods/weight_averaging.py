@@ -38,7 +38,7 @@ def linear(base: Tensor | None, sources: Sequence[Tensor], *, weight: Weight | B
     Source: Wortsman et al. 2022, arXiv:2203.05482. The name is mergekit's.
     """
     weights = weight if isinstance(weight, tuple) else (weight,) * len(sources)
-    return combine_linearly(sources, [one / sum(weights) for one in weights])
+    return combine_linearly(sources, [w / sum(weights) for w in weights])
 
 
 @merge_method("lawa", source="arXiv:2209.14981", whole=1)

@@ -34,9 +34,9 @@ def wudi(base: Tensor, sources: Sequence[Tensor], *, alpha: Strength = 1.0) -> T
     for delta in compute_deltas(base, sources):
         size = float(delta.square().sum())
         if size:
-            own = (delta.T @ delta).div_(size)
-            inputs += own
-            target += delta @ own
+            gram = (delta.T @ delta).div_(size)
+            inputs += gram
+            target += delta @ gram
     pull = RIDGE * float(inputs.trace()) / max(1, len(inputs))
     if not pull:
         return base.clone()

@@ -61,7 +61,7 @@ def run_local_updates(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
         vectorized and has no convolutions.
     """
     request = msgspec.convert(params, LocalUpdatesParams)
-    model, given = context.model(request.model), inputs["weights"][PARAMETERS]
+    model, initial = context.model(request.model), inputs["weights"][PARAMETERS]
     model.load(inputs["weights"])
     samples = context.clients(request.partition)
     data = [
@@ -71,18 +71,18 @@ def run_local_updates(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
     plan = TrainingPlan(request.epochs, request.optimizer, request.proximal)
     train = _train_vectorized if should_vmap(model, context) else _train_sequentially
     trained = train(model, inputs["weights"], data, plan, context)
-    shape, dtype = ((len(given),), torch.float64) if request.summed else ((len(data), len(given)), given.dtype)
+    shape, dtype = ((len(initial),), torch.float64) if request.summed else ((len(data), len(initial)), initial.dtype)
     answer = context.room({PARAMETERS: torch.empty(shape, dtype=dtype, device="meta")})
     into = answer[PARAMETERS].fill_(-0.0) if request.summed else answer[PARAMETERS]
     metrics: dict[str, float] = {}
-    for row, (one, weights) in enumerate(trained):
-        norm2 = squared_distance(weights, given)
-        found = compute_client_metrics(request.optimizer, one, len(data[row].indices), norm2)
+    for row, (result, weights) in enumerate(trained):
+        norm2 = squared_distance(weights, initial)
+        found = compute_client_metrics(request.optimizer, result, len(data[row].indices), norm2)
         metrics |= {f"{name}.{request.clients[row]}": metric for name, metric in found.items()}
         if not request.summed:
             into[row] = weights
-        elif one.weight and isfinite(found["loss"]) and isfinite(norm2):
-            add_to(into, weights, 1.0 if request.summed == "equal" else one.weight)
+        elif result.weight and isfinite(found["loss"]) and isfinite(norm2):
+            add_to(into, weights, 1.0 if request.summed == "equal" else result.weight)
     return {"sum" if request.summed else "updates": answer}, metrics
 
 
@@ -105,7 +105,7 @@ def _train_sequentially(
     example in `view`.
     """
 
-    def trained(client: SubsetLoader, *, channels_last: bool) -> TrainingResult:
+    def train(client: SubsetLoader, *, channels_last: bool) -> TrainingResult:
         model.load(weights)
         if channels_last:
             model.put_channels_last()
@@ -115,14 +115,14 @@ def _train_sequentially(
     channels_last = any(isinstance(layer, nn.Conv2d) for layer in model.module.modules())
     for client in clients:
         try:
-            one = trained(client, channels_last=channels_last)
+            result = train(client, channels_last=channels_last)
         except RuntimeError:
             if not channels_last:
                 raise
             channels_last = False
-            one = trained(client, channels_last=False)
+            result = train(client, channels_last=False)
         require_constant_buffers(model, weights)
-        yield one, model.weights()[PARAMETERS]
+        yield result, model.weights()[PARAMETERS]
 
 
 class MeanUpdate(msgspec.Struct, frozen=True):
@@ -157,9 +157,9 @@ def run_mean_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
     total = 0.0
     for work_id, client in enumerate(request.clients, start=request.first_id):
         simulated = {**request.local["simulated"], "number": client}
-        own = {**request.local, "client": str(client), "simulated": simulated, "model": request.model}
+        client_params = {**request.local, "client": str(client), "simulated": simulated, "model": request.model}
         try:
-            outputs, found = run_local_update(inputs, own, context.for_work(work_id))
+            outputs, found = run_local_update(inputs, client_params, context.for_work(work_id))
         except ClientTooSmall:
             found = {"weight": 0.0}
         except ClientDiverged:
@@ -171,7 +171,7 @@ def run_mean_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
                 dtypes[name] = tensor.dtype
                 _accumulate(sums, name, tensor, weight)
         metrics |= {f"{name}.{client}": value for name, value in found.items()}
-    mean = {name: one.div_(total).to(dtypes[name]) if one.is_floating_point() else one for name, one in sums.items()}
+    mean = {name: t.div_(total).to(dtypes[name]) if t.is_floating_point() else t for name, t in sums.items()}
     return {"mean": mean}, metrics
 
 

@@ -46,8 +46,8 @@ def evaluate_client(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
         split, samples = request.split, torch.arange(context.samples(request.split))
         problem = f"it has no {split} samples"
     else:
-        own = context.clients(request.simulated.partition)[request.simulated.number]
-        split, samples = Split.TRAIN, split_holdout(own, context.run_seed)[1]
+        indices = context.clients(request.simulated.partition)[request.simulated.number]
+        split, samples = Split.TRAIN, split_holdout(indices, context.run_seed)[1]
         problem = f"the client has fewer than {HOLDOUT_EVERY} samples, so none is held out for evaluation"
     if not len(samples):
         raise ClientTooSmall(request.client, problem)

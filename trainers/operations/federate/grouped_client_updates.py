@@ -45,30 +45,30 @@ def with_summed_updates(kind: Kind) -> Kind:
         sums, means = (_select_groups(inputs, prefix) for prefix in (SUM, MEAN))
         if not sums and not means:
             return kind(inputs, params, context)
-        counted, weights = msgspec.convert(params["updates"], list[UpdateInfo]), inputs["weights"]
-        counts = [one.samples if one.weight is None else one.weight for one in counted]
-        whole = sum(counts)
+        updates, weights = msgspec.convert(params["updates"], list[UpdateInfo]), inputs["weights"]
+        counts = [update.samples if update.weight is None else update.weight for update in updates]
+        summed = sum(counts)
         if sums:
             mean = {**select_mutable(weights), PARAMETERS: torch.empty_like(weights[PARAMETERS])}
-            weighted_sum([value[PARAMETERS] for value in sums.values()], [1 / whole] * len(sums), mean[PARAMETERS])
+            weighted_sum([value[PARAMETERS] for value in sums.values()], [1 / summed] * len(sums), mean[PARAMETERS])
         else:
             first_ids, totals = list(means), [0.0] * len(means)
-            for one, count in zip(counted, counts, strict=True):
-                totals[bisect_right(first_ids, one.id) - 1] += count
+            for u, count in zip(updates, counts, strict=True):
+                totals[bisect_right(first_ids, u.id) - 1] += count
             mean = average_models(list(means.values()), totals)
         norm = sqrt(squared_distance(mean[PARAMETERS], weights[PARAMETERS]))
         others = {name: value for name, value in inputs.items() if not name.startswith((SUM, MEAN))}
-        total = UpdateInfo(counted[0].id, "", sum(one.samples for one in counted), weight=whole, norm=norm)
+        total = UpdateInfo(updates[0].id, "", sum(update.samples for update in updates), weight=summed, norm=norm)
         outputs, metrics = kind(
             {**others, f"{UPDATE}{total.id}": mean},
             {**params, "updates": [msgspec.to_builtins(total)]},
             context,
         )
-        norms = [one.norm or 0.0 for one in counted]
-        coherence = _compute_coherence([count * own for count, own in zip(counts, norms, strict=True)], whole * norm)
+        norms = [update.norm or 0.0 for update in updates]
+        coherence = _compute_coherence([count * n for count, n in zip(counts, norms, strict=True)], summed * norm)
         extra = {} if coherence is None else {"coherence": coherence}
-        client_counts = {name: metrics[name] * len(counted) for name in ("counted", "dropped")}
-        return outputs, {**metrics, **client_counts, "sum_norm2": sum(own**2 for own in norms), **extra}
+        client_counts = {name: metrics[name] * len(updates) for name in ("counted", "dropped")}
+        return outputs, {**metrics, **client_counts, "sum_norm2": sum(length**2 for length in norms), **extra}
 
     return run
 

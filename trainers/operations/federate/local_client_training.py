@@ -222,7 +222,7 @@ def _train_client(
             "order(). Remove that method",
         )
 
-    def enough(steps: int) -> bool:
+    def should_stop(steps: int) -> bool:
         return steps == request.stop_after or context.interrupted()
 
     hooks = LoopHooks(model, context, {}, local=True)
@@ -232,10 +232,10 @@ def _train_client(
     try:
         with context.randomness():
             if request.privacy is None:
-                trained, private = train_epochs(model, context.task, data, plan, correction, enough), {}
+                trained, private = train_epochs(model, context.task, data, plan, correction, should_stop), {}
             else:
-                given = (model, context, data.indices, data.batch_size, plan, request.privacy)
-                trained, clipped = train_privately(*given, correction, enough)
+                args = (model, context, data.indices, data.batch_size, plan, request.privacy)
+                trained, clipped = train_privately(*args, correction, should_stop)
                 private = {CLIPPED: clipped}
     except (MemoryError, torch.OutOfMemoryError):
         raise

@@ -74,20 +74,20 @@ def run_masked_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
     """
     request = msgspec.convert(params, SecureParams)
     outputs, metrics = run_local_update({"weights": inputs["weights"]}, params, context)
-    numbers = _quantize_update(outputs["update"], inputs["weights"], metrics["weight"])
-    if float(numbers.abs().max()) * len(request.sites) >= 2.0**62:
+    quantized = _quantize_update(outputs["update"], inputs["weights"], metrics["weight"])
+    if float(quantized.abs().max()) * len(request.sites) >= 2.0**62:
         raise ClientTooSmall(
             request.client,
             "the site's update has values so large that the 64-bit sum of secure aggregation could overflow. Check "
             "whether its training diverged",
         )
-    place = request.sites.index(request.client)
+    index = request.sites.index(request.client)
     sealed = {
-        site: bytes(inputs[f"sealed.{request.sites.index(site)}"][BYTES][place].numpy())
+        site: bytes(inputs[f"sealed.{request.sites.index(site)}"][BYTES][index].numpy())
         for site in request.there
         if site != request.client
     }
-    masked = _get_party(request, context).mask(numbers.long(), sealed)
+    masked = _get_party(request, context).mask(quantized.long(), sealed)
     return {"masked": {NUMBERS: masked}}, {name: value for name, value in metrics.items() if name != "update_norm"}
 
 
@@ -125,7 +125,7 @@ def compute_secure_sum(inputs: Mapping[str, Tensors], params: Mapping[str, Json]
     The inputs are "weights" and, by site number, "keys.<n>", "masked.<n>" and "opened.<n>".
     """
     request = msgspec.convert(params, SecureSumParams)
-    number = {site: place for place, site in enumerate(request.sites)}
+    number = {site: index for index, site in enumerate(request.sites)}
     opened = {
         site: dict(zip(request.sites, _to_byte_rows(inputs[f"opened.{number[site]}"]), strict=True))
         for site in request.opened

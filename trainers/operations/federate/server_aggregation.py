@@ -97,7 +97,7 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     for name, value in inputs.items():
         if name == "weights" or name.startswith(("update.", "base.")):
             layout.require_fits(name, value)
-    sent = [_make_update(counted, inputs) for counted in sorted(request.updates, key=lambda counted: counted.id)]
+    sent = [_make_update(infos, inputs) for infos in sorted(request.updates, key=lambda info: info.id)]
     updates = [update for update in sent if _is_usable(update, rule)]
     server = {**inputs.get("server", {}), **inputs.get("step_state", {})}
     if not updates:
@@ -110,11 +110,11 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
             combined = rule.combine(Cohort(weights, updates, request.population, _select_rule_state(server)), proxy)
     if updates and (request.optimizer is not None or has_step_hooks(context.task)):
         combined = _take_server_step(request, weights, combined, server, context)
-    by_id = {counted.id: counted for counted in request.updates}
-    counted = [by_id[update.work_id] for update in updates]
+    by_id = {info.id: info for info in request.updates}
+    used = [by_id[update.work_id] for update in updates]
     metrics = {
-        **_compute_round_metrics(weights, combined, updates, [one.norm for one in counted]),
-        "samples": sum(one.samples for one in counted),
+        **_compute_round_metrics(weights, combined, updates, [info.norm for info in used]),
+        "samples": sum(info.samples for info in used),
         "dropped": float(len(sent) - len(updates)),
         **combined.metrics,
     }
@@ -172,17 +172,17 @@ def _clone_value(value: Tensors) -> Tensors:
     return {name: tensor.clone() for name, tensor in value.items()}
 
 
-def _make_update(counted: UpdateInfo, inputs: Mapping[str, Tensors]) -> Update:
+def _make_update(info: UpdateInfo, inputs: Mapping[str, Tensors]) -> Update:
     return Update(
-        work_id=counted.id,
-        client=counted.client,
-        weight=counted.samples if counted.weight is None else counted.weight,
-        weights=inputs[f"update.{counted.id}"],
-        base=inputs.get(f"base.{counted.id}", inputs["weights"]),
-        staleness=counted.staleness,
-        state=inputs.get(f"client.{counted.id}", {}),
-        state_before=inputs.get(f"before.{counted.id}", {}),
-        reach=counted.reach,
+        work_id=info.id,
+        client=info.client,
+        weight=info.samples if info.weight is None else info.weight,
+        weights=inputs[f"update.{info.id}"],
+        base=inputs.get(f"base.{info.id}", inputs["weights"]),
+        staleness=info.staleness,
+        state=inputs.get(f"client.{info.id}", {}),
+        state_before=inputs.get(f"before.{info.id}", {}),
+        reach=info.reach,
     )
 
 

@@ -41,9 +41,9 @@ def select_calibration_samples(context: Context, sources: int, samples: int, dat
     """
     if data == "all":
         return [context.order(0)[:samples]] * sources
-    own = context.clients(Natural(sources))
+    clients = context.clients(Natural(sources))
     seeds = (derive_seed(context.seed, "source", number) for number in range(sources))
-    return [context.shuffled(Split.TRAIN, own[number], seed)[:samples] for number, seed in enumerate(seeds)]
+    return [context.shuffled(Split.TRAIN, clients[number], seed)[:samples] for number, seed in enumerate(seeds)]
 
 
 def finalize_merge(
@@ -56,8 +56,8 @@ def finalize_merge(
         return weights
     model.load(weights)
     # skip a shorter last batch, which would get the same weight
-    whole = max(1, context.samples(Split.TRAIN) // BATCH_SIZE)
-    blocks = range(min(BATCHES, whole))
+    full_batches = max(1, context.samples(Split.TRAIN) // BATCH_SIZE)
+    blocks = range(min(BATCHES, full_batches))
     indices = (get_block(context.order(0), block, BATCH_SIZE) for block in blocks)
     with context.randomness():
         update_batch_norm(model.module, context.task, (context.batch(Split.TRAIN, block) for block in indices))

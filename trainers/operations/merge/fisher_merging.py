@@ -41,10 +41,10 @@ def run_fisher(inputs: Mapping[str, Tensors], params: Mapping[str, Json], contex
     sources = tuple(of_model(name, model.layout, inputs[name]) for name in names)
     samples = select_calibration_samples(context, request.sources, settings["samples"], settings["data"])
     information = [
-        _estimate_fisher(context, model, inputs[name], own) for name, own in zip(names, samples, strict=True)
+        _estimate_fisher(context, model, inputs[name], indices) for name, indices in zip(names, samples, strict=True)
     ]
     parts = zip(*map(model.layout.views, information), strict=True)
-    options = {piece.name: {"information": own} for piece, own in zip(model.layout.pieces, parts, strict=True)}
+    options = {piece.name: {"information": fisher} for piece, fisher in zip(model.layout.pieces, parts, strict=True)}
     kept = Kept()
     merge(Plan(fisher, fisher.options({}), sources, own=options), kept)
     return {"weights": finalize_merge(model, kept.tensors, sources, context)}, {}
@@ -72,8 +72,8 @@ def fisher(base: Tensor | None, sources: Sequence[Tensor], *, information: Seque
     Holds: equal Fᵢ give the mean; scaling all Fᵢ changes nothing.
     Source: Matena and Raffel 2022, arXiv:2111.09832, equation 5.
     """
-    weights = [own.double() for own in information] or [torch.ones((), dtype=torch.float64)] * len(sources)
+    weights = [fisher.double() for fisher in information] or [torch.ones((), dtype=torch.float64)] * len(sources)
     floor = FLOOR * float(torch.stack(weights).mean()) or 1.0
-    total = torch.stack([own + floor for own in weights]).sum(dim=0)
-    terms = (source.double() * (own + floor) for source, own in zip(sources, weights, strict=True))
+    total = torch.stack([fisher + floor for fisher in weights]).sum(dim=0)
+    terms = (source.double() * (fisher + floor) for source, fisher in zip(sources, weights, strict=True))
     return torch.stack(list(terms)).sum(dim=0) / total

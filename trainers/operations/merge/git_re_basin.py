@@ -63,6 +63,6 @@ def _average_sources(sources: list[InMemory]) -> Tensors:
     return kept.tensors
 
 
-def _compute_cosine(model: FlatModel, one: InMemory, other: InMemory) -> float:
-    flat = [model.layout.flatten_state(source.tensors)[PARAMETERS].double() for source in (one, other)]
+def _compute_cosine(model: FlatModel, first: InMemory, other: InMemory) -> float:
+    flat = [model.layout.flatten_state(source.tensors)[PARAMETERS].double() for source in (first, other)]
     return float(cosine_similarity(flat[0], flat[1], dim=0))

@@ -64,7 +64,7 @@ def run_atlas(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
         )
     buffers = {name: tensor.clone() for name, tensor in base.items() if name.startswith(BUFFER)}
     weights: Tensors = {**base, **buffers, PARAMETERS: combination.combine(learned.scalars)}
-    weights = mask_merge(model.layout, weights, [model.layout.to_untied_state(one) for one in sources], context.task)
+    weights = mask_merge(model.layout, weights, [model.layout.to_untied_state(s) for s in sources], context.task)
     return {"weights": weights}, {
         "loss_before": learned.before,
         "loss_after": learned.after,
@@ -154,6 +154,6 @@ class Atlas:
         return flat.split_with_sizes(self._sizes)
 
     def _zip_blocks(
-        self, coefficients: Sequence[float], one: Tensor, other: Tensor
+        self, coefficients: Sequence[float], first: Tensor, other: Tensor
     ) -> Sequence[tuple[float, Tensor, Tensor]]:
-        return list(zip(coefficients, self._split(one), self._split(other), strict=True))
+        return list(zip(coefficients, self._split(first), self._split(other), strict=True))

@@ -42,10 +42,10 @@ def run_regmean(inputs: Mapping[str, Tensors], params: Mapping[str, Json], conte
     sources, layers = _make_sources(request, model, inputs), _find_trainable_layers(model)
     samples = select_calibration_samples(context, request.sources, settings["samples"], settings["data"])
     grams = [
-        _compute_input_grams(context, model, inputs[source.name], layers, own)
-        for source, own in zip(sources, samples, strict=True)
+        _compute_input_grams(context, model, inputs[source.name], layers, indices)
+        for source, indices in zip(sources, samples, strict=True)
     ]
-    options = {name: _make_layer_options(settings, [own[name] for own in grams]) for name in grams[0]}
+    options = {name: _make_layer_options(settings, [by_layer[name] for by_layer in grams]) for name in grams[0]}
     kept = Kept()
     merge(Plan(regmean, regmean.options({}), tuple(sources), own=options), kept)
     return {"weights": finalize_merge(model, kept.tensors, sources, context)}, {"layers": float(len(options))}
@@ -62,15 +62,15 @@ def run_regmean_plusplus(inputs: Mapping[str, Tensors], params: Mapping[str, Jso
     sources, layers = _make_sources(request, model, inputs), _find_trainable_layers(model)
     samples = select_calibration_samples(context, request.sources, settings["samples"], "own")
     kept = Kept()
-    # start from the mean, and replace its layers in call order
+    # Start from the mean, and replace its layers in call order.
     merge(Plan(regmean, regmean.options({}), tuple(sources)), kept)
     called = _compute_input_grams(context, model, model.layout.flatten_state(kept.tensors), layers, samples[0][:2])
     for name in called:
         weights, layer = model.layout.flatten_state(kept.tensors), {name: layers[name]}
         options = _make_layer_options(
-            settings, [_compute_input_grams(context, model, weights, layer, own)[name] for own in samples]
+            settings, [_compute_input_grams(context, model, weights, layer, indices)[name] for indices in samples]
         )
-        kept.tensors[name], _ = merge_tensor(regmean, options, name, None, [one.tensor(name) for one in sources])
+        kept.tensors[name], _ = merge_tensor(regmean, options, name, None, [source.tensor(name) for source in sources])
     return {"weights": finalize_merge(model, kept.tensors, sources, context)}, {"layers": float(len(called))}
 
 
@@ -120,10 +120,10 @@ def regmean(
         return mean
     inputs, target = torch.zeros_like(grams[0], dtype=torch.float64), torch.zeros_like(mean)
     for weights, gram in zip(flat, grams, strict=True):
-        own = gram.double() * correlations
-        own.diagonal().copy_(gram.diagonal())
-        inputs += own
-        target += weights @ own
+        scaled = gram.double() * correlations
+        scaled.diagonal().copy_(gram.diagonal())
+        inputs += scaled
+        target += weights @ scaled
     pull = RIDGE * float(inputs.trace()) / len(inputs) or 1.0
     inputs.diagonal().add_(pull)
     target.add_(mean, alpha=pull)

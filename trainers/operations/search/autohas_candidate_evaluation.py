@@ -75,12 +75,12 @@ def run_candidate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], con
     model = context.model(request.model)
     model.load(_make_initial_weights(request, inputs, context.with_seed(seed)))
     with seed_rngs(seed, context.device):
-        taken = take_steps(model, request.optimizer, request, sequence, context)
+        result = take_steps(model, request.optimizer, request, sequence, context)
         batches = (context.batch(Split.TRAIN, indices) for indices in sequence.indices(context))
         recompute_batch_norm(model.module, context.task, islice(batches, BATCH_NORM_BATCHES))
     weights = model.weights()
-    metrics = {"steps": float(taken.steps), "diverged": 1.0}
-    if not (taken.finite and isfinite(squared_norm(weights[PARAMETERS]))):
+    metrics = {"steps": float(result.steps), "diverged": 1.0}
+    if not (result.finite and isfinite(squared_norm(weights[PARAMETERS]))):
         return {}, metrics
     metrics |= measure_costs(request.costs, model.module, context)
     samples = context.span(Split.VALIDATION, request.start, request.count)
@@ -90,11 +90,11 @@ def run_candidate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], con
     return {}, {**values, **metrics, "diverged": 0.0}
 
 
-def _make_initial_weights(request: CandidateParams, inputs: Mapping[str, Tensors], own: Context) -> Tensors:
+def _make_initial_weights(request: CandidateParams, inputs: Mapping[str, Tensors], seeded: Context) -> Tensors:
     """Return the initial weights. Buffers are not shared, because statistics are specific to an architecture."""
-    model: FlatModel = own.new_model(request.model)
+    model: FlatModel = seeded.new_model(request.model)
     weights = model.weights()
-    own.require_keepable(request.model, weights)
+    seeded.require_keepable(request.model, weights)
     if "shared" in inputs:
         return {
             **weights,

@@ -23,7 +23,7 @@ from ripieno.trainers.training.worker_context import Context
 class FoldContext(Context):
     """A context that validates on the samples `held_out` of the training split, and trains on the samples `trained`."""
 
-    fold: tuple[int, int]  # its number, and the number of folds
+    fold: tuple[int, int]  # (index of this fold, number of folds)
     trained: Tensor
     held_out: Tensor
 

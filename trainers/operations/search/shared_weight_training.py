@@ -65,17 +65,17 @@ def train_shared_weights(inputs: Mapping[str, Tensors], params: Mapping[str, Jso
     losses, steps = [], 0
     for arguments, group in zip(request.models, request.groups or [""] * len(request.models), strict=True):
         model = context.new_model(arguments)
-        own = grow_supernet(get_group_weights(shared, group), model)
-        shared = replace_group_weights(shared, group, own)
+        grown = grow_supernet(get_group_weights(shared, group), model)
+        shared = replace_group_weights(shared, group, grown)
         outline = SubnetMapping.from_model(model)
-        model.load({**model.weights(), PARAMETERS: extract_subnet(own, outline)})
+        model.load({**model.weights(), PARAMETERS: extract_subnet(grown, outline)})
         with context.randomness():
-            taken = take_steps(model, request.optimizer, request, sequence, context)
-        steps += taken.steps
+            result = take_steps(model, request.optimizer, request, sequence, context)
+        steps += result.steps
         flat = model.weights()[PARAMETERS]
-        if taken.finite and bool(flat.isfinite().all()):
+        if result.finite and bool(flat.isfinite().all()):
             parts.setdefault(group, []).append((outline, flat))
-            losses.append(taken.loss)
+            losses.append(result.loss)
     for group, trained in parts.items():
         shared = replace_group_weights(shared, group, scatter_subnets(get_group_weights(shared, group), trained))
     metrics = {
@@ -88,7 +88,7 @@ def train_shared_weights(inputs: Mapping[str, Tensors], params: Mapping[str, Jso
 
 def _initialize_shared(request: SharedWeightsParams, context: Context) -> Tensors:
     """Initialize the shared weights from the largest architecture down. Among equal sizes the last one wins."""
-    drawn, shared = context.with_seed(derive_seed(context.seed, "shared", request.draw)), dict[str, Tensor]()
-    for arguments in sorted(request.first_models, key=lambda one: drawn.new_model(one).layout.size)[::-1]:
-        shared = dict(grow_supernet(shared, drawn.new_model(arguments)))
+    seeded, shared = context.with_seed(derive_seed(context.seed, "shared", request.draw)), dict[str, Tensor]()
+    for arguments in sorted(request.first_models, key=lambda kwargs: seeded.new_model(kwargs).layout.size)[::-1]:
+        shared = dict(grow_supernet(shared, seeded.new_model(arguments)))
     return shared

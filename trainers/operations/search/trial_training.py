@@ -102,27 +102,27 @@ def count_steps(epochs: float, per_epoch: int) -> int:
 
 def _run_segment(request: TrialParams, inputs: Mapping[str, Tensors], context: Context) -> Outputs:
     samples = {split: context.samples(split) for split in (Split.TRAIN, Split.VALIDATION)}
-    own = context.with_seed(derive_seed(context.seed, "trial", request.number))
-    model = own.model(request.model)
+    seeded = context.with_seed(derive_seed(context.seed, "trial", request.number))
+    model = seeded.model(request.model)
     model.load(inputs["weights"] if "weights" in inputs else make_initial_weights(request, context))
     parameters = model.trained
     optimizer = model.optimizer(request.optimizer)
     load_optimizer_state(optimizer, parameters, strip_memory(inputs.get("optimizer", {})))
-    hooks = LoopHooks(model, own, inputs.get("optimizer", {}), local=False)
-    seen, whole, total = 0, 0.0, 0.0
-    for size, weight, loss in _train_steps(request, own, model, optimizer, hooks):
-        seen, whole, total = seen + size, whole + weight, total + weight * loss
+    hooks = LoopHooks(model, seeded, inputs.get("optimizer", {}), local=False)
+    seen, weight_sum, total = 0, 0.0, 0.0
+    for size, weight, loss in _train_steps(request, seeded, model, optimizer, hooks):
+        seen, weight_sum, total = seen + size, weight_sum + weight, total + weight * loss
     weights = model.weights(on_device=True)
     metrics = compute_segment_metrics(
         request,
-        SegmentTotals(seen, whole, total),
+        SegmentTotals(seen, weight_sum, total),
         squared_norm(weights[PARAMETERS]),
-        lambda count: validate_weights(model, weights, range(count), own, request.metric),
+        lambda count: validate_weights(model, weights, range(count), seeded, request.metric),
         samples[Split.VALIDATION],
     )
     if metrics["diverged"] or "beaten" in metrics:
         return {}, metrics
-    metrics |= {**measure_costs(request.costs, model.module, own), **read_scalars(hooks.metrics)}
+    metrics |= {**measure_costs(request.costs, model.module, seeded), **read_scalars(hooks.metrics)}
     if request.last:
         return {"weights": copy_to_host(weights)}, metrics
     state = export_optimizer_state(optimizer, parameters) | copy_to_host(hooks.finish())
@@ -161,21 +161,21 @@ def compute_segment_metrics(
 
 def make_initial_weights(request: TrialParams, context: Context) -> Tensors:
     seed = derive_seed(context.seed, "first weights", request.first) if request.first else context.seed
-    drawn = context.with_seed(seed)
-    weights = initialize_weights(request.model, drawn.new_model(request.model).weights(), Split.TRAIN, drawn)
+    seeded = context.with_seed(seed)
+    weights = initialize_weights(request.model, seeded.new_model(request.model).weights(), Split.TRAIN, seeded)
     context.require_keepable(request.model, weights)
     return weights
 
 
 def _train_steps(
-    request: TrialParams, own: Context, model: FlatModel, optimizer: torch.optim.Optimizer, hooks: LoopHooks
+    request: TrialParams, seeded: Context, model: FlatModel, optimizer: torch.optim.Optimizer, hooks: LoopHooks
 ) -> Iterator[tuple[int, float, float]]:
     """Train, and yield (samples, weight, loss) of each step, stopping after a non-finite loss."""
-    steps = count_steps(max(request.epochs, request.end), _count_epoch_steps(request, own))
-    for step, indices in iter_segment_steps(request, own, optimizer):
-        with own.for_work(step).randomness():
+    steps = count_steps(max(request.epochs, request.end), _count_epoch_steps(request, seeded))
+    for step, indices in iter_segment_steps(request, seeded, optimizer):
+        with seeded.for_work(step).randomness():
             optimizer.zero_grad()
-            lost = run_batch_backward(own.task, model.module, own.batch(Split.TRAIN, indices), len(indices))
+            lost = run_batch_backward(seeded.task, model.module, seeded.batch(Split.TRAIN, indices), len(indices))
         loss = lost.mean.item()
         yield len(indices), lost.weight, loss
         if not isfinite(loss):
@@ -185,22 +185,22 @@ def _train_steps(
     optimizer.zero_grad()
 
 
-def _count_epoch_steps(request: TrialParams, own: Context) -> int:
-    samples = count_kept_samples(own.samples(Split.TRAIN), request.batch_size, request.drop_last)
+def _count_epoch_steps(request: TrialParams, seeded: Context) -> int:
+    samples = count_kept_samples(seeded.samples(Split.TRAIN), request.batch_size, request.drop_last)
     return count_blocks(samples, request.batch_size)
 
 
 def iter_segment_steps(
-    request: TrialParams, own: Context, optimizer: torch.optim.Optimizer
+    request: TrialParams, seeded: Context, optimizer: torch.optim.Optimizer
 ) -> Iterator[tuple[int, Tensor]]:
     """Yield (step, sample indices) for the segment, after applying the schedule to the optimizer."""
     size, drop_last = request.batch_size, request.drop_last
-    per_epoch = _count_epoch_steps(request, own)
+    per_epoch = _count_epoch_steps(request, seeded)
     first, end = count_steps(request.start, per_epoch), count_steps(request.end, per_epoch)
     if (schedule := request.schedule) is not None:
         period = per_epoch if schedule.per == "epoch" else 1
         settings = resolve_percentages(schedule.settings, ceil(count_steps(schedule.epochs, per_epoch) / period))
-    for step, indices in enumerate(BatchSequence(0, first, size, end - first, drop_last).indices(own), first):
+    for step, indices in enumerate(BatchSequence(0, first, size, end - first, drop_last).indices(seeded), first):
         if schedule is not None:
-            set_options(optimizer, own.scheduled(Scheduled(settings, step // period), request.optimizer))
+            set_options(optimizer, seeded.scheduled(Scheduled(settings, step // period), request.optimizer))
         yield step, indices

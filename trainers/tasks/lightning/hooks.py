@@ -54,7 +54,7 @@ class TrainerView:
 
     def __init__(self, datamodule: Any, split: Split, ignored: Collection[str]) -> None:
         self.datamodule = datamodule
-        self.training, self.validating, self.testing = (split is one for one in Split)
+        self.training, self.validating, self.testing = (split is member for member in Split)
         vars(self).update({name: 0 for name in PROGRESS if name in ignored})
 
     def __getattr__(self, name: str) -> Any:

@@ -30,7 +30,7 @@ from ripieno.trainers.tasks.metrics import Each, MetricValue, Total, Weighted
 RECORDS, STATE = "lightning.records", "lightning.state."
 SPLIT_PREFIX = re.compile(r"^(val|valid|validation|test)[_/]")
 REDUCTIONS = {"mean": "mean", "avg": "mean", "sum": "sum", "max": "max", "min": "min"}
-MAX_DEPTH, MAX_ITEMS = 4, 1_000  # of an attribute that is searched for changes
+MAX_DEPTH, MAX_ITEMS = 4, 1_000  # limits of the search for changes inside an attribute
 CACHING_LIBRARIES = ("logging", "pathlib", "transformers")  # their objects change when they are merely used
 _LENGTHS = struct.Struct("<QQ")
 
@@ -61,8 +61,8 @@ class Logs:
         full_name, name = name, SPLIT_PREFIX.sub("", name)
         first_name, first_value = self._first.setdefault(name, (full_name, value))
         if first_name != full_name:
-            one, other = (id(it) if isinstance(it, nn.Module) else str(float(it)) for it in (value, first_value))
-            if one == other:
+            first, other = (id(x) if isinstance(x, nn.Module) else str(float(x)) for x in (value, first_value))
+            if first == other:
                 return
             raise ValueError(f"{first_name!r} and {full_name!r} would both be reported as {name!r}; rename one")
         for path, metric in find_metrics(self._module).items():
@@ -126,10 +126,10 @@ def snapshot_attributes(module: nn.Module, searched: Collection[str] = ()) -> di
         for name, child in module.named_children()
         if name in searched and next(child.parameters(), None) is None and not find_metrics(child)
     }
-    deep = {name: value for name, value in {**vars(module), **helpers}.items() if name in searched}
+    attributes = {name: value for name, value in {**vars(module), **helpers}.items() if name in searched}
     return {
         **{name: [_fingerprint(leaf, 0) for leaf in tree_leaves(value)] for name, value in public.items()},
-        **{name: _fingerprint(value, MAX_DEPTH) for name, value in deep.items()},
+        **{name: _fingerprint(value, MAX_DEPTH) for name, value in attributes.items()},
     }
 
 

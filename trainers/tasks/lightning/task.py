@@ -77,7 +77,7 @@ class LightningTask(Task):
         self._require_supported(module)
         vars(module)["_ripieno_arguments"] = arguments
         if any(overrides(module, name) for name in ("prepare_data", "setup", "configure_model")):
-            with seed_rngs(torch.initial_seed(), torch.device("cpu")):  # so that a random split is that of `data`
+            with seed_rngs(torch.initial_seed(), torch.device("cpu")):  # same random split as in `data`
                 _ = self._datamodule
             with self._attach(module, Split.TRAIN):
                 module.prepare_data()
@@ -101,7 +101,7 @@ class LightningTask(Task):
             return Subset(Dataset(), [])
         dataset: Dataset[Any] = loader.dataset
         if isinstance(dataset, IterableDataset):
-            return dataset  # refused by the dry run, like any other
+            return dataset  # the dry run rejects every IterableDataset
         if type(loader.batch_sampler) is BatchSampler:
             sampler: Any = loader.batch_sampler.sampler
         else:
@@ -217,7 +217,7 @@ class LightningTask(Task):
         records = list(logged_metrics.decode_records(figures[logged_metrics.RECORDS]))
         stage, module = records[0]["stage"], self.model(**records[0]["arguments"]).eval()
         for parameter in module.parameters():
-            parameter.detach().fill_(torch.nan)  # not the trained weights, so a hook must not report anything of them
+            parameter.detach().fill_(torch.nan)  # untrained: a metric that a hook computes from them is NaN
         logs, hook = logged_metrics.Logs(module), f"on_{stage}_epoch_end"
         with self._attach(module, Split(stage)), logged_metrics.replace_log(module, logs), torch.no_grad():
             self._call_hook(module, f"on_{stage}_epoch_start")
@@ -266,17 +266,17 @@ class LightningTask(Task):
         )
 
     def _warn_of_differences(self, model: nn.Module) -> None:
-        owner, trained = type(model).__name__, {name: it for name, it in model.named_parameters() if it.requires_grad}
-        in_eval = {id(it) for child in vars(model).get("_ripieno_eval_modules", ()) for it in child.parameters(False)}
-        if names := [name for name, it in trained.items() if id(it) in in_eval]:
+        owner, trained = type(model).__name__, {name: p for name, p in model.named_parameters() if p.requires_grad}
+        in_eval = {id(p) for child in vars(model).get("_ripieno_eval_modules", ()) for p in child.parameters(False)}
+        if names := [name for name, p in trained.items() if id(p) in in_eval]:
             self._warn_once(
                 f"{owner} is built with trainable layers in eval mode ({_abbreviate(names)}), and they stay in eval "
                 "mode during training, as in Lightning. To enable dropout, batch statistics and activation "
                 "checkpointing in these layers, call their train() in the constructor."
             )
         optimizers = self._build_optimizers(model) if self._has_hook(model, "configure_optimizers") else []
-        optimized = {id(it) for one in optimizers for group in one.param_groups for it in group["params"]}
-        if optimizers and (names := [name for name, it in trained.items() if id(it) not in optimized]):
+        optimized = {id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
+        if optimizers and (names := [name for name, p in trained.items() if id(p) not in optimized]):
             self._warn_once(
                 f"{owner}.configure_optimizers leaves out {_abbreviate(names)}, but Ripieno trains every parameter "
                 "that requires a gradient. To freeze the omitted parameters, list them under `frozen` in the spec. "
@@ -290,7 +290,7 @@ class LightningTask(Task):
                 found = tree_leaves(module.configure_optimizers())
         except Exception as error:  # schedules often need the Trainer's number of steps
             found = [value for frame, _ in traceback.walk_tb(error.__traceback__) for value in frame.f_locals.values()]
-        return [one for one in found if isinstance(one, Optimizer) and hasattr(one, "param_groups")]
+        return [opt for opt in found if isinstance(opt, Optimizer) and hasattr(opt, "param_groups")]
 
     def _bind_split(self, split: Split) -> Self:
         _ = self._loaders  # shared with the view
@@ -387,7 +387,7 @@ class LightningTask(Task):
 
 
 def _get_rng_state() -> tuple[Any, ...]:
-    return torch.get_rng_state().tolist(), random.getstate(), [np.ravel(it).tolist() for it in np.random.get_state()]
+    return torch.get_rng_state().tolist(), random.getstate(), [np.ravel(x).tolist() for x in np.random.get_state()]
 
 
 def _abbreviate(names: Sequence[str]) -> str:

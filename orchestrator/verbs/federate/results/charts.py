@@ -71,7 +71,7 @@ def chart_client_weights(table: pa.Table) -> Iterator[Chart]:
     clients = sorted(set(columns["client"]), key=lambda client: (len(client), client))
     per_row, per_column = ceil(len(clients) / MAX_CELLS), ceil(max(columns["round"]) / MAX_CELLS)
     rounds = list(range(1, max(columns["round"]) + 1, per_column))
-    row_of = {client: place // per_row for place, client in enumerate(clients)}
+    row_of = {client: index // per_row for index, client in enumerate(clients)}
     cells = [[nan] * len(rounds) for _ in clients[::per_row]]
     for round_, client, weight in zip(columns["round"], columns["client"], columns["lambda"], strict=True):
         row, column = cells[row_of[client]], (round_ - 1) // per_column

@@ -47,11 +47,11 @@ def write_federation(finished: FinishedRun, partition: Tensors) -> Pairs:
     if partition:
         write_partition(partition, folder / "partition.arrow")
         sizes = partition["sizes"]
-        several = finished.spec.federate.population if finished.spec.federate else len(sizes)
-        listed = "" if several == len(sizes) else f" ({len(sizes):,} listed)"
+        population = finished.spec.federate.population if finished.spec.federate else len(sizes)
+        listed = "" if population == len(sizes) else f" ({len(sizes):,} listed)"
         smallest, largest = int(sizes.min()), int(sizes.max())
         samples = f"{smallest:,} to {largest:,} samples" if smallest < largest else f"{largest:,} samples each"
-        pairs.append(("clients", f"{several:,} with {samples}{listed}"))
+        pairs.append(("clients", f"{population:,} with {samples}{listed}"))
     if "histogram" in partition:
         draw_histogram(partition["histogram"], partition["labels"], folder / "partition.png")
     return pairs
@@ -138,14 +138,14 @@ def draw_histogram(histogram: Tensor, labels: Tensor, file: Path) -> None:
     edges = arange(len(bars)).repeat_interleave(2) + tensor([-0.4, 0.4]).repeat(len(bars))
     heights = bars.new_zeros(classes + 1, 2 * len(bars))  # with a gap after each client
     heights[1:, ::2] = bars.T.cumsum(dim=0)
-    for column, (foot, top) in enumerate(pairwise(heights[:, :-1].tolist())):
+    for column, (bottom, top) in enumerate(pairwise(heights[:, :-1].tolist())):
         color = f"C{column}" if classes <= 10 else (column / classes, 0.4, 1 - column / classes)
         name = str(labels[column].item()) if classes <= 20 else None
         # one artist per class, which is faster than one per bar
-        axes.stairs(top, edges, baseline=foot, fill=True, color=color, label=name)
-    every = "" if len(bars) == clients else f"; {len(bars)} of {clients:,} clients, by size"
-    axes.set(xlabel="client", ylabel="samples", title=f"{int(histogram.sum()):,} samples of {classes} classes{every}")
-    if every:
+        axes.stairs(top, edges, baseline=bottom, fill=True, color=color, label=name)
+    note = "" if len(bars) == clients else f"; {len(bars)} of {clients:,} clients, by size"
+    axes.set(xlabel="client", ylabel="samples", title=f"{int(histogram.sum()):,} samples of {classes} classes{note}")
+    if note:
         axes.set_xticks([])
     else:
         axes.xaxis.set_major_locator(MaxNLocator(integer=True))

@@ -57,8 +57,8 @@ class ClientSampling:
         """
         day = max(1, len(self.day))
         yield from range(round_, round_ + day)
-        for coming in sorted({first for spans in self.trace.values() for first, _ in spans if first > round_}):
-            yield from range(coming, coming + day)
+        for start in sorted({first for spans in self.trace.values() for first, _ in spans if first > round_}):
+            yield from range(start, start + day)
 
 
 class ClientPopulation(Struct):
@@ -105,8 +105,8 @@ def sample_clients(
         found = nlargest(count, nonempty, key=lambda client: random.random() ** (1 / population.sizes[client]))
     else:
         found = _sample_uniformly(population, count, fit, random)
-    answering = [client for client in found if not draw.dropout or random.random() >= draw.dropout]
-    return [str(client) for client in answering or found[:1]]
+    responding = [client for client in found if not draw.dropout or random.random() >= draw.dropout]
+    return [str(client) for client in responding or found[:1]]
 
 
 def select_fastest(

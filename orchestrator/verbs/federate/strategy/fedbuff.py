@@ -67,7 +67,7 @@ class State(
     unusable: int = 0  # number of permanently unusable simulated clients
     residuals: dict[str, Ref] = {}  # client -> compression residual of its last accepted update
     traffic: Traffic = field(default_factory=Traffic)
-    server: Ref = NONE  # the hooks' memory
+    server: Ref = NONE  # state of the server's hooks
 
 
 class BufferedFederation(FederatedStrategy):
@@ -90,14 +90,14 @@ class BufferedFederation(FederatedStrategy):
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state = self.state
-        works = [self._make_work(request, 0) for request in state.versions.take_requests(self.settings, idle.ready)]
+        items = [self._make_work(request, 0) for request in state.versions.take_requests(self.settings, idle.ready)]
         if state.versions.phase is Phase.OPEN:
             if not state.aggregating and self._is_buffer_ready(idle):
-                works.append(self._make_work(self._combine(), UPDATE_ROUND + state.versions.number + 1))
-            works.extend(
+                items.append(self._make_work(self._combine(), UPDATE_ROUND + state.versions.number + 1))
+            items.extend(
                 self._make_work(self._request_update(client), UPDATE_ROUND) for client in self._sample_clients(idle)
             )
-        return works
+        return items
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
         rows: list[Row] = []
@@ -225,7 +225,7 @@ class BufferedFederation(FederatedStrategy):
         fatal = self.settings.simulated or not (state.in_flight or state.buffer)
         state.failures += fatal and counts_against_run(failure, self.settings)
         if not self.settings.simulated and failure.cause not in RECOVERABLE_CAUSES:
-            state.failed_sites[client] = None  # or it would keep failing while the others train
+            state.failed_sites[client] = None  # exclude it, or it would keep failing while the others train
         if not state.in_flight and not state.buffer:
             state.failed_sites.clear()  # no other site could complete the next version
         if state.failures >= FAILURES:

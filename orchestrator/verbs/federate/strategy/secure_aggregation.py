@@ -63,7 +63,7 @@ class State(Struct, rename={"requested": "asked", "in_flight": "out", "stage_out
     attempt: int = 0
     server: Ref = NONE  # the server optimizer's state
     stage: Stage = Stage.KEYS
-    requested: dict[str, None] = {}  # in this stage
+    requested: dict[str, None] = {}  # sites asked in this stage
     in_flight: dict[int, str] = {}  # work id -> site
     stage_outputs: list[dict[str, Ref]] = field(default_factory=lambda: [{}, {}, {}, {}])
     metrics: dict[str, dict[str, float]] = {}  # training metrics by site
@@ -95,10 +95,10 @@ class SecureFederation(FederatedStrategy):
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state = self.state
-        works = [self._make_work(request) for request in state.versions.take_requests(self.settings)]
+        items = [self._make_work(request) for request in state.versions.take_requests(self.settings)]
         if state.versions.phase is Phase.OPEN:
-            works.extend(self._make_work(request) for request in self._list_requests(idle))
-        return works
+            items.extend(self._make_work(request) for request in self._list_requests(idle))
+        return items
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
         rows: list[Row] = []
@@ -269,7 +269,7 @@ class SecureFederation(FederatedStrategy):
 
     def _handle_sum(self, completed: WorkResult) -> None:
         state = self.state
-        metrics = {name: sum(each[name] for each in state.metrics.values()) for name in ("samples", "weight")}
+        metrics = {name: sum(values[name] for values in state.metrics.values()) for name in ("samples", "weight")}
         base = state.versions.weights
         state.sent = ClientUpdate(
             completed.work.id, "all", state.versions.number, completed.result.outputs["update"], base, metrics

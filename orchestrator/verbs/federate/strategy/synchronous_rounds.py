@@ -85,7 +85,7 @@ class State(
     excluded: ExcludedClients = field(default_factory=ExcludedClients)
     unusable: dict[str, None] = {}  # permanently unusable simulated clients
     failing_sites: dict[str, None] = {}  # sites that failed since the last version, latest last
-    step_state: Ref = NONE  # of the server's optimizer and hooks, if it is not part of `server`
+    step_state: Ref = NONE  # state of the server's optimizer and hooks, unless it is part of `server`
 
 
 class Federation(FederatedStrategy):
@@ -108,13 +108,13 @@ class Federation(FederatedStrategy):
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state, settings = self.state, self.settings
-        works = [self._make_work(request) for request in state.versions.take_requests(settings, idle.ready)]
+        items = [self._make_work(request) for request in state.versions.take_requests(settings, idle.ready)]
         if state.versions.phase is Phase.OPEN:
             if not state.sent:
-                works.extend(self._make_work(request) for request in self._request_updates(idle))
+                items.extend(self._make_work(request) for request in self._request_updates(idle))
             elif not state.aggregating:
-                works.append(self._make_work(self._combine()))
-        return works
+                items.append(self._make_work(self._combine()))
+        return items
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
         rows: list[Row] = []
@@ -256,7 +256,7 @@ class Federation(FederatedStrategy):
         if not self.settings.simulated:
             state.failing_sites.pop(clients[0], None)
             state.failing_sites[clients[0]] = None
-            if failure.cause in RECOVERABLE_CAUSES:  # with another cause it would fail again, thousands of times
+            if failure.cause in RECOVERABLE_CAUSES:  # other causes would only repeat on a retry
                 state.requested.pop(clients[0], None)
         if not state.in_flight:
             self._resample_round(failure, all_failed)
@@ -351,8 +351,8 @@ def split_into_groups(clients: Sequence[str], max_size: int) -> Iterator[Sequenc
 
 def list_clients(work: Work) -> Sequence[str]:
     """Return the clients that a work item trains."""
-    several = work.params.get("clients")
-    return [str(client) for client in several] if isinstance(several, Sequence) else [str(work.params["client"])]
+    clients = work.params.get("clients")
+    return [str(client) for client in clients] if isinstance(clients, Sequence) else [str(work.params["client"])]
 
 
 def split_client_results(completed: WorkResult) -> Iterator[tuple[str, dict[str, float], Failure | None]]:

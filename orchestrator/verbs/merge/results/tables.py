@@ -74,9 +74,9 @@ def write_results(finished: FinishedRun) -> Results:
     flips = write_classes(strategy, finished.values, folder / "classes.arrow")
     manifest = {**_build_manifest(finished, strategy, chosen), "flips": None if flips is None else flips._asdict()}
     write_durably(folder / "merge.json", [json.dumps(manifest, indent=1).encode()])
-    from_where = find_source_lineage(finished)
+    lineage = find_source_lineage(finished)
     printed = _summarize(rows, strategy, selection, flips)
-    return Results(tags=from_where.tags, rows=printed, parents=from_where.parents)
+    return Results(tags=lineage.tags, rows=printed, parents=lineage.parents)
 
 
 def find_source_lineage(run: LocatedRun) -> Lineage:

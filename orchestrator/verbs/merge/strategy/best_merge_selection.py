@@ -67,7 +67,7 @@ class State(
 
     phase: Phase = Phase.SOURCES
     next_id: int = 0
-    round: int = 0  # of the newest quorum work
+    round: int = 0  # round of the newest quorum work
     sources: Sources = field(default_factory=Sources)
     candidates: list[MergeEntry] = []
     soup: GreedySoup | None = None
@@ -99,23 +99,23 @@ class MergeStrategy:
         self._soup_place = recipes.index("greedy_soup") if "greedy_soup" in recipes else None
         spaces = enumerate(build_option_space(choice.options)[0] for choice in settings.methods)
         self._searches = {
-            place: OptionSearch(
-                space, settings.trials, settings.seed, successive_halving=settings.methods[place].recipe != "ensemble"
+            index: OptionSearch(
+                space, settings.trials, settings.seed, successive_halving=settings.methods[index].recipe != "ensemble"
             )
-            for place, space in spaces
+            for index, space in spaces
             if space.parameters
         }
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state, slots = self.state, sum(idle.free.values())
-        works = [self._make_work(*need) for need in state.sources.take_requests(self.settings, slots)]
-        while state.pending and len(works) < slots:
-            works.extend(self._request_entry_work(state.pending.pop(0)))
-        while state.diagnostics.pending and len(works) < slots:
-            works.append(self._make_work(*state.diagnostics.pending.pop(0)))
+        items = [self._make_work(*need) for need in state.sources.take_requests(self.settings, slots)]
+        while state.pending and len(items) < slots:
+            items.extend(self._request_entry_work(state.pending.pop(0)))
+        while state.diagnostics.pending and len(items) < slots:
+            items.append(self._make_work(*state.diagnostics.pending.pop(0)))
         if state.phase is Phase.CANDIDATES:
-            works.extend(islice(self._request_speculative_work(), max(0, slots - len(works))))
-        return works
+            items.extend(islice(self._request_speculative_work(), max(0, slots - len(items))))
+        return items
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
         rows: list[Row] = []
@@ -208,13 +208,13 @@ class MergeStrategy:
         state.sources.record_result(self.settings, name, completed)
         if state.sources.ready:
             state.phase, all_sources = Phase.CANDIDATES, list(range(len(self.sources)))
-            places = range(len(self.settings.methods))
-            fixed = [place for place in places if place != self._soup_place and place not in self._searches]
-            state.candidates = [make_candidate(self.settings, self.sources, place, all_sources) for place in fixed]
+            indices = range(len(self.settings.methods))
+            fixed = [index for index in indices if index != self._soup_place and index not in self._searches]
+            state.candidates = [make_candidate(self.settings, self.sources, index, all_sources) for index in fixed]
             state.num_candidates = len(fixed)
             state.pending = [*map("candidate.{}".format, range(len(fixed))), *map("source.{}".format, all_sources)]
-            for place in self._searches:
-                self._search(place)
+            for method in self._searches:
+                self._search(method)
         if completed.work.kind != "trial":
             return ()
         loss = (
@@ -222,21 +222,21 @@ class MergeStrategy:
         )
         return [self._make_row(loss)]
 
-    def _search(self, place: int) -> None:
+    def _search(self, index: int) -> None:
         """Start all candidates of a searched method that can start now."""
-        state, search = self.state, self._searches[place]
+        state, search = self.state, self._searches[index]
         while True:
-            if (options := search.next(self._list_method_candidates(place), self.settings.score)) is None:
+            if (options := search.next(self._list_method_candidates(index), self.settings.score)) is None:
                 return
             state.pending.append(f"candidate.{len(state.candidates)}")
             state.candidates.append(
-                make_candidate(self.settings, self.sources, place, list(range(len(self.sources))), options)
+                make_candidate(self.settings, self.sources, index, list(range(len(self.sources))), options)
             )
             state.num_candidates += 1
 
-    def _list_method_candidates(self, place: int) -> Sequence[MergeEntry]:
+    def _list_method_candidates(self, index: int) -> Sequence[MergeEntry]:
         """Return a method's candidates in order of creation."""
-        return [entry for entry in self.state.candidates if entry.place == place]
+        return [entry for entry in self.state.candidates if entry.place == index]
 
     def _request_entry_work(self, name: str) -> Iterable[Work]:
         """Return an entry's next work: its merge, the predictions that the merge needs, or its evaluation."""
@@ -342,13 +342,13 @@ class MergeStrategy:
         if split in entry.metrics:
             return
         if entry.evaluation is None:
-            samples = whole = self.state.sources.samples[split]
+            samples = total = self.state.sources.samples[split]
             if entry.searched and split == "validation":
                 search, round_ = self._searches[entry.place], len(entry.rounds)
                 if round_ and not search.is_over(self._list_method_candidates(entry.place), round_ - 1):
                     return
-                samples = search.rounds(whole)[round_]
-            entry.evaluation = Evaluation(split, 0, entry.weights, samples, subsampled=samples < whole)
+                samples = search.rounds(total)[round_]
+            entry.evaluation = Evaluation(split, 0, entry.weights, samples, subsampled=samples < total)
         entry.evaluation.all_at_once = all_at_once
         for request in entry.evaluation.take_requests():
             inputs, params = request.inputs, {**request.params, "model": entry.arguments}

@@ -74,14 +74,14 @@ class MergeEntry(Struct, rename={"requested": "asked"}):
 
     def record_merge(self, completed: WorkResult) -> None:
         """Record the finished merge. Metrics without a dot in their name form the note."""
-        self.weights, counted = completed.result.outputs["weights"], completed.result.metrics
-        self.arguments |= {name: int(value) for name, value in counted.items() if name.startswith(ENSEMBLE)}
+        self.weights, metrics = completed.result.outputs["weights"], completed.result.metrics
+        self.arguments |= {name: int(value) for name, value in metrics.items() if name.startswith(ENSEMBLE)}
         self.cross_fitted = {
-            name.removeprefix(CROSS_FITTED): value for name, value in counted.items() if name.startswith(CROSS_FITTED)
+            name.removeprefix(CROSS_FITTED): value for name, value in metrics.items() if name.startswith(CROSS_FITTED)
         }
         members = map("weight.{}".format, range(len(self.members)))
-        weights = ", ".join(f"{counted[name]:.2g}" for name in members if name in counted)
-        notes = [f"{name} {value:.4g}" for name, value in sorted(counted.items()) if "." not in name]
+        weights = ", ".join(f"{metrics[name]:.2g}" for name in members if name in metrics)
+        notes = [f"{name} {value:.4g}" for name, value in sorted(metrics.items()) if "." not in name]
         self.note = ", ".join([f"weights {weights}", *notes] if weights else notes)
 
     @property
@@ -121,14 +121,14 @@ def make_entry(
 def make_candidate(
     settings: MergeSettings,
     sources: Sequence[MergeEntry],
-    place: int,
+    index: int,
     members: list[int],
     searched: Mapping[str, Any] | None = None,
     *,
     speculative: bool = False,
 ) -> MergeEntry:
-    """Create a candidate for the method at index `place`, with the options that a search chose, if any."""
-    choice = settings.methods[place]
+    """Create a candidate for the method at index `index`, with the options that a search chose, if any."""
+    choice = settings.methods[index]
     options = resolve_options(choice.options, searched or {})
     arguments: Mapping[str, Any] = settings.model
     if choice.recipe == "ensemble":
@@ -137,7 +137,7 @@ def make_candidate(
     if choice.recipe == "greedy_soup":
         label += f" of {len(members)}"
     entry = make_entry(label, arguments, recipe=choice.recipe, options=options, members=members)
-    entry.place, entry.searched, entry.speculative = place, dict(searched or {}), speculative
+    entry.place, entry.searched, entry.speculative = index, dict(searched or {}), speculative
     return entry
 
 

@@ -48,7 +48,7 @@ def _format_option(value: object) -> str:
         return ", ".join(f"{_format_option(item)} for {pattern}" for pattern, item in by_name.items())
     if isinstance(value, Mapping) and EACH in value:
         return f"[{', '.join(map(_format_option, value[EACH]))}]"
-    if isinstance(value, Mapping):  # a gradient over layers
+    if isinstance(value, Mapping):  # values interpolated across layers
         return "…".join(_format_option(item) for values in value.values() for item in values)
     return f"{value:.4g}" if isinstance(value, float) else str(value)
 

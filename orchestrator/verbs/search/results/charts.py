@@ -73,11 +73,11 @@ class TrialCharts:
     def chart_curves(self) -> Chart:
         """Chart the learning curves of the chosen trial and of at most `MAX_CURVES` others."""
         others = [row for row in self._ranked if row["trial"] != self._chosen]
-        every = 1 + len(others) // MAX_CURVES
-        name = "other trials" if every == 1 else f"one in {every} other trials"
+        stride = 1 + len(others) // MAX_CURVES
+        name = "other trials" if stride == 1 else f"one in {stride} other trials"
         gap = {"epochs": nan, "value": nan}
-        lines = [point for row in others[::every] for point in (*row["points"], gap)]
-        ends = [point for row in others[::every] for point in row["points"][-1:]]
+        lines = [point for row in others[::stride] for point in (*row["points"], gap)]
+        ends = [point for row in others[::stride] for point in row["points"][-1:]]
         chosen = [point for row in self._rows if row["trial"] == self._chosen for point in row["points"]]
         data = [
             Series(*_split_points(lines), name, "gray"),
@@ -125,8 +125,8 @@ class TrialCharts:
 
     def _chart_parameter(self, column: str) -> Chart:
         rows = [row for row in self._rows if row[column] is not None]
-        numbers, wide = classify_values([row[column] for row in rows])
-        x = [row[column] if numbers else str(row[column]) for row in rows]
+        numeric, wide = classify_values([row[column] for row in rows])
+        x = [row[column] if numeric else str(row[column]) for row in rows]
         dots = Series(x, [row["value"] for row in rows], kind="dots")
         caption = f"{self._metric} of each trial"
         return Chart(column.removeprefix(CONFIG), caption, [dots], log_x=wide, height=220, per_row=3)
@@ -158,8 +158,8 @@ def chart_policy(table: pa.Table) -> Iterator[Chart]:
         per_row=2,
     )
     data = [
-        Series(x, columns[name], name.removeprefix(TOP_PROBABILITY), PALETTE[place % len(PALETTE)])
-        for place, name in enumerate(name for name in columns if name.startswith(TOP_PROBABILITY))
+        Series(x, columns[name], name.removeprefix(TOP_PROBABILITY), PALETTE[index % len(PALETTE)])
+        for index, name in enumerate(name for name in columns if name.startswith(TOP_PROBABILITY))
     ]
     data.append(Series(x, columns["confidence"], "whole configuration", "gray", "dashed"))
     caption = "probability with which AutoHAS samples the most likely value of each hyperparameter"

@@ -177,9 +177,9 @@ class Autohas(PolicySearch):
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state = self._state
         if state.phase is Phase.FINAL:
-            works = state.final_selection.ask(state.next_id, state.round + 1, self.settings.final)
-            state.next_id += len(works)
-            return works
+            items = state.final_selection.ask(state.next_id, state.round + 1, self.settings.final)
+            state.next_id += len(items)
+            return items
         if state.requested:
             return ()
         state.requested = True
@@ -202,7 +202,7 @@ class Autohas(PolicySearch):
                 rows.extend(row._replace(step=row.step + self._state.updates) for row in finals)
             else:
                 self._handle_init(completed)
-        if any(each.unscored for each in counted) and all(each.reward is None for each in counted):
+        if any(candidate.unscored for candidate in counted) and all(candidate.reward is None for candidate in counted):
             self._widen_validation()
         elif counted:
             rows.append(self._handle_quorum(counted))
@@ -283,7 +283,7 @@ class Autohas(PolicySearch):
         start = self._make_rng("validation").randrange(state.samples["validation"] - count + 1)
         draws = self._make_rng("cells")
         inputs = {"shared": state.shared} if state.shared else {}
-        works = []
+        items = []
         for _ in range(settings.candidates):
             cell = self.policy.draw(draws)
             params: Mapping[str, Json] = {
@@ -298,10 +298,10 @@ class Autohas(PolicySearch):
                 **({"costs": list(settings.costs.targets)} if settings.costs.targets else {}),
                 **({"group": self._group(cell)} if settings.group_by else {}),
             }
-            works.append(self._work("candidate", inputs, params, WORKER, Counts.QUORUM))
-            state.in_flight[works[-1].id] = RunningCandidate(cell, self.policy.log_probability(cell))
-        state.waiting = [work.id for work in works]
-        return works
+            items.append(self._work("candidate", inputs, params, WORKER, Counts.QUORUM))
+            state.in_flight[items[-1].id] = RunningCandidate(cell, self.policy.log_probability(cell))
+        state.waiting = [work.id for work in items]
+        return items
 
     def _share(self) -> Work:
         """Request training of the shared weights, initializing them if needed, on the batches after the candidates'."""
@@ -425,13 +425,13 @@ class Autohas(PolicySearch):
         late, state.late, state.waiting = state.late, [], []
         if not settings.late:
             state.in_flight.clear()  # late results are never reported
-        candidates = sorted([*counted, *late], key=lambda each: each.work_id)  # independent of arrival order
+        candidates = sorted([*counted, *late], key=lambda candidate: candidate.work_id)  # independent of arrival order
         state.lowest_reward = min(
-            [state.lowest_reward, *(each.reward for each in candidates if each.reward is not None)]
+            [state.lowest_reward, *(candidate.reward for candidate in candidates if candidate.reward is not None)]
         )
-        rewards = [state.lowest_reward if each.reward is None else each.reward for each in candidates]
+        rewards = [state.lowest_reward if candidate.reward is None else candidate.reward for candidate in candidates]
         samples = zip(candidates, rewards, strict=True)
-        self.policy.update([Sample(each.cell, reward, each.log_probability) for each, reward in samples])
+        self.policy.update([Sample(candidate.cell, reward, candidate.log_probability) for candidate, reward in samples])
         state.updates += 1
         metrics = compute_policy_metrics(self.policy)
         row = Row(
@@ -440,7 +440,7 @@ class Autohas(PolicySearch):
                 "update": float(state.updates),
                 "reward": fmean(rewards),
                 "reward_sd": pstdev(rewards),
-                "diverged": sum(each.reward is None for each in candidates) / len(candidates),
+                "diverged": sum(candidate.reward is None for candidate in candidates) / len(candidates),
                 "waited_for": float(len(counted)),
                 "late": float(len(late)),
                 "cost_steps": state.cost_steps,
@@ -453,7 +453,7 @@ class Autohas(PolicySearch):
             state.round += 1  # skip training weights that would be discarded
             self._next_round()
         else:
-            state.sampled = [each.cell for each in sorted(counted, key=lambda each: each.work_id)]
+            state.sampled = [item.cell for item in sorted(counted, key=lambda candidate: candidate.work_id)]
             self._enter(Phase.LEARN)
         return row
 

@@ -159,13 +159,13 @@ class FinalSelection(Struct, rename={"metric_error": "lacks"}):
 
     def ask(self, first_id: int, round_: int, settings: FinalSelectionSettings) -> list[Work]:
         """Return all work that is ready, with ids from `first_id` on."""
-        works: list[Work] = []
-        while (work := self.confirmation.ask(first_id + len(works), settings.plan)) is not None:
-            works.append(work._replace(round=round_, counts=Counts.ASIDE))
+        items: list[Work] = []
+        while (work := self.confirmation.ask(first_id + len(items), settings.plan)) is not None:
+            items.append(work._replace(round=round_, counts=Counts.ASIDE))
         if self.final is not None:
-            numbered = enumerate(self.final.take_requests(), start=first_id + len(works))
-            works.extend(request.to_work(number, round_, self.arguments) for number, request in numbered)
-        return works
+            numbered = enumerate(self.final.take_requests(), start=first_id + len(items))
+            items.extend(request.to_work(number, round_, self.arguments) for number, request in numbered)
+        return items
 
     def tell(self, completed: WorkResult, settings: FinalSelectionSettings) -> Sequence[Row]:
         """Record a result and return metrics, by result count. Raise RunFailed if no configuration is usable."""
@@ -208,12 +208,12 @@ class FinalSelection(Struct, rename={"metric_error": "lacks"}):
         return self.final is not None and self.final.done
 
     def _handle_end(self, chain: TrainingSegment, completed: WorkResult, settings: FinalSelectionSettings) -> None:
-        good = settings.plan.score(settings.plan.value(completed))
+        score = settings.plan.score(settings.plan.value(completed))
         trial = self.table.trials[chain.key]
         trial.others = dict(settings.plan.extract_objectives(completed.result.metrics, trial.seconds))
         self.metric_error = settings.plan.check_metric_finite(completed.result.metrics) or self.metric_error
-        healthy = Status.DONE if good > WORST else Status.DIVERGED
-        self.table.ended(chain, Status.FAILED if completed.result.failure is not None else healthy, good)
+        healthy = Status.DONE if score > WORST else Status.DIVERGED
+        self.table.ended(chain, Status.FAILED if completed.result.failure is not None else healthy, score)
         self.table.keep((), settings.keep)
 
     def _choose(self, settings: FinalSelectionSettings) -> Sequence[Row]:

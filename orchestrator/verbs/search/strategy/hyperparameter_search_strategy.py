@@ -122,7 +122,7 @@ class State(Struct, rename={"requested": "asked", "best_found_at": "better", "me
     chosen: ChosenTrial | None = None
     final: FinalEvaluation | None = None
     metric_error: str = ""  # error message of the latest trial without a usable metric
-    failed: int = 0  # trials
+    failed: int = 0  # number of failed trials
     traceback: str = ""  # latest traceback from the task's code
     stopping: bool = False  # the run was asked to end early
     stepped: bool = False  # some trial has taken a step
@@ -139,29 +139,29 @@ class TrialSearch:
         self._state = State()
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
-        state, works = self._state, list[Work]()
+        state, items = self._state, list[Work]()
         if state.phase is Phase.INIT and not state.requested:
             state.requested = True
             started = self.settings.started
             params = {"model": self.settings.plan.training.build_model_arguments({}) if started else None}
             inputs = {"given": START} if started else {}
             place = Place() if started and self.settings.on_workers else Place(role=AGGREGATOR)
-            works.append(Work(state.next_id, 0, "init", inputs, params, place, Counts.REQUIRED))
+            items.append(Work(state.next_id, 0, "init", inputs, params, place, Counts.REQUIRED))
             state.next_id += 1
         elif state.phase in (Phase.SEARCH, Phase.CONFIRM):
             for _ in range(sum(idle.free.values())):
                 if (work := self._request_next()) is None:
                     break
-                works.append(work)
+                items.append(work)
                 state.next_id += 1
         elif state.final is not None:
             training = self.settings.plan.training
             arguments = training.build_model_arguments(self.chosen.config)
             requests = (add_gang_trainer(request, training.trainer) for request in state.final.take_requests())
             numbered = enumerate(requests, start=state.next_id)
-            works.extend(request.to_work(number, 0, arguments) for number, request in numbered)
-            state.next_id += len(works)
-        return works
+            items.extend(request.to_work(number, 0, arguments) for number, request in numbered)
+            state.next_id += len(items)
+        return items
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
         state, rows, latest, samples = self._state, list[Row](), dict[str, float](), 0.0
@@ -306,19 +306,19 @@ class TrialSearch:
             metrics[f"best_{plan.metric}"] = plan.to_metric(best[0].score)
         return metrics
 
-    def _handle_trial_end(self, chain: TrainingSegment, completed: WorkResult, good: float) -> None:
+    def _handle_trial_end(self, chain: TrainingSegment, completed: WorkResult, score: float) -> None:
         plan, metrics, trial = self.settings.plan, completed.result.metrics, self.table.trials[chain.key]
         if plan.objectives and completed.result.outputs:
             trial.others = dict(plan.extract_objectives(metrics, trial.seconds))
         failed = completed.result.failure is not None or "out_of_memory" in metrics
-        if not failed and completed.result.outputs and (good == WORST or len(trial.others) < len(plan.objectives)):
+        if not failed and completed.result.outputs and (score == WORST or len(trial.others) < len(plan.objectives)):
             # it trained, but has no usable metric
             self._state.metric_error = plan.without(metrics)
             failed = True
         self._state.metric_error = plan.check_metric_finite(metrics) or self._state.metric_error
         others: Scores = ()
         if failed:
-            status, good = Status.FAILED, WORST
+            status, score = Status.FAILED, WORST
             failure = completed.result.failure
             text = (
                 f"{failure.cause}: {failure.message}"
@@ -332,13 +332,13 @@ class TrialSearch:
             self.searcher.failed(chain.key)
         else:
             healthy = Status.DONE if chain.at == self.settings.epochs else Status.WAITING
-            status = healthy if good > WORST else Status.DIVERGED
-            if good > WORST and isinstance(self.searcher, FullBudgetSearcher):
+            status = healthy if score > WORST else Status.DIVERGED
+            if score > WORST and isinstance(self.searcher, FullBudgetSearcher):
                 others = [to_score(trial.others[name], mode) for name, mode in plan.objectives.items()]
-                self.searcher.told(chain.key, good, *others)
+                self.searcher.told(chain.key, score, *others)
             else:
-                self.searcher.told(chain.key, good)
-        if self.table.ended(chain, status, good, others):
+                self.searcher.told(chain.key, score)
+        if self.table.ended(chain, status, score, others):
             self._state.best_found_at = self.table.num_evaluated
 
     def _count_failed(self, trial: int, failure: Failure | None) -> None:

@@ -110,7 +110,7 @@ class State(Struct):
     stopping: int = 0  # outstanding work items that stop a trial
     next_id: int = 0
     now_s: float = 0.0
-    ended: int = 0  # trials
+    ended: int = 0  # number of trials that have ended
     stopped: int = 0
     failed: int = 0
     unusable: int = 0
@@ -119,10 +119,10 @@ class State(Struct):
     front: dict[int, Scores] = {}
     steps: float = 0.0
     gpu_s: float = 0.0
-    longest_s: float | None = None  # of the trials that ran to their end
-    last_step: float = 0.0  # likewise
+    longest_s: float | None = None  # longest duration among the trials that ran to completion
+    last_step: float = 0.0  # highest step among those trials
     ended_by: str = ""
-    traceback: str = ""  # of the latest failure that had one
+    traceback: str = ""  # the latest traceback of a failed trial
 
 
 class ObjectiveTrials:
@@ -138,18 +138,18 @@ class ObjectiveTrials:
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state = self._state
-        works = [self._make_work(RUN_TRIAL, number, state.active[number].worker) for number in state.continuing]
+        items = [self._make_work(RUN_TRIAL, number, state.active[number].worker) for number in state.continuing]
         state.continuing.clear()
         workers = list(idle.free)
-        while workers := [worker for worker in workers if self._start_trial(worker, works)]:
+        while workers := [worker for worker in workers if self._start_trial(worker, items)]:
             pass
         for worker, numbers in state.to_stop.items():
-            works += [self._make_work(STOP_TRIAL, number, worker) for number in numbers]
+            items += [self._make_work(STOP_TRIAL, number, worker) for number in numbers]
             state.stopping += len(numbers)
         state.to_stop.clear()
         if not state.active:  # trials may have ended without any work
             self._check_limits()
-        return works
+        return items
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
         state, ended = self._state, self._state.ended
@@ -236,7 +236,7 @@ class ObjectiveTrials:
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
-    def _start_trial(self, worker: str, works: list[Work]) -> bool:
+    def _start_trial(self, worker: str, items: list[Work]) -> bool:
         """Start the oldest queued trial, or a new one, on this worker. Return False if none is ready or fits."""
         state, resources = self._state, self.settings.resources
         placed = state.placed.setdefault(worker, [])
@@ -253,7 +253,7 @@ class ObjectiveTrials:
                 return False
         active.worker, active.seconds = worker, 0.0
         placed.append(state.queued.pop(0))
-        works.append(self._make_work(RUN_TRIAL, placed[-1], worker, start=True))
+        items.append(self._make_work(RUN_TRIAL, placed[-1], worker, start=True))
         return True
 
     def _queue_segment(self, segment: Segment) -> None:
@@ -299,7 +299,7 @@ class ObjectiveTrials:
                 params["config"] = state.trials[number].config
                 if active.allocation is not None:
                     params |= {"cpu": active.allocation.cpu, "gpus": list(active.allocation.gpus)}
-                elif worker in state.to_stop:  # saves a work item
+                elif worker in state.to_stop:  # send the stop request along, which saves a work item
                     params["stop"] = state.to_stop.pop(worker)
         state.next_id += 1
         inputs = settings.inputs if start else {}

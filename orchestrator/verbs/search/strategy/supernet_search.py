@@ -38,11 +38,11 @@ from ripieno.orchestrator.verbs.train.strategy.training_state import State as Tr
 
 WARM_UP = 0.15  # share of the shared training before the architecture policy starts to learn
 TIED = 0.55  # share during which the two best options of each decision stay equally probable
-EXPLORATION = 0.3  # default floor of that policy, so that options that are behind keep being trained
-POLICY_DISTANCE = 24.0  # its learning rate times its number of updates
-TUNING_DISTANCE = 2.0  # the same for the policy of the optimizer's values
-TUNING_SHARE, TUNING_UPDATES = 0.3, 40  # its share of the search's cost, and its maximum number of updates
-DEFAULT_STEPS = 8000  # without a budget, the search costs one training or, like short runs, this many steps
+EXPLORATION = 0.3  # default floor of the architecture policy, so that options that are behind keep being trained
+POLICY_DISTANCE = 24.0  # the architecture policy's learning rate times its number of updates
+TUNING_DISTANCE = 2.0  # the same product for the hyperparameter policy
+TUNING_SHARE, TUNING_UPDATES = 0.3, 40  # the hyperparameter policy's share of the cost, and its maximum updates
+DEFAULT_STEPS = 8000  # without a budget, the search costs one full training, but at least this many steps
 TIMED_GRADIENTS = 20  # gradients whose mean time converts GPU-seconds to steps
 
 
@@ -147,11 +147,11 @@ class SupernetSearch(PolicySearch):
         state, rows = self._state, list[Row]()
         state.now_s = max(state.now_s, *(completed.result.received_s for completed in results))
         if state.first_final_id is not None:
-            for completed in (one for one in results if one.work.id >= state.first_final_id):
+            for completed in (item for item in results if item.work.id >= state.first_final_id):
                 finals = state.final_selection.tell(completed, self.final_settings)
                 rows += [row._replace(step=row.step + self._training.state.step) for row in finals]
             return rows
-        for completed in sorted(results, key=lambda one: one.work.id):
+        for completed in sorted(results, key=lambda item: item.work.id):
             if completed.work.counts is Counts.QUORUM and completed.result.failure is None:
                 self._take_gradient(completed)
         self._training.tell(results)
@@ -239,26 +239,26 @@ class SupernetSearch(PolicySearch):
                 "validation split from Task.data"
             )
         validations = ceil(final.epochs / plan.every) * (plan.validation or training.samples["validation"])
-        whole = training.blocks.count_in_epochs(final.epochs) + self._count_forward(validations)
+        total = training.blocks.count_in_epochs(final.epochs) + self._count_forward(validations)
         timed = settings.gpu_s and state.timed and settings.gpu_s * state.timed / (settings.gpus * state.timed_s)
-        limits = settings.trainings and settings.trainings * whole, settings.steps, timed
+        limits = settings.trainings and settings.trainings * total, settings.steps, timed
         runs = final.top * final.seeds
-        budget = min(filter(None, limits), default=max(whole, DEFAULT_STEPS) + runs * whole)
-        runs = min(runs, max(1, int(budget / whole / 3))) if any(limits) else runs
+        budget = min(filter(None, limits), default=max(total, DEFAULT_STEPS) + runs * total)
+        runs = min(runs, max(1, int(budget / total / 3))) if any(limits) else runs
         top = min(final.top, runs)
-        search = budget - top * (runs // top) * whole
+        search = budget - top * (runs // top) * total
         scoring = self._count_forward(self.validation_samples)
         updates, horizon = 0, settings.horizon
         if settings.tuning:
-            each = TUNING_SHARE * search / settings.candidates
-            updates = max(1, min(TUNING_UPDATES, int(each / (horizon + scoring))))
-            horizon = max(horizon, int(each / updates - scoring))
+            per_update = TUNING_SHARE * search / settings.candidates
+            updates = max(1, min(TUNING_UPDATES, int(per_update / (horizon + scoring))))
+            horizon = max(horizon, int(per_update / updates - scoring))
             search -= updates * settings.candidates * (horizon + scoring)
         gradients = int(search / (1 + (1 - WARM_UP) * scoring))
         if gradients < settings.candidates * (updates + 2):
             raise RunFailed(
                 f"the budget of {budget:,.0f} steps leaves too few for the search, because training the chosen "
-                f"configuration alone takes {whole:,.0f} steps. Raise search.method.autohas.trainings (the budget, as "
+                f"configuration alone takes {total:,.0f} steps. Raise search.method.autohas.trainings (the budget, as "
                 "a multiple of that cost), or set search.method to asha"
             )
         return Plan(gradients, updates, horizon, top, runs // top)
@@ -414,7 +414,7 @@ def _enlarge(decisions: Sequence[Category], cell: Cell, probability: float, rand
 
 def split_decisions(decisions: Sequence[Category]) -> tuple[tuple[Category, ...], tuple[Category, ...]]:
     """Split decisions into those about the model and the others. Conditional ones must stay within the model."""
-    numbers = [number for number, decision in enumerate(decisions) if decision.name.startswith(MODEL)]
-    selected = (decisions[number] for number in numbers)
-    model = (one if one.parent is None else replace(one, parent=numbers.index(one.parent)) for one in selected)
+    indices = [number for number, decision in enumerate(decisions) if decision.name.startswith(MODEL)]
+    selected = (decisions[number] for number in indices)
+    model = (item if item.parent is None else replace(item, parent=indices.index(item.parent)) for item in selected)
     return tuple(model), tuple(decision for decision in decisions if not decision.name.startswith(MODEL))

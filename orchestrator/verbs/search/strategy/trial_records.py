@@ -168,7 +168,7 @@ class TrialTable(
             self.min_score = min(kept.score for kept in first)
         best = {(kept.trial, kept.epochs) for kept in first}
         before, self.kept, self.checkpoints = self.kept, {}, 0
-        for kept in (each for checkpoints in before.values() for each in checkpoints):
+        for kept in (item for checkpoints in before.values() for item in checkpoints):
             checkpoint = kept.trial, kept.epochs  # much faster than the property
             if checkpoint not in retained:
                 if checkpoint not in best:
@@ -186,17 +186,17 @@ class TrialTable(
         """
         if count == 1:
             return [min(self.kept[self.leader], key=self._rank)] if self.leader in self.kept else []
-        firsts = (min(kept, key=self._rank) for kept in self.kept.values())
-        return nsmallest(count, (first for first in firsts if first.score > WORST), key=self._rank)
+        best = (min(kept, key=self._rank) for kept in self.kept.values())
+        return nsmallest(count, (first for first in best if first.score > WORST), key=self._rank)
 
     def distinct(self, count: int) -> Sequence[TrialCheckpoint]:
         """Return the top trials with distinct configurations."""
-        firsts: dict[str, TrialCheckpoint] = {}
+        best: dict[str, TrialCheckpoint] = {}
         for kept in self.best(len(self.kept)) if count else ():
-            firsts.setdefault(json.dumps(kept.config, sort_keys=True), kept)
-            if len(firsts) == count:
+            best.setdefault(json.dumps(kept.config, sort_keys=True), kept)
+            if len(best) == count:
                 break
-        return list(firsts.values())
+        return list(best.values())
 
     def causes(self) -> list[str]:
         """Return the most frequent failure causes with their counts."""

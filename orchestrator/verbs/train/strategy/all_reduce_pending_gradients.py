@@ -35,7 +35,7 @@ from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import (
 )
 from ripieno.orchestrator.verbs.train.strategy.training_state import Phase
 
-OVERLAP_BYTES = 1 << 21  # smaller gradients are a single bucket or two
+OVERLAP_BYTES = 1 << 21  # smaller gradients fill only one or two buckets, too few to overlap
 
 
 class ReplicaGradients(SyncTraining):
@@ -126,15 +126,15 @@ class ReplicaGradients(SyncTraining):
         if state.blocks.in_flight or not self._may_compute or not (holders := self._membership.list_holders()):
             return []
         state.batches.num_workers = len(holders)
-        usual_s = min(exchange.gradient_s.values(), default=1.0)
-        each_s = {worker: max(exchange.gradient_s.get(worker, usual_s), 1e-6) for worker in holders}
+        default_s = min(exchange.gradient_s.values(), default=1.0)
+        gradient_s = {worker: max(exchange.gradient_s.get(worker, default_s), 1e-6) for worker in holders}
         counts, chosen = dict.fromkeys(holders, 0), list[str]()
         for _ in range(shared.round_up(len(holders))):
-            chosen.append(min(holders, key=lambda worker: (counts[worker] + 1) * each_s[worker]))
+            chosen.append(min(holders, key=lambda worker: (counts[worker] + 1) * gradient_s[worker]))
             counts[chosen[-1]] += 1
         for worker in holders:
             if not counts[worker]:
-                exchange.gradient_s[worker] = 0.9 * each_s[worker]  # so that it is eventually timed again
+                exchange.gradient_s[worker] = 0.9 * gradient_s[worker]  # so that it is eventually timed again
         return [
             self._request_gradient(worker, last=worker not in chosen[index + 1 :])
             for index, worker in enumerate(chosen)
@@ -150,7 +150,7 @@ class ReplicaGradients(SyncTraining):
         params = {**request.params, "chance": state.blocks.in_flight[state.next_id][0].first}
         inner = exchange.inner.get(worker)
         worthwhile = exchange.gradient_bytes >= OVERLAP_BYTES and len(exchange.members.hosts) > 1
-        overlap = worthwhile and last and worker not in state.suspects  # a suspect's failure must come before its count
+        overlap = worthwhile and last and worker not in state.suspects  # count a suspect only once it succeeds
         return self._on_replica(request._replace(params=params), inner, overlap)
 
     def _on_replica(self, request: WorkRequest, inner: InnerState | None, overlap: bool = False) -> Work:

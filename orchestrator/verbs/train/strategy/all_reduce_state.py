@@ -41,9 +41,9 @@ class Members(Struct):
     machine_of: str = ""
     mismatches: dict[str, int] = {}  # worker -> steps in a row after which its checksum was wrong
     tied: list[float] = []  # checksums without a majority, until a new step gives all members the same one
-    generation: int = 0  # of the process group
+    generation: int = 0  # generation of the process group
     connected: bool = False
-    measurements_due: int = 0  # of the links between hosts
+    measurements_due: int = 0  # remaining measurements of the links between hosts
     link_rates: dict[str, float] = {}  # host -> best bytes per second from the host before it in the ring
 
 
@@ -109,7 +109,7 @@ class Exchange(Struct, rename={"requested": "asked"}):
     snapshot_due_s: float = 0.0
     log: list[LoggedStep] = []
     applied: int = 0
-    weights: Ref = NONE  # the two resident values that stand for the replica
+    weights: Ref = NONE  # this and `rest` are the resident values that represent the replica
     rest: Ref = NONE
     inner: dict[str, InnerState] = {}  # by owner
     distributing: bool = False  # the replica was loaded, and not all members have it yet
@@ -119,10 +119,10 @@ class Exchange(Struct, rename={"requested": "asked"}):
     lost: list[Contribution] = []  # gradients of the open fixed-batch round whose workers were lost
     failures: int = 0  # failed batches since the last step, not counting lost workers
     now_s: float = 0.0
-    longest_s: float = 0.0  # of any batch or gradient
-    gradient_s: dict[str, float] = {}  # by member, of its latest gradient
+    longest_s: float = 0.0  # longest duration of any batch or gradient
+    gradient_s: dict[str, float] = {}  # member -> duration of its latest gradient
     gradient_bytes: float = 0.0
-    reduce_s: list[float] = []  # of the latest steps
+    reduce_s: list[float] = []  # all-reduce durations of the latest steps
     round_started_s: float = 0.0
     quorum_met_s: float = 0.0
     round_s: float = 0.0

@@ -85,7 +85,7 @@ class CollectiveTraining(ReplicaGradients):
         ]
         requests += self._abort() if state.exchange.batch else self._next_batch()
         if state.exchange.batch and state.exchange.batch.kind == "verify":
-            return requests  # or fast gradients could put off forever what waits for the check
+            return requests  # no new gradients, or they could delay work that waits for the check forever
         return [*requests, *super().ask(idle)]
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
@@ -126,7 +126,7 @@ class CollectiveTraining(ReplicaGradients):
             return self._start("step", *step_replay_log.request_step(exchange))
         self._forget_lost_gradients()
         if not membership.list_holders():
-            if members.joining:  # they start together, and one of them may still have the replica
+            if members.joining:  # wait for them: one may still have the replica
                 return []
             membership.admit()
         elif state.phase is Phase.EXPORT and self._replicas_are_current:
@@ -240,7 +240,7 @@ class CollectiveTraining(ReplicaGradients):
                     setattr(state, part, ref)
         elif RESIDENT in work.params:
             step = exchange.log[exchange.applied]
-            contribution = next(each for each in step.contributions if each.work_id == work.id)
+            contribution = next(item for item in step.contributions if item.work_id == work.id)
             self._locate(contribution, completed)
             if step.params is None and all(gradient.work_id != contribution.id for gradient in state.gradients):
                 (gradient,) = self._collect_gradients([step_replay_log.add_resident_outputs(completed)])
@@ -250,14 +250,14 @@ class CollectiveTraining(ReplicaGradients):
         exchange, worker, first = self._exchange, completed.result.worker, not batch.failed
         batch.failed = True
         step = exchange.log[exchange.applied] if batch.kind == "reduce" else None
-        of_worker = (
+        from_worker = (
             [contribution for contribution in step.contributions if contribution.worker == worker]
             if step and step.params is None
             else []
         )
-        if step and of_worker and failure.cause in BACKWARD_FAILURES:
-            step.contributions.remove(of_worker[-1])  # only a member's last gradient is counted before it is finished
-            self._blame(self.state.blocks.release(of_worker[-1].id), completed)
+        if step and from_worker and failure.cause in BACKWARD_FAILURES:
+            step.contributions.remove(from_worker[-1])  # only a member's last gradient is counted before it is finished
+            self._blame(self.state.blocks.release(from_worker[-1].id), completed)
             if failure.cause is Cause.UNFIT:
                 self._membership.warn(f"{worker}: {failure.message}")
             return
@@ -373,8 +373,8 @@ class CollectiveTraining(ReplicaGradients):
         exchange = self._exchange
         tail_s, exchange.round_s = exchange.now_s - exchange.quorum_met_s, exchange.now_s - exchange.round_started_s
         slowest_s = max(exchange.backward_s, default=0.0)
-        held_up = tail_s < 2 * slowest_s  # else the network, not a straggler's backward pass, decided the time
-        exchange.exchange_s = max(tail_s - (slowest_s - median_low(exchange.backward_s) if held_up else 0.0), 1e-6)
+        straggled = tail_s < 2 * slowest_s  # else the network, not a straggler's backward pass, decided the time
+        exchange.exchange_s = max(tail_s - (slowest_s - median_low(exchange.backward_s) if straggled else 0.0), 1e-6)
         if exchange.backward_s:
             forward_s = sum(contribution.computed_s for contribution in step.contributions) / len(step.contributions)
             ratio = sum(exchange.backward_s) / len(exchange.backward_s) / max(forward_s, 1e-6)

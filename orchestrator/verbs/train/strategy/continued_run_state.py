@@ -39,25 +39,25 @@ class CarriedState(NamedTuple):
 
 def export_state(state: State, before: SyncTrainingSettings, now: SyncTrainingSettings) -> CarriedState:
     """Select the parts of a finished run's state that have the same meaning under the new settings."""
-    carried = numbers, values, warnings = CarriedState({}, {}, [])
-    numbers |= {
+    carried = scalars, values, warnings = CarriedState({}, {}, [])
+    scalars |= {
         "epoch": state.progress_blocks / state.blocks.per_epoch,
         "step": state.step,
         "evaluations": state.evaluations,
     }
-    numbers |= _flatten("scale", state.scale) | {"worth": state.batches.worth}
+    scalars |= _flatten("scale", state.scale) | {"worth": state.batches.worth}
     if before.batch_size == now.batch_size:
-        numbers |= {"per_epoch": state.blocks.per_epoch, "used": state.blocks.used, "surplus": state.batches.surplus}
-        numbers |= {f"unused.{first}": end for first, end in state.blocks.left} | _flatten("noise", state.batches.noise)
+        scalars |= {"per_epoch": state.blocks.per_epoch, "used": state.blocks.used, "surplus": state.batches.surplus}
+        scalars |= {f"unused.{first}": end for first, end in state.blocks.left} | _flatten("noise", state.batches.noise)
         if before.workers == now.workers:
-            numbers |= {f"knee.{k}": knee for k, knee in state.range_test_rates.items()}
+            scalars |= {f"knee.{k}": knee for k, knee in state.range_test_rates.items()}
     if now.compression is not None:
         values |= {f"residual.{worker}": ref for worker, ref in state.residuals.items()}
     if (before.ema is None, before.lawa is None) == (now.ema is None, now.lawa is None):
         values |= {"average": state.average} if state.average else {}
         kept = state.kept[1 - now.lawa.checkpoints :] if now.lawa else []
         values |= {f"kept.{number}": ref for number, ref in enumerate(kept)}
-        numbers |= {"evaluated_step": state.newest.step} if state.newest.weights == state.current else {}
+        scalars |= {"evaluated_step": state.newest.step} if state.newest.weights == state.current else {}
     elif state.average and (now.ema or now.lawa):
         warnings.append(
             "train.average uses a different method than the earlier run, so the weight average starts again"
@@ -110,41 +110,41 @@ def _export_plateau(
 
 
 def restore_state(
-    state: State, settings: SyncTrainingSettings, numbers: Mapping[str, float], values: Mapping[str, Ref]
+    state: State, settings: SyncTrainingSettings, scalars: Mapping[str, float], values: Mapping[str, Ref]
 ) -> None:
     """Restore the state as it was after the earlier run's last step, before any evaluation that was then due.
 
     Runs of behavior 1 were given only the numbers "epoch" and "step".
     """
-    state.step = int(numbers["step"])
-    state.batches.worth = numbers.get("worth", float(state.step))
-    if numbers.get("per_epoch") == state.blocks.per_epoch:
-        state.blocks.left = sorted(Span(int(first), int(end)) for first, end in _select("unused", numbers).items())
-        state.blocks.used, state.batches.surplus = int(numbers["used"]), numbers["surplus"]
+    state.step = int(scalars["step"])
+    state.batches.worth = scalars.get("worth", float(state.step))
+    if scalars.get("per_epoch") == state.blocks.per_epoch:
+        state.blocks.left = sorted(Span(int(first), int(end)) for first, end in _select("unused", scalars).items())
+        state.blocks.used, state.batches.surplus = int(scalars["used"]), scalars["surplus"]
     else:
-        state.blocks.skip_blocks(state.blocks.count_in_epochs(numbers["epoch"]))
+        state.blocks.skip_blocks(state.blocks.count_in_epochs(scalars["epoch"]))
     checkpoints, lawa = settings.checkpoints, settings.lawa
     state.checkpointed = _count_intervals(state, checkpoints.every) if checkpoints and checkpoints.every else 0
     state.averages = _count_intervals(state, lawa.every) if lawa else 0
     elapsed = _count_intervals(state, settings.evaluate_every)
-    state.evaluations = elapsed - (numbers.get("evaluations", elapsed) < elapsed)
+    state.evaluations = elapsed - (scalars.get("evaluations", elapsed) < elapsed)
 
-    state.scale = _restore("scale", state.scale, numbers)
-    state.batches.noise = _restore("noise", state.batches.noise, numbers)
-    state.range_test_rates = {int(k): knee for k, knee in _select("knee", numbers).items()}
+    state.scale = _restore("scale", state.scale, scalars)
+    state.batches.noise = _restore("noise", state.batches.noise, scalars)
+    state.range_test_rates = {int(k): knee for k, knee in _select("knee", scalars).items()}
     state.residuals = _select("residual", values)
     state.average = values.get("average", NONE)
     state.kept = [ref for _, ref in sorted((int(number), ref) for number, ref in _select("kept", values).items())]
-    if "evaluated_step" in numbers:  # without its metrics, which are computed again if it is the final model
-        state.newest = EvaluatedVersion(state.current, int(numbers["evaluated_step"]))
-    if "best_epoch" in numbers:
-        state.best = _restore("best", state.best, numbers)
+    if "evaluated_step" in scalars:  # without its metrics, which are computed again if it is the final model
+        state.newest = EvaluatedVersion(state.current, int(scalars["evaluated_step"]))
+    if "best_epoch" in scalars:
+        state.best = _restore("best", state.best, scalars)
         state.best.weights = values.get("best", state.current)
-        state.best_version = EvaluatedVersion(state.best.weights, state.best.step, numbers["best_epoch"])
-    state.plateau = _restore("plateau", state.plateau, numbers)
-    if "plateau_metric" in numbers and state.evaluations < elapsed and state.newest.weights:
+        state.best_version = EvaluatedVersion(state.best.weights, state.best.step, scalars["best_epoch"])
+    state.plateau = _restore("plateau", state.plateau, scalars)
+    if "plateau_metric" in scalars and state.evaluations < elapsed and state.newest.weights:
         assert settings.learning_rate.plateau is not None
-        state.plateau.observe(numbers["plateau_metric"], settings.learning_rate.plateau)
+        state.plateau.observe(scalars["plateau_metric"], settings.learning_rate.plateau)
 
 
 def _count_intervals(state: State, every: Interval) -> int:
@@ -162,6 +162,6 @@ def _select(prefix: str, named: Mapping[str, Value]) -> dict[str, Value]:
     return {name.removeprefix(f"{prefix}."): value for name, value in named.items() if name.startswith(f"{prefix}.")}
 
 
-def _restore(prefix: str, initial: Part, numbers: Mapping[str, float]) -> Part:
+def _restore(prefix: str, initial: Part, scalars: Mapping[str, float]) -> Part:
     """Invert `_flatten`. Fields without a number keep their defaults."""
-    return convert(_select(prefix, numbers), type(initial), strict=False)
+    return convert(_select(prefix, scalars), type(initial), strict=False)

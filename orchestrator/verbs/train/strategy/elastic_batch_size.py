@@ -11,7 +11,7 @@ from ripieno.orchestrator.quorum.gradient_noise_estimation import estimate_gradi
 from ripieno.orchestrator.quorum.loss_and_gradient_norms import Step
 from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import GlobalBatch
 
-WINDOW_GRADIENTS = 1000.0  # gradients
+WINDOW_GRADIENTS = 1000.0  # in gradients
 
 
 class NoiseScale(Struct):

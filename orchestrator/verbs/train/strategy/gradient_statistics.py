@@ -32,8 +32,8 @@ def is_rate_due(state: State, settings: SyncTrainingSettings) -> bool:
     """
     if not settings.gradient_statistics or settings.statistics_every == 1 or settings.workers == 1:
         return False
-    taken = state.step + 1
-    return taken.bit_count() == 1 if taken < settings.statistics_every else taken % settings.statistics_every == 0
+    steps = state.step + 1
+    return steps.bit_count() == 1 if steps < settings.statistics_every else steps % settings.statistics_every == 0
 
 
 def compute_signals(state: State, settings: SyncTrainingSettings, metrics: Mapping[str, float]) -> dict[str, float]:

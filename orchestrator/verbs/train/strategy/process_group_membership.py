@@ -101,11 +101,11 @@ class Membership:
     def invite(self, idle: WorkerAvailability) -> Iterator[str]:
         """Yield the idle workers that are to be asked to join."""
         members = self._members
-        involved = len(members.hosts) + len(members.joining) + len(members.waiting)
-        for worker in idle.free if involved < len(idle.ready) else ():
+        total = len(members.hosts) + len(members.joining) + len(members.waiting)
+        for worker in idle.free if total < len(idle.ready) else ():
             if worker in members.hosts or worker in members.joining or worker in members.waiting:
                 continue
-            if not involved or members.excluded.get(worker, -inf) <= self._exchange.now_s:
+            if not total or members.excluded.get(worker, -inf) <= self._exchange.now_s:
                 members.excluded.pop(worker, None)
                 members.joining[worker] = idle.joined[worker].labels.get(HOST, worker)
                 yield worker
@@ -177,7 +177,7 @@ class Membership:
             return {}
         ranks = {worker: rank for rank, worker in enumerate(hosts)}
         requests: dict[str, Mapping[str, Json]] = {}
-        supplied: set[str] = set()  # hosts: one copy crosses the network, and the next batch spreads it
+        supplied: set[str] = set()  # send one copy per host; the next batch distributes it within the host
         for worker in (worker for worker in hosts if worker not in self._members.holders):
             same_host = [donor for donor in donors if hosts[donor] == hosts[worker]]
             if donors and (same_host or hosts[worker] not in supplied):
@@ -205,7 +205,7 @@ class Membership:
         agreeing = [answer for answer in answers if answer.metrics["checksum"] == checksum]
         members.holders = {answer.worker: None for answer in agreeing if answer.worker in members.hosts}
         for answer in agreeing:
-            if not answer.metrics.get("copied"):  # a new copy agrees even on a faulty device
+            if not answer.metrics.get("copied"):  # a fresh copy matches even on a faulty device
                 members.mismatches.pop(answer.worker, None)
         for worker in (answer.worker for answer in answers if answer.metrics["checksum"] != checksum):
             count = members.mismatches.pop(worker, 0) + 1

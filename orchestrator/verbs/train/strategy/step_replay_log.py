@@ -152,7 +152,7 @@ def begin_snapshot(
     snapshot = exchange.next_snapshot = Snapshot(frozen, stored, steps=len(exchange.log), started_s=exchange.now_s)
     requests: list[tuple[str, Mapping[str, Json], Mapping[str, Ref]]] = []
     for rank, worker in enumerate(members):
-        inner = {f"inner.{owner}": one.ref for owner, one in exchange.inner.items() if one.worker == worker}
+        inner = {f"inner.{owner}": entry.ref for owner, entry in exchange.inner.items() if entry.worker == worker}
         inputs = {"weights": exchange.weights, "state": exchange.rest, **inner}
         requests.append((worker, {"shard": [rank, len(members)], "inner": inner}, inputs))
     return snapshot, requests

@@ -267,7 +267,7 @@ class SyncTraining:
             state.phase, state.phase_requested = Phase.RANGE, False
             return ()
         self._publish()
-        # As after the last step.
+        # Continue as if a step had just finished.
         return self._evaluations.evaluate_or_end() if "evaluations" in completed.result.metrics else ()
 
     def _handle_range_test(self, completed: WorkResult) -> None:

@@ -29,7 +29,7 @@ class LossScale(Struct):
     """
 
     scale: float = INITIAL_SCALE
-    steps: int = 0  # since it changed
+    steps: int = 0  # steps since the scale last changed
 
     def record_step(self, used: float) -> None:
         """Record a step. `used` is the smallest scale that any of its gradients needed to avoid overflow."""
@@ -140,7 +140,7 @@ class State(
     suspects: dict[str, None] = {}  # workers that have not succeeded since their last failure
     losses: dict[int, int] = {}  # block -> number of workers lost while computing it
     range_test_rates: dict[int, float] = {}  # k -> learning rate that a range test found
-    exponent: float = 0.0  # p of the learning rate's rule
+    exponent: float = 0.0  # exponent p of the learning rate scaling rule
     lr_ratio: float = 0.0  # effective over nominal learning rate, as last measured
     scale: LossScale = field(default_factory=LossScale)
     batches: BatchProgress = field(default_factory=BatchProgress)

@@ -48,7 +48,7 @@ class Evaluations:
             state.evaluations += 1
             if state.evaluation is None and not self._is_evaluated:  # skipped while another is running
                 waits = settings.learning_rate.plateau is not None
-                self._evaluate(all_at_once=waits or settings.on_workers)  # one part would hold up all GPUs
+                self._evaluate(all_at_once=waits or settings.on_workers)  # a single part would block all GPUs
                 if waits:
                     state.phase, state.phase_requested = Phase.JUDGEMENT, True
         return ()
