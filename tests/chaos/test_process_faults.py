@@ -1,4 +1,4 @@
-"""A seeded schedule of faults, done to a run of real processes; `make soak` has the whole list, in other orders."""
+"""Seeded fault schedules on a run of real processes. `make soak` runs all faults, in other orders."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from tests.support.chaos.fault_injection import INJECTORS
-from tests.support.chaos.fault_schedules import OF_MLFLOW, SCHEDULES, draw_schedule
+from tests.support.chaos.fault_schedules import MLFLOW_FAULTS, SCHEDULES, draw_schedule
 from tests.support.chaos.faulty_run import FaultyRun
 from tests.support.faults import Fault
 from tests.support.faulty_tcp_proxy import Proxy
@@ -58,7 +58,7 @@ def test_no_fault_loses_journaled_records_or_leaks_resources(
 ) -> None:
     faults, random = draw_schedule(seed), Random(seed)
     tracked: MlflowServer | None = None
-    if set(faults) & set(OF_MLFLOW):
+    if set(faults) & set(MLFLOW_FAULTS):
         tracked = request.getfixturevalue("mlflow_server")
         until(tracked.healthy, 120)
     with FaultyRun(tmp_path, f"chaos-{seed}", Proxy(tracked.address) if tracked else None) as stage:

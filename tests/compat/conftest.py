@@ -14,7 +14,7 @@ from tests.support.digits_runs import make_virtual_opener
 @pytest.fixture
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """An empty working directory in which commands run on virtual workers."""
-    structlog.reset_defaults()  # as in a new process, which logs to standard output until it is told otherwise
+    structlog.reset_defaults()  # as in a new process, which logs to standard output until it is configured
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path)])
     monkeypatch.delitem(sys.modules, "compat_task", raising=False)

@@ -181,7 +181,7 @@ def test_a_client_update_equals_that_of_one_process(gang: Worker, alone: Worker,
 
 def test_an_out_of_memory_trial_is_a_result(fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(fork_server)))
-    gang = make_gang_executor(TaskSettings("tests.support.gpt_task:Greedy", seed=1, ranks=2), MemoryValues())
+    gang = make_gang_executor(TaskSettings("tests.support.gpt_task:OutOfMemory", seed=1, ranks=2), MemoryValues())
     params = {**TRIAL, "start": 0.0, "end": 0.2, "trainer": {"engine": "ddp"}}
     assert gang(Work(1, 0, "trial", {}, params)) == ({}, {"out_of_memory": 1.0})
 

@@ -1,4 +1,4 @@
-"""A run as its user starts it, with real processes killed by real signals."""
+"""Runs started from the command line, whose processes are killed with real signals."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ class Killed:
         environment.setenv(PACE, str(self.pace))
         (folder / "train.yaml").write_text(dedent(SPEC))
 
-    def until_told_to_end(self, kills: int) -> None:
+    def run_until_stopped(self, kills: int) -> None:
         """Run past the first round, kill all workers this many times, and then stop the run."""
         words = ("run", str(self.folder / "train.yaml"), "--name", RUN, "--set", f"state={self.state}")
         with running(*words) as process:
@@ -159,7 +159,7 @@ def test_a_run_equals_its_replay_after_worker_kills_and_a_stop_signal(
 ) -> None:
     """The run starts on a private Ray instance and resumes without Ray."""
     killed = Killed(tmp_path, monkeypatch)
-    killed.until_told_to_end(kills=1)
+    killed.run_until_stopped(kills=1)
     before = results(killed.run)
     killed.pace.unlink()
     assert resume(killed.run, open_pool=open_inline_pool).outcome == "done"
@@ -172,7 +172,7 @@ def test_a_run_equals_its_replay_after_its_engine_is_killed_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     killed = Killed(tmp_path, monkeypatch)
-    killed.until_told_to_end(kills=2)
+    killed.run_until_stopped(kills=2)
     words = ("resume", RUN, "--state", str(killed.state))
     with running(*words) as process:
         until_more_results(killed.run, process)

@@ -10,7 +10,7 @@ import time
 
 from tests.fuzz.spec_validation import find_crash
 
-TOLD_EVERY = 1000
+PROGRESS_EVERY = 1000
 
 
 def main(first: int, last: int) -> int:
@@ -22,7 +22,7 @@ def main(first: int, last: int) -> int:
             faults += 1
             print(f"--- seed {seed}\n{found}", flush=True)
         slowest = max(slowest, (time.process_time() - before_s, seed))
-        if done % TOLD_EVERY == 0 or seed + 1 == last:
+        if done % PROGRESS_EVERY == 0 or seed + 1 == last:
             rate = done / (time.monotonic() - began_s)
             cost = f"{rate:.0f}/s, most CPU {slowest[0]:.1f} s (seed {slowest[1]})"
             print(f"{done:,} mutants, {faults} faults, {cost}", flush=True)

@@ -1,4 +1,4 @@
-"""Values between hosts: each crosses a link once, resumes after a break, and holds up no control message."""
+"""Tensor transfers between hosts: sent once per link, resumed after a break, and never blocking control messages."""
 
 from __future__ import annotations
 

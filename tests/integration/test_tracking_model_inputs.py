@@ -1,4 +1,4 @@
-"""Whatever a task calls its model with, MLflow opens that model and calls it so."""
+"""A model logged to MLflow accepts the same inputs that its task passes to it."""
 
 from __future__ import annotations
 

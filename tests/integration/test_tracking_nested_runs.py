@@ -1,4 +1,4 @@
-"""The nested runs of a run are in MLflow once each, wherever their recording was cut off before."""
+"""Each nested run is in MLflow exactly once, wherever an earlier upload was interrupted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An MLflow that is slow, or that cannot take the run, loses no record."""
+"""No record is lost if MLflow is slow or temporarily rejects the run."""
 
 import threading
 import time

@@ -1,4 +1,4 @@
-"""A run's trace at a collector of OpenTelemetry's protocol, sent by the real writer process."""
+"""A run's trace, sent to an OTLP collector by the real writer process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A request to stop, at any moment and with any faults, ends every strategy that takes one with an evaluated model."""
+"""A stop request at any time, under any faults, ends every stoppable strategy with an evaluated model."""
 
 from itertools import count
 

@@ -20,7 +20,7 @@ _TASK = """
 
         def loss(self, model, batch):
             self.calls += 1
-            while self.calls > 10 and Path(__file__).with_name("hold").exists():  # not yet in the gate
+            while self.calls > 10 and Path(__file__).with_name("hold").exists():  # the dry run makes fewer calls
                 time.sleep(0.01)
             return super().loss(model, batch)
 """

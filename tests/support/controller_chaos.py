@@ -24,10 +24,10 @@ from tests.support.virtual_engines import VirtualEngines
 
 RUNS = 10
 FAULTY_STEPS = 80  # reconciliations with faults
-CALM_STEPS = 400  # reconciliations without faults, after which all runs must have ended
-CALM_S = 60.0
+FAULT_FREE_STEPS = 400  # reconciliations without faults, after which all runs must have ended
+FAULT_FREE_STEP_S = 60.0
 USERS = ("ann", "ben", "eve")
-NOT_YET = EngineExit("", "")
+NO_EXIT = EngineExit("", "")
 
 
 class Killed(BaseException):
@@ -135,10 +135,10 @@ class ClusterSimulation(VirtualEngines):
         for run, desired in self._desired.items():
             if desired is DesiredState.PAUSE:
                 self._request_state(run, DesiredState.RUN)
-        for _ in range(CALM_STEPS):
+        for _ in range(FAULT_FREE_STEPS):
             if not self._queue.open():
                 break
-            self._step(CALM_S)
+            self._step(FAULT_FREE_STEP_S)
         assert not self._queue.open(), f"somebody waits for ever: {self._queue.open()}"
         assert not self.running, "an orphaned engine is still running"
         for run, desired in self._desired.items():
@@ -290,7 +290,7 @@ class ClusterSimulation(VirtualEngines):
             assert desired is DesiredState.CANCEL, f"nobody wanted that: {entry}"
         elif "quota" in entry.why:
             assert entry.size(entry.least) > self._quotas[entry.account], entry
-        elif entry.status != self.ends.get(entry.run, NOT_YET).outcome:
+        elif entry.status != self.ends.get(entry.run, NO_EXIT).outcome:
             assert (entry.status, entry.deaths) == (Status.FAILED, entry.retries), entry
 
     def _require_decided(self) -> None:

@@ -66,7 +66,7 @@ class OnMeta(Tiny):
             vars(import_module("ripieno.trainers.models.meta_device_model")).update(REAL_BYTES=0, MIN_META_ELEMENTS=2)
 
 
-class Greedy(Tiny):
+class OutOfMemory(Tiny):
     """Runs out of memory."""
 
     def loss(self, model: nn.Module, batch: Any) -> torch.Tensor:
@@ -96,7 +96,7 @@ class HangingRank(Tiny):
         return super().loss(model, batch)
 
 
-class AsleepUnderNccl(Tiny):
+class HangingUnderNccl(Tiny):
     """Like `HangingRank`, but rank 0 waits as under NCCL: in its own code, after an asynchronous collective."""
 
     asked = 0

@@ -203,7 +203,7 @@ class Loaded(Good):
         return DataLoader(tensors(split), batch_size=8)
 
 
-class Torn(Dataset[Any]):
+class UnreadableData(Dataset[Any]):
     """One of its files cannot be read."""
 
     def __len__(self) -> int:
@@ -215,12 +215,12 @@ class Torn(Dataset[Any]):
         return tensors()[index]
 
 
-class OneTorn(Good):
+class UnreadableValidation(Good):
     def data(self, split: Split) -> Any:
-        return Torn() if split is Split.VALIDATION else tensors(split)
+        return UnreadableData() if split is Split.VALIDATION else tensors(split)
 
 
-class UnreadableLabels(Torn):
+class UnreadableLabels(UnreadableData):
     """Reading its labels fails, which matters only for a partition by label."""
 
     def __getitem__(self, index: int) -> Any:
@@ -282,7 +282,7 @@ class Unseeded(Good):
         return samples[torch.randperm(len(samples), generator=GENERATOR)]
 
 
-class Unrepeatable(Good):
+class Nondeterministic(Good):
     """Uses an operation that has no deterministic implementation on any device."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
@@ -392,7 +392,7 @@ class WeightedLoss(Good):
         return {"auc": 0.5}
 
 
-class NeverSummed(WeightedLoss):
+class FailingSummary(WeightedLoss):
     def summary(self, figures: Mapping[str, Any]) -> Mapping[str, float]:
         raise ValueError("Only one class present in y_true")
 

@@ -117,7 +117,7 @@ FEDERATE: Options = {
     "evaluate_clients": [True, {"every": {"rounds": 1}, "clients": 3}],
 }
 SIMULATED = {"prefetch", "together", "draw", "partition", "personal"}
-OF_SITES: Options = {key: values for key, values in FEDERATE.items() if key not in SIMULATED}
+SITE_OPTIONS: Options = {key: values for key, values in FEDERATE.items() if key not in SIMULATED}
 SECURE = {"aggregation": "fedavg", "secure_aggregation": True}
 SITES = ("north", "south", "east", "west")
 SEARCH: Options = {
@@ -259,7 +259,7 @@ def _build_spec(draw: Random, state: Path, kind: str, options: int) -> Mapping[s
         "sites": {
             **federation,
             "clients": "sites",
-            **_draw_options(draw, OF_SITES, options),
+            **_draw_options(draw, SITE_OPTIONS, options),
             **draw.choice(({}, SECURE)),
         },
         "search": {"workers": 3, "trials": 5, "space": draw.choice(SPACES), **_draw_options(draw, SEARCH, options)},

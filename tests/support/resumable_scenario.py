@@ -61,7 +61,7 @@ MANY_FAULTS = Faults(
     leaves=((9.0, "worker-1"),),
 )
 SEGMENT_BYTES = 2_000
-JOB_WAKES = 4
+JOB_DELAY_BATCHES = 4
 SNAPSHOT_EVERY = 9  # event batches
 FREE_BYTES = 7  # bytes that a full disk still accepts
 
@@ -220,11 +220,11 @@ class SlowJob(Future[Any]):
 
     def __init__(self, injector: CrashInjector, job: Callable[[], Any]) -> None:
         super().__init__()
-        self._injector, self._job, self._wakes_left = injector, job, JOB_WAKES
+        self._injector, self._job, self._batches_left = injector, job, JOB_DELAY_BATCHES
 
     def done(self) -> bool:
-        self._wakes_left -= 1
-        return self._wakes_left < 0
+        self._batches_left -= 1
+        return self._batches_left < 0
 
     def result(self, timeout: float | None = None) -> Any:
         self._injector.crash_point("in snapshot")

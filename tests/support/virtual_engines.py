@@ -11,7 +11,7 @@ from ripieno.protos import controller_pb2 as pb
 
 
 class VirtualEngines:
-    """Engines that run until a test calls `finish`.
+    """Engines that run until a test calls `ended`.
 
     Attributes:
         workers: The number of workers that each run reports.

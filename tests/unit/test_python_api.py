@@ -39,7 +39,7 @@ def test_runs_are_listed_replayed_and_resumed_by_name(tmp_path: Path) -> None:
 def test_a_nondeterministic_operation_can_be_allowed_and_a_replay_then_checks_decisions(
     tmp_path: Path,
 ) -> None:
-    spec = digits_spec(tmp_path, epochs=0.5).model_copy(update={"task": "tests.support.invalid_tasks:Unrepeatable"})
+    spec = digits_spec(tmp_path, epochs=0.5).model_copy(update={"task": "tests.support.invalid_tasks:Nondeterministic"})
     refused = start(spec, open_pool=open_inline_pool)
     assert refused.reason == Mentions("put_ … deterministic: warn")
     done = start(spec.model_copy(update={"deterministic": "off"}), open_pool=open_inline_pool, name="let in")

@@ -37,12 +37,12 @@ ENGINES: Mapping[str, Mapping[str, Any]] = {
 }
 DYNAMIC = ("experts", "random branches")
 DYNAMIC_IN_ANY_BLOCK = (*DYNAMIC, "stochastic depth", "nested module lists")
-BY_THE_GATE = {
+REJECTED_BY_DRY_RUN = {
     "fsdp": (*DYNAMIC, "scripted"),
     "zero 2": DYNAMIC_IN_ANY_BLOCK,
     "zero 3": (*DYNAMIC_IN_ANY_BLOCK, "scripted"),
 }
-BY_THE_WORKER = {
+REJECTED_BY_WORKER = {
     "fsdp": ("regularizer over block parameters",),
     "zero 3": (
         "regularizer over block parameters",
@@ -107,7 +107,7 @@ def in_turn() -> Iterator[Any]:
     for turn, engine in enumerate(ENGINES):
         for number, case in enumerate(TRAINED):
             marks = [pytest.mark.soak] if (number - turn) % len(ENGINES) else []
-            if case.name not in (*BY_THE_GATE.get(engine, ()), *BY_THE_WORKER.get(engine, ())):
+            if case.name not in (*REJECTED_BY_DRY_RUN.get(engine, ()), *REJECTED_BY_WORKER.get(engine, ())):
                 yield pytest.param(case, engine, id=f"{engine}-{case}", marks=marks)
 
 
@@ -132,13 +132,17 @@ def test_steps_optimizer_state_and_evaluation_equal_the_plain_loop(case: ModelCa
         assert evaluated["loss"] == pytest.approx(sum(losses) / 2, rel=close)
 
 
-@pytest.mark.parametrize(("engine", "name"), [(engine, name) for engine in BY_THE_GATE for name in BY_THE_GATE[engine]])
+@pytest.mark.parametrize(
+    ("engine", "name"), [(engine, name) for engine in REJECTED_BY_DRY_RUN for name in REJECTED_BY_DRY_RUN[engine]]
+)
 def test_a_model_that_a_backend_cannot_shard_is_rejected_before_start(engine: str, name: str) -> None:
     assert list_dry_run_topics(find_case(name), engine) == [FindingTopic.TRAINER]
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("engine", "name"), [(one, name) for one in BY_THE_WORKER for name in BY_THE_WORKER[one]])
+@pytest.mark.parametrize(
+    ("engine", "name"), [(one, name) for one in REJECTED_BY_WORKER for name in REJECTED_BY_WORKER[one]]
+)
 def test_a_parameter_used_while_sharded_is_reported_before_the_first_step(engine: str, name: str, pair: Pair) -> None:
     with pytest.raises(WorkFailed, match=r"outside.* Use ddp"):
         pair.execute("prepare", {}, model={"case": name}, trainer=ENGINES[engine], batch_size=BATCH)

@@ -20,7 +20,7 @@ from tests.support.faulty_tcp_proxy import Proxy
 
 FaultInjector: TypeAlias = Callable[[FaultyRun, Random], None]
 
-NEAR = "worker-0"
+LOCAL_WORKER = "worker-0"
 GUEST = "worker-9"
 
 
@@ -37,7 +37,7 @@ def count_results(run: FaultyRun, worker: str) -> Callable[[], int]:
 
 
 def crash(run: FaultyRun, random: Random) -> None:
-    victim = random.choice((NEAR, REMOTE))
+    victim = random.choice((LOCAL_WORKER, REMOTE))
     process = run.member(victim)
     run.until_more(count_results(run, victim))
     process.kill()
@@ -45,15 +45,15 @@ def crash(run: FaultyRun, random: Random) -> None:
 
 
 def hang(run: FaultyRun, random: Random) -> None:
-    before = count_departures(run, NEAR)()
-    process = run.member(NEAR)
-    run.until_more(count_results(run, NEAR))  # a worker that has not joined yet would not be missed
+    before = count_departures(run, LOCAL_WORKER)()
+    process = run.member(LOCAL_WORKER)
+    run.until_more(count_results(run, LOCAL_WORKER))  # a worker that has not joined yet would not be missed
     process.suspend()
-    run.until(lambda: count_departures(run, NEAR)() > before)
+    run.until(lambda: count_departures(run, LOCAL_WORKER)() > before)
 
 
 def slow(run: FaultyRun, random: Random) -> None:
-    process = run.member(NEAR)
+    process = run.member(LOCAL_WORKER)
     process.suspend()
     run.until_more(count_results(run, REMOTE))
     process.resume()
@@ -139,7 +139,7 @@ def torn_write(run: FaultyRun, random: Random) -> None:
 
 
 def non_finite_from_one(run: FaultyRun, random: Random) -> None:
-    victim = random.choice((NEAR, REMOTE))
+    victim = random.choice((LOCAL_WORKER, REMOTE))
     switch = run.switches / f"nan-{victim}"
     rejected = [event for event in run.events() if _is_rejected(event)]
     switch.touch()

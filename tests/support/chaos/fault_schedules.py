@@ -10,11 +10,11 @@ from tests.support.faults import Fault
 SCHEDULES = 6
 """This many consecutive seeds, starting at a multiple of it, cover every fault."""
 
-OF_MLFLOW = [fault for fault in Fault if fault.value.startswith("MLflow")]
+MLFLOW_FAULTS = [fault for fault in Fault if fault.value.startswith("MLflow")]
 LAST = Fault.NON_FINITE_FROM_ALL
 """The fault that ends the run."""
 
-ANYWHERE = [fault for fault in Fault if fault not in OF_MLFLOW and fault is not LAST]
+ANYWHERE = [fault for fault in Fault if fault not in MLFLOW_FAULTS and fault is not LAST]
 
 
 def draw_schedule(seed: int) -> Sequence[Fault]:
@@ -30,6 +30,6 @@ def draw_schedule(seed: int) -> Sequence[Fault]:
     random = Random(seed)
     hand = [*cards[part::SCHEDULES], random.choice(ANYWHERE)]
     random.shuffle(hand)
-    back = [Fault.MLFLOW_BACK] if set(hand) & set(OF_MLFLOW) else []
+    back = [Fault.MLFLOW_BACK] if set(hand) & set(MLFLOW_FAULTS) else []
     end = [LAST] if LAST in hand else []
     return [*(fault for fault in hand if fault not in (Fault.MLFLOW_BACK, LAST)), *back, *end]

@@ -25,7 +25,7 @@ from tests.support.faulty_tcp_proxy import Proxy
 from tests.support.forked_command import Command
 
 PATIENCE_S = 240.0  # per wait; an idle machine needs a fraction of it
-PACE_S, CRAWL_S = 0.45, 4.5
+PACE_S, SLOWEST_PACE_S = 0.45, 4.5
 """Time per batch: normally, so that the run lasts over a minute, and during long waits."""
 
 POLL_S = 0.2  # each poll reads the whole journal
@@ -138,7 +138,7 @@ class FaultyRun:
             waited_s = time.monotonic() - started_s
             assert waited_s < PATIENCE_S, f"not within {PATIENCE_S:g} s; the engine says:\n{self.read_output()}"
             if waited_s > LONG_S:
-                self._slow.write_text(str(CRAWL_S))
+                self._slow.write_text(str(SLOWEST_PACE_S))
             time.sleep(POLL_S)
         self._slow.write_text(str(PACE_S))
 

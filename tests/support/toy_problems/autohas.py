@@ -21,7 +21,7 @@ from tests.support.toy_problems.train import CURVATURE, evaluate, init
 
 RATE = Parameter("optimizer.lr", Float(0.01, 10.0, log=True))
 DEPTH = Parameter("model.depth", Choice.of(1, 2, 3))
-CLIMBING = PolicySettings(learning_rate=0.5, floor=0.05, entropy=0.001)
+FAST_POLICY = PolicySettings(learning_rate=0.5, floor=0.05, entropy=0.001)
 
 
 def _candidate(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
@@ -53,7 +53,7 @@ def strategy(weights: Weights, late: bool, updates: int = 12) -> Autohas:
         discretize(space, 4),
         seed=3,
         final=FinalSelectionSettings(plan, top=2, seeds=2, epochs=1.0, keep=2),
-        policy=CLIMBING,
+        policy=FAST_POLICY,
         updates=updates,
         steps=5,
         weights=weights,

@@ -135,8 +135,8 @@ def evaluate(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) ->
     return {}, {"loss": float((CURVATURE * w * w).sum() / 2), "samples": float(params["count"])}
 
 
-def _evaluate_to_be_summed(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
-    """Leave the loss to the summary of all parts."""
+def _evaluate_for_summary(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
+    """Return partial values, from which the summary operation computes the loss."""
     _, metrics = evaluate(inputs, params, seed, work_id)
     return {"collected": {"heights": torch.full((params["count"],), metrics["loss"])}}, {"samples": metrics["samples"]}
 
@@ -146,7 +146,7 @@ def _summarize(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) 
     return {}, {"loss": float(torch.cat(parts).double().mean())}
 
 
-WHOLE_SPLIT_KINDS: Kinds = {"evaluate": _evaluate_to_be_summed, "summarise": _summarize}
+WHOLE_SPLIT_KINDS: Kinds = {"evaluate": _evaluate_for_summary, "summarise": _summarize}
 """Operations that compute whole-split metrics."""
 
 

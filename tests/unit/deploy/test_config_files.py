@@ -1,4 +1,4 @@
-"""The other files of deploy/ are accepted by their tools and name this repository's versions."""
+"""The Dockerfile, Compose file and Ray configuration pass their tools' checks and use this repository's versions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shell scripts of deploy/, with Ray, Slurm and Ripieno played by a few lines each."""
+"""The shell scripts of deploy/, with stubs for Ray, Slurm and Ripieno."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ if stopped:
 for task in tasks:
     task.wait()
 """
-RUNS_UNTIL_TOLD = """
+RUNS_UNTIL_SIGNALED = """
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(130))
 called()
 signal.pause()
@@ -116,7 +116,9 @@ def test_a_slurm_job_exits_with_its_runs_code_and_cleans_up(start: Start, tmp_pa
 
 
 def test_a_signaled_slurm_job_stops_its_run_first(start: Start, tmp_path: Path) -> None:
-    job = start("slurm.sh", "a.yaml", environment=slurm(os.getpid(), 1), ray=RAY, srun=SRUN, ripieno=RUNS_UNTIL_TOLD)
+    job = start(
+        "slurm.sh", "a.yaml", environment=slurm(os.getpid(), 1), ray=RAY, srun=SRUN, ripieno=RUNS_UNTIL_SIGNALED
+    )
     calls(tmp_path, "ripieno")
     job.terminate()
     assert job.wait(PATIENCE_S) == 130

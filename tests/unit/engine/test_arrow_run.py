@@ -1,4 +1,4 @@
-"""Data in mapped files train to the same bits as the same data in memory."""
+"""Training on memory-mapped Arrow files equals training on in-memory data, bit for bit."""
 
 from __future__ import annotations
 

@@ -59,7 +59,7 @@ def test_a_failed_checkpoint_write_does_not_stop_the_run(tmp_path: Path) -> None
     assert outcome.outcome == "done"
 
 
-IN_FULL: dict[str, dict[str, Any]] = {
+OPTION_SETS: dict[str, dict[str, Any]] = {
     "interrupt": {"late": "interrupt", "micro_batch_size": 10, "quorum": "dynamic"},
     "float16": {
         "epochs": 4,
@@ -95,6 +95,6 @@ IN_FULL: dict[str, dict[str, Any]] = {
 )
 @pytest.mark.slow
 def test_training_with_many_options_learns_the_digits(tmp_path: Path, exchange: str) -> None:
-    outcome = start(digits_spec(tmp_path, **IN_FULL[exchange]), open_pool=make_virtual_opener())
+    outcome = start(digits_spec(tmp_path, **OPTION_SETS[exchange]), open_pool=make_virtual_opener())
     assert outcome.outcome == "done", outcome.reason
     assert outcome.metrics["test_accuracy"] > 0.8  # chance is 0.1

@@ -1,4 +1,4 @@
-"""`train.continues`: 4 + 4 epochs equal 8, bit for bit, or the difference is stated."""
+"""`train.continues`: 4 + 4 epochs equal 8, bit for bit, or a warning names the difference."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The learning rate of a training, found by a run in which it grows."""
+"""The learning rate range test: a short run with an exponentially growing learning rate."""
 
 from __future__ import annotations
 

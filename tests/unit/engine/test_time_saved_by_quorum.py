@@ -1,4 +1,4 @@
-"""The comparison with waiting for all, from timings that real clusters leave behind."""
+"""The estimate of the time that a quorum saved over waiting for all workers."""
 
 from __future__ import annotations
 

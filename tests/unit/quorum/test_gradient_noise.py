@@ -1,4 +1,4 @@
-"""Estimates of V, N and L against gradients whose V, N and L are known."""
+"""Estimates of gradient variance, squared norm and curvature, against known values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Options of a merge method, of which some parts are searched."""
+"""Search spaces over the options of a merge method."""
 
 from __future__ import annotations
 

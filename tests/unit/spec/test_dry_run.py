@@ -59,7 +59,7 @@ OF_ANY_VERB = [
     ("MutatingCollate", "task: MutatingCollate.collate() … pop()"),
     ("Shrinking", "task: Shrinking.order(): Task.order … int64 [39 … 40"),
     ("Unseeded", "task: Unseeded.order() … epoch"),
-    ("Unrepeatable", "task: Unrepeatable.loss() … RuntimeError: put_"),
+    ("Nondeterministic", "task: Nondeterministic.loss() … RuntimeError: put_"),
     ("Double", "task: Double.loss() … RuntimeError: mat1 … mat2"),
     ("MixedDtypes", "train.model: MixedDtypes.model() … 0.weight"),
     ("WordParameter", "train.model: WordParameter.model() … torch.uint16"),
@@ -76,7 +76,7 @@ OF_ANY_VERB = [
     ("Plain", "task: Plain.loss() … float"),
     ("NotANumber", "task: NotANumber.loss() … nan"),
     ("OddWeight", "task: OddWeight.loss(): Task.loss … -1 … 0"),
-    ("NeverSummed", "task: NeverSummed.summary() … ValueError … y_true"),
+    ("FailingSummary", "task: FailingSummary.summary() … ValueError … y_true"),
     ("Raises", "task: Raises.data(train) … FileNotFoundError … train.parquet"),
     ("Exits", "task: Exits.loss() … SystemExit: 3"),
 ]
@@ -243,7 +243,7 @@ def test_unused_labels_may_be_missing(tmp_path: Path) -> None:
 
 
 def test_a_federation_reports_why_it_cannot_read_the_labels(tmp_path: Path) -> None:
-    (messages,) = problems("OneTorn", tmp_path, **VERBS["federate"])
+    (messages,) = problems("UnreadableValidation", tmp_path, **VERBS["federate"])
     assert messages == Mentions("federate.aggregation … OSError … 13.png")
     assert problems("EmptyValidation", tmp_path, **VERBS["federate"]) == [
         Mentions("task: EmptyValidation.data(validation)")

@@ -17,7 +17,7 @@ from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, 
 from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 from tests.support.toy_problems.train import make_toy_executor
 
-MORE_WAKES_THAN_A_RUN_HAS = 2000
+MAX_EVENT_BATCHES = 2000
 
 
 def train(fails: Callable[[Work], bool], cause: Cause, *, workers: int = 4) -> Core:
@@ -33,7 +33,7 @@ def train(fails: Callable[[Work], bool], cause: Cause, *, workers: int = 4) -> C
 
     kinds = {"init": Constant(0.1), "aggregate": Constant(0.01), "evaluate": Constant(0.05)}
     pool = VirtualPool(workers, execute_or_fail, latency=Latency(ShiftedExponential(), by_kind=kinds))
-    for _ in range(MORE_WAKES_THAN_A_RUN_HAS):
+    for _ in range(MAX_EVENT_BATCHES):
         if core.finished:
             break
         pool.submit(core.handle(pool.wait(core.deadline_s)).submit)

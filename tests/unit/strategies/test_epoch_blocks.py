@@ -1,4 +1,4 @@
-"""Blocks of data are used once an epoch, whatever the workers do."""
+"""Each block of data is used once per epoch, under any worker failures."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ from tests.support.invariant_checking_core import CheckedCore
 from tests.support.toy_problems import federate
 from tests.support.toy_problems.toy_problem import execute
 
-MORE_WAKES_THAN_A_RUN_HAS = 3000
+MAX_EVENT_BATCHES = 3000
 QUICK = {kind: Constant(0.01) for kind in ("init", "partition", "combine", "evaluate")}
 FAULTS = Faults(crash=0.05, back_s=1.5, duplicate=0.1, slow=0.1)
 SEEDS = st.integers(0, 10**6)
@@ -95,7 +95,7 @@ def run(
     pool = VirtualPool(workers, do_or_fail, seed=seed, latency=latency, faults=faults)
     core, history = CheckedCore(strategy, quorum, seed=seed), History(values)
     out: dict[int, str] = {}
-    for _ in range(MORE_WAKES_THAN_A_RUN_HAS):
+    for _ in range(MAX_EVENT_BATCHES):
         if core.finished:
             return history
         batch = pool.wait(core.deadline_s)

@@ -33,7 +33,7 @@ from tests.support.invariant_checking_core import CheckedCore
 SPACE = Space((Parameter("optimizer.lr", Float(0.0, 1.0)),))
 PLAN = TrialPlan(TrialSettings({"name": "sgd", "lr": 0.1}, batch_size=10), "score", epochs=9.0)
 SETTINGS = SearchSettings(PLAN, trials=9, epochs=9.0, top=2, seeds=2, keep=3)
-MORE_WAKES_THAN_A_RUN_HAS = 3000
+MAX_EVENT_BATCHES = 3000
 
 Metrics = Callable[[Work], Mapping[str, float]]
 
@@ -89,7 +89,7 @@ class Run:
         core = CheckedCore(self.trials, First(), independent=True)
         kinds = {"init": Constant(0.1), "evaluate": Constant(0.05)}
         pool = VirtualPool(self.workers, self.execute, latency=Latency(ShiftedExponential(0.7), by_kind=kinds))
-        for _ in range(MORE_WAKES_THAN_A_RUN_HAS):
+        for _ in range(MAX_EVENT_BATCHES):
             if core.finished:
                 return self
             actions = core.handle(pool.wait(core.deadline_s))

@@ -1,4 +1,4 @@
-"""Whatever a user calls a metric, MLflow takes it."""
+"""Any metric name is sanitized into one that MLflow accepts."""
 
 from hypothesis import example, given
 from hypothesis import strategies as st

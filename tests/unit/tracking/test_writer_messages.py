@@ -1,4 +1,4 @@
-"""Messages arrive whole or not at all."""
+"""Messages to the MLflow writer arrive complete or not at all."""
 
 import io
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Gradients in micro-batches and in less than float32, local steps, and range tests."""
+"""Gradient accumulation, mixed precision, local steps and range tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The mean: exact where it promises, in float64 elsewhere."""
+"""Deterministic means and norms, against exact and float64 arithmetic."""
 
 from __future__ import annotations
 

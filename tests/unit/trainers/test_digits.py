@@ -1,4 +1,4 @@
-"""The digits are scikit-learn's, in its order, though it is not imported."""
+"""The built-in digits equal scikit-learn's, in the same order, without importing it."""
 
 from __future__ import annotations
 

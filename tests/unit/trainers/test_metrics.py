@@ -27,7 +27,7 @@ from torch.utils.data import Dataset, TensorDataset
 
 from ripieno.trainers import Context, Each, Split, Task, Tensors, Total, Weighted, run_kind
 from ripieno.trainers.errors import MetricsInvalid
-from tests.support.invalid_tasks import NeverSummed
+from tests.support.invalid_tasks import FailingSummary
 
 SAMPLES, CLASSES = 61, 3
 RARE = 2
@@ -270,7 +270,7 @@ def test_metrics_of_non_finite_outputs_are_nan_without_an_error(scale: float, me
 
 def test_a_part_that_cannot_be_summarized_keeps_its_means() -> None:
     """A part may lack a class, for example. A search ranks by such parts at first."""
-    context = Context(NeverSummed(), 2)
+    context = Context(FailingSummary(), 2)
     weights_ = run_kind("init", {}, {"model": {}}, context)[0]["weights"]
     params = {"model": {}, "split": "validation", "start": 0, "count": 6, "drawn": 6}
     outputs, metrics = run_kind("evaluate", {"weights": weights_}, params, context)

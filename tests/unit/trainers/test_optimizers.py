@@ -1,4 +1,4 @@
-"""Every optimizer of torch.optim, as a function, equals the live one bit for bit."""
+"""The functional form of every torch.optim optimizer equals the stateful one bit for bit."""
 
 from __future__ import annotations
 

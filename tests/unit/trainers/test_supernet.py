@@ -1,4 +1,4 @@
-"""Architectures that share weights get exactly their part of them, and change nothing else."""
+"""Weight sharing: each architecture reads and updates only its slice of the supernet."""
 
 from __future__ import annotations
 

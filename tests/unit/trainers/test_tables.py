@@ -1,4 +1,4 @@
-"""Tables as people save them are read with the right values, or rejected with the cause and the line."""
+"""Tabular files are parsed correctly, or rejected with the cause and the line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The defaults of a Task, and the one example of it."""
+"""The defaults of `Task`, and the example task."""
 
 from __future__ import annotations
 

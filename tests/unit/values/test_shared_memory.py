@@ -126,7 +126,7 @@ def test_an_unpublished_draft_leaves_no_file(folder: SharedFolder, path: Path) -
     draft = folder.draft(LARGE)
     buffer = draft.buffer
     del draft
-    buffer[:] = b"x" * LARGE  # whoever holds on to it harms nobody
+    buffer[:] = b"x" * LARGE  # writing to a leftover buffer is harmless
     assert {entry.name for entry in path.iterdir()} == {".owner", ".spare"}
 
 

@@ -46,7 +46,7 @@ def values(tmp_path: Path) -> Iterator[SharedFolder]:
     [
         (TASK, 1, ""),
         pytest.param(TASK, 2, " on 127.0.0.1", marks=pytest.mark.soak),
-        pytest.param("tests.support.gpt_task:AsleepUnderNccl", 1, "", marks=pytest.mark.slow),
+        pytest.param("tests.support.gpt_task:HangingUnderNccl", 1, "", marks=pytest.mark.slow),
     ],
     ids=["one host", "two", "asynchronous collectives"],
 )

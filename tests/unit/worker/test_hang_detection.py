@@ -1,4 +1,4 @@
-"""Under NCCL a waiting rank's stack shows user code too, so only its pending collective tells it from the hung one."""
+"""Under NCCL, a hung rank is identified by having no pending collective, since all stacks show user code."""
 
 import os
 

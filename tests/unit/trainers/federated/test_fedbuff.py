@@ -1,4 +1,4 @@
-"""FedBuff: without staleness it averages, with it the step is shorter."""
+"""FedBuff averages fresh updates and discounts stale ones."""
 
 from __future__ import annotations
 

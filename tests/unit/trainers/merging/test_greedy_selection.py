@@ -1,4 +1,4 @@
-"""Greedy selection with replacement: counts of members, no worse than the best of them, whatever their order."""
+"""Greedy ensemble selection with replacement: never worse than the best member, and independent of their order."""
 
 from __future__ import annotations
 

@@ -145,7 +145,7 @@ def test_a_torch_save_file_is_loaded_with_weights_only(tmp_path: Path, within: s
 
 
 def test_a_path_that_is_not_a_regular_file_is_rejected_without_blocking(tmp_path: Path) -> None:
-    os.mkfifo(tmp_path / "pipe")  # reading it would wait for ever
+    os.mkfifo(tmp_path / "pipe")  # reading it would block
     (tmp_path / "loop").symlink_to(tmp_path / "loop")
     for name in ("pipe", "loop", "x" * 300, "a\0b"):
         with pytest.raises(SourceInvalid, match="cannot be read"):
