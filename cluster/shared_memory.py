@@ -268,7 +268,7 @@ class SharedFolder:
             if entry.name.startswith(f".{writer}-"):
                 _unlink(entry.path)
 
-    def require_room(self, needed_bytes: int) -> None:
+    def require_free_bytes(self, needed_bytes: int) -> None:
         """Raise SharedMemoryFull unless this many bytes are free."""
         full = self._make_full_error(needed_bytes)
         if full.free_bytes < needed_bytes:

@@ -34,13 +34,13 @@ def _preserve_process_state() -> Iterator[None]:
 
     from ripieno.orchestrator.environment.environment_activation import deactivate_afterwards
     from ripieno.orchestrator.errors import NotGuarded
-    from ripieno.trainers import being_imported
+    from ripieno.trainers import get_importing_module
 
     spawned = getattr(multiprocessing.current_process(), "_inheriting", False)
     objective = sys.modules.get("ripieno.orchestrator.search_objectives.objective_function_runner")
     if (
         module := (objective and "".join(objective.loading))
-        or being_imported()
+        or get_importing_module()
         or ("the main module" if spawned else "")
     ):
         raise NotGuarded(module)

@@ -9,7 +9,7 @@ from ripieno.trainers.optimizing.lr_schedules import check_schedule
 from ripieno.trainers.optimizing.optimizer_settings_check import check_optimizer
 from ripieno.trainers.rng_seeding import claim_generators
 from ripieno.trainers.tasks.after_step_context import Step
-from ripieno.trainers.tasks.class_import_by_name import being_imported
+from ripieno.trainers.tasks.class_import_by_name import get_importing_module
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.metrics import Each, Total, Weighted
 from ripieno.trainers.tasks.source_code_hashes import find_changed_sources, hash_sources
@@ -31,7 +31,6 @@ __all__ = [
     "Total",
     "TrainersError",
     "Weighted",
-    "being_imported",
     "build_model",
     "check_optimizer",
     "check_schedule",
@@ -40,6 +39,7 @@ __all__ = [
     "encode",
     "find_changed_sources",
     "fingerprint",
+    "get_importing_module",
     "hash_sources",
     "keep_freed_memory",
     "limit_cores",

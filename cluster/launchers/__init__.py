@@ -1,7 +1,7 @@
 """Launchers that start, monitor and restart worker processes, locally or on Ray."""
 
 from ripieno.cluster.launchers.capacity_check import check_fits
-from ripieno.cluster.launchers.errors import CannotFit, ClusterBusy, ClusterError, NoCluster, NotStarted, TokenRefused
+from ripieno.cluster.launchers.errors import CannotFit, ClusterBusy, ClusterError, NoCluster, StartFailed, TokenRefused
 from ripieno.cluster.launchers.launcher_interface import (
     NODE_ANSWER_S,
     RESTARTS,
@@ -37,10 +37,10 @@ __all__ = [
     "LocalProcesses",
     "Member",
     "NoCluster",
-    "NotStarted",
     "RayJobs",
     "RayLauncher",
     "ResourceRequest",
+    "StartFailed",
     "TokenRefused",
     "Watcher",
     "check_fits",

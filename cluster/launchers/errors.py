@@ -2,7 +2,7 @@
 
 ClusterError
 ├── NoCluster         no cluster responds at the address
-├── NotStarted        a private Ray instance failed to start
+├── StartFailed       a private Ray instance failed to start
 ├── TokenRefused      the cluster rejects the authentication token
 ├── ImageUnusable     the run's image cannot be used
 ├── EngineUnreachable a node cannot connect to the engine
@@ -31,7 +31,7 @@ class NoCluster(ClusterError):
         )
 
 
-class NotStarted(ClusterError):
+class StartFailed(ClusterError):
     """Ray failed to start on this machine."""
 
     def __init__(self, problem: str) -> None:

@@ -28,13 +28,13 @@ ABSENT = (
 )
 """Ports that the raylet expects its agents to report. They are set to -1, as in a minimal Ray installation."""
 
-KEPT_S = 600
+IDLE_WORKER_S = 600
 """Time for which a prestarted worker process waits for an actor."""
 
 CONFIG = {"prestart_worker_first_driver": False}
 """Disables Ray's own prestart, during which `ray.init` holds the GIL and blocks all threads."""
 
-ABSENCE = ImportError("no agent needs a web server")
+NO_WEB_SERVER = ImportError("no agent needs a web server")
 """Stands in for Ray's check for dashboard dependencies, which spends half a second importing a web server."""
 
 IDLE = ["sh", "-c", "exec cat"]
@@ -59,7 +59,7 @@ class BareNode(node.Node):  # type: ignore[misc]  # Ray has no types
         for port in ABSENT:
             _core.persist_port(self._session_dir, self._node_id, port, -1)
         idle = patch.object(services, "_build_python_executable_command_memory_profileable", lambda *_, **__: IDLE)
-        with idle, patch.object(utils, "get_dashboard_dependency_error", lambda: ABSENCE):
+        with idle, patch.object(utils, "get_dashboard_dependency_error", lambda: NO_WEB_SERVER):
             super().start_raylet(*args, **kwargs)
 
 
@@ -82,7 +82,7 @@ def prestart_actors(count: int) -> None:
         language=common_pb2.PYTHON,
         num_workers=count,
         job_id=bytes.fromhex(driver.get_job_id()),
-        keep_alive_duration_secs=KEPT_S,
+        keep_alive_duration_secs=IDLE_WORKER_S,
     )
     with init_grpc_channel(f"{node.node_ip_address}:{node.node_manager_port}") as channel:
         node_manager_pb2_grpc.NodeManagerServiceStub(channel).PrestartWorkers(request, timeout=REQUEST_TIMEOUT_S)

@@ -17,7 +17,7 @@ import psutil
 import ray
 from ray.exceptions import AuthenticationError
 
-from ripieno.cluster.launchers.errors import ImageUnusable, NoCluster, NotStarted, TokenRefused
+from ripieno.cluster.launchers.errors import ImageUnusable, NoCluster, StartFailed, TokenRefused
 from ripieno.cluster.launchers.ray_private_api import bind_to_loopback, reload_ray_settings, require_head
 from ripieno.cluster.runtime_environment import PRIVATE_RAY_ENV, RunEnvironment
 from ripieno.cluster.shared_memory import SharedFolder
@@ -53,7 +53,7 @@ def connect_to_ray(address: str | None, cpus: int = 0, actors: int = 0) -> Itera
         actors: Number of actor processes to prestart in a private instance.
 
     Raises:
-        NoCluster, NotStarted, TokenRefused, ImageUnusable: The connection failed.
+        NoCluster, StartFailed, TokenRefused, ImageUnusable: The connection failed.
     """
     environment, private = RunEnvironment.get_active(), address is None or PRIVATE_RAY_ENV in os.environ
     if ray.is_initialized():
@@ -90,7 +90,7 @@ def connect_to_ray(address: str | None, cpus: int = 0, actors: int = 0) -> Itera
 
 @contextmanager
 def _start_private_instance(cpus: int, actors: int) -> Iterator[None]:
-    """Start a private instance, retrying on failure. The last attempt uses plain `ray.init`. Raises NotStarted."""
+    """Start a private instance, retrying on failure. The last attempt uses plain `ray.init`. Raises StartFailed."""
     for left in reversed(range(ATTEMPTS)):
         with ExitStack() as stack:
             options = {
@@ -104,7 +104,7 @@ def _start_private_instance(cpus: int, actors: int) -> Iterator[None]:
                     _start_bare_node(actors, options)
                 else:
                     _init(NEW_INSTANCE, **options)
-            except NotStarted:
+            except StartFailed:
                 if not left:
                     raise
                 continue
@@ -113,11 +113,11 @@ def _start_private_instance(cpus: int, actors: int) -> Iterator[None]:
 
 
 def _start_bare_node(actors: int, options: Mapping[str, Any]) -> None:
-    """Start a `BareNode`. Raises NotStarted, also if this Ray version has different internals."""
+    """Start a `BareNode`. Raises StartFailed, also if this Ray version has different internals."""
     try:
         from ripieno.cluster.launchers.minimal_ray_node import CONFIG, bare_nodes, prestart_actors
     except (ImportError, AttributeError) as error:
-        raise NotStarted(str(error)) from error
+        raise StartFailed(str(error)) from error
     with bare_nodes():
         _init(NEW_INSTANCE, _system_config=CONFIG, **options)
     if actors:
@@ -155,4 +155,4 @@ def _init(address: str, **options: Any) -> None:
         raise TokenRefused(address, error.message.strip().partition(". ")[0].rstrip(".")) from error
     except Exception as error:  # Ray raises a plain Exception on a timeout
         problem = str(error).strip().rstrip(".")
-        raise (NotStarted(problem) if address == NEW_INSTANCE else NoCluster(address, problem)) from error
+        raise (StartFailed(problem) if address == NEW_INSTANCE else NoCluster(address, problem)) from error

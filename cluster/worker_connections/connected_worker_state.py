@@ -153,11 +153,11 @@ class Peer:
         self._store, self._folder, self._loop = store, store.folder, loop
         self._assigned: dict[Key, pb.Assignment] = {}
         self._quota = UploadQuota(limited=self.site)
-        self._has: set[str] = set()  # values that the worker has or is being sent; unused if it shares our folder
-        self._produced: set[str] = set()  # subset of _has: its own outputs
+        self._present: set[str] = set()  # values that the worker has or is being sent; unused if it shares our folder
+        self._produced: set[str] = set()  # subset of _present: its own outputs
         self._deferred: set[str] = set()  # its outputs for which we have only a placeholder
         self._collecting: dict[str, asyncio.Future[None]] = {}  # deferred outputs being fetched
-        self._borrowed: set[str] = set()  # subset of _has: to be linked from a neighbor
+        self._borrowed: set[str] = set()  # subset of _present: to be linked from a neighbor
         self._upload_errors: dict[str, str] = {}  # reasons for failed uploads, by value
         self._assembler = (
             ChunkAssembler(_allocate_lazily) if self.site else ChunkAssembler(self._allocate, store.segments.kept)
@@ -219,7 +219,7 @@ class Peer:
         if self.grace is not None:
             self.grace.cancel()
         self.stream = stream
-        self._has = set(filter(is_valid_name, hello.values)) | self._produced if welcome.resumed else set()
+        self._present = set(filter(is_valid_name, hello.values)) | self._produced if welcome.resumed else set()
         self._borrowed.clear()
         self._upload_rate.interrupt()
         held = {get_attempt_key(attempt) for attempt in hello.held}
@@ -240,11 +240,11 @@ class Peer:
         inputs = {input_.value for item in self._assigned.values() for input_ in item.inputs}
         for progress in wanted:
             name = progress.name
-            if name in self._has and name not in self._borrowed:
+            if name in self._present and name not in self._borrowed:
                 continue  # already in transit
             self._borrowed.discard(name)
             if name in inputs:
-                self._has.add(name)
+                self._present.add(name)
                 self._put(progress)
             elif is_valid_name(name):
                 self._release([name])
@@ -261,7 +261,7 @@ class Peer:
         self._announce_segments()
         known = [segment for segment in found if segment.digest in self.segments]
         for chunk in split(name, value, progress.offset, known, stream.chunk_size):
-            if self.interleaves and name not in self._has:
+            if self.interleaves and name not in self._present:
                 return
             yield chunk
 
@@ -317,7 +317,7 @@ class Peer:
                     self._folder.publish(chunk.name, draft)
                 else:
                     await asyncio.to_thread(self._publish, chunk.name, draft)
-                self._has.add(chunk.name)
+                self._present.add(chunk.name)
                 self._produced.add(chunk.name)
         except (TransferFailed, ValueConflict, SharedMemoryFull, OSError) as error:
             if self._quota.is_expected(chunk.name) and len(self._upload_errors) < MAX_FAILED_TRANSFERS:
@@ -356,7 +356,7 @@ class Peer:
         """Raise Damaged if this upload is not allowed, or SharedMemoryFull if it does not fit."""
         if reason := self._quota.explain_rejection(chunk.name, chunk.size_bytes):
             raise TransferFailed(chunk.name, reason)
-        self._folder.require_room(chunk.size_bytes)
+        self._folder.require_free_bytes(chunk.size_bytes)
 
     def _settle_result(self, result: pb.Result) -> str:
         """Return the errors in a result's values, and remove uploads that no valid result uses."""
@@ -375,7 +375,7 @@ class Peer:
         if all(key[0] != work_id for key in self._assigned):
             unwanted = self._quota.settle(work_id, wanted)
             self._folder.remove(unwanted)
-            if stale := self._has.intersection(unwanted):  # another attempt may produce other bytes under these names
+            if stale := self._present.intersection(unwanted):  # a retry may store other bytes under these names
                 self._release(stale)
             for name in unwanted:
                 self._upload_errors.pop(name, None)
@@ -406,7 +406,7 @@ class Peer:
         self._assigned.update((get_attempt_key(item.attempt), item) for item in items)
         if not self.shares:
             for item in items:
-                self._quota.give(item.attempt.work_id, sum(self._size_bytes(input_.value) for input_ in item.inputs))
+                self._quota.add(item.attempt.work_id, sum(self._size_bytes(input_.value) for input_ in item.inputs))
         self._send(items)
 
     def _send(self, items: Sequence[pb.Assignment]) -> None:
@@ -420,11 +420,11 @@ class Peer:
 
     def _sync_values(self, wanted: set[str]) -> list[pb.Incoming]:
         """Release the worker's copies of removed values, and return the inputs that it lacks."""
-        if deleted := [name for name in self._has if name not in self._folder]:
+        if deleted := [name for name in self._present if name not in self._folder]:
             self._release(deleted)
         self._announce_segments()
-        incoming = [pb.Incoming(name=name, folder=self._find_lender(name)) for name in sorted(wanted - self._has)]
-        self._has.update(value.name for value in incoming)
+        incoming = [pb.Incoming(name=name, folder=self._find_lender(name)) for name in sorted(wanted - self._present)]
+        self._present.update(value.name for value in incoming)
         self._borrowed.update(value.name for value in incoming if value.folder)
         return incoming
 
@@ -442,12 +442,12 @@ class Peer:
 
     def _find_lender(self, name: str) -> str:
         """Return the folder of a worker on the same host that has the value or is receiving it; "" if there is none."""
-        holders = [peer for peer in self._neighbors if name in peer._has and peer.stream is not None]
+        holders = [peer for peer in self._neighbors if name in peer._present and peer.stream is not None]
         return min(holders, key=lambda peer: name in peer._borrowed)._own_folder if holders else ""
 
     def _release(self, names: Collection[str]) -> None:
         self._put(pb.ToWorker(release=pb.Release(names=names)))
-        self._has.difference_update(names)
+        self._present.difference_update(names)
         self._borrowed.difference_update(names)
         self._produced.difference_update(names)
         self._end_deferral(names)

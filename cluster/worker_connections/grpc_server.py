@@ -60,7 +60,7 @@ log = structlog.get_logger(__name__)
 class Listener(Protocol):
     """Receiver of session events. Called on the server's thread; must not block or raise.
 
-    For each peer the order is `joined`, its results, then `gone`.
+    For each peer the order is `joined`, its results, then `left`.
     """
 
     def joined(self, peer: Peer) -> None: ...
@@ -68,7 +68,7 @@ class Listener(Protocol):
     def answered(self, peer: Peer, result: pb.Result, damage: str) -> None:
         """Report a result, at most once per attempt. `damage` is the error in its values, normally ""."""
 
-    def gone(self, peer: Peer, reason: str) -> None: ...
+    def left(self, peer: Peer, reason: str) -> None: ...
 
 
 class SessionServer:
@@ -424,7 +424,7 @@ class SessionServer:
         if self._peers.get(peer.worker) is peer:
             del self._peers[peer.worker]
             peer.close()
-            self._listener.gone(peer, reason)
+            self._listener.left(peer, reason)
 
 
 class _Servicer(SessionsServicer):

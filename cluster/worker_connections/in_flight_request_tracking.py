@@ -62,7 +62,7 @@ class Ledger:
             self._unsent.clear()
         return list(self._unsent.values())
 
-    def give(self, items: Iterable[pb.Assignment]) -> None:
+    def enqueue(self, items: Iterable[pb.Assignment]) -> None:
         """Queue work items. The control items among them count as taken; see `pop_control`."""
         received = [ReceivedWork(item, self._generation) for item in items]
         self._pending.extend(item for item in received if not item.assignment.control)

@@ -27,7 +27,7 @@ class UploadQuota:
         self._limit_bytes: dict[str, int] = {}  # by work id, as a string
         self._sent: dict[str, dict[str, int]] = {}  # size of each value, by work id
 
-    def give(self, work_id: int, inputs_bytes: int) -> None:
+    def add(self, work_id: int, inputs_bytes: int) -> None:
         """Register an outstanding work item."""
         self._limit_bytes[str(work_id)] = max(MIN_QUOTA_BYTES, INPUT_MULTIPLE * inputs_bytes)
         self._sent.setdefault(str(work_id), {})

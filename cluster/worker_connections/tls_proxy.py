@@ -30,7 +30,7 @@ MAX_HANDSHAKES = 64
 
 MAX_PER_ORIGIN = 8
 
-PATIENT_S, IMPATIENT_S = 10.0, 5.0
+KNOWN_ORIGIN_S, NEW_ORIGIN_S = 10.0, 5.0
 """Handshake timeouts for an origin that a site has connected from before, and for any other."""
 
 
@@ -65,7 +65,7 @@ class PendingHandshakes:
 
     def patience_s(self, origin: str) -> float:
         """Return the handshake timeout for this origin."""
-        return PATIENT_S if origin in self._site_origins.values() else IMPATIENT_S
+        return KNOWN_ORIGIN_S if origin in self._site_origins.values() else NEW_ORIGIN_S
 
     def _choose_victim(self, origin: str) -> Hashable | None:
         same = [connection for connection, source in self._origins.items() if source == origin]

@@ -395,7 +395,7 @@ class WorkerSession:
     def _handle_message(self, message: pb.ToWorker, body: str | None) -> None:
         if body == "assignments":
             self._downloads.expect(message.assignments.incoming)
-            self._ledger.give(message.assignments.items)
+            self._ledger.enqueue(message.assignments.items)
         elif body == "fetch":
             self._put_in_order(self._upload_deferred(self._epoch, message.fetch.name))
         elif body == "segments":

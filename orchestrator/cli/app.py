@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.summary.run_outcome_types import Outcome
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
-    DoNamed: TypeAlias = Callable[[Spec, str | None], Outcome]
+    NamedRunner: TypeAlias = Callable[[Spec, str | None], Outcome]
 
 EXIT_CODES = {"done": 0, "failed": 1, "interrupted": 130}
 QUEUE_PANEL, SITES_PANEL = "Controller and job queue", "Federated sites"
@@ -226,7 +226,7 @@ def _debug(source: SpecInput, overrides: list[str], name: str | None, show: Outp
     return _finish_output(spec, debug_run(spec, name=name, resume=resume, watch=watch), show)
 
 
-def _run_seeds(spec: Spec, seeds: int, run_one: DoNamed, name: str | None, *, json: bool) -> NoReturn:
+def _run_seeds(spec: Spec, seeds: int, run_one: NamedRunner, name: str | None, *, json: bool) -> NoReturn:
     """Run the spec once per seed and exit. If `name` is given, the runs are named `NAME-SEED`."""
     from ripieno.orchestrator.cli.multi_seed_runs import print_seed_summary, run_with_seeds
 

@@ -43,7 +43,7 @@ class Finding(NamedTuple):
     advice: str = ""
 
     @property
-    def well(self) -> bool:
+    def passed(self) -> bool:
         return not self.advice
 
 

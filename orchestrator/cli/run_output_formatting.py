@@ -228,7 +228,7 @@ def render_finding(finding: Finding) -> RenderableType:
     table.add_column(width=1)
     table.add_column(style="dim", min_width=10)
     table.add_column(overflow="fold")
-    mark = Text("✓", style="green") if finding.well else Text("!", style="bold yellow")
+    mark = Text("✓", style="green") if finding.passed else Text("!", style="bold yellow")
     advice = (f"\n{finding.advice}", "yellow") if finding.advice else ""
     table.add_row(mark, finding.what, Text.assemble(finding.found, advice))
     return table

@@ -126,7 +126,7 @@ class AdminService(GuardedService):
             raise Refused("only an operator may delete runs without checking for registered models")
         for name in names if caller.role < Role.OPERATE else ():
             try:
-                self._require_own(self._get_entry(name), caller)
+                self._require_owner(self._get_entry(name), caller)
             except Refused as refusal:
                 kept[name] = str(refusal)
         if deletable := [name for name in names if name not in kept]:

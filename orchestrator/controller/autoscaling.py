@@ -30,7 +30,7 @@ class Autoscaling:
     def __init__(
         self, limits: Mapping[str, int] = {}, ask: Callable[[Sequence[ResourceRequest]], bool] = lambda _: True
     ) -> None:
-        self.to, self._request = limits, ask
+        self.limits, self._request = limits, ask
         self._requested: Sequence[ResourceRequest] | None = None
 
     def serve(self, entries: Mapping[str, Sequence[Entry]], available: Mapping[str, int], running: Set[str]) -> None:
@@ -41,9 +41,9 @@ class Autoscaling:
             available: Current size of each pool.
             running: Runs that have made progress.
         """
-        if not self.to:
+        if not self.limits:
             return
-        max_capacity = get_max_capacity(available, self.to)
+        max_capacity = get_max_capacity(available, self.limits)
         unmet = [
             need
             for part, runs in entries.items()

@@ -154,7 +154,7 @@ class _Service(AdminService, CommandService):
             data = resolve_references(data, self._queue, caller.user, request.run)
         with lock_name(request.run):
             if (known := self._queue.find(request.run)) is not None:
-                self._require_own(known, caller)
+                self._require_owner(known, caller)
             entry = self._admit(request, spec, data, known, caller)
             secrets = read_secrets(spec.environment.secrets, request.spec, request.secrets)
             submit(self._queue, known, entry, Submission(sanitize_text(request.commit, MAX_SHOWN_CHARS), secrets))
@@ -205,7 +205,7 @@ class _Service(AdminService, CommandService):
     @require_role(Role.SUBMIT, action=_describe_change)
     def Change(self, request: pb.ChangeRunRequest, caller: Caller) -> pb.RunInfo:
         entry = self._get_entry(request.run)
-        self._require_own(entry, caller)
+        self._require_owner(entry, caller)
         if request.HasField("wish") and request.wish not in set(DesiredState):
             raise Refused(
                 f"unknown action {sanitize_text(request.wish, MAX_SHOWN_CHARS)!r}; use one of {', '.join(DesiredState)}"

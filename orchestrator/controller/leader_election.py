@@ -63,7 +63,7 @@ def _lead_by_file_lock(queue: Queue, on_standby: Callable[[], None]) -> Iterator
 
 @contextmanager
 def _lead_by_advisory_lock(queue: Queue, on_standby: Callable[[], None]) -> Iterator[Leadership]:
-    with queue.usable(), queue.engine.connect() as connection:
+    with queue.convert_errors(), queue.engine.connect() as connection:
         fenced, ended = _FencedQueue(queue, connection), Event()
 
         def ping() -> None:
@@ -97,7 +97,7 @@ class _FencedQueue(Queue):
         with self._lock:
             if self._connection.invalidated:  # SQLAlchemy would reconnect, without the lock
                 raise QueueUnusable(self.engine.url.render_as_string(), "the connection was lost")
-            with self.usable(), self._connection.begin():
+            with self.convert_errors(), self._connection.begin():
                 yield self._connection
 
     def expire_when_idle(self) -> None:

@@ -78,7 +78,7 @@ class GuardedService(ControllerServicer):
             )
         return caller
 
-    def _require_own(self, entry: Entry, caller: Caller) -> None:
+    def _require_owner(self, entry: Entry, caller: Caller) -> None:
         if caller.role < Role.OPERATE and caller.user != entry.user:
             raise Refused(f"run {entry.run} belongs to {entry.user}; {caller.user} may change only their own runs")
 

@@ -40,7 +40,7 @@ def delete_runs(queue: Queue, names: Collection[str], *, check_registry: bool = 
     packages = set[Path]()
     for name in (name for name in names if name not in kept):
         entry = queue.find(name)
-        with queue.removing(name) as removed:
+        with queue.remove_on_success(name) as removed:
             if entry is not None and not removed:
                 kept[name] = "it was resumed"
                 continue

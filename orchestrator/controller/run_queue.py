@@ -320,7 +320,7 @@ class Queue:
                     connection.execute(statement)
 
     @contextmanager
-    def removing(self, run: str) -> Iterator[bool]:
+    def remove_on_success(self, run: str) -> Iterator[bool]:
         """Remove a finished run if the context ends without an error. Yield whether there is such a run."""
         with self.transaction() as connection:
             yield bool(connection.execute(delete(_TABLE).where(_TABLE.c.run == run, ~_UNFINISHED)).rowcount)
@@ -344,7 +344,7 @@ class Queue:
 
         if self._autocommit is None:
             return attempt(self.transaction())
-        with self.usable():
+        with self.convert_errors():
             try:
                 return attempt(self._autocommit.connect())
             except DBAPIError as error:
@@ -355,11 +355,11 @@ class Queue:
     @contextmanager
     def transaction(self) -> Iterator[Connection]:
         """Open a transaction."""
-        with self.usable(), self.engine.begin() as connection:
+        with self.convert_errors(), self.engine.begin() as connection:
             yield connection
 
     @contextmanager
-    def usable(self) -> Iterator[None]:
+    def convert_errors(self) -> Iterator[None]:
         """Convert database errors in this context to QueueUnusable."""
         try:
             yield

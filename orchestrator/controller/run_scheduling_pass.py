@@ -165,7 +165,7 @@ class Controller:
         active, deferred = apply_guarantees(active, self._limits)
         self._queue.explain(deferred)
         self._memory = FreeMemory(self._memory_gb, active)
-        by_part = assign_to_pools(active, self._capacity, get_max_capacity(self._capacity, self._growth.to))
+        by_part = assign_to_pools(active, self._capacity, get_max_capacity(self._capacity, self._growth.limits))
         accounts = {entry.account for entry in active}
         quotas = {kind: self._limits.list_quotas(accounts, kind) for kind in KINDS}  # remaining quotas
         gpu_run_cpus = Counter[str]()  # CPUs used by GPU runs

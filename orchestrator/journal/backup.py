@@ -54,7 +54,7 @@ class JournalBackup:
         """
         manifest = self._read_manifest_or_empty()
         local = self._list_local_files()
-        self._require_ours(local, manifest)
+        self._require_same_segments(local, manifest)
         now = {name: copied for name, copied in manifest.items() if name in local or not _was_discarded(name, local)}
         for name, path in local.items():
             copied = self._describe_cached(name, path)
@@ -106,7 +106,7 @@ class JournalBackup:
             if (match := _FILE.fullmatch(path.name)) and match[1] == kind
         }
 
-    def _require_ours(self, local: Mapping[str, Path], manifest: Mapping[str, _ManifestEntry]) -> None:
+    def _require_same_segments(self, local: Mapping[str, Path], manifest: Mapping[str, _ManifestEntry]) -> None:
         """Raise CopyConflict if a segment differs. Snapshots may differ: a new engine can rewrite one."""
         for name, path in local.items():
             if (

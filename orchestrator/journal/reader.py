@@ -112,14 +112,14 @@ class JournalReader:
     def segment(self, number: int) -> SegmentReader:
         """Open a plain or compressed segment. The header is checked now, the frames during iteration."""
         segment = SegmentReader(*self._read(number))
-        self._require_own(segment.file, segment.header)
+        self._require_same_run(segment.file, segment.header)
         return segment
 
     def header(self, number: int) -> Header:
         """Read a segment's header. Cost: 0.1 ms, independent of its size."""
         file, data = self._read(number, MAX_HEADER_BYTES)
         header, _, _ = decode_header(file, data)
-        self._require_own(file, header)
+        self._require_same_run(file, header)
         return header
 
     def read_last_header(self) -> Header | None:
@@ -162,7 +162,7 @@ class JournalReader:
         except OSError as error:
             raise JournalDamaged(str(plain), 0, f"this journal file cannot be read ({error.strerror})") from None
 
-    def _require_own(self, file: Path, header: Header) -> None:
+    def _require_same_run(self, file: Path, header: Header) -> None:
         if self._run is not None and header.run != self._run:
             raise JournalDamaged(str(file), 0, f"the journal belongs to run {header.run!r}, not to {self._run!r}")
 

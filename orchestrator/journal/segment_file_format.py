@@ -116,14 +116,14 @@ class SegmentReader:
             length, checksum, seal = _FRAME.unpack_from(view, self.end)
             start = self.end + _FRAME.size
             if crc32(view[self.end : self.end + _SEALED.size], self.seal) != seal:
-                return self._require_torn(start, "a journal record's header fails its checksum")
+                return self._require_torn_tail(start, "a journal record's header fails its checksum")
             if crc32(view[start : start + length]) != checksum:
-                return self._require_torn(start + length, "a record fails its checksum")
+                return self._require_torn_tail(start + length, "a record fails its checksum")
             yield view[start : start + length]
             self.end, self.seal = start + length, seal
             self.count += 1
 
-    def _require_torn(self, frame_end: int, reason: str) -> None:
+    def _require_torn_tail(self, frame_end: int, reason: str) -> None:
         """Raise JournalDamaged unless only zeros follow the invalid frame."""
         if len(self._data.rstrip(b"\0")) > frame_end:
             raise JournalDamaged(str(self.file), self.end, reason)

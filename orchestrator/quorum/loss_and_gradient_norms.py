@@ -8,7 +8,7 @@ from typing import Any
 
 from ripieno.orchestrator.core.event_and_action_types import Json
 
-HUGE = 1e150
+HUGE = 1e150  # larger values are treated as missing
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,7 +60,7 @@ class _PendingSnapshot(NamedTuple):
         written: Resolves to the write time in seconds, or to None if a value was lost with its worker.
     """
 
-    wakes: int
+    batches: int
     position: int
     state: Json
     needed: set[Ref]
@@ -102,9 +102,9 @@ class Engine:
     # values of each retained snapshot
     _kept: deque[set[Ref]] = field(default_factory=lambda: deque(maxlen=SNAPSHOTS_KEPT))
     _alive: set[Ref] = field(default_factory=set)  # values not yet released
-    _held: int = 0  # len(_alive) after the last sweep
+    _swept_size: int = 0  # len(_alive) after the last sweep
     _used: set[Ref] = field(default_factory=set)  # inputs of work submitted since the last snapshot
-    _resting: set[Ref] = field(default_factory=set)  # still needed, but evicted from memory to storage
+    _evicted: set[Ref] = field(default_factory=set)  # still needed, but evicted from memory to storage
     _loaded: set[Ref] = field(default_factory=set)  # copied into a replica, and evicted once a snapshot has them
 
     def __post_init__(self) -> None:
@@ -172,9 +172,9 @@ class Engine:
                     pending.kept_before[-1].update(self._kept[-1])  # includes the values stored since it began
                 self._pending, self._kept = None, pending.kept_before
                 return
-            record = self.snapshots.save(pending.wakes, pending.state, self.values.checksums(pending.needed))
+            record = self.snapshots.save(pending.batches, pending.state, self.values.checksums(pending.needed))
             self.journal.append(record._replace(lag=self.journal.position - pending.position))
-            self._pending, self._held = None, 0  # the next sweep releases what only this snapshot held
+            self._pending, self._swept_size = None, 0  # the next sweep releases what only this snapshot held
             if stored := self._loaded & pending.needed:
                 self._loaded -= stored
                 self._evict(stored.difference(*(work.inputs.values() for work in iter_unfinished_work(self.core))))
@@ -193,23 +193,23 @@ class Engine:
         """Evict values that no work used since the previous snapshot, such as the state of rarely sampled clients."""
         if len(self._kept) > 1:
             busy = self._used.union(*(work.inputs.values() for work in iter_unfinished_work(self.core)))
-            idle = (needed & self._kept[-2]) - busy - self._resting
+            idle = (needed & self._kept[-2]) - busy - self._evicted
             self.values.release(idle)
-            self._resting = (self._resting & needed) | idle
+            self._evicted = (self._evicted & needed) | idle
         self._used = set()
 
     def _evict(self, refs: Collection[Ref]) -> None:
         """Free the memory of stored values that only a worker that has lost its replica reads."""
         self.values.release(refs)
         self.values.trim()
-        self._resting.update(refs)
+        self._evicted.update(refs)
 
     def _reload_inputs(self, submitted: Sequence[Assignment]) -> None:
         """Load evicted inputs of the submitted work back into shared memory."""
         used = {ref for assignment in submitted for ref in assignment.work.inputs.values()}
-        for ref in used & self._resting:
+        for ref in used & self._evicted:
             self.values.get(ref)
-        self._resting -= used
+        self._evicted -= used
         self._used |= used
 
     def _journal_and_handle(self, batch: EventBatch) -> Actions:
@@ -255,11 +255,11 @@ class Engine:
             if isinstance(event, Result):
                 self._alive.update(event.outputs.values())
         self._advance_snapshot()
-        if actions.closed and len(self._alive) > self._held + self._held // SWEEP_SLACK:
+        if actions.closed and len(self._alive) > self._swept_size + self._swept_size // SWEEP_SLACK:
             needed = find_live_refs(self.core).union(self._pending.needed if self._pending else ())
             self.values.release(self._alive - needed)
             self._alive &= needed
-            self._held = len(self._alive)
+            self._swept_size = len(self._alive)
         idle = self._pending is None and self._deleting is None
         if idle and (self._loaded or (actions.closed and self.snapshot_due(batch))):
             self._begin_snapshot()

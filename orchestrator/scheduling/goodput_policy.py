@@ -17,7 +17,7 @@ from ripieno.orchestrator.scheduling.policy_interface import Gpus, Job, State
 
 HORIZON_S = 300.0  # time within which a resize must pay off
 FRESH_S = 3600.0  # a rigid job is not preempted for this long after it starts
-YOUNG_GPU_S = 300.0
+YOUNG_GPU_S = 300.0  # added to the GPU-seconds served, so that a new job has a finite weight
 UNKNOWN = (np.nan,)  # speed at the smallest size
 
 Flags: TypeAlias = NDArray[np.bool_]

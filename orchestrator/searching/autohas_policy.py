@@ -83,9 +83,9 @@ class Adam(Struct):
 
 
 Cell: TypeAlias = tuple[int, ...]
-"""A configuration as one option index per decision; NOT_MADE for inactive decisions."""
+"""A configuration as one option index per decision; INACTIVE for inactive decisions."""
 
-NOT_MADE = -1
+INACTIVE = -1
 
 Baseline: TypeAlias = Literal["leave_one_out", "average", "none"]
 
@@ -158,7 +158,7 @@ class Policy:
         cell: list[int] = []
         for number, decision in enumerate(self.decisions):
             active = is_decision_active(decision, cell)
-            cell.append(_pick(self.probabilities(number), random.random()) if active else NOT_MADE)
+            cell.append(_pick(self.probabilities(number), random.random()) if active else INACTIVE)
         return tuple(cell)
 
     def log_probability(self, cell: Cell) -> float:
@@ -253,7 +253,7 @@ def is_decision_active(decision: Category, cell: Sequence[int]) -> bool:
 
 
 def _iterate_active(cell: Cell) -> Iterator[tuple[int, int]]:
-    return ((number, option) for number, option in enumerate(cell) if option != NOT_MADE)
+    return ((number, option) for number, option in enumerate(cell) if option != INACTIVE)
 
 
 def _softmax(logits: Sequence[float]) -> list[float]:

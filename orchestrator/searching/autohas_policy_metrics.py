@@ -8,7 +8,7 @@ from heapq import heappop, heappush
 from math import exp, inf, log, log10
 from typing import NamedTuple, TypeGuard
 
-from ripieno.orchestrator.searching.autohas_policy import NOT_MADE, Cell, Policy, is_decision_active
+from ripieno.orchestrator.searching.autohas_policy import INACTIVE, Cell, Policy, is_decision_active
 from ripieno.orchestrator.searching.space_discretization import Category
 
 MAX_EXPANSIONS = 100_000  # maximum number of partial configurations to expand
@@ -81,7 +81,7 @@ def _iterate_by_probability(policy: Policy) -> Iterator[RankedCell]:
             yield RankedCell(partial.cell, exp(-partial.spent))
             continue
         number = len(partial.cell)
-        options = enumerate(costs[number]) if is_decision_active(decisions[number], partial.cell) else [(NOT_MADE, 0.0)]
+        options = enumerate(costs[number]) if is_decision_active(decisions[number], partial.cell) else [(INACTIVE, 0.0)]
         for option, cost in options:
             if cost < inf:
                 spent = partial.spent + cost

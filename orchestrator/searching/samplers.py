@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Literal, TypeAlias
 from msgspec import Meta
 
 from ripieno.orchestrator.searching.autohas_policy import (
-    NOT_MADE,
+    INACTIVE,
     Cell,
     Policy,
     PolicySettings,
@@ -199,7 +199,7 @@ def sample_from_policy(space: Space, history: Sequence[TrialRecord], seed: int) 
     cell = policy.draw(random)
     choices = zip(decisions, cell, strict=True)
     point = [
-        MIDDLE if part == NOT_MADE else (part + random.random()) / len(decision.options) for decision, part in choices
+        MIDDLE if part == INACTIVE else (part + random.random()) / len(decision.options) for decision, part in choices
     ]
     return decode_point(space.parameters, point)
 
@@ -209,5 +209,5 @@ def discretize_config(space: Space, decisions: Sequence[Category], config: Confi
     cell: list[int] = []
     for decision, position in zip(decisions, encode_config(space.parameters, config), strict=True):
         parts = len(decision.options)
-        cell.append(min(int(position * parts), parts - 1) if is_decision_active(decision, cell) else NOT_MADE)
+        cell.append(min(int(position * parts), parts - 1) if is_decision_active(decision, cell) else INACTIVE)
     return tuple(cell)

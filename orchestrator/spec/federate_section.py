@@ -121,7 +121,7 @@ class Partition(OneOf):
         return 0 if self.drawn else 1 if self.natural else self.options.minimum
 
     @property
-    def by_classes(self) -> bool:
+    def needs_labels(self) -> bool:
         """True if the partition needs the samples' labels."""
         return bool(self.dirichlet or self.shards or (self.drawn and self.drawn.alpha is not None))
 

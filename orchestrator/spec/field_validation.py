@@ -208,7 +208,7 @@ def _describe_error(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, s
             f"behavior: {value} is not supported; this Ripieno release supports 1 to {BEHAVIOR}. Remove the "
             "`behavior` key, which Ripieno sets itself, or upgrade Ripieno."
         )
-    if keys[0] in INTERVAL_FORMS and keys[1:2] == ("evaluate_every",) and _is_about_the_choice(keys, kind):
+    if keys[0] in INTERVAL_FORMS and keys[1:2] == ("evaluate_every",) and _is_key_error(keys, kind):
         return (
             keys[:2],
             f"{format_keys(keys[:2])}: "
@@ -250,6 +250,6 @@ def _describe_error(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, s
     )
 
 
-def _is_about_the_choice(keys: Keys, kind: str) -> bool:
+def _is_key_error(keys: Keys, kind: str) -> bool:
     """Return whether an error concerns the key of a one-key mapping, not its value."""
     return len(keys) == 2 or (len(keys) == 3 and kind in ("missing", "extra_forbidden"))

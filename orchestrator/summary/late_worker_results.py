@@ -60,7 +60,7 @@ class ResultClassifier:
     repeats: int = 0
     retried: int = 0
     unknown: int = 0
-    from_the_start: bool = False
+    saw_first_work: bool = False
     _outstanding: dict[int, _Outstanding] = field(default_factory=dict)
     _by_round: dict[int, set[int]] = field(default_factory=dict)  # outstanding, quorum not yet met
     _late: set[int] = field(default_factory=set)  # outstanding, quorum already met
@@ -75,7 +75,7 @@ class ResultClassifier:
             if work.counts is Counts.QUORUM and work.late is not Late.KEEP and completed.result.failure is None:
                 self._late |= self._by_round.pop(work.round, set())
         for work, worker, attempt in actions.submit:
-            self.from_the_start |= work.id in FIRST_WORK_IDS and attempt == 1
+            self.saw_first_work |= work.id in FIRST_WORK_IDS and attempt == 1
             self.retried += attempt > 1
             self._outstanding[work.id] = _Outstanding(attempt, worker, work.round, work.counts, work.late, batch.now_s)
             if work.counts is Counts.QUORUM and work.late is not Late.KEEP:
@@ -95,7 +95,7 @@ class ResultClassifier:
     def _classify(self, result: Result) -> Answer | None:
         out = self._outstanding.get(result.work_id)
         if out is None or out.attempt != result.attempt:
-            if self.from_the_start:
+            if self.saw_first_work:
                 self.repeats += 1
             else:
                 self.unknown += 1

@@ -61,26 +61,26 @@ class TieredValues:
     def __init__(
         self, buffers: BufferStore, persisted: PersistedValues | None = None, kept: PersistedValues | None = None
     ) -> None:
-        self._carrier, self._persisted = buffers, persisted or PersistedValues(MemoryFiles())
+        self._buffers, self._persisted = buffers, persisted or PersistedValues(MemoryFiles())
         self._kept = kept or PersistedValues(MemoryFiles())
-        self._one = Lock()
+        self._large_write_lock = Lock()
 
     def put(self, ref: Ref, value: Tensors) -> None:
         """Store a value. Storing identical bytes again is a no-op; different bytes raise ValueConflict."""
-        if ref in self._persisted and ref not in self._carrier:
+        if ref in self._persisted and ref not in self._buffers:
             self._persisted.require_same(ref, encode(value))
         try:
             if isinstance(value, PreallocatedTensors):
-                self._carrier.publish(ref, value.draft)
+                self._buffers.publish(ref, value.draft)
             else:
-                self._carrier.write(ref, encode(value))
+                self._buffers.write(ref, encode(value))
         except OtherBytes:
             raise ValueConflict(ref) from None
 
     def allocate(self, like: Tensors) -> Tensors:
         """Allocate tensors for a future value; see `Values`. Raises the carrier's error if memory is full."""
         start, _ = make_safetensors_header(like)
-        draft = self._carrier.draft(len(start) + sum(tensor.nbytes for tensor in like.values()))
+        draft = self._buffers.draft(len(start) + sum(tensor.nbytes for tensor in like.values()))
         draft.buffer[: len(start)] = start
         return PreallocatedTensors(decode(draft.buffer), draft)
 
@@ -118,35 +118,35 @@ class TieredValues:
 
     def release(self, refs: Collection[Ref]) -> None:
         """Free values from memory. Persisted copies remain."""
-        self._carrier.remove(refs)
+        self._buffers.remove(refs)
 
     def trim(self) -> None:
         """Return the memory of released values to the system."""
-        self._carrier.trim()
+        self._buffers.trim()
 
     def retain(self, keep: Collection[Ref]) -> None:
         """Delete all other persisted values from storage."""
         self._persisted.retain(keep)
 
     def __contains__(self, ref: object) -> bool:
-        return isinstance(ref, str) and (ref in self._carrier or ref in self._persisted or ref in self._kept)
+        return isinstance(ref, str) and (ref in self._buffers or ref in self._persisted or ref in self._kept)
 
     def _persist(self, ref: Ref) -> None:
         data = self._load_bytes(ref)
-        with self._one if data.nbytes >= LARGE_BYTES else nullcontext():
+        with self._large_write_lock if data.nbytes >= LARGE_BYTES else nullcontext():
             self._persisted.write(ref, data)
 
     def _load_bytes(self, ref: Ref) -> memoryview:
         """Read a value from memory, loading it there from storage first if necessary."""
         try:
-            return self._carrier.read(ref)
+            return self._buffers.read(ref)
         except KeyError:
             drafts: list[Draft] = []
 
         def allocate(size_bytes: int) -> memoryview:
-            drafts.append(self._carrier.draft(size_bytes))
+            drafts.append(self._buffers.draft(size_bytes))
             return drafts[0].buffer
 
         (self._kept if self._kept.has_file(ref) else self._persisted).read(ref, allocate)
-        self._carrier.publish(ref, drafts[0])
+        self._buffers.publish(ref, drafts[0])
         return self._load_bytes(ref)

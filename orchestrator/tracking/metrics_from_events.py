@@ -78,7 +78,7 @@ class _Spans:
             return None
         number = int(batch.now_s // SPAN_S)
         if self._number is None:
-            self._number, self._complete = number, self._classifier.from_the_start
+            self._number, self._complete = number, self._classifier.saw_first_work
         if number == self._number:
             return None
         span = (
@@ -116,7 +116,7 @@ class EntrySampler:
     """
 
     def __init__(self) -> None:
-        self._saw_a_round_close = False
+        self._round_closed = False
         self._slot: int | None = None  # the RECORD_EVERY_S interval in which the latest round closed
         self._results = self._useful = 0
         self._spans = _Spans()
@@ -136,9 +136,9 @@ class EntrySampler:
         closed, rows = self._select_logged(batch.now_s, actions)
         results = useful = 0
         if closed:
-            if self._saw_a_round_close:
+            if self._round_closed:
                 results, useful = self._results, self._useful
-            self._saw_a_round_close, self._results, self._useful = True, 0, 0
+            self._round_closed, self._results, self._useful = True, 0, 0
         return Entry(batch.now_s, rows, closed, results, useful, span) if closed or rows or span else None
 
     def _select_logged(self, now_s: float, actions: Actions) -> tuple[Sequence[ClosedRound], Sequence[Row]]:

@@ -95,7 +95,7 @@ class OverviewPage:
         for run in [run for run in runs if run.status == "running"][:MAX_FOLLOWED]:
             with suppress(RipienoError):
                 followed = source.followers.get(run.folder)
-                if followed.read_on(READ_S):
+                if followed.read_more(READ_S):
                     frames[run.name] = followed.read_state(RunObserver.frame)
                 else:
                     complete = False
@@ -165,7 +165,7 @@ class RunPage:
         continues = run.status == "running"
         try:
             followed = self._source.followers.get(run.folder)
-            complete = followed.read_on(READ_S)
+            complete = followed.read_more(READ_S)
         except RipienoError as error:
             return JournalContent(problem=str(error))
 

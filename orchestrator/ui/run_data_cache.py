@@ -115,7 +115,7 @@ class RunCache:
     def list_runs(self, for_s: float) -> Sequence[Run]:
         """Return the runs, newest first. After `for_s` seconds, return those read so far."""
         with self._lock:
-            folders, runs = self._newest_first(), []
+            folders, runs = self._list_newest_first(), []
             until_s = time.monotonic() + for_s
             for folder in folders:
                 cached, stamp = self._cached.get(folder.path.name), folder.stamp()
@@ -129,7 +129,7 @@ class RunCache:
     def find(self, name: str) -> Run | None:
         """Return the current status of the run with this full name, or None."""
         with self._lock:
-            found = next((folder.path for folder in self._newest_first() if folder.path.name == name), None)
+            found = next((folder.path for folder in self._list_newest_first() if folder.path.name == name), None)
         return None if found is None else read_status_or_damage(found)
 
     @property
@@ -137,7 +137,7 @@ class RunCache:
         """Number of runs, including those not yet read."""
         return len(self._folders)
 
-    def _newest_first(self) -> Sequence[_Folder]:
+    def _list_newest_first(self) -> Sequence[_Folder]:
         changed_s = _get_mtime_s(self._state)
         if changed_s != self._changed_s or time.time() - changed_s < SETTLED_S:
             self._changed_s = changed_s
@@ -186,7 +186,7 @@ class SharedFollower:
             Lock(),
         )
 
-    def read_on(self, for_s: float) -> bool:
+    def read_more(self, for_s: float) -> bool:
         """Read more of the journal; see `JournalFollower.read_new_records`."""
         with self._lock:
             return self._follower.read_new_records(for_s)

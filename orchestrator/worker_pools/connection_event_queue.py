@@ -53,7 +53,7 @@ class PeerNotifications:
             record = record._replace(outputs={}, metrics={}, failure=Failure(Cause.BAD_REPLY, damage))
         self.put(PeerResult(peer, record, deferred=() if peer.shares or peer.site else tuple(result.deferred)))
 
-    def gone(self, peer: Peer, reason: str) -> None:
+    def left(self, peer: Peer, reason: str) -> None:
         self.put(PeerLeft(peer, reason))
 
     def drain(self, until_s: float | None) -> list[PeerNotification]:

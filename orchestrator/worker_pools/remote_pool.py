@@ -142,7 +142,7 @@ class RemotePool:
         self._server = SessionServer(run, folder, self._notifications, heartbeat_s=heartbeat_s, host=host, sites=sites)
         self.endpoint, self.sites_at = self._server.endpoint, self._server.sites_at
 
-    def want(self, members: Sequence[Member]) -> None:
+    def set_members(self, members: Sequence[Member]) -> None:
         """Have the launcher run exactly these workers. Call it from one thread, which need not be the engine's.
 
         A removed worker leaves as PREEMPTED, and its work is reassigned.

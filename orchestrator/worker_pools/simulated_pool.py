@@ -115,7 +115,7 @@ class VirtualPool:
         self._pushed = 0
         self._present: dict[str, Joined] = {}
         self._outstanding: dict[Key, Assignment] = {}
-        self._takes_s: dict[Key, tuple[float, float]] = {}  # start and duration of multi-step attempts
+        self._spans_s: dict[Key, tuple[float, float]] = {}  # start and duration of multi-step attempts
         self._hung: set[Key] = set()  # attempts that never answer, even if cancelled
         self._numbers: dict[str, int] = {}
         self._delivered: deque[EventBatch] = deque(maxlen=REDELIVERY_WINDOW)
@@ -140,7 +140,7 @@ class VirtualPool:
             if faults.slow and hash_to_uniform(seed, work.id, attempt, 1) < faults.slow:
                 seconds *= faults.slow_factor
             if STOP_AFTER in work.params:
-                self._takes_s[work.id, attempt] = now_s, seconds
+                self._spans_s[work.id, attempt] = now_s, seconds
             crash = faults.crash
             if work.place.role == AGGREGATOR:
                 crash = max(crash, faults.aggregator_crash)
@@ -166,7 +166,7 @@ class VirtualPool:
 
     def _cancel_attempt(self, key: Key, assignment: Assignment) -> tuple[float, Reply]:
         """Return the end time and reply of a cancelled attempt. Multi-step work returns its completed steps."""
-        start_s, seconds = self._takes_s.get(key, (self._now_s, 1.0))
+        start_s, seconds = self._spans_s.get(key, (self._now_s, 1.0))
         work, steps = assignment.work, cast(int, assignment.work.params.get(STOP_AFTER) or 1)
         done = ceil((self._now_s - start_s) / seconds * steps - STEP_TOLERANCE)
         if done <= 0 or steps == 1:
@@ -226,7 +226,7 @@ class VirtualPool:
     def _process_scheduled(self, due: Scheduled, events: list[Event]) -> None:
         if isinstance(due, Reply):
             work, _, attempt = due.assignment
-            self._takes_s.pop((work.id, attempt), None)
+            self._spans_s.pop((work.id, attempt), None)
             if self._outstanding.pop((work.id, attempt), None) is None:
                 return  # already ended by a crash, cancellation or timeout
             result = self._answer(due)

@@ -31,11 +31,11 @@ class StragglerDetector:
 
     def __init__(self) -> None:
         self._checked_s = 0.0
-        self._quickest_s: defaultdict[str, dict[str, float]] = defaultdict(dict)  # by kind of work, and by worker
+        self._fastest_s: defaultdict[str, dict[str, float]] = defaultdict(dict)  # by kind of work, and by worker
         self._answers = Counter[tuple[str, str]]()
 
     def record(self, worker: str, kind: str, duration_s: float) -> None:
-        fastest_s = self._quickest_s[kind]
+        fastest_s = self._fastest_s[kind]
         fastest_s[worker] = min(duration_s, fastest_s.get(worker, duration_s))
         self._answers[kind, worker] += 1
 
@@ -44,7 +44,7 @@ class StragglerDetector:
         if now_s < self._checked_s + CHECK_INTERVAL_S:
             return frozenset()
         slow = set[str]()
-        for kind, fastest_s in self._quickest_s.items():
+        for kind, fastest_s in self._fastest_s.items():
             known = {
                 worker: duration_s
                 for worker, duration_s in fastest_s.items()
@@ -53,7 +53,7 @@ class StragglerDetector:
             median_s = median_low(known.values()) if known else 0.0
             slow |= {worker for worker, duration_s in known.items() if duration_s > SLOWDOWN_THRESHOLD * median_s}
         self._checked_s = now_s
-        self._quickest_s.clear()
+        self._fastest_s.clear()
         self._answers.clear()
         return slow
 

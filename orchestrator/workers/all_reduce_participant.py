@@ -105,7 +105,7 @@ class Member:
         self._version = -1
         self._frozen: Tensors = {}  # frozen weights of the latest replica, kept so that no peer sends them again
         self._mean: MeanGradient | None = None
-        self._room: torch.Tensor | None = None  # reused for the next mean, to keep glibc's heap from growing
+        self._mean_buffer: torch.Tensor | None = None  # reused for the next mean, to keep glibc's heap from growing
         self._gradients: dict[int, LocalGradient] = {}  # by work id, of the current version
         self._inner: dict[str, Tensors] = {}  # inner optimizer states by reference
         self._may_overlap = True
@@ -426,7 +426,7 @@ class Member:
             gradient.timeout_s = params["timeout_s"] / 2  # expire before the peers do, to identify the slow worker
         layout, samples = self._context.model(_get_model_arguments(work)).layout, params["samples"]
         reduce = partial(average, layout, weights, gradients, params["weights"], samples, wire_dtype=params["dtype"])
-        reduce, self._room = partial(reduce, out=self._room), None
+        reduce, self._mean_buffer = partial(reduce, out=self._mean_buffer), None
         if self._context.device.type != "cpu":
             reduce = partial(reduce, measure=replica.measure)
         single = self._group.size == 1
@@ -459,7 +459,7 @@ class Member:
                 metrics = replica.step(mean, request, stepper, self._context)
                 self._stepped = None if self._stream is None else self._stream.record_event()
             if mean.gradient.is_cpu and not (self._has_hook or is_custom(params["optimizer"])):  # they may keep views
-                self._room = mean.gradient
+                self._mean_buffer = mean.gradient
             return {}, metrics
         except BaseException:
             self._replace_replica(None, -1)  # the replica is partly updated
@@ -477,7 +477,7 @@ class Member:
         outputs = export(self._require_replica(params["version"]), params)
         outputs |= {name: self._inner[ref] for name, ref in params.get("inner", {}).items()}
         refs = {name: Ref(f"{work.id}.{name}") for name in outputs}
-        self._room = None
+        self._mean_buffer = None
         release_freed_memory()  # free memory for the copy
         self._values.trim()
         for name, value in outputs.items():

@@ -155,9 +155,9 @@ def launch_single_worker(spec: Spec, cluster: Prestart, code: CodeLocation | Non
         device = GPU if needs.gpu else "cpu"
         task = TaskSettings(spec.task, spec.seed, device=device, folders=tuple(code.paths), folder=code.folder)
         settings = WorkerSettings(pool.endpoint, f"{WORKER}-0", training=task)
-        environment = build_worker_environment(spec, code.hash_seed)
+        env = build_worker_environment(spec, code.hash_seed)
         try:
-            pool.want([Member(settings.name, f"{__name__}:serve", settings.to_json(), needs, environment, restarts=0)])
+            pool.set_members([Member(settings.name, f"{__name__}:serve", settings.to_json(), needs, env, restarts=0)])
         except ClusterError as error:
             raise NoPlace(str(error)) from error
         if (labels := pool.wait_for_worker(spec.times.patience_s)) is None:

@@ -149,7 +149,7 @@ def open_remote_pool(
             replace(member, environment={**member.environment, **output}, engine=pool.endpoint.address)
             for member in (describe or describe_members)(started, spec, pool.endpoint)
         ]
-        scaling(started, spec, lambda workers: pool.want(members[: spec.has_aggregator + workers]))
+        scaling(started, spec, lambda workers: pool.set_members(members[: spec.has_aggregator + workers]))
     except BaseException:
         pool.close()
         raise

@@ -28,16 +28,16 @@ class LauncherContract:
         self, workplace: PoolHarness, tmp_path: Path
     ) -> None:
         (stays,) = pids(workplace, NAMES[:1], first=0)
-        workplace.want(NAMES)
+        workplace.set_members(NAMES)
         before = pids(workplace, NAMES, first=10)
         for number, name in enumerate(NAMES):
             workplace.ask(20 + number, name, "wait", file=str(tmp_path / name))
             wait_until((tmp_path / name).with_suffix(".begun").exists)
-        workplace.want(NAMES[:1])
+        workplace.set_members(NAMES[:1])
         lost = [result.failure for result in workplace.results(21, 22)]
         assert [failure.cause for failure in lost if failure] == [Cause.PREEMPTED] * 2
         wait_until(lambda: not any(psutil.pid_exists(pid) for pid in before[1:]))
-        workplace.want(NAMES)
+        workplace.set_members(NAMES)
         (tmp_path / NAMES[0]).touch()
         assert workplace.results(20)[0].failure is None
         after = pids(workplace, NAMES, first=30)

@@ -94,7 +94,7 @@ def test_listings_show_changes_by_any_controller(server: Server, tmp_path: Path)
         if other.find(run := random.choice(names)) is None:
             other.add(structs.replace(entry(run), user=random.choice("ab"), submitted_s=random.random()))
         elif random.random() < 0.2:
-            with other.removing(run):
+            with other.remove_on_success(run):
                 pass
         else:
             other.change(

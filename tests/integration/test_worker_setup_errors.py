@@ -29,7 +29,7 @@ def test_a_workers_setup_error_is_the_failure_of_each_work_item(
     pool = OwnedPool(tmp_path / "shared", launcher=LocalProcesses(get_fork_server()))
     training = TaskSettings("broken_task:Task", seed=0, folders=(str(tmp_path),), device=device)
     settings = WorkerSettings(pool.endpoint, "worker-0", training=training)
-    pool.want([Member("worker-0", ENTRY, settings.to_json(), environment={"CUDA_VISIBLE_DEVICES": ""})])
+    pool.set_members([Member("worker-0", ENTRY, settings.to_json(), environment={"CUDA_VISIBLE_DEVICES": ""})])
     history = History(pool)
     try:
         for number in range(2):

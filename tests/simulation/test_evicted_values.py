@@ -23,7 +23,7 @@ def test_the_state_of_inactive_clients_is_only_in_storage(tmp_path: Path) -> Non
     while not engine.run(stop=lambda: True):
         assert isinstance(engine.core.strategy, Federation)
         states = engine.core.strategy.state.memory.values()
-        resting = [ref for ref in states if ref not in engine.values._carrier]  # type: ignore[attr-defined]
+        resting = [ref for ref in states if ref not in engine.values._buffers]  # type: ignore[attr-defined]
         assert all(ref in engine.values for ref in resting)
         most_resting = max(most_resting, len(resting))
     engine.journal.close()

@@ -42,7 +42,7 @@ def open_pool(
     pool = OwnedPool(
         path, host="" if share else "127.0.0.1", launcher=launcher or LocalProcesses(get_fork_server()), **options
     )
-    pool.want(members(names, pool.endpoint, share=share))
+    pool.set_members(members(names, pool.endpoint, share=share))
     return pool
 
 
@@ -54,9 +54,9 @@ class PoolHarness:
         self.history = History(self.pool)
         self.history.until(lambda: len(self.history.free) == len(names))
 
-    def want(self, names: Sequence[str]) -> None:
+    def set_members(self, names: Sequence[str]) -> None:
         """Set the workers, and wait until they have joined and all others have left."""
-        self.pool.want(members(names, self.pool.endpoint))
+        self.pool.set_members(members(names, self.pool.endpoint))
         self.history.until(lambda: self.history.free.keys() == set(names))
 
     def ask(self, number: int, worker: str, kind: str = "noop", *, inputs: Sequence[str] = (), **params: Any) -> None:

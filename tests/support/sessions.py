@@ -50,7 +50,7 @@ class Recorder:
     def answered(self, peer: Peer, result: pb.Result, damage: str) -> None:
         self._queue.put(PeerAnswered(peer, result, damage))
 
-    def gone(self, peer: Peer, reason: str) -> None:
+    def left(self, peer: Peer, reason: str) -> None:
         self._queue.put(PeerLeft(peer, reason))
 
     def next(self) -> Any:

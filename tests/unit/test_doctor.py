@@ -25,10 +25,10 @@ def found(environment: Mapping[str, str]) -> dict[str, Finding]:
 
 def test_a_default_environment_passes() -> None:
     findings = found({})
-    assert findings["Ray"].well
+    assert findings["Ray"].passed
     assert "RAY_ADDRESS" in findings["Ray"].found
-    assert findings["MLflow"].well
-    assert findings["packages"].well
+    assert findings["MLflow"].passed
+    assert findings["packages"].passed
     assert "torch" in findings["packages"].found
 
 
@@ -44,7 +44,7 @@ def test_a_default_environment_passes() -> None:
 )
 def test_a_known_mistake_gets_advice(variable: str, value: str, what: str, advice: str) -> None:
     finding = found({variable: value})[what]
-    assert not finding.well
+    assert not finding.passed
     assert advice in finding.advice
 
 
@@ -54,7 +54,7 @@ def test_an_unresponsive_service_is_reported_without_hanging() -> None:
         address = f"127.0.0.1:{unused.getsockname()[1]}"
         findings = found({"RAY_ADDRESS": address, "MLFLOW_TRACKING_URI": f"http://{address}"})
     assert f"{address} (Connection refused)" in findings["Ray"].found
-    assert not findings["MLflow"].well
+    assert not findings["MLflow"].passed
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_an_unresponsive_service_is_reported_without_hanging() -> None:
 def test_an_invalid_server_is_reported_as_unreachable_without_its_password(uri: str, expected: str) -> None:
     finding = found({"MLFLOW_TRACKING_URI": uri})["MLflow"]
     assert finding.found.startswith(f"{expected}; ")
-    assert not finding.well
+    assert not finding.passed
 
 
 def test_a_proxy_that_bypasses_this_machine_is_fine() -> None:

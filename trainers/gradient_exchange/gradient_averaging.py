@@ -75,7 +75,7 @@ def average(
     Cost: One wait for the device; more in the first step of a group that changes a buffer, or that reshapes one.
     """
     if group.size == len(loss_weights) == 1 and wire_dtype == "int32":
-        return _take_whole(layout, weights, own[0], measure, out)
+        return _concat_gradient(layout, weights, own[0], measure, out)
     mean = torch.empty_like(weights[PARAMETERS]) if out is None else out
     shares = {position: loss_weights[position] / sum(loss_weights) for position in own}
     start = _sum_floats if wire_dtype == "bfloat16" else _copy_bits if len(loss_weights) == 1 else _sum_integers
@@ -121,7 +121,7 @@ def _read_and_verify(
     return measured, copies[len(parts) - 1, "flags"].tolist()
 
 
-def _take_whole(
+def _concat_gradient(
     layout: Layout,
     weights: Tensors,
     gradient: LocalGradient,

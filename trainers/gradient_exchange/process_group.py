@@ -99,7 +99,7 @@ class Group:
         """Return the elementwise maximum of a small one-dimensional tensor over all members."""
         if self.size == 1:
             return values
-        if self._one_hop:
+        if self._is_one_hop:
             return self._gather(values).amax(0)
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.MAX  # type: ignore[assignment]  # torch converts it
@@ -159,14 +159,14 @@ class Group:
         return size_bytes / took_s
 
     @property
-    def _one_hop(self) -> bool:
+    def _is_one_hop(self) -> bool:
         return self._device.type != "cuda" and self.size <= ONE_HOP_MEMBERS
 
     def _gather(self, values: Tensor) -> Tensor:
         """[n] on each member -> [members, n]."""
         gathered = values.new_empty(self.size, len(values))
         with self._open() as (_, small):
-            if self._one_hop:
+            if self._is_one_hop:
                 small.alltoall_base(gathered.view(-1), values.repeat(self.size), [], []).wait()
             else:
                 small.allgather([list(gathered)], [values]).wait()

@@ -29,14 +29,14 @@ from ripieno.trainers.weights.flat_parameter_layout import (
 from ripieno.trainers.weights.parameter_and_buffer_lookup import EXTRA, TensorSlot, get_tables, iter_slots
 from ripieno.trainers.weights.quantized_parameters import QuantizedParts
 
-MAKE_A_BUFFER = (
+BUFFER_HINT = (
     "Only the optimizer and Task.after_step may modify parameters, because weights are reloaded between steps. Use "
     "torch.nn.utils.parametrize for values derived from a parameter, a buffer for state that the module updates, and "
     "Task.model for one-time initialization"
 )
 CLONE = "Clone the parameter before storing it in the buffer"
-MAKE_EARLY = "Register the tensor in __init__ with its final shape and dtype, so that a new model can load it"
-MAKE_TWO = "The two buffers were tied when the model was built: untie them, or modify the buffer in place"
+INIT_HINT = "Register the tensor in __init__ with its final shape and dtype, so that a new model can load it"
+UNTIE_HINT = "The two buffers were tied when the model was built: untie them, or modify the buffer in place"
 
 
 class FlatModel:
@@ -164,7 +164,7 @@ class FlatModel:
         pairs += [(name.removeprefix(BUFFER), buffer, weights[name]) for name, buffer in self.buffers()]
         for name, tensor, into in pairs:
             if _get_shape_and_dtype(tensor) != _get_shape_and_dtype(into):
-                raise ModelChanged(name, f"was changed to {_describe_tensor(tensor)}", MAKE_EARLY)
+                raise ModelChanged(name, f"was changed to {_describe_tensor(tensor)}", INIT_HINT)
             if tensor.data_ptr() != into.data_ptr():
                 into.copy_(tensor)
         for parameter in self._trained:
@@ -190,9 +190,9 @@ class FlatModel:
         self._frozen.verified = number < 0
         if number >= 0:
             name = list(self._frozen.parameters)[number]
-            raise ModelChanged(name, "is frozen, but was modified in the forward pass", MAKE_A_BUFFER)
+            raise ModelChanged(name, "is frozen, but was modified in the forward pass", BUFFER_HINT)
         if (number := int(found.get(PARAMETERS, -1))) >= 0:
-            raise ModelChanged(self.layout.pieces[number].name, "was modified in the forward pass", MAKE_A_BUFFER)
+            raise ModelChanged(self.layout.pieces[number].name, "was modified in the forward pass", BUFFER_HINT)
 
     def postpone_check(self) -> None:
         """Let the next `load` skip its wait for the device. A modification is then found after the next pass."""
@@ -248,12 +248,12 @@ class FlatModel:
             own = self._own[name]
             buffer = slot.table.get(slot.key)
             if first.setdefault(name, buffer) is not buffer:
-                raise ModelChanged(slot.name, f"was untied from {name} in the forward pass", MAKE_TWO)
+                raise ModelChanged(slot.name, f"was untied from {name} in the forward pass", UNTIE_HINT)
             if buffer is not own:
                 buffer = slot.get()
                 if buffer is None:
-                    raise ModelChanged(slot.name, "was removed in the forward pass", MAKE_EARLY)
-                self._require_apart(slot, buffer)
+                    raise ModelChanged(slot.name, "was removed in the forward pass", INIT_HINT)
+                self._require_unaliased(slot, buffer)
             if _get_shape_and_dtype(buffer) not in self._forms[name]:
                 self._require_loadable(slot, name, buffer)
             if slot.name == name:
@@ -262,7 +262,7 @@ class FlatModel:
             known = dict(self.layout.names)
             for slot in iter_slots(self.module):
                 if slot.name not in known:
-                    raise ModelChanged(slot.name, "was added in the forward pass", MAKE_EARLY)
+                    raise ModelChanged(slot.name, "was added in the forward pass", INIT_HINT)
             self._registrations = counted
 
     def rebase_frozen(self, layout: Layout) -> None:
@@ -274,10 +274,10 @@ class FlatModel:
         """Check that no parameter was replaced, reshaped or unfrozen."""
         for slot, parameter in self._parameters:
             if slot.table.get(slot.key) is not parameter:
-                raise ModelChanged(slot.name, "was replaced by another parameter", MAKE_A_BUFFER)
+                raise ModelChanged(slot.name, "was replaced by another parameter", BUFFER_HINT)
         if (number := self._storage.find_reshaped()) is not None:
             changed = f"was changed to {_describe_tensor(self._trained[number])}"
-            raise ModelChanged(self.layout.pieces[number].name, changed, MAKE_A_BUFFER)
+            raise ModelChanged(self.layout.pieces[number].name, changed, BUFFER_HINT)
         for name, parameter in self._frozen.parameters.items():
             if parameter.requires_grad:
                 raise ModelChanged(name, "was unfrozen after the model was built", "Make it trainable in Task.model")
@@ -296,7 +296,7 @@ class FlatModel:
         else:
             self._own[name] = _get_buffer(slot)
 
-    def _require_apart(self, slot: TensorSlot, buffer: Tensor) -> None:
+    def _require_unaliased(self, slot: TensorSlot, buffer: Tensor) -> None:
         """Reject a buffer that is a view of a parameter, since optimizer steps would modify it."""
         memory = buffer.untyped_storage().data_ptr()
         for owner, parameter in self._parameters:
@@ -310,7 +310,7 @@ class FlatModel:
         loaded = self._try_load_buffer(slot, name, value)
         slot.put(buffer)
         if not loaded:
-            raise ModelChanged(slot.name, f"was changed to {_describe_tensor(buffer)} in the forward pass", MAKE_EARLY)
+            raise ModelChanged(slot.name, f"was changed to {_describe_tensor(buffer)} in the forward pass", INIT_HINT)
         self._forms[name].append(_get_shape_and_dtype(buffer))
 
     def _try_load_buffer(self, slot: TensorSlot, name: str, value: Tensor) -> bool:

@@ -20,7 +20,7 @@ def find_linear_layers(module: nn.Module) -> Layers:
     return {
         f"{name}.weight" if name else "weight": layer
         for name, layer in module.named_modules()
-        if isinstance(layer, nn.Linear) or (isinstance(layer, nn.Conv2d) and _is_a_matrix(layer))
+        if isinstance(layer, nn.Linear) or (isinstance(layer, nn.Conv2d) and _is_plain_convolution(layer))
     }
 
 
@@ -42,7 +42,7 @@ def record_input_grams(layers: Layers) -> Iterator[Mapping[str, Tensor]]:
             hook.remove()
 
 
-def _is_a_matrix(layer: nn.Conv2d) -> bool:
+def _is_plain_convolution(layer: nn.Conv2d) -> bool:
     return layer.groups == 1 and not isinstance(layer.padding, str) and layer.padding_mode == "zeros"
 
 

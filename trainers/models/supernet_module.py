@@ -46,7 +46,7 @@ class Supernet(nn.Module):
         for arguments in reversed(covering):
             for use in _list_uses(build(arguments)):
                 name = self._names.setdefault(use.key, _make_unique(use.name, initial))
-                initial[name] = _cover(initial.get(name), use)
+                initial[name] = _pad_to_union(initial.get(name), use)
         for name, tensor in initial.items():
             self._register(name, nn.Parameter(tensor))
 
@@ -129,7 +129,7 @@ def _list_uses(model: nn.Module) -> Iterator[_Use]:
                 yield _Use(owner, name, parameter, make_sharing_key(name, parameter.shape, owner))
 
 
-def _cover(known: Tensor | None, use: _Use) -> Tensor:
+def _pad_to_union(known: Tensor | None, use: _Use) -> Tensor:
     """Return initial values that cover both shapes. The known values win, as they come from larger architectures."""
     own = use.parameter.detach()
     if known is None or (shape := tuple(map(max, known.shape, own.shape))) == known.shape:

@@ -56,7 +56,7 @@ def import_object(path: str) -> Any:
     return getattr(module, name)
 
 
-def being_imported() -> str:
+def get_importing_module() -> str:
     """Return the name of the user module that is being imported, or ""."""
     return _importing[-1] if _importing else ""
 

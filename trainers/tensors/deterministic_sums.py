@@ -23,7 +23,7 @@ CHUNK = 1 << 17  # elements: 1 MiB of float64
 SUM_CHUNK = 1 << 15  # for elementwise sums, whose bits do not depend on it: 256 KiB of float64
 DEVICE_CHUNK = 1 << 24  # on an accelerator, where each chunk costs a kernel launch
 ROUGH_ROW = 1 << 13  # elements whose squares are summed in float32 at a time
-LEAST_ROUGH_NORM2 = 1e-20  # above it, squares that underflow in float32 do not matter
+MIN_ROUGH_NORM2 = 1e-20  # above it, squares that underflow in float32 do not matter
 
 
 def weighted_mean(tensors: Sequence[Tensor], samples: Sequence[float], into: Tensor | None = None) -> Tensor:
@@ -122,7 +122,7 @@ def squared_norm(flat: Tensor, *, rough: bool = False) -> float:
     """
     if not flat.is_cpu:
         return float(sum_squares([flat]))
-    if rough and flat.dtype is torch.float32 and LEAST_ROUGH_NORM2 < (norm2 := _sum_squares_roughly(flat)) < inf:
+    if rough and flat.dtype is torch.float32 and MIN_ROUGH_NORM2 < (norm2 := _sum_squares_roughly(flat)) < inf:
         return norm2
     ranges = map_ranges(len(flat), CHUNK, lambda start, end: _compute_chunk_norms(flat[start:end]))
     return sum(square for squares in ranges for square in squares)

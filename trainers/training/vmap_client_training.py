@@ -49,7 +49,7 @@ def train_stacked(
                 waiting += found.add(gradients, rows, [bool(weight) for _, weight in losses])
         active = sorted(found.places)
         if len(active) < len(stack.clients):
-            stack.take_out([row for row in range(len(stack.clients)) if row not in found.places], into)
+            stack.copy_out([row for row in range(len(stack.clients)) if row not in found.places], into)
             stack.keep(active)
         if active:
             stack.step(found.gather(active))
@@ -88,7 +88,7 @@ class _Stack:
             parameter.grad = gradient
         step_once(self._optimizer)
 
-    def take_out(self, rows: Sequence[int], into: Tensor) -> None:
+    def copy_out(self, rows: Sequence[int], into: Tensor) -> None:
         """Write the parameters of these rows to their clients' rows of `into`."""
         for row in rows:
             parts = into[self.clients[row]].split_with_sizes([first.numel() for first in self._first])

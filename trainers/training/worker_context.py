@@ -54,7 +54,7 @@ EVALUATION_BATCH = 250
 _encode_key = json.JSONEncoder(sort_keys=True).encode  # `json.dumps` would build an encoder at every call
 
 
-def _never() -> bool:
+def _never_interrupted() -> bool:
     return False
 
 
@@ -104,7 +104,7 @@ class Context:
     seed: int
     device: torch.device = CPU
     work_id: int = 0
-    interrupted: Callable[[], bool] = _never
+    interrupted: Callable[[], bool] = _never_interrupted
     room: Callable[[Tensors], Tensors] = allocate_private
     evaluation_batch: int = EVALUATION_BATCH
     evaluation_precision: Precision = "float32"

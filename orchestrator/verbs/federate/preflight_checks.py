@@ -53,7 +53,7 @@ def _check_data(context: Context, federate: Federate) -> Iterator[Violation]:
                 "`minimum` option."
             )
             yield reject(("federate", "clients"), why, ("federate", "partition"), ("task",))
-        if federate.partition.by_classes:
+        if federate.partition.needs_labels:
             column = federate.partition.options.by
             yield from _check_labels(("federate", "partition"), train, "iid", needed=True, by=column)
         if federate.partition.natural is not None:

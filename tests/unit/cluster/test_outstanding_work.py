@@ -34,7 +34,7 @@ class OutstandingWorkMachine(RuleBasedStateMachine):
         items = [assignment(self.number + offset) for offset in range(count)]
         self.number += count
         self.owed |= {item.attempt.work_id for item in items}
-        self.ledger.give(items)
+        self.ledger.enqueue(items)
 
     @precondition(lambda self: self.ledger.upcoming is not None)
     @rule()

@@ -5,10 +5,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ripieno.cluster.worker_connections.tls_proxy import (
-    IMPATIENT_S,
+    KNOWN_ORIGIN_S,
     MAX_HANDSHAKES,
     MAX_PER_ORIGIN,
-    PATIENT_S,
+    NEW_ORIGIN_S,
     PendingHandshakes,
     get_origin,
 )
@@ -40,7 +40,7 @@ def test_handshakes_from_a_known_sites_origin_are_not_evicted_for_unknown_ones()
     handshakes.register("north again", "site")
     evicted = [handshakes.register(peer, str(peer % 63)) for peer in range(10 * MAX_HANDSHAKES)]
     assert "north again" not in evicted
-    assert (handshakes.patience_s("site"), handshakes.patience_s("0")) == (PATIENT_S, IMPATIENT_S)
+    assert (handshakes.patience_s("site"), handshakes.patience_s("0")) == (KNOWN_ORIGIN_S, NEW_ORIGIN_S)
 
 
 def test_a_closed_handshake_frees_its_slot() -> None:

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from ripieno.cluster.launchers import NotStarted, connect_to_ray
+from ripieno.cluster.launchers import StartFailed, connect_to_ray
 
 
 def test_a_start_that_times_out_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -27,7 +27,7 @@ def test_a_failed_start_gives_a_one_line_error_and_cleans_up(tmp_path: Path, mon
     monkeypatch.setattr("ripieno.cluster.launchers.ray_connection.gettempdir", lambda: "/dev/shm")
     before = set(Path("/dev/shm").iterdir())
     with (
-        pytest.raises(NotStarted, match="The current node timed out"),
+        pytest.raises(StartFailed, match="The current node timed out"),
         connect_to_ray(None),
     ):
         pass

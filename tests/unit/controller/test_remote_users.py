@@ -312,7 +312,7 @@ def test_unused_packages_are_removed_after_a_day(controlled, users, monkeypatch)
         users["ann"].submit(SPEC, name=run)
         if code != "current":
             start(controlled, run, "failed")
-    with queue.removing("unlisted"):
+    with queue.remove_on_success("unlisted"):
         Path("task.py").write_text("refused")
     with pytest.raises(Refused):
         users["ann"].submit(SPEC, name="a")

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from ripieno.orchestrator.journal.snapshots import from_json, to_json
 from ripieno.orchestrator.searching.autohas_policy import (
-    NOT_MADE,
+    INACTIVE,
     Adam,
     Baseline,
     Cell,
@@ -76,7 +76,7 @@ def cells(decisions: Sequence[Category]) -> list[Cell]:
     found: list[Cell] = []
     for options in product(*(range(-1, len(decision.options)) for decision in decisions)):
         active = [is_decision_active(decision, options) for decision in decisions]
-        if all((option != NOT_MADE) == is_active for option, is_active in zip(options, active, strict=True)):
+        if all((option != INACTIVE) == is_active for option, is_active in zip(options, active, strict=True)):
             found.append(options)
     return found
 
@@ -162,7 +162,7 @@ def test_the_score_is_onehot_minus_probability_for_active_decisions_only(seed: i
     policy = trained(TREE, seed)
     for cell in cells(TREE):
         score = policy.score(cell)
-        assert set(score) == {number for number, option in enumerate(cell) if option != NOT_MADE}
+        assert set(score) == {number for number, option in enumerate(cell) if option != INACTIVE}
         for number, slopes in score.items():
             onehot = [float(option == cell[number]) for option in range(len(slopes))]
             difference = [one - p for one, p in zip(onehot, policy.probabilities(number), strict=True)]
@@ -258,7 +258,7 @@ def test_adam_follows_torch() -> None:
 def test_decisions_that_no_sample_makes_keep_their_logits() -> None:
     policy = trained(TREE, 5)
     before = deepcopy(policy.state.logits)
-    cell = (0, NOT_MADE, NOT_MADE, 0, 1)
+    cell = (0, INACTIVE, INACTIVE, 0, 1)
     policy.update([Sample(cell, reward, policy.log_probability(cell)) for reward in (0.2, 0.9)])
     after = policy.state.logits
     assert after[1:4] == before[1:4]

@@ -9,7 +9,7 @@ from statistics import median
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ripieno.orchestrator.searching.autohas_policy import NOT_MADE
+from ripieno.orchestrator.searching.autohas_policy import INACTIVE
 from ripieno.orchestrator.searching.samplers import BINS, discretize_config, sample_from_policy
 from ripieno.orchestrator.searching.search_space import Space
 from ripieno.orchestrator.searching.searcher_interface import TrialRecord
@@ -25,7 +25,7 @@ scores = st.lists(st.one_of(st.none(), st.just(WORST), tenths), min_size=1, max_
 def test_every_configuration_maps_to_one_bin_per_active_parameter(space: Space, seed: int) -> None:
     decisions, config = discretize(space, BINS), space.sample(Random(seed))
     cell = discretize_config(space, decisions, config)
-    assert [part != NOT_MADE for part in cell] == list(find_active_decisions(decisions, cell))
+    assert [part != INACTIVE for part in cell] == list(find_active_decisions(decisions, cell))
     assert all(part < len(decision.options) for part, decision in zip(cell, decisions, strict=True))
 
 

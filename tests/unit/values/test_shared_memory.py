@@ -303,9 +303,9 @@ def test_a_folder_closed_during_a_write_leaves_no_files(path: Path) -> None:
 
 
 def test_insufficient_space_is_reported_with_sizes(folder: SharedFolder) -> None:
-    folder.require_room(1)
+    folder.require_free_bytes(1)
     with pytest.raises(SharedMemoryFull, match=r"1,000,000,000,000 MB.* free.*--shm-size"):
-        folder.require_room(10**18)
+        folder.require_free_bytes(10**18)
 
 
 def test_many_processes_may_write_one_name(folder: SharedFolder, path: Path) -> None:

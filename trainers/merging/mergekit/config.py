@@ -154,7 +154,7 @@ class Method(NamedTuple):
     shared: Options = NONE
 
 
-def _sparse(keep: str, *, elect: bool, normalize: bool = False, rescale: bool = False, **extra: float) -> Method:
+def _make_sparse(keep: str, *, elect: bool, normalize: bool = False, rescale: bool = False, **extra: float) -> Method:
     shared = {"normalize": normalize, "rescale": rescale, "lambda": 1.0}
     return Method(task_vectors, {"keep": keep, "elect": elect}, {"weight": None, "density": 1.0, **extra}, shared)
 
@@ -171,16 +171,16 @@ SUPPORTED: Mapping[str, Method] = {
     "model_stock": Method(METHODS["model_stock"], shared={"filter_wise": False}),
     "sce": Method(METHODS["sce"], shared={"select_topk": 1.0}),
     "task_arithmetic": Method(task_vectors, {}, {"weight": None}, {"normalize": False, "lambda": 1.0}),
-    "ties": _sparse("largest", elect=True, normalize=True),
-    "dare_linear": _sparse("random", elect=False, rescale=True),
-    "dare_ties": _sparse("random", elect=True, rescale=True),
-    "breadcrumbs": _sparse("middle", elect=False, gamma=0.01),
-    "breadcrumbs_ties": _sparse("middle", elect=True, gamma=0.01),
-    "della_linear": _sparse("ranked", elect=False, rescale=True, epsilon=0.15),
-    "della": _sparse("ranked", elect=True, normalize=True, rescale=True, epsilon=0.15),
+    "ties": _make_sparse("largest", elect=True, normalize=True),
+    "dare_linear": _make_sparse("random", elect=False, rescale=True),
+    "dare_ties": _make_sparse("random", elect=True, rescale=True),
+    "breadcrumbs": _make_sparse("middle", elect=False, gamma=0.01),
+    "breadcrumbs_ties": _make_sparse("middle", elect=True, gamma=0.01),
+    "della_linear": _make_sparse("ranked", elect=False, rescale=True, epsilon=0.15),
+    "della": _make_sparse("ranked", elect=True, normalize=True, rescale=True, epsilon=0.15),
 }
 
-OUR_NAMES = {"lambda": "strength", "filter_wise": "by_row", "scale": "weight", "normalize_weights": "normalize"}
+OPTION_NAMES = {"lambda": "strength", "filter_wise": "by_row", "scale": "weight", "normalize_weights": "normalize"}
 BOOLEANS = ("normalize", "normalize_weights", "rescale", "filter_wise")
 FRACTIONS = ("t", "density", "gamma", "epsilon", "select_topk")
 NO_EFFECT = {
@@ -215,9 +215,9 @@ def resolve_options(
     options = dict(method.fixed)
     for name, default in method.per_model.items():
         values = [resolve(name, default, [item.parameters, *scopes], key) for item, key in inputs]
-        options[OUR_NAMES.get(name, name)] = values
+        options[OPTION_NAMES.get(name, name)] = values
     for name, default in method.shared.items():
-        options[OUR_NAMES.get(name, name)] = resolve(name, default, scopes, tensor)
+        options[OPTION_NAMES.get(name, name)] = resolve(name, default, scopes, tensor)
     weights, is_slerp = options.get("weight", ()), "slerp" in method.method.name
     if weights and not sum(weights) and (is_slerp or (options["normalize"] and not options.get("elect"))):
         fix = "change a model's `weight`" if is_slerp else "set normalize: false"

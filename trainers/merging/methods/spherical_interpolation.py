@@ -27,7 +27,7 @@ TINY = 1e-8
 STEPS = 100
 """Maximum number of iterations. Models with a shared initialization need three or four."""
 
-NEAR = 1e-7
+TOLERANCE = 1e-7
 """Convergence threshold on the step, in radians."""
 
 
@@ -89,17 +89,17 @@ def karcher(base: Tensor | None, sources: Sequence[Tensor]) -> Tensor:
     return combine_linearly(sources, weights.tolist())
 
 
-def find_mean_direction(cosines: Tensor, steps: int = STEPS, tolerance: float = NEAR) -> Tensor:
+def find_mean_direction(cosines: Tensor, steps: int = STEPS, tolerance: float = TOLERANCE) -> Tensor:
     """Return u as coefficients [N] of unit vectors with the given cosines [N, N]."""
     u = torch.full_like(cosines[0], 1.0)
     u /= (u @ cosines @ u).sqrt()
     for _ in range(min(steps, STEPS)):
         near = (cosines @ u).clamp(-1, 1)
         angles = near.acos()
-        pulls = torch.where(angles > NEAR, angles / angles.sin(), 1.0) / len(u)
+        pulls = torch.where(angles > TOLERANCE, angles / angles.sin(), 1.0) / len(u)
         step = pulls - (pulls @ near) * u  # tangent step toward the mean
         length = (step @ cosines @ step).clamp(min=0).sqrt()
-        if float(length) < max(tolerance, NEAR):
+        if float(length) < max(tolerance, TOLERANCE):
             break
         u = length.cos() * u + length.sin() / length * step
     return u

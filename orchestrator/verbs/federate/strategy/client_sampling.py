@@ -35,7 +35,7 @@ class ClientSampling:
     speeds: Sequence[float] = ()
 
     @property
-    def by_sizes(self) -> bool:
+    def needs_sizes(self) -> bool:
         """True if sampling needs the clients' sizes."""
         return self.by_samples or bool(self.speeds)
 
@@ -50,7 +50,7 @@ class ClientSampling:
         hour = (Random(f"hours of client {client}").random() + round_ / len(self.day)) % 1
         return hour < self.day[(round_ - 1) % len(self.day)]
 
-    def rounds_from(self, round_: int) -> Iterator[int]:
+    def iter_rounds(self, round_: int) -> Iterator[int]:
         """Yield enough rounds to find any client that ever becomes available.
 
         That is one cycle from `round_`, and one from each later range of the trace.
@@ -80,7 +80,7 @@ def sample_next_available(
 ) -> Sequence[str]:
     """Like `sample_clients`, but skip ahead to the next round with an available client. Return () if there is none."""
     return next(
-        filter(None, (sample_clients(draw, population, count, later, random) for later in draw.rounds_from(round_))), ()
+        filter(None, (sample_clients(draw, population, count, later, random) for later in draw.iter_rounds(round_))), ()
     )
 
 

@@ -36,7 +36,7 @@ from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
 )
 
 UPDATE_ROUND = 1  # the round of all local updates; version n is aggregated in round UPDATE_ROUND + n
-CROWDED = 16
+CROWDED = 16  # sample clients by rejection while at least one in this many is free
 FAILURES = 12  # consecutive client failures that end the run
 
 

@@ -89,7 +89,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
             inputs = {"given": START} if settings.started else {}
             yield WorkRequest("init", inputs, {"splits": EVALUATED_SPLITS}, settings.model_place, Counts.REQUIRED)
             if settings.simulated:
-                params = {"partition": settings.partition, "sizes": settings.draw.by_sizes}
+                params = {"partition": settings.partition, "sizes": settings.draw.needs_sizes}
                 yield WorkRequest("partition", {}, params, Place(role=AGGREGATOR), Counts.REQUIRED)
         if self.evaluation is not None:
             yield from (part._replace(place=settings.model_place) for part in self.evaluation.take_requests())

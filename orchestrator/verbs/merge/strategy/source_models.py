@@ -95,7 +95,7 @@ class Sources(Struct, rename={"num_work_items": "works", "requested": "asked", "
             yield from [Ref(f"{GIVEN}base")] * settings.with_base
 
     @property
-    def _why(self) -> str:
+    def _divergence_hint(self) -> str:
         """The hint for diverged training."""
         return "a smaller learning rate may help" if self.stepped else NON_FINITE_DATA_HINT
 
@@ -137,7 +137,7 @@ class Sources(Struct, rename={"num_work_items": "works", "requested": "asked", "
             if self.step is Step.TAKE:
                 self.base = self.start
             if not self.base:
-                raise RunFailed(f"the base model for merge.parents diverged in training: {self._why}")
+                raise RunFailed(f"the base model for merge.parents diverged in training: {self._divergence_hint}")
             self.start, self.step = NONE, Step.PARENTS
 
     def _end(self) -> None:
@@ -146,7 +146,7 @@ class Sources(Struct, rename={"num_work_items": "works", "requested": "asked", "
         self.entries = [entry for entry in self.entries if entry.weights]
         if diverged and len(self.entries) < 2:
             reason = f"{', '.join(diverged)} diverged in training, so there is nothing to merge"
-            raise RunFailed(f"{reason}: {self._why}")
+            raise RunFailed(f"{reason}: {self._divergence_hint}")
         if not self.samples["validation"]:
             raise RunFailed(
                 "a merge needs validation data to compare the merged models, but Task.data returned none. "

@@ -392,7 +392,7 @@ class Autohas(PolicySearch):
         plan = self.settings.final.plan
         self._state.has_metric |= (value := plan.read_metric(metrics)) is not None
         if value is None:
-            self._state.metric_error = plan.without(metrics)
+            self._state.metric_error = plan.describe_missing(metrics)
             return None
         return compute_reward(metrics, plan, self.settings.costs)
 

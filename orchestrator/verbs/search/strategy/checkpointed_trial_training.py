@@ -71,7 +71,7 @@ class TrialPlan:
         known = {SECONDS: seconds, **{name.removeprefix(VALIDATION): value for name, value in metrics.items()}}
         return {name: known[name] for name in self.objectives if isfinite(known.get(name, nan))}
 
-    def without(self, metrics: Mapping[str, float]) -> str:
+    def describe_missing(self, metrics: Mapping[str, float]) -> str:
         """Return an error message if `metrics` lacks the metric or an objective, else ""."""
         if VALIDATION + self.metric not in metrics:
             missing_name, key = repr(self.metric), "metric"

@@ -313,7 +313,7 @@ class TrialSearch:
         failed = completed.result.failure is not None or "out_of_memory" in metrics
         if not failed and completed.result.outputs and (score == WORST or len(trial.others) < len(plan.objectives)):
             # it trained, but has no usable metric
-            self._state.metric_error = plan.without(metrics)
+            self._state.metric_error = plan.describe_missing(metrics)
             failed = True
         self._state.metric_error = plan.check_metric_finite(metrics) or self._state.metric_error
         others: Scores = ()

@@ -23,7 +23,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
 )
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.architecture_parameters import MODEL
-from ripieno.orchestrator.searching.autohas_policy import NOT_MADE, Cell, Policy, PolicySettings, PolicyState, Sample
+from ripieno.orchestrator.searching.autohas_policy import INACTIVE, Cell, Policy, PolicySettings, PolicyState, Sample
 from ripieno.orchestrator.searching.autohas_policy_metrics import compute_policy_metrics
 from ripieno.orchestrator.searching.model_cost_limits import ModelCosts
 from ripieno.orchestrator.searching.search_space import Config
@@ -407,7 +407,7 @@ def _enlarge(decisions: Sequence[Category], cell: Cell, probability: float, rand
     for number, decision in enumerate(decisions):
         options: Sequence[Any] = decision.options
         is_size = number not in parents and all(isinstance(option, int | float) for option in options)
-        if is_size and cell[number] != NOT_MADE and random.random() < probability:
+        if is_size and cell[number] != INACTIVE and random.random() < probability:
             enlarged[number] = options.index(max(options))
     return tuple(enlarged)
 

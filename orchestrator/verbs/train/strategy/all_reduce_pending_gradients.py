@@ -151,9 +151,9 @@ class ReplicaGradients(SyncTraining):
         inner = exchange.inner.get(worker)
         worthwhile = exchange.gradient_bytes >= OVERLAP_BYTES and len(exchange.members.hosts) > 1
         overlap = worthwhile and last and worker not in state.suspects  # count a suspect only once it succeeds
-        return self._on_replica(request._replace(params=params), inner, overlap)
+        return self._bind_to_replica(request._replace(params=params), inner, overlap)
 
-    def _on_replica(self, request: WorkRequest, inner: InnerState | None, overlap: bool = False) -> Work:
+    def _bind_to_replica(self, request: WorkRequest, inner: InnerState | None, overlap: bool = False) -> Work:
         """Make a gradient or local steps use the worker's replica, and leave their outputs there."""
         inputs, options = {"weights": self._exchange.weights}, {"version": self._version, "overlap": overlap}
         if inner is not None and inner.worker in ("", request.place.worker):

@@ -302,7 +302,7 @@ class CollectiveTraining(ReplicaGradients):
             self._exchange, missing, by_owner=self.settings.shared is None
         ):
             requests.append(
-                self._on_replica(
+                self._bind_to_replica(
                     WorkRequest(contribution.kind, {}, contribution.params, Place(worker), Counts.ASIDE), inner
                 )
             )
@@ -395,11 +395,11 @@ class CollectiveTraining(ReplicaGradients):
         state = self.state
         model = (
             ["average" if state.average else "weights"]
-            if self._checkpoint_due or self._evaluations.validation_begins
+            if self._checkpoint_due or self._evaluations.is_validation_due
             else []
         )
-        parts = ["weights", "optimizer", "average"] if self._evaluations.training_ends else model
-        kept = enumerate(state.kept if self._evaluations.training_ends else ())  # for a run that continues this one
+        parts = ["weights", "optimizer", "average"] if self._evaluations.is_training_over else model
+        kept = enumerate(state.kept if self._evaluations.is_training_over else ())  # for a run that continues this one
         refs = {part: getattr(state, part) for part in parts} | {f"kept.{number}": ref for number, ref in kept}
         return [part for part, ref in refs.items() if is_resident(ref)]
 

@@ -51,16 +51,16 @@ class OverlappedTraining(SyncTraining):
         return super().tell([completed for completed in results if completed.work.counts is not Counts.TRANSFER])
 
     def may_ask(self, worker: str) -> bool:
-        return self._stepping and self._needs_blocks
+        return self._is_stepping and self._needs_blocks
 
     @property
-    def _stepping(self) -> bool:
+    def _is_stepping(self) -> bool:
         return self.state.next_round.open and self.state.phase not in AFTER_TRAINING
 
     def _request_gradients(self, idle: WorkerAvailability) -> list[Work]:
         state = self.state
         requests = self._start_exchange() if state.phase is Phase.GRADIENTS and not state.next_round.open else []
-        if not self._stepping:
+        if not self._is_stepping:
             return requests
         if state.next_round.delivered != state.worker_weights:
             state.next_round.delivered = state.worker_weights

@@ -38,7 +38,7 @@ class Evaluations:
     def evaluate_or_end(self) -> Sequence[Row]:
         """Start a periodic validation if one is due, or the final evaluation if training is over."""
         state, settings = self._state, self._settings
-        if self.training_ends:
+        if self.is_training_over:
             if settings.best is not None and not self.stopped_early and not self._is_evaluated:
                 state.phase, state.phase_requested = Phase.CHOICE, True
                 self._evaluate(all_at_once=True)  # the last version may be the best
@@ -54,14 +54,14 @@ class Evaluations:
         return ()
 
     @property
-    def training_ends(self) -> bool:
+    def is_training_over(self) -> bool:
         state = self._state
         return (
             state.stopping or self.stopped_early or state.blocks.all_used(below=state.last_block(self._settings.epochs))
         )
 
     @property
-    def validation_begins(self) -> bool:
+    def is_validation_due(self) -> bool:
         """True if `evaluate_or_end` would start a periodic validation now."""
         state = self._state
         due = state.due(self._settings.evaluate_every, state.evaluations, state.step)
