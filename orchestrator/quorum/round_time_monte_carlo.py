@@ -28,7 +28,7 @@ INTERRUPTED = 0.02
 Z = 4.5
 """Threshold of a change, in standard deviations; see `count_since_change`."""
 
-MIN_BEFORE = 3
+MIN_BEFORE = 3  # durations required before a change point
 MIN_DEVIATION = 0.1
 PASSES = 3
 PRIOR = 5.0
