@@ -33,8 +33,8 @@ class Goodput:
 
     Maximizes Σ wᵢ·sᵢ(gᵢ) over the GPU counts gᵢ, where s is the speed-up over one GPU, with one sort of the concave
     envelopes. w = √(fraction of jobs with at least as much work left), or (GPU-seconds served + YOUNG_GPU_S)^-¼ when
-    ranking by service. Unmeasured jobs, and jobs that have waited longer than `patience_h`, go first at their smallest
-    size. A rigid job runs for at least FRESH_S after it starts.
+    ranking by service. Rigid jobs in their first FRESH_S and jobs that have waited longer than `patience_h` go first,
+    then unmeasured jobs, each at its smallest size and in order of arrival.
     Source: our own rule, evaluated on the workload of Qiao et al. 2021, OSDI (Pollux); for the ranking, Berg et al.
         2020 (heSRPT).
     Cost: 0.03 s for 10,000 jobs on 10,000 GPUs.
@@ -67,6 +67,8 @@ class Goodput:
         urgent, guaranteed = protected | offers.unknown | fresh | overdue, protected | overdue
         values = self._compute_values(state, offers)
         steps = compute_allocation_steps(offers.sizes, values, urgent, guaranteed, rights.groups, state.gpus)
+        promised = (guaranteed | fresh)[steps.job] & np.isinf(steps.gain)
+        steps = steps.select(np.argsort(~promised, kind="stable"))  # ahead of the jobs that are merely unmeasured
         kept = protected[steps.job] & (steps.size == steps.gpus)
         granted = steps.select(rights.order(steps.job, steps.gpus, kept))
         placed, free = place_on_nodes(state, _grant_steps(state, granted), offers.held)

@@ -131,6 +131,22 @@ def test_a_fair_share_does_not_depend_on_the_number_of_runs() -> None:
     assert placed["wide"] == {0: 4}
 
 
+@pytest.mark.parametrize("speeds", [(), (1.0,)], ids=["unmeasured", "measured"])
+@pytest.mark.parametrize(("running_s", "winner"), [(120, "running"), (3500, "running"), (3700, "preempted")])
+def test_goodput_lets_a_rigid_job_run_for_an_hour(speeds, running_s: float, winner: str) -> None:
+    """A controller knows no speed for a waiting run, even if it has run before."""
+    preempted = Job("preempted", "", 0, (4,), (), 0, changed_s=5000)
+    running = Job("running", "", 1, (4,), speeds, 1e6, held={0: 4}, changed_s=5000)
+    assert list(Goodput().place(State(5000 + running_s, 1, 4, [preempted, running]))) == [winner]
+
+
+@pytest.mark.parametrize(("patience_h", "winner"), [(4, "waiting"), (6, "preempted")])
+def test_goodput_starts_a_job_that_has_waited_too_long_first(patience_h: float, winner: str) -> None:
+    now_s = 5 * 3600
+    jobs = [Job("preempted", "", 0, (4,), (), 0, changed_s=now_s - 60), Job("waiting", "", 1, (4,), (), 0)]
+    assert list(Goodput(patience_h=patience_h).place(State(now_s, 1, 4, jobs))) == [winner]
+
+
 def test_fair_shares_take_precedence_over_goodput() -> None:
     """Ben's jobs are shorter, so without shares he would get all GPUs."""
     jobs = [

@@ -75,7 +75,7 @@ class FedLaw(Rule, frozen=True):
         bool,
         Meta(
             description="if true, a round that lowers the accuracy on the server's samples (federate.proxy) discards "
-            "FedLAW's scale factor gamma and fine-tunes the averaged model instead. If false, FedLAW runs as published"
+            "FedLAW's scale factor gamma and fine-tunes the averaged model instead. The paper has no such check"
         ),
     ] = True
     fine_tune: Annotated[
