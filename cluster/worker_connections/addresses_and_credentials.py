@@ -38,10 +38,10 @@ class SessionCredentials:
 
     @classmethod
     def from_json(cls, text: str) -> Self:
-        return cls.of(json.loads(text))
+        return cls.from_dict(json.loads(text))
 
     @classmethod
-    def of(cls, given: Mapping[str, Any]) -> Self:
+    def from_dict(cls, given: Mapping[str, Any]) -> Self:
         """Build an instance from the output of `asdict`, possibly after a JSON round trip."""
         return cls(**{**given, "own_files": tuple(given["own_files"])})
 

@@ -321,7 +321,7 @@ class SessionServer:
 
     async def _read(self, peer: Peer, stream: Stream, context: Any) -> None:
         if isinstance(context, ServerFrames):
-            await context.each(lambda message: self._handle_worker_message(peer, stream, message))
+            await context.dispatch_to(lambda message: self._handle_worker_message(peer, stream, message))
             return
         while (message := await context.read()) is not grpc.aio.EOF:
             if message.epoch == stream.epoch and message.WhichOneof("body") == "chunk":

@@ -41,7 +41,7 @@ class Ledger:
         """The oldest pending work item."""
         return self._pending[0] if self._pending else None
 
-    def held(self) -> list[pb.Attempt]:
+    def list_held(self) -> list[pb.Attempt]:
         """Return the attempts that the engine need not assign again."""
         received = [*self._pending, *self._taken.values()]
         results = [*self._sent, *self._unsent.values()]

@@ -41,7 +41,7 @@ class ServerFrames(asyncio.Protocol):
     def __init__(self, on_connect: Callable[[ServerFrames], None]) -> None:
         self._on_connect, self.pid = on_connect, 0
         self._data = bytearray()  # an incomplete message
-        self._first: asyncio.Queue[Any] = asyncio.Queue()  # messages received before `each`
+        self._first: asyncio.Queue[Any] = asyncio.Queue()  # messages received before `dispatch_to`
         self._handler: Callable[[pb.FromWorker], bool] = self._keep
         self._ended = asyncio.Event()
         self._writable = asyncio.Event()
@@ -90,10 +90,10 @@ class ServerFrames(asyncio.Protocol):
         return f"unix:process {self.pid}"
 
     async def read(self) -> Any:
-        """Return the next message, or grpc.aio.EOF after the end or a malformed message. Use before `each`."""
+        """Return the next message, or grpc.aio.EOF after the end or a malformed message. Use before `dispatch_to`."""
         return await self._first.get()
 
-    async def each(self, handler: Callable[[pb.FromWorker], bool]) -> None:
+    async def dispatch_to(self, handler: Callable[[pb.FromWorker], bool]) -> None:
         """Call `handler` directly for every further message, until the stream ends or `handler` returns False."""
         while not self._first.empty():
             if (message := self._first.get_nowait()) is grpc.aio.EOF or not handler(message):

@@ -330,7 +330,7 @@ class WorkerSession:
 
     def _make_hello(self) -> pb.FromWorker:
         del self._hello.held[:], self._hello.values[:], self._hello.awaited[:]
-        self._hello.held.extend(self._ledger.held())
+        self._hello.held.extend(self._ledger.list_held())
         if not self._shares:
             self._hello.values.extend(sorted(self._downloads.known))
             self._hello.awaited.extend(self._downloads.restart())

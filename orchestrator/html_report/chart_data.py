@@ -53,7 +53,7 @@ class Timeline:
         for cell, part_s in split_into_cells(max(start_s, 0.0), end_s, self.cell_s):
             spent_s[cell] += part_s
 
-    def late(self, worker: str) -> float:
+    def get_late_share(self, worker: str) -> float:
         """Return the fraction of the worker's results that were late."""
         answers = self.answers.get(worker, Counter())
         return answers[Verdict.LATE] / (answers.total() or 1)

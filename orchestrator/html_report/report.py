@@ -58,13 +58,13 @@ def write_report(title: str, summaries: Mapping[Path, str], file: Path, *, compa
 
 @dataclass(frozen=True, slots=True)
 class ReportSection:
-    """A page section: heading, intro (`said`), headline metrics, charts and collapsible texts (`more`)."""
+    """A page section: heading, intro, headline metrics, charts and collapsible texts (`details`)."""
 
     heading: str
-    said: str = ""
+    intro: str = ""
     figures: Mapping[str, str] = field(default_factory=dict)
     charts: Sequence[Chart] = ()
-    more: Mapping[str, str] = field(default_factory=dict)
+    details: Mapping[str, str] = field(default_factory=dict)
 
 
 def render_page(title: str, parts: Sequence[ReportSection]) -> str:

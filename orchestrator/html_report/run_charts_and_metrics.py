@@ -144,7 +144,7 @@ def chart_workers(history: History) -> Iterator[Chart]:
     timeline, started_s = history.timeline, history.started_s
     if started_s is None or history.elapsed_s == started_s or not history.connected:
         return
-    names = sorted(history.connected, key=lambda worker: (-timeline.late(worker), worker))[:MAX_WORKERS]
+    names = sorted(history.connected, key=lambda worker: (-timeline.get_late_share(worker), worker))[:MAX_WORKERS]
     cells = ceil((history.elapsed_s - started_s) / timeline.cell_s)
     x = [round(started_s + (cell + 0.5) * timeline.cell_s, 3) for cell in range(cells)]
     z = [_compute_states(history, name, started_s, cells) for name in names]

@@ -141,7 +141,7 @@ class Snapshots:
                 continue
             yield *found, json.loads(data)
 
-    def needed_since(self) -> int:
+    def find_oldest_needed(self) -> int:
         """Return the journal position before which no retained snapshot needs any record."""
         return self.find_oldest_position() if len(self._list_files()) == _FILES_KEPT else 0
 

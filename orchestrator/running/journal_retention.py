@@ -39,7 +39,7 @@ class JournalRetention:
 
     def snapshot_taken(self) -> None:
         if self._spec.keep_journal == "since_snapshot":
-            self._journal.forget(self._snapshots.needed_since())
+            self._journal.forget(self._snapshots.find_oldest_needed())
         if self._copy is not None and (self._copying is None or self._copying.done()):
             if self._copying is not None:
                 self._copying.result()

@@ -228,7 +228,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 ending = RunEnd("done")
                 write_model(run, ending, core.strategy, writer)
                 if tracker and (model := get_model_files(run.spec, run.files)):
-                    tracker.trained(model)
+                    tracker.send_model(model)
                 if run.spec.search is None:  # the results of a search include more models
                     workers.close()
                 write_table(run, core.strategy)

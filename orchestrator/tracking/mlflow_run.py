@@ -72,7 +72,7 @@ class MlflowRun:
         ]
         self.client.log_batch(self.run_id, metrics=metrics, params=params, synchronous=True)
 
-    def stored(self, key: str) -> set[tuple[int, int]]:
+    def read_logged(self, key: str) -> set[tuple[int, int]]:
         """Return (timestamp_ms, step) of every logged value of a metric."""
         return {(metric.timestamp, metric.step) for metric in self.client.get_metric_history(self.run_id, key)}
 

@@ -121,7 +121,7 @@ class Tracker:
         ):
             self._hand_over()
 
-    def trained(self, model: ModelFiles) -> None:
+    def send_model(self, model: ModelFiles) -> None:
         """Send the pending entries and the model, so that its slow export starts early."""
         self._hand_over()
         self._offer(ModelReady(model))

@@ -236,7 +236,7 @@ class Writer:
         if not self._catching_up:
             return False
         if point.key not in self._stored:
-            self._stored[point.key] = run.stored(point.key)
+            self._stored[point.key] = run.read_logged(point.key)
         return (point.timestamp_ms, point.step) in self._stored[point.key]
 
     def _get_last_point(self) -> tuple[int, int]:

@@ -7,11 +7,11 @@ const patch = (now, next) => {
   for (const { name, value } of next.attributes) if (now.getAttribute(name) !== value) now.setAttribute(name, value);
   const children = [...next.childNodes], ids = new Set(children.map(child => child.id));
   for (const child of [...now.children]) if (child.id && !ids.has(child.id)) child.remove();
-  const there = new Map([...now.children].map(child => [child.id, child]));
-  children.forEach((child, place) => {
-    const known = child.id && there.get(child.id), here = now.childNodes[place];
-    if (known ? known !== here : !here || child.id || here.id) now.insertBefore(known || child, here ?? null);
-    if (now.childNodes[place] !== child) patch(now.childNodes[place], child);
+  const byId = new Map([...now.children].map(child => [child.id, child]));
+  children.forEach((child, index) => {
+    const known = child.id && byId.get(child.id), current = now.childNodes[index];
+    if (known ? known !== current : !current || child.id || current.id) now.insertBefore(known || child, current ?? null);
+    if (now.childNodes[index] !== child) patch(now.childNodes[index], child);
   });
   while (now.childNodes.length > children.length) now.lastChild.remove();
 };

@@ -157,7 +157,7 @@ class RunPage:
     def _query_controller(self) -> tuple[Submitted | None, str]:
         if self._was_submitted:
             with suppress(Refused):
-                return self._source.submitted(self._client, self.title)
+                return self._source.fetch_submitted(self._client, self.title)
             self._was_submitted = False
         return None, ""
 

@@ -76,7 +76,7 @@ class Source:
         """Return the cluster's usage, or None without a controller. Raises Refused."""
         return self._query(client.cluster)[0]
 
-    def submitted(self, client: Client, run: str) -> tuple[Submitted | None, str]:
+    def fetch_submitted(self, client: Client, run: str) -> tuple[Submitted | None, str]:
         """Return (the run's record or None, an error message or ""). Raises Refused if it was not submitted."""
         return self._query(lambda: client.run(run))
 

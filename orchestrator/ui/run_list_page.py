@@ -24,11 +24,11 @@ class RunningRow(NamedTuple):
     status: str
     task: str
     done: float | None
-    far: str
+    progress: str
     figures: str
     workers: str
     user: str
-    took: str
+    elapsed: str
 
 
 class WaitingRow(NamedTuple):
@@ -37,7 +37,7 @@ class WaitingRow(NamedTuple):
     task: str
     user: str
     priority: int
-    took: str
+    elapsed: str
     why: str
 
 
@@ -46,8 +46,8 @@ class FinishedRow(NamedTuple):
     status: str
     task: str
     result: str
-    took: str
-    began: str
+    elapsed: str
+    started: str
 
 
 def build_overview(
@@ -146,12 +146,12 @@ def _format_date(time_s: float) -> str:
 
 
 class AllocationRow(NamedTuple):
-    """A run's allocation. `more` is its speedup with more resources; `where` lists its known hosts."""
+    """A run's allocation. `speedup` is what more resources would gain; `hosts` lists its known hosts."""
 
     run: str
     size: int
-    more: str
-    where: str
+    speedup: str
+    hosts: str
 
 
 class PoolUsage(NamedTuple):

@@ -117,9 +117,9 @@ def build_progress(frame: Frame) -> Mapping[str, Any]:
     extent = f"{format_progress(frame.done, frame.total, frame.unit)} after {format_duration(frame.elapsed_s)}{left}"
     return {
         "done": min(frame.done / frame.total, 1.0),
-        "far": extent,
+        "progress": extent,
         "figures": _select_metrics(frame),
-        "said": _describe_phase(frame),
+        "phase": _describe_phase(frame),
     }
 
 

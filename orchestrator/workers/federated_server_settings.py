@@ -27,7 +27,7 @@ def build_site_settings(spec: Spec, run: str) -> Sites | None:
         raise NoPlace(f"sites cannot be served: {error}") from error
     settings = TaskSettings(
         spec.task, spec.seed, spec.threads, deterministic=spec.deterministic, compute=spec.compute
-    ).for_sites()
+    ).encode_for_sites()
     rejections = RejectionLog(RunFolder(Path(spec.state).resolve() / run).rejection_log)
     return Sites(address, identity, frozenset(serve.sites), settings, WORKER, refused=rejections)
 

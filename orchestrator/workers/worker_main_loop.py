@@ -93,7 +93,7 @@ class WorkerSettings:
     @classmethod
     def from_json(cls, text: str) -> Self:
         data = json.loads(text)
-        data["endpoint"] = SessionCredentials.of(data["endpoint"])
+        data["endpoint"] = SessionCredentials.from_dict(data["endpoint"])
         if data["delay"] is not None:
             data["delay"] = Pareto(**data["delay"])
         if data["training"] is not None:

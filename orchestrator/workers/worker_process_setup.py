@@ -26,7 +26,7 @@ GPU = "gpu"
 
 @dataclass(frozen=True, slots=True)
 class TaskSettings:
-    """The task and compute settings of a worker. A site receives only those of `for_sites`.
+    """The task and compute settings of a worker. A site receives only those of `encode_for_sites`.
 
     Attributes:
         task: The task, as `package.module:Class`.
@@ -53,14 +53,14 @@ class TaskSettings:
     gpu_fraction: float = 1.0
     compute: ComputeOptions = field(default_factory=ComputeOptions)
 
-    def for_sites(self) -> bytes:
+    def encode_for_sites(self) -> bytes:
         """Serialize the settings that sites receive, as JSON."""
         names = ("task", "seed", "threads", "deterministic", "compute")
         return msgspec.json.encode({name: getattr(self, name) for name in names})
 
     @classmethod
     def from_engine(cls, encoded: bytes) -> Self:
-        """Parse the output of `for_sites`. Raises ValueError."""
+        """Parse the output of `encode_for_sites`. Raises ValueError."""
         try:
             values = json.loads(encoded)
             settings = cls(str(values["task"]), int(values["seed"]), int(values["threads"]))

@@ -68,7 +68,7 @@ class SitePool:
     """A pool that sites connect to and that requests their updates."""
 
     def __init__(self, folder: Path, certificates: Path, task: str = OWN, port: int = 0) -> None:
-        settings = TaskSettings(task, seed=0).for_sites()
+        settings = TaskSettings(task, seed=0).encode_for_sites()
         identity = make_site_settings(certificates).identity
         sites = Sites(Address(HOST, port), identity, frozenset({"north"}), settings)
         shutil.rmtree(folder, ignore_errors=True)

@@ -150,7 +150,7 @@ def _take_flat_step(context: Context, step: FlatStep, state: Tensors) -> Tensors
 
     def take(state: Tensors, out: Tensors | None) -> Tensors:
         if stepper is not None:
-            return stepper.step(flat, step.gradient, state or stepper.first_state(), unused=step.unused)
+            return stepper.step(flat, step.gradient, state or stepper.make_initial_state(), unused=step.unused)
         flat.sub_(step.gradient, alpha=PSEUDO_GRADIENT_SCALE)
         return {}
 

@@ -53,7 +53,7 @@ class Subspace(Codec, frozen=True):
     def encode(self, rows: Tensor) -> Mapping[str, Tensor]:
         import torch
 
-        return {"factors": torch.stack([self._factors(row) for row in rows])}
+        return {"factors": torch.stack([self._factorize(row) for row in rows])}
 
     def decode(self, codes: Tensors, width: int) -> Tensor:
         factors = codes["factors"].float()
@@ -63,7 +63,7 @@ class Subspace(Codec, frozen=True):
                 matrix.write(left.clamp(-1, 1) @ right, row)  # entries of a unit vector lie in [-1, 1]
         return rows
 
-    def _factors(self, row: Tensor) -> Tensor:
+    def _factorize(self, row: Tensor) -> Tensor:
         import torch
 
         factors = torch.zeros(count_encoded_elements(len(row), self.fraction), dtype=torch.bfloat16)

@@ -216,7 +216,7 @@ def find_thresholds(base: Tensor, source: Tensor, *ranks: int) -> list[Threshold
     missed = {number: _Window(0, inf) for number, rank in enumerate(ranks) if not windows[number].has(rank)}
     if missed:
         _fill_windows(base, source, [*missed.values()])
-    return [missed.get(number, windows[number]).selected(rank) for number, rank in enumerate(ranks)]
+    return [missed.get(number, windows[number]).find_threshold(rank) for number, rank in enumerate(ranks)]
 
 
 @dataclass(slots=True)
@@ -238,7 +238,7 @@ class _Window:
     def has(self, rank: int) -> bool:
         return self.above < rank <= self.above + sum(map(len, self.inside))
 
-    def selected(self, rank: int) -> Threshold:
+    def find_threshold(self, rank: int) -> Threshold:
         sizes = np.concatenate(self.inside)
         index = len(sizes) - (rank - self.above)
         sizes.partition(index)  # vectorized; torch's kthvalue is seven times slower

@@ -18,7 +18,7 @@ from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.weight_and_optimizer_initialization import initialize
 from ripieno.trainers.tabular_files.prediction_table import INDEX, encode_table, make_table
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.default_prediction_columns import Targets, predicting
+from ripieno.trainers.tasks.default_prediction_columns import Targets, prediction_mode
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
@@ -69,7 +69,7 @@ class _Source:
                     name,
                     f"{problem}, so the input's columns cannot be copied to the predictions. Set predict.keep to []",
                 )
-        with predicting(context.task, self.targets):
+        with prediction_mode(context.task, self.targets):
             fingerprint = [*context.fingerprint_split(self.split).values()]
         self.metrics = {"samples": float(self.samples), **({"fingerprint": fingerprint[0]} if fingerprint else {})}
 
@@ -82,7 +82,7 @@ class _Source:
         module = context.model(request.model).module
         span, tables = context.span(self.split, request.start, request.count), []
         indices = torch.arange(span.start, span.stop)
-        with context.evaluation_mode(), predicting(context.task, self.targets):
+        with context.evaluation_mode(), prediction_mode(context.task, self.targets):
             module.eval()
             task = context.task._bind_split(self.split)
             for size, batch in context.batches(self.split, indices):

@@ -96,6 +96,6 @@ def _make_first_state(arguments: Mapping[str, Any], optimizer: Mapping[str, Any]
     layout = context.outline(arguments).layout
     if context.task._compute.shards_weights and is_elementwise(layout, optimizer):
         pieces = tuple(ParameterSlice(piece.name, (1,), 1, (1,)) for piece in layout.pieces)
-        if not Stepper(replace(layout, pieces=pieces), optimizer).first_state():
+        if not Stepper(replace(layout, pieces=pieces), optimizer).make_initial_state():
             return {}
-    return context.stepper(arguments, optimizer).first_state()
+    return context.stepper(arguments, optimizer).make_initial_state()

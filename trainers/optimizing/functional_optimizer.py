@@ -126,7 +126,7 @@ class Stepper:
         """The optimizer's base options, including defaults. For a custom class, only the learning rate."""
         return self._options
 
-    def first_state(self) -> Tensors:
+    def make_initial_state(self) -> Tensors:
         """Return the state before the first step. It is empty for optimizers that initialize lazily."""
         return {name: tensor.clone() for name, tensor in self._first.items()}
 
@@ -145,7 +145,7 @@ class Stepper:
         Args:
             flat: Parameters [P]; overwritten.
             gradient: Gradient [P]; overwritten if it is clipped.
-            state: The previous step's state, or `first_state()`; not modified.
+            state: The previous step's state, or `make_initial_state()`; not modified.
             clip_norm: Maximum global gradient norm, as in `clip_grad_norm_`.
             options: Optimizer options for this step only, such as lr or momentum.
             out: Output buffers shaped like `state`, used if the optimizer updates in place.

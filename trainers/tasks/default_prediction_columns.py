@@ -48,7 +48,7 @@ class Targets(NamedTuple):
 
 
 @contextmanager
-def predicting(task: Any, targets: Targets) -> Iterator[None]:
+def prediction_mode(task: Any, targets: Targets) -> Iterator[None]:
     """Tell the task that its batches are for `Task.predict`."""
     task._predicted_targets = targets
     try:

@@ -103,7 +103,7 @@ def decode(buffer: Bytes) -> dict[str, Tensor]:
         size_bytes = sum(location.size_bytes for location in locations)
         if size_bytes != len(data):
             raise ValueError(f"there are {len(data)} bytes of tensor data, but the header declares {size_bytes}")
-        return {location.name: location.of(data) for location in locations}
+        return {location.name: location.view(data) for location in locations}
     except DtypeUnsupported:
         raise
     except Exception as error:  # the header is untrusted and can trigger almost any exception
@@ -172,7 +172,7 @@ class _TensorLocation(NamedTuple):
     def size_bytes(self) -> int:
         return self.numbers * self.dtype.itemsize
 
-    def of(self, data: memoryview) -> Tensor:
+    def view(self, data: memoryview) -> Tensor:
         if not self.numbers:
             return torch.empty(self.shape, dtype=self.dtype)
         flat = torch.frombuffer(data, dtype=self.dtype, count=self.numbers, offset=self.start)

@@ -95,7 +95,7 @@ class OutstandingWorkMachine(RuleBasedStateMachine):
 
     @invariant()
     def what_is_owed_is_held(self) -> None:
-        assert sorted(get_attempt_key(attempt)[0] for attempt in self.ledger.held()) == sorted(self.owed)
+        assert sorted(get_attempt_key(attempt)[0] for attempt in self.ledger.list_held()) == sorted(self.owed)
 
 
 TestOwing = OutstandingWorkMachine.TestCase

@@ -39,7 +39,7 @@ class Machine:
             if number % snapshot_every == 0:
                 journal.append(self.snapshots.save(number, {"seen": number}))
                 if not keep_all:
-                    journal.forget(self.snapshots.needed_since())
+                    journal.forget(self.snapshots.find_oldest_needed())
                 journal.close_segment()
                 self.copy.copy()
         journal.close()

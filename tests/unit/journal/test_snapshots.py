@@ -118,7 +118,7 @@ def test_records_needed_by_kept_snapshots_are_not_truncated(tmp_path: Path) -> N
     run = Run(tmp_path, FileJournal(tmp_path / "journal", "r-7f3", segment_bytes=100))
     for _ in range(6):
         run.advance(1)
-        run.journal.forget(run.snapshots.needed_since())
+        run.journal.forget(run.snapshots.find_oldest_needed())
         for point in run.points()[:-1]:
             assert next(iter(run.journal.records(point.since)), None) in (None, EventBatch(point.batches + 1.0, ()))
     for entries in (60, 50, 40):

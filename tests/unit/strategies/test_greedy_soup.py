@@ -41,6 +41,6 @@ def test_the_next_candidate_was_among_the_speculated_ones(scores: dict[int, floa
     for taken in accept:
         if soup.next is None:
             break
-        guesses = soup.speculations()
+        guesses = soup.list_speculations()
         soup.record_score(soup.best + 1 if taken else soup.best)
         assert soup.next is None or soup.next in guesses

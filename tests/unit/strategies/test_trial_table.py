@@ -19,7 +19,7 @@ def segment_over(table: TrialTable, trial: int, end: float, score: float) -> Non
     chain.at = end
     if score > WORST:
         chain.weights, chain.optimizer = Ref(f"{trial}.{end}.weights"), Ref(f"{trial}.{end}.optimizer")
-    table.ended(chain, Status.WAITING, score)
+    table.record_end(chain, Status.WAITING, score)
 
 
 def rank(kept: TrialCheckpoint) -> tuple[float, float, int]:

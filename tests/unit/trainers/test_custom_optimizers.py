@@ -144,7 +144,7 @@ def train_by_stepper(model: nn.Module, settings: Mapping[str, Any], schedule: Sc
     """Train as the aggregator and replicas do, with a new stepper halfway."""
     flat, layout = nn.utils.parameters_to_vector(model.parameters()).detach(), Layout.from_module(model)
     stepper = Stepper(layout, settings)
-    state = stepper.first_state()
+    state = stepper.make_initial_state()
     for step in range(STEPS):
         stepper = Stepper(layout, settings) if step == RESUME_AT else stepper
         nn.utils.vector_to_parameters(flat.clone(), model.parameters())

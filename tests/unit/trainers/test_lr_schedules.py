@@ -172,7 +172,7 @@ def test_the_effective_learning_rate_is_the_step_on_a_constant_gradient(
     """On a loss that is linear the weights move by it times the gradient, step after step."""
     layout = Layout.from_module(nn.Linear(4, 1))
     stepper, gradient = Stepper(layout, settings), torch.full((5,), 0.3)
-    weights, state = torch.zeros(5), stepper.first_state()
+    weights, state = torch.zeros(5), stepper.make_initial_state()
     for _ in range(5):
         state = stepper.step(weights, gradient, state)
     assert stepper.effective_learning_rate(gradient, state) == pytest.approx(expected, rel=1e-5)

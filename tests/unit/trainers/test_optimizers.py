@@ -68,7 +68,7 @@ def test_functional_steps_equal_a_stateful_optimizers(name: str, steps: int, see
         patched.setattr(thread_pools, "_count_cores", lambda: data.draw(st.integers(1, 3), label="cores"))
         given_groups = [{"match": match, **own} for match, own in groups.items()]
         stepper = Stepper(flat_model.layout, {"name": name, **options, "groups": given_groups})
-    state = stepper.first_state()
+    state = stepper.make_initial_state()
     for _ in range(steps):
         gradient = torch.randn(len(flat), generator=generator)
         for parameter, part in zip(live.parameters(), flat_model.layout.views(gradient), strict=True):
@@ -117,7 +117,7 @@ def test_a_parameter_without_a_gradient_is_skipped_as_in_torch(name: str, data: 
         patched.setattr(thread_pools, "MIN_ELEMENTS_PER_THREAD", 4)
         patched.setattr(thread_pools, "_count_cores", lambda: data.draw(st.integers(1, 3), label="cores"))
         stepper = Stepper(layout, {"name": name, **options})
-        state = stepper.first_state()
+        state = stepper.make_initial_state()
         for number in range(5):
             unused = frozenset(data.draw(numbers, label="unused"))
             gradient = torch.randn(len(flat), generator=torch.Generator().manual_seed(number))
@@ -165,7 +165,7 @@ def test_a_parameter_group_can_have_its_own_optimizer(differences: dict[str, Any
         own([live[0].weight, live[1].weight], **others),
     ]
     stepper = Stepper(flat_model.layout, settings)
-    state = stepper.first_state()
+    state = stepper.make_initial_state()
     for factor in (1.0, 0.5, 0.25):
         gradient = torch.randn(len(flat))
         for parameter, part in zip(live.parameters(), flat_model.layout.views(gradient), strict=True):
@@ -201,11 +201,11 @@ def test_a_stepper_keeps_no_state_between_calls() -> None:
     stepper = Stepper(model.layout, {"name": "adam", "lr": 0.1})
     start, gradient = model.weights()[PARAMETERS], torch.ones(8)
     first = start.clone()
-    state = stepper.step(first, gradient.clone(), stepper.first_state(), None)
+    state = stepper.step(first, gradient.clone(), stepper.make_initial_state(), None)
     second = first.clone()
     stepper.step(second, gradient.clone(), state, None)
     again = start.clone()
-    assert fingerprint(stepper.step(again, gradient.clone(), stepper.first_state(), None)) == fingerprint(state)
+    assert fingerprint(stepper.step(again, gradient.clone(), stepper.make_initial_state(), None)) == fingerprint(state)
     assert torch.equal(again, first)
 
 
@@ -221,7 +221,7 @@ def test_optimizer_state_does_not_depend_on_the_number_of_cores(name: str, monke
             monkeypatch.setattr(thread_pools, "_count_cores", lambda count=count: count)
             stepper = Stepper(model.layout, {"name": name, "lr": 0.1})
             gradient = torch.linspace(-1, 1, len(flat))
-            state = stepper.step(flat, gradient, stepper.first_state() if state is None else state)
+            state = stepper.step(flat, gradient, stepper.make_initial_state() if state is None else state)
         after.append(fingerprint({PARAMETERS: flat, **(state or {})}))
     assert after[0] == after[1]
 
@@ -237,7 +237,7 @@ def test_elementwise_optimizers_step_the_parameters_as_one_tensor(name: str) -> 
         return {key.split(".")[1]: tensor.numel() for key, tensor in state.items() if tensor.dim()}
 
     whole, split = Stepper(model.layout, settings), Stepper(model.layout, settings)
-    state = whole.step(model.weights()[PARAMETERS], torch.ones(36), whole.first_state())
+    state = whole.step(model.weights()[PARAMETERS], torch.ones(36), whole.make_initial_state())
     assert count_state(state) == {"0": 36}
     assert count_state(whole.step(model.weights()[PARAMETERS], torch.ones(36), state)) == {"0": 36}
     state = split.step(model.weights()[PARAMETERS], torch.ones(36), state, unused=frozenset((2, 3)))

@@ -137,7 +137,7 @@ def _take_server_step(
 
     def take(state: Tensors, out: Tensors | None) -> Tensors:
         if stepper is not None:
-            return stepper.step(new[PARAMETERS], gradient, state or stepper.first_state())
+            return stepper.step(new[PARAMETERS], gradient, state or stepper.make_initial_state())
         new[PARAMETERS].copy_(combined.weights[PARAMETERS])
         return {}
 

@@ -140,7 +140,7 @@ class BufferedFederation(FederatedStrategy):
         state = self.state
         if len(state.buffer) >= self.settings.rounds.needed:
             return True
-        return bool(state.buffer) and not state.in_flight and not self._free(idle, 1)
+        return bool(state.buffer) and not state.in_flight and not self._sample_free(idle, 1)
 
     def _sample_clients(self, idle: WorkerAvailability) -> Sequence[str]:
         """Sample the clients to start now, and mark them busy."""
@@ -148,13 +148,13 @@ class BufferedFederation(FederatedStrategy):
         count = settings.rounds.sampled - len(state.in_flight)
         if count <= 0 or (not settings.simulated and not state.num_sampled and len(idle.free) < settings.min_workers):
             return ()
-        sampled = self._free(idle, count)
+        sampled = self._sample_free(idle, count)
         state.num_sampled += len(sampled)
         for client in sampled:
             state.busy[client] = None
         return sampled
 
-    def _free(self, idle: WorkerAvailability, count: int) -> Sequence[str]:
+    def _sample_free(self, idle: WorkerAvailability, count: int) -> Sequence[str]:
         """Sample up to `count` clients that are neither training nor buffered.
 
         Cost: O(count) if at least 1/CROWDED of the simulated clients remain free, else O(clients).

@@ -266,7 +266,7 @@ class MergeStrategy:
     def _is_stale(self, entry: MergeEntry) -> bool:
         """Return True for a speculative candidate that can no longer be needed."""
         soup = self.state.soup
-        return entry.speculative and (soup is None or entry.members not in soup.speculations())
+        return entry.speculative and (soup is None or entry.members not in soup.list_speculations())
 
     def _handle_predictions(self, name: str, completed: WorkResult) -> None:
         """Record a source's predictions. After the last source, queue the ensembles."""
@@ -304,7 +304,7 @@ class MergeStrategy:
             number = self._find_or_add_soup(members)
             entry = state.candidates[number]
             if not entry.is_evaluated:
-                for guess in state.soup.speculations():
+                for guess in state.soup.list_speculations():
                     self._find_or_add_soup(guess, speculative=True)
                 return
             newest = self.sources[members[-1]].label

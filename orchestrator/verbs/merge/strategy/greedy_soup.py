@@ -46,7 +46,7 @@ class GreedySoup(Struct):
         self.best = score
         return True
 
-    def speculations(self) -> Sequence[list[int]]:
+    def list_speculations(self) -> Sequence[list[int]]:
         """Return the two soups that can follow `next`: if it is accepted, and if it is rejected."""
         if self.position + 1 >= len(self.order):
             return ()

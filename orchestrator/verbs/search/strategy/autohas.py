@@ -263,7 +263,7 @@ class Autohas(PolicySearch):
         state.next_id += 1
         return work
 
-    def _training(self, config: Config) -> dict[str, Json]:
+    def _build_params(self, config: Config) -> dict[str, Json]:
         return self.settings.final.plan.training.build_params(config)
 
     def _model(self, cell: Cell) -> dict[str, Json]:
@@ -287,7 +287,7 @@ class Autohas(PolicySearch):
         for _ in range(settings.candidates):
             cell = self.policy.draw(draws)
             params: Mapping[str, Json] = {
-                **self._training(build_config(settings.decisions, cell)),
+                **self._build_params(build_config(settings.decisions, cell)),
                 "metric": settings.final.plan.metric,
                 "draw": state.round,
                 "epoch": state.round,
@@ -307,7 +307,7 @@ class Autohas(PolicySearch):
         """Request training of the shared weights, initializing them if needed, on the batches after the candidates'."""
         state, settings = self._state, self.settings
         inputs = {"shared": state.shared} if state.shared else {}
-        common = self._training({})
+        common = self._build_params({})
         params: Mapping[str, Json] = {
             **{name: common[name] for name in ("optimizer", "batch_size", *settings.final.plan.training.options)},
             "draw": state.round,

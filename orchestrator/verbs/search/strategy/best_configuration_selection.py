@@ -176,7 +176,7 @@ class FinalSelection(Struct, rename={"metric_error": "lacks"}):
         value = plan.value(completed)
         chain = self.confirmation.tell(completed, plan)
         self.stepped = self.stepped or has_stepped(completed)
-        self.table.trained(chain, completed, value)
+        self.table.record_result(chain, completed, value)
         metrics = {"trial_epochs": chain.at}
         if chain.is_finished:
             self._handle_end(chain, completed, settings)
@@ -213,7 +213,7 @@ class FinalSelection(Struct, rename={"metric_error": "lacks"}):
         trial.others = dict(settings.plan.extract_objectives(completed.result.metrics, trial.seconds))
         self.metric_error = settings.plan.check_metric_finite(completed.result.metrics) or self.metric_error
         healthy = Status.DONE if score > WORST else Status.DIVERGED
-        self.table.ended(chain, Status.FAILED if completed.result.failure is not None else healthy, score)
+        self.table.record_end(chain, Status.FAILED if completed.result.failure is not None else healthy, score)
         self.table.keep((), settings.keep)
 
     def _choose(self, settings: FinalSelectionSettings) -> Sequence[Row]:

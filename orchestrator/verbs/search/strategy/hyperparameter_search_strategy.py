@@ -286,7 +286,7 @@ class TrialSearch:
             )
             state.computed_s += completed.result.computed_s
             state.stepped = state.stepped or has_stepped(completed)
-            state.table.trained(chain, completed, value)
+            state.table.record_result(chain, completed, value)
             if chain.is_finished:
                 self._handle_trial_end(chain, completed, plan.score(value))
         else:
@@ -338,7 +338,7 @@ class TrialSearch:
                 self.searcher.told(chain.key, score, *others)
             else:
                 self.searcher.told(chain.key, score)
-        if self.table.ended(chain, status, score, others):
+        if self.table.record_end(chain, status, score, others):
             self._state.best_found_at = self.table.num_evaluated
 
     def _count_failed(self, trial: int, failure: Failure | None) -> None:
@@ -389,7 +389,7 @@ class TrialSearch:
             state.ended_by = state.ended_by or f"{settings.patience} trials without improvement"
         for chain in state.chains.ready if state.ended_by else ():
             points = table.trials[chain.key].points
-            table.ended(chain, Status.STOPPED, self.settings.plan.score(points[-1][1] if points else None))
+            table.record_end(chain, Status.STOPPED, self.settings.plan.score(points[-1][1] if points else None))
         if state.ended_by:
             state.chains.ready.clear()
 

@@ -121,7 +121,7 @@ class TrialTable(
             chain.worker = source.worker
         return chain
 
-    def trained(self, chain: TrainingSegment, completed: WorkResult, value: float | None) -> None:
+    def record_result(self, chain: TrainingSegment, completed: WorkResult, value: float | None) -> None:
         """Record a result of the chain. `value` is the metric, or None if there is none."""
         trial = self.trials[chain.key]
         trial.seconds += completed.result.computed_s
@@ -130,7 +130,7 @@ class TrialTable(
             trial.epochs += chain.at - get_numeric_param(completed.work, "start")
             trial.points.append((chain.at, value))
 
-    def ended(self, chain: TrainingSegment, status: Status, score: float, others: Scores = ()) -> bool:
+    def record_end(self, chain: TrainingSegment, status: Status, score: float, others: Scores = ()) -> bool:
         """Record a finished segment, and return True if its checkpoint is the best so far.
 
         Its weights are kept until `keep` releases them. `others` are the scores of the additional objectives.
