@@ -16,7 +16,7 @@ from ripieno.orchestrator.workers.multi_rank_worker import Gang
 from ripieno.orchestrator.workers.worker_process_setup import GPU, TaskSettings
 from ripieno.trainers import Context, run_kind
 from tests.support.gpt_task import HangingRank
-from tests.unit.worker.test_gang import PARAMS, TASK
+from tests.unit.workers.test_gang_failures import PARAMS, TASK
 
 pytestmark = [
     pytest.mark.gpu,
