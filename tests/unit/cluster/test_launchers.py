@@ -108,7 +108,7 @@ def test_fractions_of_a_gpu_share_it() -> None:
     require_capacity([ResourceRequest(1, 0.5)] * 4, [ResourceRequest(4, 2)], "the cluster")
 
 
-def test_cpus_of_this_machine_are_only_counted() -> None:
+def test_local_cpus_may_be_oversubscribed() -> None:
     assert check_fits(None, [ResourceRequest(1000)] * 2)["CPU"] == 2000
 
 
