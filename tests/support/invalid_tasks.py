@@ -365,6 +365,21 @@ class Regression(Good):
         return {"loss": self.loss(model, batch).item()}
 
 
+class DictOutput(Good):
+    """A classifier whose model returns its logits in a dict."""
+
+    def model(self, width: int = 4) -> nn.Module:
+        model = super().model(width)
+        model.register_forward_hook(lambda _, inputs, logits: {"logits": logits})
+        return model
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return nn.functional.cross_entropy(model(batch[0])["logits"], batch[1])
+
+    def metrics(self, model: nn.Module, batch: Any) -> dict[str, float]:
+        return {"loss": self.loss(model, batch).item()}
+
+
 class Price(Regression):
     """A regression task that keeps the default metrics, which expect classes."""
 

@@ -230,13 +230,14 @@ def check_ensemble_predictions(context: Context, part: DryRunPlan, count: int) -
 
 
 def check_classification(context: Context, part: DryRunPlan) -> None:
-    """Check that the task is a classification task, as negative flips require."""
+    """Check that the model's predicted classes can be read, as negative flips require."""
     with report_user_errors("predicting"):
         try:
             compute_predictions(context.new_model(part.model), Split.VALIDATION, torch.arange(1), context, classes=True)
         except (PredictionsInvalid, CallUnknown) as error:
+            cause = error.problem if isinstance(error, PredictionsInvalid) else error.reason
             raise CheckFailed(
-                "merge.negative_flips compares predicted classes, but the task is not a classification task. Remove "
+                f"merge.negative_flips cannot get the predicted classes: {cause}. Fix this, or remove "
                 "merge.negative_flips"
             ) from error
 

@@ -22,6 +22,7 @@ from ripieno.orchestrator.verbs.common.check_optimizer import find_invalid_optio
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun, get_distributed_trainer
 from ripieno.orchestrator.verbs.search.constraint_validation import apply_constraints, warn_of_unknown_choices
 from ripieno.orchestrator.verbs.search.spec_validation import is_valid_value
+from ripieno.orchestrator.verbs.search.unused_autohas_options import warn_of_unused_autohas_options
 from ripieno.orchestrator.verbs.train.preflight_checks import check_scheduler
 from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import count_schedule_steps
 from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
@@ -60,6 +61,7 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
         return
     space = apply_constraints(spec, space)
     warn_of_unknown_choices(space)
+    warn_of_unused_autohas_options(search, space)
     locations: dict[str, Keys] = {
         parameter.name: (*SPACE, *keys) for keys, parameter in reversed([*walk_parameters(space)])
     }

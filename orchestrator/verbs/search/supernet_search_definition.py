@@ -22,13 +22,14 @@ from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
 from ripieno.orchestrator.verbs.train.verb_definition import TRAIN
 from ripieno.trainers.models.reserved_kwarg_names import COVERING
 from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.training.training_loop_options import TrainOptions
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 
 SHARED_KEYS = {
-    *("workers", "min_workers", "batch_size", "drop_last", "clip_norm", "clip_value", "precision"),
-    *("optimizer", "learning_rate_schedule"),
+    *("workers", "min_workers", "optimizer", "learning_rate_schedule"),
+    *(name for name in TrainOptions.__struct_fields__ if name in Search.model_fields),
 }
 """Keys of `search` that the shared training takes over."""
 

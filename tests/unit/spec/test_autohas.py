@@ -40,6 +40,26 @@ def test_invalid_options_are_rejected_with_their_message(
     assert messages[0] == Mentions(facts)
 
 
+UNUSED: list[tuple[dict[str, Any], dict[str, Any], set[str]]] = [
+    ({"renew": 2, "warm_up": 3, "share_steps": 4, "values": 3}, {}, {"renew", "warm_up", "share_steps"}),
+    ({"renew": 2, "warm_up": 3, "share_steps": 4, "values": 3, "steps": 5}, WIDTHS, {"renew", "values"}),
+    ({"weights": "young", "renew": 2, "warm_up": 3, "share_steps": 4}, {}, {"warm_up"}),
+    ({"weights": "young", "renew": 1, "share_steps": 4}, {}, {"share_steps"}),
+    ({"weights": "supernet", "steps": 5}, WIDTHS, {"steps"}),
+    ({"weights": "supernet", "steps": 5}, {"space": WIDTHS["space"] | GOOD["search"]["space"]}, set()),
+    ({}, {"trials": 9, "max_failed_trials": 0}, {"trials", "max_failed_trials"}),
+    ({"renew": 5, "share_steps": 1}, {}, set()),
+]
+
+
+@pytest.mark.parametrize(("options", "keys", "unused"), UNUSED)
+def test_options_without_effect_are_accepted_with_a_warning(caplog, options, keys, unused):
+    search = {"workers": 2, "space": GOOD["search"]["space"], "method": {"autohas": options}, **keys}
+    spec = Spec.model_validate({**GOOD, "search": search})
+    assert [*get_verb(spec).validate(spec), *get_verb(spec).preflight(spec, None)] == []
+    assert {record.args[0].rpartition(".")[2] for record in caplog.records} == unused
+
+
 def settings_of(method: Any, **search: Any) -> Any:
     spec = Spec.model_validate({**GOOD, "search": {**GOOD["search"], "method": method, **search}})
     strategy = get_verb(spec).strategy(spec)

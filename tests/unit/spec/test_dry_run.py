@@ -178,7 +178,8 @@ def test_an_ensemble_needs_a_target_for_each_output(tmp_path: Path) -> None:
 def test_negative_flips_need_classes(tmp_path: Path) -> None:
     merge = {"workers": 1, "parents": {"count": 2}, "metric": "loss", "mode": "min", "negative_flips": 0.01}
     (messages,) = problems("Regression", tmp_path, merge=merge)
-    assert messages == Mentions("merge.negative_flips … classification")
+    assert messages == Mentions("merge.negative_flips … floats … classification")
+    assert problems("DictOutput", tmp_path, merge=merge) == [Mentions("merge.negative_flips … dict … tensor")]
     assert problems("Good", tmp_path, merge=merge) == []
 
 

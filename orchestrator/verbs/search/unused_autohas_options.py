@@ -1,0 +1,51 @@
+"""Warnings for keys that an AutoHAS search ignores. Earlier releases accepted them, so they are not rejected."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+
+from ripieno.orchestrator.searching.architecture_parameters import MODEL
+from ripieno.orchestrator.searching.search_space import Choice, Space
+from ripieno.orchestrator.searching.space_discretization import discretize
+from ripieno.orchestrator.searching.space_parsing import walk_parameters
+from ripieno.orchestrator.spec.autohas_options import AutohasOptions
+from ripieno.orchestrator.spec.search_section import Search
+from ripieno.orchestrator.spec.shared_sections import Section
+
+
+def warn_of_unused_autohas_options(search: Search, space: Space) -> None:
+    """Warn of each key that differs from its default, but has no effect on this AutoHAS search."""
+    if (options := search.autohas) is None:
+        return
+    for name in ("trials", "max_failed_trials"):
+        _warn_if_changed("search", search, name, "autohas runs no separate trials. Remove the key")
+    for name, reason in _list_unused_options(search, options, space):
+        _warn_if_changed("search.method.autohas", options, name, reason)
+
+
+def _list_unused_options(search: Search, options: AutohasOptions, space: Space) -> Iterator[tuple[str, str]]:
+    """Yield the name of each option that the search does not use, with the reason and the fix."""
+    decisions = discretize(space, options.values)
+    if all(isinstance(parameter.domain, Choice) for _, parameter in walk_parameters(space)):
+        yield "values", "search.space has no numeric range. Remove the key"
+    if search.has_supernet:  # validation rejects the options of short runs
+        if all(decision.name.startswith(MODEL) for decision in decisions):
+            yield "steps", "a supernet needs it only to compare optimizer settings. Remove the key"
+        return
+    weights = options.resolve_weights(decisions)
+    fix = "Remove the key, or set search.method.autohas.weights to"
+    if weights != "young":
+        yield "renew", f"this search uses `weights: {weights}`, which has no periodic reset. {fix} `young`"
+    if weights == "fresh":
+        for name in ("warm_up", "share_steps"):
+            yield name, f"this search uses `weights: fresh`, which has no shared weights. {fix} `kept`"
+    if weights == "young":
+        yield "warm_up", f"`weights: young` resets the shared weights after the warm-up. {fix} `kept`"
+        if options.renew == 1:
+            yield "share_steps", "`renew: 1` resets the shared weights instead of training them. Raise `renew`"
+
+
+def _warn_if_changed(path: str, section: Section, name: str, reason: str) -> None:
+    if getattr(section, name) != type(section).model_fields[name].default:
+        logging.getLogger("ripieno").warning("warning: %s has no effect, because %s.", f"{path}.{name}", reason)
