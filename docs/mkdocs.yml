@@ -107,6 +107,8 @@ plugins:
         python:
           paths: [..]
           options:
+            docstring_options: {returns_multiple_items: false, returns_named_value: false}
+            filters: ["!^_[^_]", "!^__post_init__$"]
             heading_level: 3
             members_order: source
             merge_init_into_class: true

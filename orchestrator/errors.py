@@ -26,13 +26,14 @@ RipienoError
 
 
 class RipienoError(Exception):
-    """Base class of Ripieno's errors. Subclasses pass every field to `super().__init__`, so that they pickle."""
+    """Base class of errors in starting, running or reading a run. `exit_code` is what the command would return."""
 
+    # Subclasses pass every field to `super().__init__`, so that they can be pickled.
     exit_code = 1
 
 
 class BadInput(RipienoError):
-    """The request is invalid, and nothing was started."""
+    """The request is invalid, and nothing was started. Its `exit_code` is 2."""
 
     exit_code = 2
 
@@ -103,7 +104,7 @@ class RunExistsInStorage(BadInput):
 
 
 class RunFailed(RipienoError):
-    """The run failed.
+    """The run failed. Its `exit_code` is 1.
 
     Attributes:
         reason: The cause, in one sentence.

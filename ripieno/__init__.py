@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ripieno.aliases import AliasFinder
+from ripieno.lazy_exports import import_export
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.client.controller_client import Client
@@ -68,25 +69,11 @@ __all__ = [
     "simulate",
 ]
 
-_MODULES = {
-    "Client": "ripieno.orchestrator.client.controller_client",
-    "Spec": "ripieno.orchestrator.spec",
-    **dict.fromkeys(("load", "replay", "resume", "run", "runs", "simulate"), "ripieno.run_functions"),
-    **dict.fromkeys(("Callback", "RunHandle"), "ripieno.orchestrator.user_code.callback_api"),
-    **dict.fromkeys(("log_file", "log_image", "log_metrics", "log_params", "log_text"), "ripieno.run_logging"),
-    **dict.fromkeys(("Choice", "Float", "Int", "Option"), "ripieno.orchestrator.searching"),
-    **dict.fromkeys(("SearchResult", "search"), "ripieno.searching"),
-    **dict.fromkeys(
-        ("Trial", "TrialStopped", "get_trial", "report"), "ripieno.orchestrator.search_objectives.trial_api"
-    ),
-    **dict.fromkeys(("Each", "Split", "Step", "Task", "Total", "Weighted"), "ripieno.trainers"),
-}
+_SUBMODULES = ("data", "errors", "extending", "huggingface", "layers", "lightning", "merging", "results", "typing")
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _MODULES:
-        raise AttributeError(f"module 'ripieno' has no attribute {name!r}")
-    return getattr(import_module(_MODULES[name]), name)
+    return import_module(f"ripieno.{name}") if name in _SUBMODULES else import_export(globals(), name)
 
 
 def __dir__() -> list[str]:

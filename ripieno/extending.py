@@ -7,44 +7,53 @@ and codecs subclass `Rule` and `Codec`. Merge methods and model compression meth
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from ripieno.lazy_exports import import_export
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.core.engine_interfaces import Quorum
-    from ripieno.orchestrator.core.event_and_action_types import Decision, Evidence
+    from ripieno.orchestrator.core.event_and_action_types import Arrivals, Decision, Evidence, RoundTrip
     from ripieno.orchestrator.quorum import Need
     from ripieno.orchestrator.scheduling import Gpus, Job, Policy, State
-    from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Searcher, Segment
+    from ripieno.orchestrator.searching.search_space import Space
+    from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Searcher, Segment, TrialRecord
     from ripieno.orchestrator.searching.searchers.random import RandomSearch
-    from ripieno.trainers.aggregation import ClientRound, Cohort, Combined, Rule, Served, Update
-    from ripieno.trainers.gradient_compression import Codec
+    from ripieno.trainers.aggregation.aggregation_rule_interface import (
+        AggregationResult,
+        ClientRound,
+        Cohort,
+        Combined,
+        Control,
+        ProxyData,
+        Rule,
+        Served,
+        Update,
+    )
+    from ripieno.trainers.gradient_compression.codec_interface import Codec, Shapes
     from ripieno.trainers.merging.method_interface import merge_method
-    from ripieno.trainers.model_compression.method_interface import compression_method
+    from ripieno.trainers.model_compression.method_interface import (
+        CompressionMethod,
+        Phase,
+        ShapeCheck,
+        compression_method,
+    )
     from ripieno.trainers.model_compression.model_calibration_wrapper import CompressibleModel
+    from ripieno.trainers.training.federated_proxy_dataset import ProxyScore
+    from ripieno.trainers.training.local_training_epochs import TrainingPlan
     from ripieno.trainers.weights.factorized_tensor import Factor, FactoredTensor
 
-_MODULES = {
-    "ripieno.orchestrator.core.engine_interfaces": ("Quorum",),
-    "ripieno.orchestrator.core.event_and_action_types": ("Decision", "Evidence"),
-    "ripieno.orchestrator.quorum": ("Need",),
-    "ripieno.orchestrator.scheduling": ("Gpus", "Job", "Policy", "State"),
-    "ripieno.orchestrator.searching.searcher_interface": ("Checkpoint", "Scope", "Searcher", "Segment"),
-    "ripieno.orchestrator.searching.searchers.random": ("RandomSearch",),
-    "ripieno.trainers.aggregation": ("ClientRound", "Cohort", "Combined", "Rule", "Served", "Update"),
-    "ripieno.trainers.gradient_compression": ("Codec",),
-    "ripieno.trainers.merging.method_interface": ("merge_method",),
-    "ripieno.trainers.model_compression.model_calibration_wrapper": ("CompressibleModel",),
-    "ripieno.trainers.model_compression.method_interface": ("compression_method",),
-    "ripieno.trainers.weights.factorized_tensor": ("Factor", "FactoredTensor"),
-}
 __all__ = [
+    "AggregationResult",
+    "Arrivals",
     "Checkpoint",
     "ClientRound",
     "Codec",
     "Cohort",
     "Combined",
     "CompressibleModel",
+    "CompressionMethod",
+    "Control",
     "Decision",
     "Evidence",
     "Factor",
@@ -52,15 +61,24 @@ __all__ = [
     "Gpus",
     "Job",
     "Need",
+    "Phase",
     "Policy",
+    "ProxyData",
+    "ProxyScore",
     "Quorum",
     "RandomSearch",
+    "RoundTrip",
     "Rule",
     "Scope",
     "Searcher",
     "Segment",
     "Served",
+    "ShapeCheck",
+    "Shapes",
+    "Space",
     "State",
+    "TrainingPlan",
+    "TrialRecord",
     "Update",
     "compression_method",
     "merge_method",
@@ -68,10 +86,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    for home, names in _MODULES.items():
-        if name in names:
-            return getattr(import_module(home), name)
-    raise AttributeError(f"module 'ripieno.extending' has no attribute {name!r}")
+    return import_export(globals(), name)
 
 
 def __dir__() -> list[str]:

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import sys
-from importlib import import_module
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+from ripieno.lazy_exports import import_export
 
 if TYPE_CHECKING:
     from ripieno.trainers.merging import (
         METHODS,
+        InMemory,
         MergeError,
         MergeMethod,
         Plan,
         Source,
         describe_bytes,
         differences,
+        find_incompatibilities,
+        find_mismatches,
+        find_unusable_values,
+        get_method,
         incompatible,
         merge,
         merge_method,
@@ -23,16 +29,38 @@ if TYPE_CHECKING:
         of_model,
         open_source,
         unusable,
+        wrap_weights,
     )
+    from ripieno.trainers.merging.io.shard_writer import Interrupted, ProgressCallback
+    from ripieno.trainers.merging.method_interface import Function, Option, Options
+    from ripieno.trainers.merging.single_tensor_merge import TensorOrigin
+    from ripieno.trainers.merging.source_model_interface import Header
+    from ripieno.trainers.merging.streaming_merge import MergedTensor, Sink
+    from ripieno.trainers.weights.flat_parameter_layout import Layout
 
 __all__ = [
     "METHODS",
+    "Function",
+    "Header",
+    "InMemory",
+    "Interrupted",
+    "Layout",
     "MergeError",
     "MergeMethod",
+    "MergedTensor",
+    "Option",
+    "Options",
     "Plan",
+    "ProgressCallback",
+    "Sink",
     "Source",
+    "TensorOrigin",
     "describe_bytes",
     "differences",
+    "find_incompatibilities",
+    "find_mismatches",
+    "find_unusable_values",
+    "get_method",
     "incompatible",
     "merge",
     "merge_method",
@@ -41,13 +69,16 @@ __all__ = [
     "of_model",
     "open_source",
     "unusable",
+    "wrap_weights",
 ]
 
 
-def __getattr__(name: str) -> object:
-    if name not in __all__:
-        raise AttributeError(f"module 'ripieno.merging' has no attribute {name!r}")
-    return getattr(import_module("ripieno.trainers.merging"), name)
+def __getattr__(name: str) -> Any:
+    return import_export(globals(), name)
+
+
+def __dir__() -> list[str]:
+    return __all__
 
 
 if __name__ == "__main__":  # an earlier name of `ripieno merge`

@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     from torch import nn
 
     from ripieno.orchestrator.replay.run_status import Run
-    from ripieno.orchestrator.simulation import Simulated
+    from ripieno.orchestrator.simulation import SimulationResult
     from ripieno.orchestrator.spec import Spec
-    from ripieno.orchestrator.summary.run_outcome_types import Outcome, Replayed
+    from ripieno.orchestrator.summary.run_outcome_types import Outcome, ReplayResult
     from ripieno.orchestrator.user_code.callback_api import Callback
 
 STATE = "runs"
@@ -144,7 +144,7 @@ def resume(
 
 
 @_preserve_process_state()
-def replay(run: str, *, state: Path | str = STATE) -> Replayed:
+def replay(run: str, *, state: Path | str = STATE) -> ReplayResult:
     """Recompute a run, or all stages of a chain, from its journal in this process.
 
     Args:
@@ -201,13 +201,15 @@ def runs(*, state: Path | str = STATE) -> list[Run]:
 
 
 @_preserve_process_state()
-def simulate(spec: Spec | Mapping[str, Any] | Path | str, *, workers: int | None = None, **assumed: Any) -> Simulated:
+def simulate(
+    spec: Spec | Mapping[str, Any] | Path | str, *, workers: int | None = None, **assumed: Any
+) -> SimulationResult:
     """Simulate a `train` spec on virtual workers, once for each quorum.
 
     Args:
         spec: As for `run`.
         workers: Number of workers. By default, the spec's.
-        **assumed: Fields of `orchestrator.simulation.Assumptions`. Either `latency`, such as "pareto:1.5", or `trace`,
+        **assumed: Fields of `ripieno.typing.Assumptions`. Either `latency`, such as "pareto:1.5", or `trace`,
             the folder of a run, is required.
 
     Returns:

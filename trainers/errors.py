@@ -9,10 +9,9 @@ MAX_LISTED_NAMES = 8  # names listed in a message
 
 
 class TrainersError(Exception):
-    """Base class of all errors that this package raises on purpose.
+    """Base class of errors in a task, its data, a model file or a merge. It does not derive from `RipienoError`."""
 
-    Subclasses pass every field to `super().__init__`, so that they can be pickled.
-    """
+    # Subclasses pass every field to `super().__init__`, so that they can be pickled.
 
 
 class TaskInvalid(TrainersError):

@@ -16,7 +16,7 @@ from benchmarks.harness import Target
 from benchmarks.method_accuracy.reference_values import make_agreement_target
 from ripieno.trainers import Split, make_deterministic
 from ripieno.trainers.data import Images, digits, fashion_mnist
-from ripieno.trainers.merging import InMemory, Kept, Plan, merge, method_of
+from ripieno.trainers.merging import InMemory, Kept, Plan, get_method, merge
 
 FOLDER = Path("/usr/share/datasets/fashion-mnist")
 BASE_SAMPLES, VALIDATION, BATCH, BASE_EPOCHS = 10_000, 2_000, 64, 6
@@ -91,7 +91,7 @@ def accuracy(weights: Weights, data: Data, network: Network = model) -> float:
 
 def merge_models(name: str, base: Weights, sources: Sequence[Weights], **options: Any) -> Weights:
     """Merge with Ripieno's streaming implementation."""
-    method = method_of(name)
+    method = get_method(name)
     kept = Kept()
     named = tuple(InMemory(f"source {number}", source) for number, source in enumerate(sources))
     merge(Plan(method, method.options(options), named, InMemory("base", base) if method.needs_base else None), kept)

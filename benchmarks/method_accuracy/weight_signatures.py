@@ -24,7 +24,7 @@ from benchmarks.method_accuracy.merging import (
     train,
 )
 from ripieno.trainers import Split, make_deterministic
-from ripieno.trainers.merging import InMemory, Kept, Plan, merge, method_of, open_source
+from ripieno.trainers.merging import InMemory, Kept, Plan, get_method, merge, open_source
 from ripieno.trainers.merging.io.robust_weight_signature_writer import write_signature
 
 NOISE = 0.4
@@ -86,6 +86,6 @@ def _measure(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
 
 
 def _apply_patch(weights: Weights, patch: Path, alpha: float) -> Weights:
-    method, kept, base = method_of("task_arithmetic"), Kept(), InMemory("model", weights)
+    method, kept, base = get_method("task_arithmetic"), Kept(), InMemory("model", weights)
     merge(Plan(method, method.options({"alpha": alpha}), (open_source("patch", patch, base),), base), kept)
     return kept.tensors

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from benchmarks.harness import Report, Target
 from benchmarks.multi_node.launch import Job, make_spec
 from benchmarks.multi_node.model_and_data import BATCH_SIZE
-from ripieno.orchestrator.simulation import Assumptions, Simulated, simulate_quorums
+from ripieno.orchestrator.simulation import Assumptions, SimulationResult, simulate_quorums
 from ripieno.orchestrator.spec import Spec
 
 TESTBED_LATENCY_S = 50e-6
@@ -91,7 +91,7 @@ def project() -> Iterator[dict[str, Any]]:
         }
 
 
-def _simulate(job: Job, exchange: str, assumptions: Assumptions) -> Simulated:
+def _simulate(job: Job, exchange: str, assumptions: Assumptions) -> SimulationResult:
     """Simulate a job, with the loss curve fitted to a small model that does not sleep."""
     spec = make_spec(replace(job, parameters=10_000, compute_s=0.0))
     spec["train"]["exchange"] = exchange

@@ -11,7 +11,7 @@ import torch
 from benchmarks.scalability.loop_interface import Loop, Run
 from ripieno.trainers import encode
 from ripieno.trainers.data.client_partition import Dirichlet, Iid, Partition, partition
-from ripieno.trainers.merging import Kept, Plan, differences, merge, method_of, open_source, unusable
+from ripieno.trainers.merging import Kept, Plan, find_mismatches, find_unusable_values, get_method, merge, open_source
 from ripieno.trainers.merging.io.checkpoint_reader import INDEX
 
 SHARDS = 8
@@ -40,9 +40,9 @@ def _merged(size: int, folder: Path) -> Run:
 
     def run() -> int:
         sources = [open_source(str(model), model) for model in models]
-        assert not differences(sources)
-        assert not unusable(sources, allow_unrelated=True)
-        method = method_of("ties")
+        assert not find_mismatches(sources)
+        assert not find_unusable_values(sources, allow_unrelated=True)
+        method = get_method("ties")
         merge(Plan(method, method.options({}), tuple(sources[1:]), sources[0]), Kept())
         return size
 
@@ -56,7 +56,7 @@ def _sources(method: str, size: int, folder: Path) -> Run:
     models = [base + 0.01 * torch.rand(64, 64, generator=random) for _ in range(size)]
 
     def run() -> int:
-        merge_method = method_of(method)
+        merge_method = get_method(method)
         merge_method(base, models, merge_method.options({}))
         return size
 

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from benchmarks.harness import Report, Target
 from benchmarks.start_up.running_cluster import start_cluster
 from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.response_types import Submitted
+from ripieno.orchestrator.client.response_types import SubmittedRun
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.trainers import Weighted
 from tests.support.digits_task import Digits
@@ -83,7 +83,7 @@ def _time_runs(client: Client, workers: Any, name: str) -> Timing:
     return Timing(whole, started.waited_s, other)
 
 
-def _wait_until(client: Client, run: str, condition: Callable[[Submitted], bool]) -> Submitted:
+def _wait_until(client: Client, run: str, condition: Callable[[SubmittedRun], bool]) -> SubmittedRun:
     while not condition(status := client.run(run)):
         time.sleep(POLL_INTERVAL_S)
     return status

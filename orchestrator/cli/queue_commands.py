@@ -23,7 +23,7 @@ from ripieno.orchestrator.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.client.controller_client import Client
-    from ripieno.orchestrator.client.response_types import Submitted
+    from ripieno.orchestrator.client.response_types import SubmittedRun
 
 Run = Annotated[str, typer.Argument(metavar="RUN", help="Full name of a submitted run.")]
 T = TypeVar("T")
@@ -181,7 +181,7 @@ def resume_via_controller(run: str, state: Path, resources: Sequence[str] = ()) 
     return True
 
 
-def list_submitted(state: Path, limit: int = 0) -> Sequence[Submitted]:
+def list_submitted(state: Path, limit: int = 0) -> Sequence[SubmittedRun]:
     """Return the unfinished submitted runs in submission order: all, or at most `limit`.
 
     They are followed by the latest runs that failed before they had a folder, or for a remote controller by all its
@@ -202,7 +202,7 @@ def list_submitted(state: Path, limit: int = 0) -> Sequence[Submitted]:
     ]
 
 
-def filter_submitted(state: Path, conditions: Mapping[str, object]) -> Sequence[Submitted]:
+def filter_submitted(state: Path, conditions: Mapping[str, object]) -> Sequence[SubmittedRun]:
     """Return the local controller's runs that match conditions, among those whose state only the queue knows."""
     from ripieno.orchestrator.client.credentials_file import is_remote
     from ripieno.orchestrator.replay.run_status import get_spec_value
@@ -211,27 +211,27 @@ def filter_submitted(state: Path, conditions: Mapping[str, object]) -> Sequence[
     facts = {key: value for key, value in conditions.items() if key in ("status", "name")}
     keys = conditions.keys() - facts.keys()
 
-    def is_candidate(run: Submitted) -> bool:
+    def is_candidate(run: SubmittedRun) -> bool:
         folder_agrees = run.status == "running" or (run.outcome is not None and run.outcome.outcome == run.status)
         if (state / run.run).exists() and (folder_agrees or "status" not in facts):
             return False
         return facts.get("status", run.status) == run.status and facts.get("name", run.run) == run.run
 
-    def has_values(run: Submitted) -> bool:
+    def has_values(run: SubmittedRun) -> bool:
         try:
             spec = parse_stored(run.spec).model_dump(mode="json")  # parsing fills in the defaults
         except ValueError:
             return False
         return all(get_spec_value(spec, key) == conditions[key] for key in keys)
 
-    def select(client: Client) -> Sequence[Submitted]:
+    def select(client: Client) -> Sequence[SubmittedRun]:
         runs = [*filter(is_candidate, client.runs(MAX_FINISHED_SEARCHED))]
         return [*filter(has_values, client.describe([run.run for run in runs]))] if keys else runs
 
     return () if is_remote(state) else _query_controller(state, select) or ()
 
 
-def find_submitted(run: str, state: Path, *, quiet: bool = False) -> Submitted | None:
+def find_submitted(run: str, state: Path, *, quiet: bool = False) -> SubmittedRun | None:
     """Return the controller's record of a run, or None if it was not submitted or the local controller is down.
 
     The errors of a remote controller are raised, unless the name means a run on this machine.
@@ -273,7 +273,7 @@ def _query_controller(state: Path, request: Callable[[Client], T], *, quiet: boo
     return None
 
 
-def _print_confirmation(run: Submitted, message: str) -> None:
+def _print_confirmation(run: SubmittedRun, message: str) -> None:
     from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
 
     print(f"{run.run} has already ended: {run.status}" if run.status in FINISHED_STATUSES else f"{run.run} {message}")

@@ -17,7 +17,7 @@ from ripieno.orchestrator.cli.run_output_formatting import (
     render_pairs,
     render_status,
 )
-from ripieno.orchestrator.client.response_types import Submitted
+from ripieno.orchestrator.client.response_types import SubmittedRun
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.progress import terminal_display, text_and_json_output
 from ripieno.orchestrator.text_formatting import format_count, format_duration, format_headline, format_progress
@@ -25,14 +25,14 @@ from ripieno.orchestrator.text_formatting import format_count, format_duration, 
 SNAPSHOT = "saving a snapshot to resume from"
 
 
-def format_title(run: Submitted) -> str:
+def format_title(run: SubmittedRun) -> str:
     """Return the run's name and a short description of its spec."""
     from ripieno.orchestrator.verbs.spec_summary import summarize_stored_spec
 
     return f"{run.run} · {summarize_stored_spec(run.spec)}"
 
 
-def render_live_block(title: str, run: Submitted, now_s: float) -> RenderableType:
+def render_live_block(title: str, run: SubmittedRun, now_s: float) -> RenderableType:
     """Render the live view: the engine's progress, or why the run is not running. `now_s` is Unix time."""
     waits = run.status is Status.RUNNING and run.why
     if run.frame is None or waits or run.status not in (Status.RUNNING, Status.STOPPING):
@@ -41,7 +41,7 @@ def render_live_block(title: str, run: Submitted, now_s: float) -> RenderableTyp
     return terminal_display.render_frame(stops if run.status is Status.STOPPING else title, run.frame)
 
 
-def render_queue(runs: Iterable[Submitted], now_s: float) -> RenderableType:
+def render_queue(runs: Iterable[SubmittedRun], now_s: float) -> RenderableType:
     """Render a table with one row per run."""
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     for name in ("run", "status", "user", "task", "since"):
@@ -54,7 +54,7 @@ def render_queue(runs: Iterable[Submitted], now_s: float) -> RenderableType:
     return table
 
 
-def format_queued_progress(run: Submitted) -> str:
+def format_queued_progress(run: SubmittedRun) -> str:
     """Format the last reported progress of a running run, or return ""."""
     if run.status not in (Status.RUNNING, Status.STOPPING):
         return ""
@@ -64,7 +64,7 @@ def format_queued_progress(run: Submitted) -> str:
     return f"{format_progress(run.done, run.total, run.unit)}{workers}"
 
 
-def render_submitted(run: Submitted, folder: Path, now_s: float) -> RenderableType:
+def render_submitted(run: SubmittedRun, folder: Path, now_s: float) -> RenderableType:
     """Render the details of one run. `folder` is its local folder, which may not exist."""
     from ripieno.orchestrator.verbs.spec_summary import describe_stored_spec
 
@@ -76,7 +76,7 @@ def render_submitted(run: Submitted, folder: Path, now_s: float) -> RenderableTy
     return Group(render_heading(run.run, run.status), "", render_pairs(rows), "", render_commands(commands))
 
 
-def render_finished(run: Submitted, folder: Path, extra_rows: Sequence[tuple[str, str]] = ()) -> RenderableType:
+def render_finished(run: SubmittedRun, folder: Path, extra_rows: Sequence[tuple[str, str]] = ()) -> RenderableType:
     """Render a finished run's outcome, files and suggested commands. `extra_rows` holds extra rows."""
     resume_command = [] if run.status is Status.DONE else [("resume {}", "resume")]
     commands = build_commands(folder, [*resume_command, ("logs {}", "logs")])
@@ -94,7 +94,7 @@ def render_finished(run: Submitted, folder: Path, extra_rows: Sequence[tuple[str
     return render_outcome(run.outcome, [("files", "on the controller's machine"), *extra_rows], commands)
 
 
-def explain_status(run: Submitted) -> str:
+def explain_status(run: SubmittedRun) -> str:
     """Explain why the run is waiting or, if it is running, its current quorum."""
     frame = run.frame
     if run.status is Status.RUNNING and frame is not None and frame.wait_for is not None:
@@ -102,7 +102,7 @@ def explain_status(run: Submitted) -> str:
     return f"{run.run} is {run.status}" + (f": {run.why}" if run.why else "")
 
 
-def list_queue_facts(run: Submitted, now_s: float) -> Iterator[tuple[str, str]]:
+def list_queue_facts(run: SubmittedRun, now_s: float) -> Iterator[tuple[str, str]]:
     """Yield the controller's information about a run as (label, value) rows."""
     if run.status not in FINISHED_STATUSES:
         yield from _list_status_rows(run, now_s)
@@ -116,7 +116,7 @@ def list_queue_facts(run: Submitted, now_s: float) -> Iterator[tuple[str, str]]:
         yield "engine died", _format_times(run.deaths)
 
 
-def _list_status_rows(run: Submitted, now_s: float) -> Iterator[tuple[str, str]]:
+def _list_status_rows(run: SubmittedRun, now_s: float) -> Iterator[tuple[str, str]]:
     """Yield rows with the run's progress, or the reason why it is not running."""
     since = _format_age(run, now_s)
     if run.status is Status.WAITING:
@@ -130,7 +130,7 @@ def _list_status_rows(run: Submitted, now_s: float) -> Iterator[tuple[str, str]]
         yield str(run.status), run.why or text_and_json_output.format_line(run.frame)
 
 
-def _format_age(run: Submitted, now_s: float) -> str:
+def _format_age(run: SubmittedRun, now_s: float) -> str:
     return format_duration(max(now_s - run.since_s, 0.0))  # the controller's clock may differ from ours
 
 

@@ -72,7 +72,9 @@ def simulate(
         float | None,
         typer.Option(metavar="HOURS", help="Mean time between hardware failures in a cluster of 1,024 GPUs.", min=0.01),
     ] = None,
-    picture: Annotated[Path, typer.Option(metavar="FILE", help="Output plot, PNG or SVG.")] = Path("cluster.png"),
+    plot: Annotated[Path, typer.Option("--plot", "--picture", metavar="FILE", help="Output plot, PNG or SVG.")] = Path(
+        "cluster.png"
+    ),
 ) -> None:
     """Simulate scheduling policies on a job trace."""
     from rich.console import Console
@@ -98,8 +100,8 @@ def simulate(
             failure_h=math.inf if failures is None else failures,
         )
     Console(highlight=False, width=max(Console().width, WIDTH)).print(build_policy_table(results))
-    plot_policies(results, picture)
-    print(f"plot  {picture}")
+    plot_policies(results, plot)
+    print(f"plot  {plot}")
 
 
 def _describe_difference(before: Mapping[str, Mapping[int, int]], now: Mapping[str, Mapping[int, int]]) -> str:

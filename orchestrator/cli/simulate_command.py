@@ -14,7 +14,7 @@ from ripieno.orchestrator.cli.json_output import encode_json
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.simulation import Assumptions, Simulated
+    from ripieno.orchestrator.simulation import Assumptions, SimulationResult
     from ripieno.orchestrator.spec import Spec
 
 PLOT_FILE = "simulation.png"
@@ -153,7 +153,7 @@ def simulate(
     _print_result(_simulate_with_progress(checked_spec, assumptions, workers), out, json)
 
 
-def _simulate_with_progress(spec: Spec, assumptions: Assumptions, workers: int | None) -> Simulated:
+def _simulate_with_progress(spec: Spec, assumptions: Assumptions, workers: int | None) -> SimulationResult:
     from ripieno.orchestrator.simulation import simulate_quorums
 
     columns = (TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeElapsedColumn())
@@ -167,7 +167,7 @@ def _simulate_with_progress(spec: Spec, assumptions: Assumptions, workers: int |
         )
 
 
-def _print_result(result: Simulated, out: Path, json: bool) -> None:
+def _print_result(result: SimulationResult, out: Path, json: bool) -> None:
     from ripieno.orchestrator.simulation.result_plots import plot_simulation
     from ripieno.orchestrator.simulation.results_table import COLUMNS, build_quorum_table
 

@@ -21,7 +21,7 @@ from ripieno.orchestrator.cli.terminal_output import Escaped
 from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.client.errors import TooManyRequests
-from ripieno.orchestrator.client.response_types import Submitted
+from ripieno.orchestrator.client.response_types import SubmittedRun
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.progress import open_block_view
 
@@ -58,7 +58,7 @@ def watch_run(client: Client, run: str, state: Path, *, live: bool = True) -> No
     raise typer.Exit(failed.exit_code if failed else EXIT_CODES[now.status])
 
 
-def print_log(read: Callable[[int], tuple[bytes, Submitted]], start: int = 0) -> tuple[int, Submitted]:
+def print_log(read: Callable[[int], tuple[bytes, SubmittedRun]], start: int = 0) -> tuple[int, SubmittedRun]:
     """Print a run's log from byte `start`. Return the new offset and the run's record. `read` wraps `Client.read`."""
     while True:
         text, now = read(start)
@@ -69,7 +69,7 @@ def print_log(read: Callable[[int], tuple[bytes, Submitted]], start: int = 0) ->
         start += len(text)
 
 
-def _watch_in_terminal(client: Client, run: str, state: Path, console: Console) -> Submitted:
+def _watch_in_terminal(client: Client, run: str, state: Path, console: Console) -> SubmittedRun:
     signal.signal(signal.SIGTERM, end_command)  # otherwise the cursor would stay hidden
     now = client.run(run)
     name = format_title(now)
@@ -86,7 +86,7 @@ def _watch_in_terminal(client: Client, run: str, state: Path, console: Console) 
     return now
 
 
-def _follow_log(client: Client, run: str) -> Submitted:
+def _follow_log(client: Client, run: str) -> SubmittedRun:
     text, shown = 0, ""
 
     def tell(update: str) -> None:
@@ -95,7 +95,7 @@ def _follow_log(client: Client, run: str) -> Submitted:
             print(update, file=sys.stderr, flush=True)
             shown = update
 
-    def read(start: int) -> tuple[bytes, Submitted]:
+    def read(start: int) -> tuple[bytes, SubmittedRun]:
         return _retry_until_answered(partial(client.read, run, start), partial(tell, UNREACHABLE_MESSAGE))
 
     while True:

@@ -35,7 +35,14 @@ class Usage(msgspec.Struct, frozen=True):
 
 
 class User(msgspec.Struct, frozen=True):
-    """A user who was given an access file. `expires_s` is Unix time, or 0 for never."""
+    """A user who was given an access file.
+
+    Attributes:
+        user: The user's name.
+        role: "view", "submit" or "operate".
+        projects: Projects that the user may submit for.
+        expires_s: Unix time at which the access ends, or 0 for never.
+    """
 
     user: str
     role: str
@@ -44,7 +51,15 @@ class User(msgspec.Struct, frozen=True):
 
 
 class AuditEntry(msgspec.Struct, frozen=True):
-    """An action of `user` on the run or user `about`, at Unix time `at_s`. `refused` is the error, or ""."""
+    """An entry of the controller's audit log.
+
+    Attributes:
+        at_s: Unix time of the action.
+        user: The user who acted.
+        action: What the user did.
+        about: The run or user that the action concerned.
+        refused: The error if the action was refused, or "".
+    """
 
     at_s: float
     user: str

@@ -22,7 +22,7 @@ from ripieno.orchestrator.client.credentials_file import (
     get_local_access_file,
 )
 from ripieno.orchestrator.client.errors import Refused, TooManyRequests
-from ripieno.orchestrator.client.response_types import Cluster, Holder, Submitted, parse_run_info
+from ripieno.orchestrator.client.response_types import Cluster, Holder, SubmittedRun, parse_run_info
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState
 from ripieno.orchestrator.errors import RipienoError
 from ripieno.protos import controller_pb2 as pb
@@ -86,7 +86,7 @@ class Client(AdminCalls):
         self._call_with_failover("Submit", request)
         return request.run
 
-    def runs(self, over: int = 0, *, limit: int = 0) -> Sequence[Submitted]:
+    def runs(self, over: int = 0, *, limit: int = 0) -> Sequence[SubmittedRun]:
         """List runs.
 
         Args:
@@ -101,7 +101,7 @@ class Client(AdminCalls):
             for run in self._call_with_failover("List", pb.ListRunsRequest(over=over, limit=limit)).runs
         ]
 
-    def run(self, name: str) -> Submitted:
+    def run(self, name: str) -> SubmittedRun:
         """Get one run's state.
 
         Args:
@@ -112,7 +112,7 @@ class Client(AdminCalls):
         """
         return self.describe([name])[0]
 
-    def describe(self, names: Sequence[str]) -> Sequence[Submitted]:
+    def describe(self, names: Sequence[str]) -> Sequence[SubmittedRun]:
         """Get the states of several runs, with few requests.
 
         Args:
@@ -126,7 +126,7 @@ class Client(AdminCalls):
         )
         return [parse_run_info(run) for request in requests for run in self._call_with_failover("List", request).runs]
 
-    def wait(self, name: str) -> Submitted:
+    def wait(self, name: str) -> SubmittedRun:
         """Block until a run is done, failed or cancelled.
 
         Args:
@@ -141,7 +141,7 @@ class Client(AdminCalls):
                     return run
             time.sleep(POLL_S)
 
-    def read(self, name: str, offset: int = 0) -> tuple[bytes, Submitted]:
+    def read(self, name: str, offset: int = 0) -> tuple[bytes, SubmittedRun]:
         """Read a run's log.
 
         Args:
@@ -176,6 +176,10 @@ class Client(AdminCalls):
 
         Returns:
             The folder. The final weights are in its `model.safetensors`.
+
+        Raises:
+            Refused: The folder exists, or the controller has no such run or model.
+            TransferFailed: The download ended early. Nothing was written.
         """
         output: list[bytes] = []
         if self.execute("download", [name], (), Path(folder), lambda *streams: output.extend(streams)):
@@ -201,6 +205,9 @@ class Client(AdminCalls):
 
         Returns:
             Its exit code.
+        Raises:
+            Refused: The target exists.
+            TransferFailed: The response ended early.
         """
         if command in ("download", "export") and target is not None and os.path.lexists(target):
             raise Refused(f"{target} already exists; choose a new folder")
@@ -234,7 +241,7 @@ class Client(AdminCalls):
         ]
         return Cluster(dict(found.parts), holders, found.dashboard)
 
-    def pause(self, name: str) -> Submitted:
+    def pause(self, name: str) -> SubmittedRun:
         """Stop a run at a resumable point and release its resources until `resume`.
 
         Args:
@@ -245,7 +252,7 @@ class Client(AdminCalls):
         """
         return self._change(name, wish=DesiredState.PAUSE)
 
-    def resume(self, name: str) -> Submitted:
+    def resume(self, name: str) -> SubmittedRun:
         """Requeue a paused, failed or cancelled run.
 
         Args:
@@ -256,7 +263,7 @@ class Client(AdminCalls):
         """
         return self._change(name, wish=DesiredState.RUN)
 
-    def cancel(self, name: str) -> Submitted:
+    def cancel(self, name: str) -> SubmittedRun:
         """Cancel a run. Submitting it again under the same name resumes it.
 
         Args:
@@ -267,7 +274,7 @@ class Client(AdminCalls):
         """
         return self._change(name, wish=DesiredState.CANCEL)
 
-    def priority(self, name: str, priority: int) -> Submitted:
+    def priority(self, name: str, priority: int) -> SubmittedRun:
         """Set a run's priority.
 
         Args:
@@ -338,7 +345,7 @@ class Client(AdminCalls):
             )
         return name
 
-    def _change(self, name: str, **fields: Any) -> Submitted:
+    def _change(self, name: str, **fields: Any) -> SubmittedRun:
         return parse_run_info(self._call_with_failover("Change", pb.ChangeRunRequest(run=name, **fields)))
 
 

@@ -68,7 +68,18 @@ class Access(msgspec.Struct, frozen=True):
 
     @classmethod
     def read(cls, file: Path) -> Self:
-        """Read an access file. Raises AccessFileInvalid, or ControllerUnreachable if a state folder has none."""
+        """Read an access file.
+
+        Args:
+            file: Its path.
+
+        Returns:
+            Its content.
+
+        Raises:
+            AccessFileInvalid: The file cannot be read or parsed.
+            ControllerUnreachable: The path is in a state folder that has no controller.
+        """
         try:
             content = read_file(file, MAX_BYTES + 1)  # unlike a spec, never from a pipe, which could block
             if len(content) > MAX_BYTES:
@@ -99,7 +110,14 @@ class Access(msgspec.Struct, frozen=True):
         return ""
 
     def write(self, file: Path) -> None:
-        """Write an access file that only its owner can read. Raises OSError."""
+        """Write an access file that only its owner can read.
+
+        Args:
+            file: Its path.
+
+        Raises:
+            OSError: The file cannot be written.
+        """
         with private_files():
             write_durably(file, [msgspec.json.encode(self)])
 

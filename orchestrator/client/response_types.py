@@ -16,7 +16,7 @@ from ripieno.protos import controller_pb2 as pb
 T = TypeVar("T")
 
 
-class Submitted(msgspec.Struct, frozen=True, kw_only=True):
+class SubmittedRun(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a submitted run.
 
     `spec`, `frame` and `outcome` are filled in only for a run that was requested by name or has finished.
@@ -62,6 +62,9 @@ class Submitted(msgspec.Struct, frozen=True, kw_only=True):
     outcome: Outcome | None
 
 
+Submitted = SubmittedRun  # the earlier name
+
+
 class Holder(msgspec.Struct, frozen=True):
     """One run's allocation.
 
@@ -96,9 +99,9 @@ class Cluster(msgspec.Struct, frozen=True):
     dashboard: str
 
 
-def parse_run_info(run: pb.RunInfo) -> Submitted:
+def parse_run_info(run: pb.RunInfo) -> SubmittedRun:
     progress = run.progress
-    return Submitted(
+    return SubmittedRun(
         run=run.run,
         status=Status(run.status),
         why=run.why,

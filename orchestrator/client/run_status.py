@@ -4,7 +4,10 @@ from enum import StrEnum
 
 
 class Status(StrEnum):
-    """The state of a submitted run."""
+    """The status of a submitted run. Each member equals its name as a lowercase string.
+
+    The members are WAITING, PAUSED, RUNNING, STOPPING (asked to stop, but not yet ended), DONE, FAILED and CANCELLED.
+    """
 
     WAITING = "waiting"
     PAUSED = "paused"

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 if TYPE_CHECKING:
     Json: TypeAlias = "bool | int | float | str | Sequence[Json] | Mapping[str, Json] | None"
+    """A value that can be stored as JSON."""
 else:
     Json = Any  # msgspec reads these annotations and does not support recursive aliases
 
@@ -280,7 +281,13 @@ class Model(NamedTuple):
 
 
 class RoundTrip(NamedTuple):
-    """The time from dispatching work to receiving its result. If not `finished`, the duration is a lower bound."""
+    """The time from sending a work item to a worker until its result arrived.
+
+    Attributes:
+        ended_s: Time of the result or the interruption, on the pool's clock.
+        duration_s: Seconds that it took.
+        finished: False if the work did not finish. `duration_s` is then a lower bound.
+    """
 
     ended_s: float
     duration_s: float
@@ -315,7 +322,7 @@ class Evidence(NamedTuple):
         signals: Statistics of the last step, where available: `loss` (mean over the k results), `k`, `sum_norm2`
             (Σ‖gᵢ‖²), `norm2` (‖ḡ‖²), `change_norm2` (‖ḡ - previous ḡ‖²), `step_dot_gradient` (ḡ·Δ, with Δ the previous
             step), `step_norm2` (‖Δ‖²), `learning_rate`, `momentum` and `learning_rate_exponent` (p in η ∝ k^p). If the
-            exchange overlaps with backward, also `remaining_ratio` and `exchange_s` (see `round_time_estimates.Tail`).
+            exchange overlaps with backward, also `remaining_ratio` and `exchange_s`.
         memory: The previous `Decision.memory`; None at the first call.
         seed: The run's seed.
         tails_s: For the last 9 rounds, the time from the quorum until the next round opened (exchange and optimizer

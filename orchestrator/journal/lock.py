@@ -25,7 +25,12 @@ class Lease(Protocol):
 
 
 class LockHolder(NamedTuple):
-    """The last process that held a lock; it may have exited. `pid` is 0 if unknown."""
+    """The last process that locked a run's journal. It may have exited.
+
+    Attributes:
+        pid: Its process ID, or 0 if unknown.
+        host: Its host name.
+    """
 
     pid: int
     host: str

@@ -24,12 +24,12 @@ from ripieno.trainers.merging import (
     MergeError,
     Recipe,
     Source,
-    differences,
     find_factors,
+    find_incompatibilities,
     find_lora_products,
-    incompatible,
+    find_mismatches,
+    find_unusable_values,
     recipe_of,
-    unusable,
 )
 from ripieno.trainers.merging.errors import (
     DiskTooSmall,
@@ -318,7 +318,7 @@ def _check_models(spec: Spec, models: MergeInputs, task: Task | None) -> Iterato
     yield from _check_patterns(merge, opened[0].headers)
     weights_are_merged = _merges_weights(merge)
     if weights_are_merged:
-        differing = differences(opened)
+        differing = find_mismatches(opened)
         others = {str(getattr(error, "source", "")) for error in differing}
         mismatches = [*_check_arguments(merge, models, others), *_to_validation_errors(models, opened, differing)]
         yield from mismatches
@@ -349,16 +349,16 @@ def _check_disk_space(spec: Spec, first: Source) -> Iterator[Violation]:
 
 
 def _check_compatible(opened: Sequence[Source], allow_unrelated: bool) -> Sequence[MergeError]:
-    """Run `incompatible`. NaN and Inf are detected later, during the merge."""
-    return incompatible(opened, allow_unrelated=allow_unrelated)
+    """Run `find_incompatibilities`. NaN and Inf are detected later, during the merge."""
+    return find_incompatibilities(opened, allow_unrelated=allow_unrelated)
 
 
 def _check_usable(opened: Sequence[Source], allow_unrelated: bool) -> Sequence[MergeError]:
-    """Run `unusable`, skipping unchanged files that passed before."""
+    """Run `find_unusable_values`, skipping unchanged files that passed before."""
     files = tuple((source.name, *map(_identify_file, source.files)) for source in opened)
     if (files, allow_unrelated) in _validated:
         return ()
-    errors = unusable(opened, allow_unrelated=allow_unrelated)
+    errors = find_unusable_values(opened, allow_unrelated=allow_unrelated)
     if not errors:
         _validated.add((files, allow_unrelated))
     return errors

@@ -40,11 +40,13 @@ class WorkerStatus:
     """Status of one worker.
 
     Attributes:
+        worker: The worker's name.
         busy_s: Time spent on the current work item, or None if idle.
         gone_s: Time since the worker was lost, or None if connected.
         late: Results that arrived after their round closed.
         answered: All results.
-        p50_s: Median of the last `TRIPS_KEPT` round trips, or None before the first. Likewise `p90_s` and `p99_s`.
+        p50_s: Median time from dispatch to result of its recent work items, or None before the first. Likewise
+            `p90_s` and `p99_s`.
         host: Host name, or "".
     """
 
@@ -66,17 +68,27 @@ class Frame:
     Attributes:
         elapsed_s: The run's clock, which the summary reports too. It stops once the run is `is_saving`.
         done: Progress toward `total`, in `unit`.
+        total: Planned amount of work.
+        unit: Unit of `done` and `total`, such as "epochs".
         left_s: Estimated time remaining, or None if unknown.
         then: Description of the phase after `total` is reached, or "" before that.
+        rounds: Completed rounds.
         loss: Moving average of the training loss.
-        evaluations: Latest evaluation metrics and `Goal.extra_metrics` metrics. Without rounds, also `RUNNING`.
+        evaluations: The latest evaluation metrics, and metrics of the verb such as `confidence`.
+        eligible: Workers that may be asked in the open round.
+        present: Eligible workers that are connected.
         arrived: Results received in the open round.
         wait_for: Quorum size. None before the first decision, and in a run without rounds.
+        why: The quorum's explanation of `wait_for`.
         waiting: Reason why the run is stalled, or "".
+        samples_per_s: Recent throughput.
+        rounds_per_s: Recent rate of rounds.
         unused: Fraction of worker results that were late or failed.
+        failures: Failed work items by cause.
+        busy: Workers that are computing.
         ready: Workers that have loaded the task.
-        doubled_speed: The strategy's estimate of the speedup with twice the workers, or 0.
-        lines: Status of each worker. Empty if there are more than `MAX_WORKERS_SHOWN`.
+        doubled_speed: Estimated speedup with twice the workers, or 0.
+        lines: Status of each worker. Empty if there are more than 12.
         hosts: Number of workers on each known host.
         ended: True if the run has failed or requests no more work, as after early stopping.
     """

@@ -38,7 +38,7 @@ from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
-from ripieno.orchestrator.summary.run_outcome_types import Replayed
+from ripieno.orchestrator.summary.run_outcome_types import ReplayResult
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
@@ -56,7 +56,7 @@ from ripieno.trainers.errors import TrainersError
 from ripieno.trainers.merging import merge_to_folder
 
 
-def replay(folder: Path) -> Replayed:
+def replay(folder: Path) -> ReplayResult:
     """Replay the decisions, then repeat the work that led to the final weights on the run's type of device.
 
     Weights are bit-identical on machines with equal `trainers.machine`; elsewhere they may differ by rounding. Without
@@ -102,7 +102,7 @@ def replay(folder: Path) -> Replayed:
             skip_reason = str(error) if isinstance(error, RipienoError) else describe_user_error(error)
         files_changed = find_changed_sources(spec.task, started.sources)
     ended = comparison.ended
-    return Replayed(
+    return ReplayResult(
         run=files.run,
         wakes=comparison.batches,
         decisions=comparison.decisions,
@@ -128,7 +128,7 @@ def _compare_predictions(strategy: Prediction, lineage: Lineage, values: Values,
     return ()
 
 
-def _replay_file_merge(files: RunFolder, spec: Spec, journal: JournalReader) -> Replayed:
+def _replay_file_merge(files: RunFolder, spec: Spec, journal: JournalReader) -> ReplayResult:
     """Repeat a merge of files into a temporary folder and compare the digests."""
     last, weights_sha256, skip_reason = journal.last(), "", ""
     ended = last if isinstance(last, Ended) else None
@@ -138,10 +138,10 @@ def _replay_file_merge(files: RunFolder, spec: Spec, journal: JournalReader) -> 
     except TrainersError as error:  # the sources may no longer exist
         skip_reason = str(error)
     journaled = ended.weights_sha256 if ended else ""
-    return Replayed(files.run, 0, 0, (), weights_sha256, journaled, ended=ended is not None, unmade=skip_reason)
+    return ReplayResult(files.run, 0, 0, (), weights_sha256, journaled, ended=ended is not None, unmade=skip_reason)
 
 
-def replay_all(folder: Path) -> Replayed:
+def replay_all(folder: Path) -> ReplayResult:
     """Replay a run, or every stage of a chain; a chain reports the weights of its model. Raises as `replay`."""
     stages = list_stage_folders(folder) or [folder]
     parts = [replay(part) for part in stages]
@@ -150,7 +150,7 @@ def replay_all(folder: Path) -> Replayed:
     last = parts[stages.index(find_model_folder(stages)) if parts[-1].same else -1]
     rest = [part for part in parts if part is not last]
     other = [f"{part.run}: the weights differ" for part in rest if not part.same and not part.differing]
-    return Replayed(
+    return ReplayResult(
         run=folder.name,
         wakes=sum(part.wakes for part in parts),
         decisions=sum(part.decisions for part in parts),

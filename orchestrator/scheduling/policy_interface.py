@@ -27,7 +27,7 @@ class Job(Struct, frozen=True, gc=False):
         held: GPUs that the job has now.
         changed_s: Time at which it last gained or lost GPUs; None if it never had any.
         served_gpu_s: GPU-seconds received so far.
-        long_s: Time at which `served_gpu_s` passed LONG_GPU_S; None if it has not.
+        long_s: Time at which `served_gpu_s` passed 16 GPU-hours; None if it has not.
         priority: Higher goes first.
         keeps: If set, a running job is never preempted below its smallest size.
     """
@@ -47,6 +47,7 @@ class Job(Struct, frozen=True, gc=False):
 
     @property
     def rigid(self) -> bool:
+        """True if the job can run at only one size."""
         return len(self.sizes) == 1
 
     @property
@@ -76,6 +77,7 @@ class State(Struct, frozen=True):
 
     @property
     def gpus(self) -> int:
+        """Total number of GPUs."""
         return self.nodes * self.gpus_per_node
 
 
@@ -90,6 +92,7 @@ class Policy(Protocol):
 
         Args:
             state: The cluster and its jobs.
+
         Returns:
             GPUs by job id. Omitted jobs get none.
         """

@@ -22,6 +22,7 @@ STEP = "step"
 MAX_NAME_CHARS = 200
 
 Metrics: TypeAlias = Mapping[str, SupportsFloat] | SupportsFloat
+"""A trial's metrics by name, or just the value of `search.metric`."""
 
 
 class TrialStopped(BaseException):

@@ -30,6 +30,11 @@ class FullBudgetSearcher:
         self.state = State()
 
     def next(self) -> Segment | None:
+        """Start the next trial.
+
+        Returns:
+            A segment that trains it for all epochs, or None if all trials have started.
+        """
         state = self.state
         history = self._list_history() if self._model_based else ()
         if (trial := self._proposals.next(state.configs, history)) is None:
@@ -39,24 +44,42 @@ class FullBudgetSearcher:
         return Segment(trial, state.configs[trial], self._scope.epochs)
 
     def told(self, trial: int, score: float, *others: float) -> None:
-        """Record a score. Only searchers of this class receive `others`, the scores of additional objectives."""
+        """Record a running trial's score: the "tell" step of ask-and-tell.
+
+        Args:
+            trial: Trial number.
+            score: Higher is better. `-sys.float_info.max` means that the trial diverged.
+            *others: The scores of `search.objectives`. Only searchers that train every trial in full receive them.
+        """
         self.state.scores[trial] = score
         if others:
             self.state.others[trial] = others
         self.state.running -= 1
 
     def failed(self, trial: int) -> None:
+        """Record that a running trial failed. It gets the score `-sys.float_info.max`.
+
+        Args:
+            trial: Trial number.
+        """
         self.told(trial, WORST)
 
     @property
     def epochs(self) -> float:
+        """Total epochs over all trials."""
         return self._proposals.trials * self._scope.epochs
 
     @property
     def finished(self) -> bool:
+        """True once all trials have ended."""
         return not self.state.running and len(self.state.configs) == self._proposals.trials
 
     def needed(self) -> Iterable[Checkpoint]:
+        """List the checkpoints to keep.
+
+        Returns:
+            Nothing, because every trial starts from scratch.
+        """
         return ()
 
     def _list_history(self) -> list[TrialRecord]:

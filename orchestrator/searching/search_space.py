@@ -39,7 +39,14 @@ class Float:
     log: bool = False
 
     def at(self, place: float) -> float:
-        """Return the value at position `place` in [0, 1], where 0 is `low` and 1 is `high`."""
+        """Map a position in [0, 1] to a value, so that 0 gives `low` and 1 gives `high`.
+
+        Args:
+            place: The position, from 0 to 1.
+
+        Returns:
+            The value.
+        """
         if place <= 0 or place >= 1:
             return self.low if place <= 0 else self.high
         if self.log:
@@ -49,7 +56,14 @@ class Float:
         return min(max(value, self.low), self.high)
 
     def place(self, value: Any) -> float:
-        """Return the position of `value` in [0, 1]; the inverse of `at`, up to rounding."""
+        """Map a value to its position; the inverse of `at`, up to rounding.
+
+        Args:
+            value: A number in the range.
+
+        Returns:
+            The position, from 0 to 1.
+        """
         scale = log if self.log else float
         return _locate(scale(value), scale(self.low), scale(self.high))
 
@@ -72,7 +86,14 @@ class Int:
     log: bool = False
 
     def at(self, place: float) -> int:
-        """Return the value at position `place` in [0, 1]. Values get equal intervals (in log space if `log`)."""
+        """Map a position in [0, 1] to a value. All values get equal intervals, on a log scale if `log` is set.
+
+        Args:
+            place: The position, from 0 to 1.
+
+        Returns:
+            The value.
+        """
         if self.log:
             ends = log(self.low - 0.5), log(self.high + 0.5)
             value = round(exp(ends[0] + place * (ends[1] - ends[0])))
@@ -81,7 +102,14 @@ class Int:
         return min(max(value, self.low), self.high)
 
     def place(self, value: Any) -> float:
-        """Return the middle of the interval of [0, 1] that maps to `value`."""
+        """Map a value to its position.
+
+        Args:
+            value: An integer in the range.
+
+        Returns:
+            The middle of the interval of [0, 1] that `at` maps to the value.
+        """
         if self.log:
             return _locate(log(value), log(self.low - 0.5), log(self.high + 0.5))
         return float((value - self.low + 0.5) / (self.high - self.low + 1))
@@ -103,7 +131,14 @@ class Option:
     then: tuple[Parameter, ...] = ()
 
     def is_(self, value: object) -> bool:
-        """Return True if `value` equals this option's value and has the same type (True is not 1)."""
+        """Compare a value with this option's.
+
+        Args:
+            value: Any value.
+
+        Returns:
+            True if the values are equal and have the same type, so `True` does not match `1`.
+        """
         return type(self.value) is type(value) and self.value == value
 
 
@@ -123,17 +158,31 @@ class Choice:
 
         Args:
             values: One or more distinct JSON values.
+
         Returns:
             The choice.
         """
         return cls(tuple(Option(value) for value in values))
 
     def at(self, place: float) -> Json:
-        """Return the value at position `place` in [0, 1]. Options get equal intervals."""
+        """Map a position in [0, 1] to an option. All options get equal intervals.
+
+        Args:
+            place: The position, from 0 to 1.
+
+        Returns:
+            The option's value.
+        """
         return self.options[min(floor(place * len(self.options)), len(self.options) - 1)].value
 
     def place(self, value: object) -> float:
-        """Return the middle of the interval of [0, 1] that maps to `value`.
+        """Map a value to its position.
+
+        Args:
+            value: An option's value.
+
+        Returns:
+            The middle of the interval of [0, 1] that `at` maps to the value.
 
         Raises:
             ValueError: `value` is not an option.
@@ -141,7 +190,13 @@ class Choice:
         return (self.index(value) + 0.5) / len(self.options)
 
     def index(self, value: object) -> int:
-        """Return the index of the option with this value.
+        """Find the option that has a value.
+
+        Args:
+            value: An option's value.
+
+        Returns:
+            Its index in `options`.
 
         Raises:
             ValueError: `value` is not an option.
@@ -156,11 +211,17 @@ class Choice:
 
 
 Domain: TypeAlias = Float | Int | Choice
+"""The values that a parameter can take."""
 
 
 @dataclass(frozen=True, slots=True)
 class Parameter:
-    """A named range or choice."""
+    """A hyperparameter of a search space.
+
+    Attributes:
+        name: Its name, such as "optimizer.lr".
+        domain: Its range or choices.
+    """
 
     name: str
     domain: Domain
@@ -168,12 +229,12 @@ class Parameter:
 
 @dataclass(frozen=True, slots=True)
 class Space:
-    """A search space; `read_space` builds one from a declaration.
+    """A search space, as `search.space` declares it. `config in space` tests whether a configuration is valid.
 
     Attributes:
         parameters: In declaration order. A name may repeat under different options of one choice.
         constraints: Expressions that a configuration must satisfy. Samples may violate them.
-        legacy_constraints: Evaluate them as behavior version 1 did; see `satisfies`.
+        legacy_constraints: Evaluate the constraints as earlier releases did, for a run that one of them started.
     """
 
     parameters: tuple[Parameter, ...]
@@ -181,17 +242,39 @@ class Space:
     legacy_constraints: bool = False
 
     def sample(self, random: Random) -> Config:
-        """Sample each parameter independently and uniformly."""
+        """Sample each parameter independently and uniformly.
+
+        Args:
+            random: The random generator to use.
+
+        Returns:
+            A configuration. It may violate the constraints.
+        """
         return self.complete({}, random)
 
     def complete(self, config: Config, random: Random) -> Config:
-        """Keep the active, in-range values of `config` and sample the other active parameters."""
+        """Keep the active, in-range values of `config` and sample the other active parameters.
+
+        Args:
+            config: Values for some parameters.
+            random: The random generator to use.
+
+        Returns:
+            A configuration. It may violate the constraints.
+        """
         filled: dict[str, Json] = {}
         _fill(self.parameters, config, random, filled)
         return filled
 
     def allows(self, config: Config) -> bool:
-        """Return True if the configuration satisfies all constraints."""
+        """Check a configuration against the constraints.
+
+        Args:
+            config: The configuration.
+
+        Returns:
+            True if it satisfies all of them.
+        """
         return all(satisfies(text, config, legacy=self.legacy_constraints) for text in self.constraints)
 
     @property
@@ -200,7 +283,14 @@ class Space:
         return _count_configs(self.parameters)
 
     def active(self, config: Config) -> Iterator[Parameter]:
-        """Yield the parameters that are active in a configuration."""
+        """List the parameters that apply to a configuration.
+
+        Args:
+            config: The configuration.
+
+        Returns:
+            The unconditional parameters, and the conditional ones of the options that it chose.
+        """
         yield from _iterate_active(self.parameters, config)
 
     def __contains__(self, config: object) -> bool:

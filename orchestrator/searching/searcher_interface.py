@@ -84,6 +84,7 @@ class Scope:
         Args:
             trial: Trial number, from 0.
             attempt: Increase it to get another sample for the same trial.
+
         Returns:
             The configuration. It may violate the space's constraints.
         """
@@ -109,11 +110,12 @@ class Searcher(Protocol):
         """
 
     def told(self, trial: int, score: float) -> None:
-        """Record a running trial's score at the end of its segment.
+        """Record a running trial's score at the end of its segment: the "tell" step of ask-and-tell.
 
         Args:
             trial: Trial number.
-            score: Higher is better. WORST means that the trial diverged; it then has no checkpoint to start from.
+            score: Higher is better. `-sys.float_info.max` means that the trial diverged; it then has no
+                checkpoint to start from.
         """
 
     def failed(self, trial: int) -> None:

@@ -21,9 +21,12 @@ class Row:
         extrapolated: True if the simulation stopped early, and `finish_s`, `rounds` and `cost` are extrapolated.
         target_s: Seconds until the training loss reached the target; None if it never did.
         loss: Final training loss.
+        rounds: Number of rounds.
         mean_k: Mean number of results waited for per round.
         goodput: Fraction of finished gradients that were used.
         busy: Fraction of worker time spent on used gradients.
+        samples_per_s: Throughput in virtual time.
+        worker_seconds: Virtual seconds summed over all workers.
         cost: Price of `worker_seconds`; 0 without a price.
         metrics: Test metrics, with real gradients only.
         failed: Reason for failure, or "".
@@ -49,7 +52,7 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True)
-class Simulated:
+class SimulationResult:
     """The result of a simulation.
 
     Attributes:
@@ -71,8 +74,21 @@ class Simulated:
         return next(statics, "")
 
     def row(self, quorum: str) -> Row:
-        """Return the row for a quorum name. Raises KeyError if there is none."""
+        """Look up one quorum's result.
+
+        Args:
+            quorum: Its name, as in `Row.quorum`.
+
+        Returns:
+            The row.
+
+        Raises:
+            KeyError: This quorum was not simulated.
+        """
         return {row.quorum: row for row in self.rows}[quorum]
+
+
+Simulated = SimulationResult  # the earlier name
 
 
 def summarize_virtual_run(

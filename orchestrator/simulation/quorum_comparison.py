@@ -10,7 +10,11 @@ from ripieno.orchestrator.quorum import get_needs
 from ripieno.orchestrator.running.engine_event_loop import freeze_gc
 from ripieno.orchestrator.simulation.cluster_assumptions import Assumptions, CannotSimulate, parse_slow
 from ripieno.orchestrator.simulation.latency_and_failure_scenario import Scenario, build_scenario
-from ripieno.orchestrator.simulation.per_quorum_results import Simulated, sort_by_target_time, summarize_virtual_run
+from ripieno.orchestrator.simulation.per_quorum_results import (
+    SimulationResult,
+    sort_by_target_time,
+    summarize_virtual_run,
+)
 from ripieno.orchestrator.simulation.simulated_training_run import VirtualRun, run_virtually
 from ripieno.orchestrator.spec import Quorum, Spec, Train
 from ripieno.orchestrator.spec.quorum_options import POLICIES
@@ -33,7 +37,7 @@ def simulate_quorums(
     *,
     workers: int | None = None,
     on_progress: ProgressCallback = lambda label, share: None,
-) -> Simulated:
+) -> SimulationResult:
     """Simulate a validated `train` spec once per quorum. Bit-reproducible unless timings are measured here.
 
     Args:
@@ -71,7 +75,7 @@ def simulate_quorums(
         )
         for name, run in simulated.items()
     ]
-    return Simulated(workers, target, sort_by_target_time(rows), scenario.descriptions)
+    return SimulationResult(workers, target, sort_by_target_time(rows), scenario.descriptions)
 
 
 def _require_supported(spec: Spec, assumptions: Assumptions, workers: int) -> None:

@@ -9,7 +9,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from ripieno.orchestrator.simulation.per_quorum_results import Row, Simulated
+from ripieno.orchestrator.simulation.per_quorum_results import Row, SimulationResult
 from ripieno.orchestrator.text_formatting import format_duration, format_metric
 
 BARS = "▁▂▃▄▅▆▇█"
@@ -17,7 +17,7 @@ SPARKLINE_WIDTH = 10  # characters in the sparkline of k
 COLUMNS = 124  # maximum table width
 
 
-def build_quorum_table(result: Simulated) -> RenderableType:
+def build_quorum_table(result: SimulationResult) -> RenderableType:
     """Build a table with one row per quorum, followed by the measurements and assumptions."""
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     table.add_column("quorum", no_wrap=True)
@@ -36,7 +36,7 @@ def build_quorum_table(result: Simulated) -> RenderableType:
     return Group(table, "", *_format_notes(result), assumed)
 
 
-def _format_name(row: Row, result: Simulated) -> Text:
+def _format_name(row: Row, result: SimulationResult) -> Text:
     name = Text(row.quorum, style="bold" if row.chosen else "")
     if row.chosen:
         name.append(" (spec)", style="cyan")
@@ -83,7 +83,7 @@ def draw_k_sparkline(row: Row, workers: int) -> str:
     return line
 
 
-def _format_notes(result: Simulated) -> list[RenderableType]:
+def _format_notes(result: SimulationResult) -> list[RenderableType]:
     notes: list[RenderableType] = [
         Text(f"{row.quorum}: {row.failed}", style="red") for row in result.rows if row.failed
     ]

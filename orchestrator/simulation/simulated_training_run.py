@@ -21,7 +21,14 @@ from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
 
 
 class Point(NamedTuple):
-    """The time, k, epoch and training loss at the end of a round."""
+    """A simulated run at the end of a round.
+
+    Attributes:
+        now_s: Virtual time.
+        k: Number of results that the round waited for.
+        epoch: Epochs done.
+        loss: Training loss.
+    """
 
     now_s: float
     k: int

@@ -236,7 +236,13 @@ class Spec(OneVerb):
     _first_resources: Resources | None = None  # set if a resume changed `resources`
 
     def resume_with(self, resources: Resources) -> Spec:
-        """Return the spec of this run with other resources; see `as_started`."""
+        """Copy the spec for a resume with other resources; see `as_started`.
+
+        Args:
+            resources: The new `resources` section.
+        Returns:
+            The copy.
+        """
         changed = self.model_copy(update={"resources": resources})
         if resources != self.resources:
             changed._first_resources = self._first_resources or self.resources
@@ -314,11 +320,13 @@ class Spec(OneVerb):
         return self.serve if self.section.has_real_sites else None
 
     def tracking_uri(self, state: Path) -> str:
-        """Return `tracking.uri`, or by default a SQLite file next to the state folder.
+        """Resolve the MLflow tracking URI.
 
         Args:
             state: The resolved state folder. `self.state` may be relative, and a run may be resumed from another
                 directory.
+        Returns:
+            `tracking.uri`, or by default a SQLite file next to the state folder.
         """
         return self.tracking.uri or f"sqlite:///{state.resolve().parent / 'mlflow.db'}"
 

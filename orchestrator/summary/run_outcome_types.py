@@ -42,6 +42,7 @@ class WorkerStats:
     """Statistics of one worker.
 
     Attributes:
+        worker: The worker's name.
         answered: Results for quorums, including failed ones.
         late: Results that arrived after the quorum was met, plus those still overdue when the run ended.
         failed: Work items that failed.
@@ -72,7 +73,11 @@ class Faults:
         failures: Failed attempts by cause, such as "lost worker" or "non-finite". Late results do not count.
         retried: Attempts that were retried.
         repeats: Results dropped because they were duplicates or no longer awaited.
-        left: See `Failovers`, also for the remaining attributes.
+        left: Workers that were lost.
+        replaced: Workers that joined in place of a lost one.
+        worker_s: For each lost worker, the time until it or its replacement delivered a result in time.
+        aggregator_s: For each loss of the aggregator, the time until the next round closed.
+        engine_s: For each killed engine, the time until the first round closed after resuming.
     """
 
     failures: Mapping[str, int] = field(default_factory=dict)
@@ -91,6 +96,7 @@ class Faults:
 
     @property
     def any(self) -> bool:
+        """True if anything failed."""
         return bool(self.failures or self.repeats or self.left or self.engine_s)
 
 
@@ -158,7 +164,7 @@ class Outcome:
 
 
 @dataclass(frozen=True, slots=True)
-class Replayed:
+class ReplayResult:
     """The result of replaying a run from its journal.
 
     Attributes:
@@ -189,6 +195,9 @@ class Replayed:
     def same(self) -> bool:
         """True if all decisions match and, where the run guarantees it, the final weights too."""
         return not self.differing and (not self.exact or self.journalled_sha256 in ("", self.weights_sha256))
+
+
+Replayed = ReplayResult  # the earlier name
 
 
 @dataclass(frozen=True, slots=True)

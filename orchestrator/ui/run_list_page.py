@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from ripieno.orchestrator.client.response_types import Cluster, Holder, Submitted
+from ripieno.orchestrator.client.response_types import Cluster, Holder, SubmittedRun
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.progress import Frame
 from ripieno.orchestrator.progress.text_and_json_output import STARTING
@@ -85,7 +85,7 @@ def get_task_name(spec: Mapping[str, Any]) -> str:
     return format_task(spec).rpartition(":")[2]
 
 
-def _build_submitted_row(run: Submitted, frame: Frame | None, now_s: float) -> RunningRow:
+def _build_submitted_row(run: SubmittedRun, frame: Frame | None, now_s: float) -> RunningRow:
     started = run.done or run.workers
     progress = format_progress(run.done, run.total, run.unit) if started else STARTING
     done = min(1.0, run.done / run.total) if run.total else None
@@ -113,7 +113,7 @@ def _format_headline(frame: Frame | None) -> str:
     return format_headline(frame.evaluations or ({} if frame.loss is None else {"loss": frame.loss}))
 
 
-def _build_waiting_row(run: Submitted, now_s: float) -> WaitingRow:
+def _build_waiting_row(run: SubmittedRun, now_s: float) -> WaitingRow:
     task, why = run.task.rpartition(":")[2], run.why or ("" if run.status is Status.PAUSED else "just submitted")
     return WaitingRow(run.run, run.status, task, run.user, run.priority, _format_age(run.since_s, now_s), why)
 
@@ -128,7 +128,7 @@ def _build_finished_rows(runs: Sequence[Run]) -> Iterator[FinishedRow]:
             )
 
 
-def _build_remote_finished_row(run: Submitted) -> FinishedRow:
+def _build_remote_finished_row(run: SubmittedRun) -> FinishedRow:
     duration = format_duration(run.outcome.elapsed_s) if run.outcome else ""
     result = run.why or (format_headline(run.outcome.metrics) if run.outcome else "")
     return FinishedRow(

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ripieno.orchestrator.client.response_types import Submitted
+from ripieno.orchestrator.client.response_types import SubmittedRun
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.progress import Frame, WorkerStatus
 from ripieno.orchestrator.progress.text_and_json_output import SAVING as LEAVING
@@ -77,7 +77,7 @@ def list_best_trials(table: pa.Table) -> Sequence[BestTrial]:
     ]
 
 
-def build_heading(name: str, run: Run | None, queued: Submitted | None, stages: Sequence[str]) -> Mapping[str, Any]:
+def build_heading(name: str, run: Run | None, queued: SubmittedRun | None, stages: Sequence[str]) -> Mapping[str, Any]:
     """Build the page heading. Until a run ends, the controller's status overrides that in its files.
 
     `stages` holds the names of a chain's started stages.
@@ -95,7 +95,7 @@ def build_heading(name: str, run: Run | None, queued: Submitted | None, stages: 
     return {"name": name, "status": status, "what": summary, "notices": notices, "stages": stages, "mlflow": mlflow}
 
 
-def list_actions(run: Submitted | None) -> Iterator[RunAction]:
+def list_actions(run: SubmittedRun | None) -> Iterator[RunAction]:
     """Yield the actions that apply to the run now. Only submitted runs have any."""
     if run is None or run.status is Status.DONE:
         return

@@ -16,7 +16,7 @@ from ripieno.trainers import fingerprint
 from ripieno.trainers.merging import METHODS, MergeMethod
 from ripieno.trainers.merging.errors import MethodNeeds, MethodUnknown, OptionInvalid
 from ripieno.trainers.merging.method_interface import Options
-from ripieno.trainers.merging.methods import method_of
+from ripieno.trainers.merging.methods import get_method
 from ripieno.trainers.merging.single_tensor_merge import TensorOrigin, merge_tensor
 
 ORDERED = {"slerp", "nuslerp", "lawa", "ema"}
@@ -204,4 +204,4 @@ def test_the_method_cites_its_paper(method: MergeMethod) -> None:
 
 def test_a_misspelled_method_suggests_the_nearest_name() -> None:
     with pytest.raises(MethodUnknown, match="'tise' is not a merge method; did you mean 'ties'"):
-        method_of("tise")
+        get_method("tise")

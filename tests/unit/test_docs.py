@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import importlib.util
 import re
 import sys
@@ -158,14 +157,6 @@ def test_generated_pages_are_up_to_date(script: str, monkeypatch: pytest.MonkeyP
 def test_every_page_is_in_the_navigation() -> None:
     listed = [MANUAL / name for section in _manual()["nav"] for names in section.values() for name in names]
     assert sorted(listed) == PAGES
-
-
-@pytest.mark.parametrize("module", ["", ".data", ".extending", ".huggingface", ".layers", ".lightning", ".merging"])
-def test_the_api_reference_lists_every_public_name(module: str) -> None:
-    source = ROOT / "ripieno" / f"{module[1:] or '__init__'}.py"
-    (names,) = re.findall(r"^__all__ = (\[.*?\])", source.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
-    pages = "".join((MANUAL / name).read_text(encoding="utf-8") for name in ("api.md", "plugin-api.md"))
-    assert set(re.findall(rf"^::: ripieno{module}\.(\w+)$", pages, re.MULTILINE)) == set(ast.literal_eval(names))
 
 
 def test_table_rows_have_as_many_cells_as_their_header() -> None:

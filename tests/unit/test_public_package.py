@@ -31,10 +31,19 @@ def test_every_public_name_exists(name: str) -> None:
     assert getattr(ripieno, name).__name__ == name
 
 
-@pytest.mark.parametrize("module", ["data", "extending", "layers", "merging"])
+@pytest.mark.parametrize("module", ["data", "errors", "extending", "layers", "merging", "results", "typing"])
 def test_every_public_name_of_the_submodules_exists(module: str) -> None:
     found = import_module(f"ripieno.{module}")
     assert [name for name in found.__all__ if not hasattr(found, name)] == []
+    assert not hasattr(found, "unknown")
+
+
+def test_errors_and_results_of_runs_are_imported_without_torch() -> None:
+    program = (
+        "import ripieno, sys; ripieno.errors.SpecInvalid, ripieno.errors.RunFailed, ripieno.results.Outcome; "
+        "ripieno.extending, ripieno.merging, ripieno.typing; assert not {'torch', 'ray'} & sys.modules.keys()"
+    )
+    subprocess.run([sys.executable, "-P", "-c", program], check=True)
 
 
 @pytest.mark.parametrize("own", ["trainers/__init__.py", "trainers/base.py"])

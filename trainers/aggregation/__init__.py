@@ -12,7 +12,16 @@ from typing import Any
 import msgspec
 
 from ripieno.plugins import Registry
-from ripieno.trainers.aggregation.aggregation_rule_interface import ClientRound, Cohort, Combined, Rule, Served, Update
+from ripieno.trainers.aggregation.aggregation_rule_interface import (
+    AggregationResult,
+    ClientRound,
+    Cohort,
+    Combined,
+    ProxyData,
+    Rule,
+    Served,
+    Update,
+)
 from ripieno.trainers.aggregation.byzantine_robust import GeometricMedian, Krum, Median, TrimmedMean
 from ripieno.trainers.aggregation.fedavg import FedAvg
 from ripieno.trainers.aggregation.fedawa import FedAwa
@@ -24,7 +33,18 @@ from ripieno.trainers.aggregation.scaffold import Scaffold
 from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
 from ripieno.trainers.errors import RuleUnknown
 
-__all__ = ["RULES", "ClientRound", "Cohort", "Combined", "Rule", "Served", "Update", "make_rule"]
+__all__ = [
+    "RULES",
+    "AggregationResult",
+    "ClientRound",
+    "Cohort",
+    "Combined",
+    "ProxyData",
+    "Rule",
+    "Served",
+    "Update",
+    "make_rule",
+]
 
 RULES: Mapping[str, type[Rule]] = Registry(
     "rules",

@@ -30,6 +30,7 @@ ProxyBatch: TypeAlias = Annotated[int, Meta(ge=1, le=1_000_000_000, description=
 
 
 Control: TypeAlias = Literal["", "scaffold", "feddyn", "custom"]
+"""What a rule does on the clients; see `Rule`."""
 
 
 class Update(NamedTuple):
@@ -75,7 +76,7 @@ class Cohort:
     state: Tensors = field(default_factory=dict)
 
 
-class Combined(NamedTuple):
+class AggregationResult(NamedTuple):
     """The result of one aggregation.
 
     Attributes:
@@ -87,6 +88,9 @@ class Combined(NamedTuple):
     weights: Tensors
     state: Tensors
     metrics: Mapping[str, float]
+
+
+Combined = AggregationResult  # the earlier name
 
 
 class ClientRound(NamedTuple):
@@ -103,13 +107,58 @@ class ClientRound(NamedTuple):
     state: Tensor
 
 
-class Served(Protocol):
-    """The server's proxy dataset, for rules that learn; see `trainers.training.federated_proxy_dataset.Proxy`."""
+class ProxyData(Protocol):
+    """The server's labeled samples (`federate.proxy`), on which a rule can evaluate and train models.
 
-    def loss_and_gradient(self, weights: Tensors, batch: Any) -> tuple[float, Tensor]: ...
-    def judge(self, weights: Tensors) -> ProxyScore: ...
-    def batches(self, batch_size: int, epochs: int) -> Iterator[Any]: ...
-    def trained(self, weights: Tensors, batch_size: int, plan: TrainingPlan) -> Tensors: ...
+    All `weights` have the format of `Cohort.weights`.
+    """
+
+    def loss_and_gradient(self, weights: Tensors, batch: Any) -> tuple[float, Tensor]:
+        """Compute the loss and its gradient on one batch, in evaluation mode.
+
+        Args:
+            weights: The model's weights.
+            batch: A batch from `batches`.
+
+        Returns:
+            The loss, and the gradient of the trainable parameters, flattened to [P].
+        """
+
+    def judge(self, weights: Tensors) -> ProxyScore:
+        """Evaluate a model on all samples.
+
+        Args:
+            weights: The model's weights.
+
+        Returns:
+            Its mean loss and accuracy.
+        """
+
+    def batches(self, batch_size: int, epochs: int) -> Iterator[Any]:
+        """Iterate over the samples.
+
+        Args:
+            batch_size: Samples per batch.
+            epochs: Number of passes.
+
+        Returns:
+            The batches of all epochs.
+        """
+
+    def trained(self, weights: Tensors, batch_size: int, plan: TrainingPlan) -> Tensors:
+        """Fine-tune a copy of a model on the samples.
+
+        Args:
+            weights: The model's weights.
+            batch_size: Samples per batch.
+            plan: The number of epochs and the optimizer.
+
+        Returns:
+            The fine-tuned weights.
+        """
+
+
+Served = ProxyData  # the earlier name
 
 
 class Rule(Struct, frozen=True, forbid_unknown_fields=True):
@@ -137,22 +186,34 @@ class Rule(Struct, frozen=True, forbid_unknown_fields=True):
             cls.control = "custom"
 
     def check_cohort_size(self, clients: int) -> str:
-        """Return a warning if the rule does not do its job with so few updates in a round, or else an empty string."""
+        """Check that a round has enough updates for the rule to work as intended.
+
+        Args:
+            clients: Number of updates in a round.
+
+        Returns:
+            A warning for the user, or "".
+        """
         return ""
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         """Compute the next global model. Must be deterministic and must not modify its arguments.
 
         Args:
             cohort: The current model, the client updates and the server state.
             proxy: The server's proxy data, available if `uses_proxy` is set.
+
         Returns:
             The next model, the next server state and metrics.
         """
         raise NotImplementedError
 
     def get_proximal(self) -> float:
-        """Return the weight μ of a proximal term, which adds μ·(local - global weights) to every client gradient."""
+        """Get the weight μ of a proximal term, which adds μ·(local - global weights) to every client gradient.
+
+        Returns:
+            μ, or 0 for no such term.
+        """
         return float(getattr(self, "alpha")) if self.control == "feddyn" else 0.0  # noqa: B009
 
     def correct_gradient(self, client: ClientRound) -> Tensor | None:
@@ -160,6 +221,7 @@ class Rule(Struct, frozen=True, forbid_unknown_fields=True):
 
         Args:
             client: The global weights, and the server's and this client's state.
+
         Returns:
             A tensor [P], or None for no correction.
         """
@@ -172,6 +234,7 @@ class Rule(Struct, frozen=True, forbid_unknown_fields=True):
             client: As for `correct_gradient`.
             trained: The client's parameters [P] after training.
             reach: The distance that its SGD steps would cover along a unit gradient; None for another optimizer.
+
         Returns:
             The state [P]. `combine` gets it as `Update.state["parameters"]`, and the client in its next round.
         """

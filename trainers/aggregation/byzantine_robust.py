@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta
 
-from ripieno.trainers.aggregation.aggregation_rule_interface import Cohort, Combined, Rule, Served
+from ripieno.trainers.aggregation.aggregation_rule_interface import AggregationResult, Cohort, ProxyData, Rule
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -26,7 +26,7 @@ class Median(Rule, frozen=True):
     Source: Yin et al. 2018, arXiv:1803.01498, option I.
     """
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         return _trim_and_average(cohort, (len(cohort.updates) - 1) // 2)
 
 
@@ -57,7 +57,7 @@ class TrimmedMean(Rule, frozen=True):
             f"plain mean. Use at least {ceil(1 / self.part)} clients per round, raise `part`, or use the median rule"
         )
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         return _trim_and_average(cohort, floor(self.part * len(cohort.updates)))
 
 
@@ -100,7 +100,7 @@ class Krum(Rule, frozen=True):
             )
         return ""
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         from ripieno.trainers.aggregation.fedavg import average_cohort
         from ripieno.trainers.aggregation.update_statistics import compute_squared_distances
 
@@ -111,7 +111,7 @@ class Krum(Rule, frozen=True):
         kept = Cohort(cohort.weights, [updates[number] for number in sorted(best)], cohort.population)
         chosen = {f"kept.{update.client}": float(number in best) for number, update in enumerate(updates)}
         middle = partial(_average_middle, min(self.byzantine, (len(updates) - 1) // 2))
-        return Combined({**average_cohort(kept), **_reduce_buffers(cohort, middle)}, {}, chosen)
+        return AggregationResult({**average_cohort(kept), **_reduce_buffers(cohort, middle)}, {}, chosen)
 
 
 class GeometricMedian(Rule, frozen=True):
@@ -126,7 +126,7 @@ class GeometricMedian(Rule, frozen=True):
 
     steps: Annotated[int, Meta(ge=1, le=10_000, description="Weiszfeld iterations")] = 20
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         import torch
 
         from ripieno.trainers.aggregation.model_averaging import average_models
@@ -139,19 +139,21 @@ class GeometricMedian(Rule, frozen=True):
             inverse_distance = samples / compute_distances_to_mean(shares, gram).clamp_min(MIN_DISTANCE)
             shares = inverse_distance / inverse_distance.sum()
         weights = average_models([update.weights for update in updates], shares.tolist())
-        return Combined({**weights, **_reduce_buffers(cohort, partial(_find_weighted_median, samples))}, {}, {})
+        return AggregationResult(
+            {**weights, **_reduce_buffers(cohort, partial(_find_weighted_median, samples))}, {}, {}
+        )
 
 
 MIN_DISTANCE = 1e-6
 """Lower bound on the distances that Weiszfeld's algorithm divides by."""
 
 
-def _trim_and_average(cohort: Cohort, cut: int) -> Combined:
+def _trim_and_average(cohort: Cohort, cut: int) -> AggregationResult:
     """Average each element without its `cut` largest and smallest values. Needs more than 2·cut clients."""
     from ripieno.trainers.aggregation.model_averaging import reduce_elementwise
 
     models = [update.weights for update in cohort.updates]
-    return Combined(reduce_elementwise(models, partial(_average_middle, cut)), {}, {})
+    return AggregationResult(reduce_elementwise(models, partial(_average_middle, cut)), {}, {})
 
 
 def _reduce_buffers(cohort: Cohort, middle: Callable[[Tensor], Tensor]) -> Tensors:

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ripieno.trainers.aggregation.aggregation_rule_interface import NOTHING, Combined, Update
+from ripieno.trainers.aggregation.aggregation_rule_interface import NOTHING, AggregationResult, Update
 from ripieno.trainers.rng_seeding import make_secret_rng
 from ripieno.trainers.tensors.deterministic_sums import CHUNK, squared_distance
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
@@ -53,7 +53,7 @@ class Privacy(msgspec.Struct, frozen=True):
 
 def compute_private_mean(
     weights: Tensors, updates: Sequence[Update], privacy: Privacy, state: Tensors = NOTHING
-) -> Combined:
+) -> AggregationResult:
     """Compute w + (Σᵢ Δᵢ·min(1, C/‖Δᵢ‖) + N(0, (z·C)²)) / expected. Clients count equally; buffers do not change.
 
     The divisor is the expected number of clients, because the actual number could reveal one of them. The result is not
@@ -79,7 +79,7 @@ def compute_private_mean(
         new[part] = before[part].double() + moved / privacy.expected
     clipped = sum(factor < 1 for factor in factors) / len(factors)
     kept = {name: tensor.clone() for name, tensor in weights.items() if name != PARAMETERS}
-    combined = Combined({PARAMETERS: new, **kept}, {}, {"clipped": clipped})
+    combined = AggregationResult({PARAMETERS: new, **kept}, {}, {"clipped": clipped})
     if privacy.quantile is None:
         return combined
     after = {CLIP_NORM: _adapt_clip_norm(bound, factors, privacy, rng)}

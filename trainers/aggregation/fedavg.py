@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-from ripieno.trainers.aggregation.aggregation_rule_interface import Cohort, Combined, Rule, Served
+from ripieno.trainers.aggregation.aggregation_rule_interface import AggregationResult, Cohort, ProxyData, Rule
 
 if TYPE_CHECKING:
     from ripieno.trainers.tensors.safetensors_encoding import Tensors
@@ -21,8 +21,8 @@ class FedAvg(Rule, frozen=True):
 
     of_mean: ClassVar[bool] = True
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
-        return Combined(average_cohort(cohort), {}, {})
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
+        return AggregationResult(average_cohort(cohort), {}, {})
 
 
 def average_cohort(cohort: Cohort) -> Tensors:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from ripieno.trainers.aggregation.aggregation_rule_interface import Cohort, Combined, Rule, Served
+from ripieno.trainers.aggregation.aggregation_rule_interface import AggregationResult, Cohort, ProxyData, Rule
 
 
 class FedAwa(Rule, frozen=True):
@@ -32,13 +32,13 @@ class FedAwa(Rule, frozen=True):
         ),
     ] = 0.01
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         from ripieno.trainers.aggregation.model_averaging import average_models
 
         shares = self._learn_client_weights(cohort)
         weights = average_models([update.weights for update in cohort.updates], shares)
         names = (f"lambda.{update.client}" for update in cohort.updates)
-        return Combined(weights, {}, dict(zip(names, shares, strict=True)))
+        return AggregationResult(weights, {}, dict(zip(names, shares, strict=True)))
 
     def _learn_client_weights(self, cohort: Cohort) -> list[float]:
         import torch

@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar
 
 from msgspec import Meta
 
-from ripieno.trainers.aggregation.aggregation_rule_interface import Cohort, Combined, Rule, Served
+from ripieno.trainers.aggregation.aggregation_rule_interface import AggregationResult, Cohort, ProxyData, Rule
 
 
 class FedBuff(Rule, frozen=True):
@@ -42,7 +42,7 @@ class FedBuff(Rule, frozen=True):
         ),
     ] = 20
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         from ripieno.trainers.aggregation.model_averaging import add_mean_buffers, average_models
         from ripieno.trainers.tensors.deterministic_sums import weighted_sum
         from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
@@ -52,9 +52,9 @@ class FedBuff(Rule, frozen=True):
         factors = [1.0 / sqrt(1.0 + update.staleness) for update in updates]
         staleness = {"staleness": sum(update.staleness for update in updates) / len(updates)}
         if self.server_lr == 1.0 and not any(update.staleness for update in updates):
-            return Combined(average_models(models, factors), {}, staleness)
+            return AggregationResult(average_models(models, factors), {}, staleness)
         flats, steps = [cohort.weights[PARAMETERS]], [1.0]
         for update, factor in zip(updates, factors, strict=True):
             flats += [update.weights[PARAMETERS], update.base[PARAMETERS]]
             steps += [self.server_lr * factor / len(updates), -self.server_lr * factor / len(updates)]
-        return Combined(add_mean_buffers(weighted_sum(flats, steps), models, factors), {}, staleness)
+        return AggregationResult(add_mean_buffers(weighted_sum(flats, steps), models, factors), {}, staleness)

@@ -6,7 +6,14 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from msgspec import Meta
 
-from ripieno.trainers.aggregation.aggregation_rule_interface import ClientRound, Cohort, Combined, Control, Rule, Served
+from ripieno.trainers.aggregation.aggregation_rule_interface import (
+    AggregationResult,
+    ClientRound,
+    Cohort,
+    Control,
+    ProxyData,
+    Rule,
+)
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -30,7 +37,7 @@ class FedDyn(Rule, frozen=True):
         float, Meta(gt=0, le=1e6, description="strength of the regularizer that keeps clients near the global model")
     ] = 0.1
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         from ripieno.trainers.aggregation.model_averaging import add_mean_buffers
         from ripieno.trainers.tensors.deterministic_sums import weighted_sum
         from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
@@ -43,7 +50,7 @@ class FedDyn(Rule, frozen=True):
             [*before, cohort.weights[PARAMETERS], *flats], [1.0] * len(before) + [share * count] + [-share] * count
         )
         weights = weighted_sum([*flats, corrected], [1.0 / count] * count + [-1.0 / self.alpha])
-        return Combined(add_mean_buffers(weights, models, [1.0] * count), {PARAMETERS: corrected}, {})
+        return AggregationResult(add_mean_buffers(weights, models, [1.0] * count), {PARAMETERS: corrected}, {})
 
     def get_proximal(self) -> float:
         return self.alpha

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, TypeAlias
 from msgspec import Meta
 
 from ripieno.trainers.aggregation.aggregation_rule_interface import (
+    AggregationResult,
     Cohort,
-    Combined,
     ProxyBatch,
+    ProxyData,
     ProxyEpochs,
     Rule,
-    Served,
 )
 from ripieno.trainers.aggregation.fedavg import average_cohort
 from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
@@ -86,7 +86,7 @@ class FedLaw(Rule, frozen=True):
         ),
     ] = False
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         from ripieno.trainers.aggregation.fedlaw_weight_optimization import Mixture, learn_mixture
         from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
@@ -94,7 +94,7 @@ class FedLaw(Rule, frozen=True):
         samples = [update.weight for update in cohort.updates]
         start = Mixture(1.0, [count / sum(samples) for count in samples])
         if not self.epochs:
-            return Combined(mean, {}, start.metrics(cohort))
+            return AggregationResult(mean, {}, start.metrics(cohort))
         models = [update.weights for update in cohort.updates]
         loss_before = proxy.judge(mean).loss
         kept = learned = learn_mixture(self, cohort, proxy, mean, self.learn)
@@ -121,7 +121,7 @@ class FedLaw(Rule, frozen=True):
             "guarded": float(kept is not learned),
             "clamped": float(abs(log(kept.scale)) > self.limit - 1e-9),
         }
-        return Combined(weights, {}, metrics)
+        return AggregationResult(weights, {}, metrics)
 
 
 def _has_accuracy_dropped(now: ProxyScore, before: ProxyScore, scale: float) -> bool:

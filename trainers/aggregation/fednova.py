@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ripieno.trainers.aggregation.aggregation_rule_interface import Cohort, Combined, Rule, Served
+from ripieno.trainers.aggregation.aggregation_rule_interface import AggregationResult, Cohort, ProxyData, Rule
 from ripieno.trainers.aggregation.fedavg import average_cohort
 
 if TYPE_CHECKING:
@@ -21,9 +21,9 @@ class FedNova(Rule, frozen=True):
     Source: Wang et al. 2020, arXiv:2007.07481, equation 6.
     """
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         reaches = [update.reach for update in cohort.updates]
-        return Combined(
+        return AggregationResult(
             average_cohort(cohort) if len(set(reaches)) == 1 else _average_normalized(cohort, reaches), {}, {}
         )
 

@@ -6,7 +6,14 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from msgspec import Meta
 
-from ripieno.trainers.aggregation.aggregation_rule_interface import ClientRound, Cohort, Combined, Control, Rule, Served
+from ripieno.trainers.aggregation.aggregation_rule_interface import (
+    AggregationResult,
+    ClientRound,
+    Cohort,
+    Control,
+    ProxyData,
+    Rule,
+)
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -31,7 +38,7 @@ class Scaffold(Rule, frozen=True):
         float, Meta(gt=0, le=1e6, description="learning rate with which the server applies the mean client update")
     ] = 1.0
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         from ripieno.trainers.aggregation.model_averaging import add_mean_buffers
         from ripieno.trainers.tensors.deterministic_sums import weighted_sum
         from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
@@ -48,7 +55,7 @@ class Scaffold(Rule, frozen=True):
         before = [update.state_before[PARAMETERS] for update in updates if update.state_before]
         share = 1.0 / cohort.population
         shares = [1.0] * len(control) + [share] * len(after) + [-share] * len(before)
-        return Combined(weights, {PARAMETERS: weighted_sum([*control, *after, *before], shares)}, {})
+        return AggregationResult(weights, {PARAMETERS: weighted_sum([*control, *after, *before], shares)}, {})
 
     def correct_gradient(self, client: ClientRound) -> Tensor:
         return client.server.get("parameters", 0.0) - client.state

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 from msgspec import Meta
 
 from ripieno.trainers.aggregation.aggregation_rule_interface import (
+    AggregationResult,
     Cohort,
-    Combined,
     ProxyBatch,
+    ProxyData,
     ProxyEpochs,
     Rule,
-    Served,
 )
 from ripieno.trainers.aggregation.fedavg import average_cohort
 
@@ -37,18 +37,18 @@ class FineTuning(Rule, frozen=True):
     epochs: ProxyEpochs = 20
     batch_size: ProxyBatch = 128
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         mean = average_cohort(cohort)
         if not self.epochs:
-            return Combined(mean, {}, {})
+            return AggregationResult(mean, {}, {})
         before = proxy.judge(mean).loss
         tuned = self.fine_tune(mean, proxy)
         after = proxy.judge(tuned).loss
         if not isfinite(after):
             tuned, after = mean, before
-        return Combined(tuned, {}, {"proxy_loss_before": before, "proxy_loss_after": after})
+        return AggregationResult(tuned, {}, {"proxy_loss_before": before, "proxy_loss_after": after})
 
-    def fine_tune(self, weights: Tensors, proxy: Served) -> Tensors:
+    def fine_tune(self, weights: Tensors, proxy: ProxyData) -> Tensors:
         """Fine-tune weights on the proxy set. The result may not be finite."""
         from ripieno.trainers.training.local_training_epochs import TrainingPlan
 

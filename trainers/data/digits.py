@@ -22,11 +22,13 @@ def digits(split: Split) -> Images:
 
     Args:
         split: The split to load.
+
     Returns:
         Normalized images [1, 8, 8] with labels 0 to 9.
 
     Exact: equals scikit-learn's `load_digits` and two calls of `train_test_split`. The file is read directly, because
         importing scikit-learn takes longer than importing torch.
+
     Source: Alpaydin and Kaynak 1998, UCI Machine Learning Repository, the test part.
     """
     pixels, labels = _read()

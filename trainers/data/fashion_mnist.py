@@ -30,12 +30,15 @@ def fashion_mnist(split: Split, folder: Path) -> Images:
     Args:
         split: The split to load.
         folder: Folder with {train,t10k}-{images-idx3,labels-idx1}-ubyte.gz.
+
     Returns:
         Normalized images [1, 28, 28] with labels 0 to 9.
+
     Raises:
         DataInvalid: A file is missing, damaged or has unexpected contents.
 
     Cost: 0.25 s and 47 MB for training or validation.
+
     Source: Xiao, Rasul, Vollgraf 2017, arXiv:1708.07747; MIT license.
     """
     prefix = "t10k" if split is Split.TEST else "train"

@@ -37,6 +37,7 @@ class Images(Dataset[tuple[Tensor, Tensor]]):
 
         Args:
             indices: Sample numbers, int64 [B].
+
         Returns:
             Images [B, 1, height, width] and labels [B].
         """

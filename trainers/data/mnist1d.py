@@ -39,10 +39,12 @@ def mnist1d(split: Split) -> TensorDataset:
 
     Args:
         split: The split to generate.
+
     Returns:
         Pairs of a float32 signal [1, 40] and an int64 label.
 
     Cost: 0.5 s and 7 MB for training.
+
     Source: Greydanus, Kobak 2020, arXiv:2011.14439; templates and constants from its package `mnist1d`, Apache-2.0
         license.
     """

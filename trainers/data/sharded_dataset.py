@@ -37,6 +37,7 @@ class Shards(Dataset[Any]):
             `samples` items are loaded into memory. It must be deterministic; the global generators are seeded by the
             shard's number.
         samples: Number of samples in each shard, or one number for all.
+
     Raises:
         DataInvalid: `samples` is invalid or, when a shard is read, the shard is shorter than declared.
     """
@@ -69,6 +70,7 @@ class Shards(Dataset[Any]):
 
         Args:
             samples: Indices into this dataset, int64 [N].
+
         Returns:
             The same indices, with each shard's samples adjacent.
         """

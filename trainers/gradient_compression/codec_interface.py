@@ -36,6 +36,7 @@ class Codec(Struct, frozen=True, forbid_unknown_fields=True):
 
         Args:
             shapes: Returns the shapes. Most codecs do not need to call it.
+
         Returns:
             The codec to use for this model; by default `self`.
         """
@@ -46,6 +47,7 @@ class Codec(Struct, frozen=True, forbid_unknown_fields=True):
 
         Args:
             rows: Float32 [n, width].
+
         Returns:
             Named tensors [n, …], whose other dimensions depend only on the width.
         """
@@ -57,6 +59,7 @@ class Codec(Struct, frozen=True, forbid_unknown_fields=True):
         Args:
             codes: The output of `encode`.
             width: Number of elements per row.
+
         Returns:
             A new float32 tensor [n, width].
         """

@@ -7,9 +7,17 @@ from ripieno.trainers.merging.lora_adapter_merging import find_lora_products, me
 from ripieno.trainers.merging.merge_plan import Plan, describe_bytes
 from ripieno.trainers.merging.method_interface import MergeMethod, Recipe, merge_method
 from ripieno.trainers.merging.method_registry import RECIPES, recipe_of
-from ripieno.trainers.merging.methods import METHODS, method_of
-from ripieno.trainers.merging.model_compatibility_checks import differences, find_factors, incompatible, unusable
-from ripieno.trainers.merging.source_model_interface import InMemory, Source, of_model
+from ripieno.trainers.merging.methods import METHODS, get_method, method_of
+from ripieno.trainers.merging.model_compatibility_checks import (
+    differences,
+    find_factors,
+    find_incompatibilities,
+    find_mismatches,
+    find_unusable_values,
+    incompatible,
+    unusable,
+)
+from ripieno.trainers.merging.source_model_interface import InMemory, Source, of_model, wrap_weights
 from ripieno.trainers.merging.streaming_merge import Kept, merge
 
 __all__ = [
@@ -26,7 +34,11 @@ __all__ = [
     "describe_bytes",
     "differences",
     "find_factors",
+    "find_incompatibilities",
     "find_lora_products",
+    "find_mismatches",
+    "find_unusable_values",
+    "get_method",
     "incompatible",
     "merge",
     "merge_by_products",
@@ -37,4 +49,5 @@ __all__ = [
     "open_source",
     "recipe_of",
     "unusable",
+    "wrap_weights",
 ]

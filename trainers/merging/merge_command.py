@@ -18,12 +18,12 @@ from ripieno.trainers.merging import (
     MergeError,
     Plan,
     describe_bytes,
-    differences,
-    incompatible,
+    find_incompatibilities,
+    find_mismatches,
+    find_unusable_values,
+    get_method,
     merge_to_folder,
-    method_of,
     open_source,
-    unusable,
 )
 from ripieno.trainers.merging.errors import ConfigurationInvalid, SourceInvalid, SourceNonFinite
 from ripieno.trainers.merging.io.huggingface_hub_download import resolve_model_path
@@ -84,7 +84,9 @@ def _run(request: Request) -> int:
     try:
         manifest = merge_to_folder(plan, request.out, request.shard_bytes)
     except MergeError as error:
-        found = unusable(plan.models, allow_unrelated=True) if isinstance(error, SourceNonFinite) else [error]
+        found = (
+            find_unusable_values(plan.models, allow_unrelated=True) if isinstance(error, SourceNonFinite) else [error]
+        )
         print(*found, "nothing was written", sep="\n", file=sys.stderr)
         return 2
     origins = list(manifest["tensors"].values())
@@ -106,7 +108,7 @@ def _write_difference(request: Request, recipe: Recipe, write: Writer) -> int:
     )
     options = _collect_error(errors, MergeError, lambda: recipe.options(_parse_options(request.option)))
     if not errors:
-        errors.extend(differences(models))
+        errors.extend(find_mismatches(models))
     occupied = [f"--out {request.out} is not empty; use a new or empty folder"] * _is_occupied(request.out)
     if errors or occupied or options is None:
         print(*errors, *occupied, "nothing was written", sep="\n", file=sys.stderr)
@@ -148,7 +150,7 @@ WRITERS: Mapping[str, tuple[Recipe, Writer]] = {
 
 def _plan_from_arguments(request: Request, errors: list[TrainersError]) -> Plan | None:
     """Build a plan from the command line, appending any problems to `errors`."""
-    method = _collect_error(errors, MergeError, lambda: method_of(request.method))
+    method = _collect_error(errors, MergeError, lambda: get_method(request.method))
     options = (
         None
         if method is None
@@ -195,8 +197,8 @@ def _plan_from_config(request: Request, errors: list[TrainersError]) -> Plan | N
 
 def _check_models(request: Request, models: Sequence[Source]) -> Sequence[MergeError]:
     """Return the errors that prevent merging these models."""
-    mismatches = differences(models, keep_heads=request.keep_heads)
-    return mismatches or incompatible(models, allow_unrelated=request.allow_unrelated)
+    mismatches = find_mismatches(models, keep_heads=request.keep_heads)
+    return mismatches or find_incompatibilities(models, allow_unrelated=request.allow_unrelated)
 
 
 def _is_occupied(out: Path) -> bool:

@@ -46,7 +46,14 @@ class Plan:
     write_configs: Callable[[Path], Sequence[str]] | None = field(default=None, kw_only=True)
 
     def options_of(self, tensor: str) -> Options:
-        """Return the options that apply to the named tensor."""
+        """Look up the options for one tensor.
+
+        Args:
+            tensor: The tensor's name.
+
+        Returns:
+            Its entry in `own`, or else `options`.
+        """
         return self.own.get(tensor, self.options)
 
     @property
@@ -92,6 +99,7 @@ def describe_bytes(count: int) -> str:
 
     Args:
         count: Number of bytes.
+
     Returns:
         A string such as `512 kB` or `1.3 GB`.
     """

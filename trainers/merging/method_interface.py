@@ -38,6 +38,7 @@ CHUNKED = 1 << 20
 """Maximum number of elements in a chunk."""
 
 Options: TypeAlias = Mapping[str, Any]
+"""A method's option values, by name."""
 NONE: Options = {}
 
 Strength: TypeAlias = Annotated[float, msgspec.Meta(ge=-100, le=100)]
@@ -49,7 +50,7 @@ BySource: TypeAlias = tuple[float, ...]
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """One option of a recipe.
+    """The declaration of one option of a method.
 
     Attributes:
         annotation: The type, with its range as msgspec.Meta.
@@ -91,8 +92,10 @@ class Recipe:
 
         Args:
             given: Option values by name.
+
         Returns:
             A value for every option.
+
         Raises:
             OptionInvalid: An option is unknown, has the wrong type or is out of range.
         """
@@ -111,8 +114,9 @@ class Recipe:
             sources: Number of sources.
             with_base: A base is available.
             options: Options as given, which may have one value per source.
+
         Raises:
-            MethodNeeds: The recipe cannot merge these sources.
+            MethodNeeds: The method cannot merge these sources.
         """
         if self.needs_base and not with_base:
             raise MethodNeeds(
@@ -148,9 +152,17 @@ def _describe_expected(annotation: Any, error: msgspec.ValidationError) -> str:
 
 @dataclass(frozen=True, slots=True)
 class MergeMethod(Recipe):
-    """A recipe that merges each tensor independently.
+    """A method that merges each tensor independently.
 
     Attributes:
+        name: The name used in specs.
+        source: The publication.
+        needs_base: The method works on task vectors θᵢ - θ₀ rather than on weights.
+        fewest: Minimum number of sources.
+        most: Maximum number of sources, or None for no limit.
+        schema: The options, by name.
+        learns: The method uses training data; always False here.
+        any_start: The sources may have different initializations.
         function: Merges one tensor.
         scratch: Peak memory besides the inputs, in float32 tensors of the merged size, including the result.
         whole: For a method that works in chunks, how many of the scratch tensors are full-sized; the rest have at most
@@ -165,7 +177,16 @@ class MergeMethod(Recipe):
     scales: bool = field(default=False, kw_only=True)
 
     def __call__(self, base: Tensor | None, sources: Sequence[Tensor], options: Options) -> Tensor:
-        """Merge one tensor. `options` must be validated and resolved for this tensor; see `resolve_tensor_options`."""
+        """Merge one tensor.
+
+        Args:
+            base: The base model's tensor, or None.
+            sources: The sources' tensors.
+            options: Validated options, with any per-layer values resolved for this tensor.
+
+        Returns:
+            The merged tensor.
+        """
         return self.function(base if self.needs_base else None, sources, **options)
 
     def _check_option(self, name: str, option: Option, given: object) -> object:
@@ -214,6 +235,7 @@ def merge_method(
         most: Maximum number of sources, or None for no limit.
         scratch: See `MergeMethod`.
         whole: See `MergeMethod`.
+
     Returns:
         A decorator that returns a `MergeMethod`.
     """

@@ -48,13 +48,14 @@ FACTOR_PATTERNS = [
 """Name patterns of tensors that are factors of one product. Group 1 is the part that the factors share."""
 
 
-def differences(sources: Sequence[Source], *, keep_heads: bool = False) -> list[MergeError]:
+def find_mismatches(sources: Sequence[Source], *, keep_heads: bool = False) -> list[MergeError]:
     """Compare the tensor names, shapes and dtypes of models. Reads only headers.
 
     Args:
         sources: Models to compare with the first one.
         keep_heads: Accept differences if all models share at least one tensor. A merge copies the other tensors from
             its first source.
+
     Returns:
         One `SourcesDiffer` error for each model that differs from the first.
     """
@@ -70,28 +71,36 @@ def differences(sources: Sequence[Source], *, keep_heads: bool = False) -> list[
     return found
 
 
+differences = find_mismatches  # the earlier name
+
+
 def find_base_duplicates(base: Source, sources: Sequence[Source]) -> list[MergeError]:
     """Return a SourceIsBase error for each source that has the same files as the base. Reads no data."""
     files = [file.resolve() for file in base.files]
     return [SourceIsBase(source.name) for source in sources if files and [f.resolve() for f in source.files] == files]
 
 
-def unusable(sources: Sequence[Source], *, allow_unrelated: bool) -> list[MergeError]:
-    """Run the checks of `incompatible` and also look for NaN and Inf.
+def find_unusable_values(sources: Sequence[Source], *, allow_unrelated: bool) -> list[MergeError]:
+    """Run the checks of `find_incompatibilities` and also look for NaN and Inf.
 
     Inf is allowed in a mask that is identical in all models, because merging only copies it.
 
     Args:
         sources: Models to check. Only tensors that they share are read.
         allow_unrelated: Accept models with different initializations.
+
     Returns:
         The errors found, including one for each tensor with NaN or Inf.
+
     Cost: reads every tensor once and holds one tensor per source in memory.
     """
     return _check_values(sources, allow_unrelated, all_numbers=True)
 
 
-def incompatible(sources: Sequence[Source], *, allow_unrelated: bool) -> list[MergeError]:
+unusable = find_unusable_values  # the earlier name
+
+
+def find_incompatibilities(sources: Sequence[Source], *, allow_unrelated: bool) -> list[MergeError]:
     """Find reasons why models cannot be merged with each other.
 
     The checks are:
@@ -109,12 +118,17 @@ def incompatible(sources: Sequence[Source], *, allow_unrelated: bool) -> list[Me
     Args:
         sources: Models to compare with the first one.
         allow_unrelated: Skip the last check.
+
     Returns:
         The errors found; empty if the models can be merged.
+
     Cost: reads integer tensors, factors, and up to 16,384 elements of every other tensor. The sampled cosine is within
         0.02 of the exact one.
     """
     return _check_values(sources, allow_unrelated, all_numbers=False)
+
+
+incompatible = find_incompatibilities  # the earlier name
 
 
 def _check_values(sources: Sequence[Source], allow_unrelated: bool, *, all_numbers: bool) -> list[MergeError]:

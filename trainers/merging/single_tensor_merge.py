@@ -21,11 +21,21 @@ task vector could make a variance negative.
 
 
 class TensorOrigin(StrEnum):
-    COPIED = "copied"  # integer or boolean: copied from the base, or else from the first source
-    ALIKE = "alike"  # bit-identical in all models
-    AVERAGED = "averaged"  # normalization statistics: the mean of the sources
-    MERGED = "merged"  # computed by the merge method
-    KEPT = "kept"  # missing or of another shape in some model: copied from the first source
+    """How a tensor of the merged model was computed.
+
+    Attributes:
+        COPIED: Integer or boolean; copied from the base, or else from the first source.
+        ALIKE: Bit-identical in all models.
+        AVERAGED: Normalization statistics; the mean of the sources.
+        MERGED: Computed by the merge method.
+        KEPT: Missing or of another shape in some model; copied from the first source.
+    """
+
+    COPIED = "copied"
+    ALIKE = "alike"
+    AVERAGED = "averaged"
+    MERGED = "merged"
+    KEPT = "kept"
 
 
 def merge_tensor(

@@ -15,17 +15,33 @@ from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, Layout
 
 
 class Header(NamedTuple):
-    """A tensor's shape and dtype."""
+    """A tensor's shape and dtype.
+
+    Attributes:
+        shape: The tensor's shape.
+        dtype: Its dtype.
+    """
 
     shape: tuple[int, ...]
     dtype: torch.dtype
 
     def like(self) -> Tensor:
-        """Return a tensor of this shape and dtype on the meta device."""
+        """Create a placeholder that uses no memory.
+
+        Returns:
+            A tensor of this shape and dtype on the meta device.
+        """
         return torch.empty(self.shape, dtype=self.dtype, device="meta")
 
     def cast(self, dtype: torch.dtype) -> Header:
-        """Return the header with this dtype, if the tensor is floating-point."""
+        """Change the dtype of a floating-point tensor.
+
+        Args:
+            dtype: The new dtype.
+
+        Returns:
+            The new header, or this one if the tensor is not floating-point.
+        """
         return self._replace(dtype=dtype) if self.dtype.is_floating_point else self
 
 
@@ -45,12 +61,24 @@ class Source(Protocol):
         """The files that store the model; empty if it is in memory."""
 
     def tensor(self, name: str) -> Tensor:
-        """Return the named tensor on the CPU. The caller must not modify it."""
+        """Load one tensor.
+
+        Args:
+            name: A key of `headers`.
+
+        Returns:
+            The tensor, on the CPU. Do not modify it.
+        """
 
 
 @dataclass(frozen=True, slots=True)
 class InMemory:
-    """A `Source` backed by a state dict."""
+    """A `Source` backed by a state dict.
+
+    Args:
+        name: The name to use in errors.
+        tensors: The state dict, on the CPU.
+    """
 
     name: str
     tensors: Tensors
@@ -67,20 +95,25 @@ class InMemory:
         return self.tensors[name]
 
 
-def of_model(name: str, layout: Layout, value: Tensors) -> InMemory:
+def wrap_weights(name: str, layout: Layout, value: Tensors) -> InMemory:
     """Wrap a model's weights as a source. Tied tensors appear once, under their first name.
 
     Args:
         name: The name to use in errors.
-        layout: The model's layout.
-        value: The weights, flat or as a state dict.
+        layout: `Layout.from_module(model)`.
+        value: The model's state dict, or its weights in the flat format of `Cohort.weights`.
+
     Returns:
         An in-memory source.
+
     Raises:
         WeightsMismatch: The weights do not match the layout.
     """
     flat = value if PARAMETERS in value else layout.flatten_state(value)
     return InMemory(name, layout.to_untied_state(flat))
+
+
+of_model = wrap_weights  # the earlier name
 
 
 def list_shared_tensors(models: Sequence[Source]) -> list[str]:

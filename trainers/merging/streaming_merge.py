@@ -25,7 +25,13 @@ from ripieno.trainers.tensors.thread_pools import map_with_prefetch, open_single
 
 
 class MergedTensor(NamedTuple):
-    """A merged tensor and its origin."""
+    """One tensor of the merged model.
+
+    Attributes:
+        name: Its name in the state dict.
+        tensor: Its values.
+        origin: How it was computed.
+    """
 
     name: str
     tensor: Tensor
@@ -36,10 +42,21 @@ class Sink(Protocol):
     """A consumer of merged tensors."""
 
     def order(self, result: Mapping[str, Header]) -> list[str]:
-        """Receive the output headers before merging starts, and return tensor names in the order wanted."""
+        """Choose the order of the tensors, before merging starts.
+
+        Args:
+            result: The shape and dtype of each output tensor.
+
+        Returns:
+            The tensor names in the order wanted.
+        """
 
     def put(self, made: MergedTensor) -> None:
-        """Take ownership of the next tensor."""
+        """Take ownership of the next tensor.
+
+        Args:
+            made: The tensor with its name. A sink may define `put(name, tensor)` instead.
+        """
 
 
 class Kept:
@@ -67,7 +84,8 @@ def merge(plan: Plan, sink: Sink) -> None:
 
     Args:
         plan: The merge to run.
-        sink: An object whose `order(headers)` returns tensor names and whose `put(name, tensor)` receives each result.
+        sink: Receives the merged tensors.
+
     Raises:
         OptionInvalid: A name pattern in an option matches no tensor.
     """

@@ -10,10 +10,12 @@ from ripieno.trainers.errors import TrainersError
 from ripieno.trainers.merging.method_interface import Option, Options, Recipe, derive_schema
 
 Phase: TypeAlias = Literal["edit", "factorize", "prune", "quantize", "refine", "encode"]
+"""When a method runs among others, in the order listed."""
 PHASES: tuple[Phase, ...] = get_args(Phase)
 """The order in which combined methods run. Within a phase they run in the order of their names."""
 
 ShapeCheck: TypeAlias = Callable[[tuple[int, ...], Options], str]
+"""A function of a matrix's shape and a method's options that returns why they do not fit, or ""."""
 
 
 class CompressionInvalid(TrainersError):
@@ -29,7 +31,7 @@ class CompressionInvalid(TrainersError):
 
 @dataclass(frozen=True, slots=True)
 class CompressionMethod:
-    """A compression method; see `compression_method`."""
+    """A function decorated with `@compression_method`, whose arguments are stored as attributes."""
 
     name: str
     source: str
@@ -67,8 +69,10 @@ def compression_method(
             have one method that factorizes and one that quantizes, which `refine` requires.
         check_shape: A function of a matrix's shape and the options that returns why they do not fit, or "".
         requires: A package that must be installed.
+
     Returns:
         A decorator that returns a `CompressionMethod`.
+
     Raises:
         ValueError: `phase` is unknown.
     """

@@ -63,14 +63,14 @@ class _TaskLoss(nn.Module):
 
 
 class CompressibleModel:
-    """A model that is being compressed.
+    """A model that is being compressed. Ripieno creates it and passes it to each compression method.
 
     Attributes:
         tensors: Every parameter and buffer by name, tied ones once. A method replaces entries.
         parameters: The names of the parameters that the spec selects.
         matrices: Those with at least two dimensions. Dimension 0 indexes the rows.
         entropy_coded: Whether the file will use the entropy coder.
-        device: The device of passes. `tensors` stay on the CPU.
+        device: The device of forward and backward passes. `tensors` stay on the CPU.
     """
 
     def __init__(
@@ -98,7 +98,10 @@ class CompressibleModel:
         self._dense: dict[str, tuple[FactoredTensor, Tensor]] = {}
 
     def iter_batches(self) -> Iterator[Any]:
-        """Yield the calibration batches, from the training data and on the device.
+        """Iterate over the calibration data.
+
+        Returns:
+            Batches of training data, on `device`.
 
         Raises:
             CompressionInvalid: The task has no training data.
@@ -116,6 +119,7 @@ class CompressibleModel:
         Args:
             batch: A batch from `iter_batches`.
             replaced: Values to use instead for some of `parameters`. Gradients flow to them.
+
         Returns:
             The mean loss.
         """
@@ -131,6 +135,7 @@ class CompressibleModel:
         Args:
             batch: A batch from `iter_batches`.
             replaced: As for `compute_loss`.
+
         Returns:
             All floating-point outputs as one flat tensor, or the loss if the task calls only submodules.
         """

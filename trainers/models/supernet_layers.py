@@ -20,6 +20,7 @@ class SlicedLinear(nn.Linear):
         Args:
             x: Input [..., i], with 1 <= i <= in_features.
             outputs: Number of output features o. None uses all.
+
         Returns:
             Output [..., o]. At full size it equals that of `nn.Linear` exactly.
         """
@@ -40,6 +41,7 @@ class SlicedConv2d(nn.Conv2d):
             x: Input [B, i, height, width].
             channels: Number of output channels. None uses all.
             kernel: Kernel size, with the same parity as the full kernel. None uses the full kernel.
+
         Returns:
             The output. At full size it equals that of `nn.Conv2d` exactly.
         """
@@ -70,6 +72,7 @@ class Skippable(nn.Module):
         Args:
             x: The input.
             on: If false, the block's parameters are not used.
+
         Returns:
             x + f(x), or x itself.
         """
@@ -96,6 +99,7 @@ class Choice(nn.Module):
         Args:
             x: The input.
             chosen: Index of the block.
+
         Returns:
             The block's output.
         """

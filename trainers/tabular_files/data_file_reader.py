@@ -27,8 +27,10 @@ def read_table(path: Paths, columns: Sequence[str] = (), strings: Collection[str
         path: A file, glob or folder, or a list of these.
         columns: Columns to read. Default: all except a pandas index.
         strings: Columns of CSV and JSON files to read as strings, even if they look like numbers.
+
     Returns:
         A `pyarrow.Table`. Categories are replaced by their values, and empty cells are nulls.
+
     Raises:
         DataInvalid: A file or column is missing, damaged or ambiguous.
     """

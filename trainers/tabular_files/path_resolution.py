@@ -14,6 +14,7 @@ from urllib.parse import unquote
 from ripieno.trainers.errors import DataInvalid
 
 Paths: TypeAlias = str | Path | Sequence[str | Path]
+"""A file, a glob or a folder, or a list of these."""
 
 FORMATS = {
     ".arrow": "Arrow",

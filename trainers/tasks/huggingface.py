@@ -116,8 +116,10 @@ class HuggingFaceTask(Task):
 
         Args:
             **config: Arguments of `from_pretrained`, such as `num_labels`. The spec's `model:` sets them.
+
         Returns:
             The model, with `id2label`, `num_labels` and `problem_type` inferred from the labels unless given.
+
         Raises:
             ValueError: `config` contradicts the labels, or `head` is causal but the checkpoint is not.
         """
@@ -200,8 +202,10 @@ class HuggingFaceTask(Task):
 
         Args:
             samples: Rows of the dataset.
+
         Returns:
             The model's keyword arguments.
+
         Raises:
             ValueError: A column is missing, or a label or text is invalid.
         """
@@ -242,6 +246,7 @@ class HuggingFaceTask(Task):
         Args:
             model: The model.
             batch: A batch from `collate`.
+
         Returns:
             The mean loss, weighted by the number of labeled samples or tokens.
         """
@@ -253,6 +258,7 @@ class HuggingFaceTask(Task):
         Args:
             model: The model.
             batch: A batch from `collate`.
+
         Returns:
             `loss` and `accuracy`. A multi-label sample or an answer span counts only if all of it is correct.
         """
@@ -275,6 +281,7 @@ class HuggingFaceTask(Task):
         Args:
             model: The model.
             batch: A batch from `collate`, with or without labels.
+
         Returns:
             The columns by name.
         """

@@ -40,6 +40,7 @@ class Weighted(NamedTuple):
         Args:
             total: The batch's numerator.
             weight: The batch's denominator.
+
         Returns:
             The mean `total / weight`, or 0 if `weight` is 0, with that weight.
         """

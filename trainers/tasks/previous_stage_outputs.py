@@ -64,8 +64,10 @@ class Previous:
 
         Args:
             name: The column's name.
+
         Returns:
             A CPU tensor [samples, …].
+
         Raises:
             LookupError: There is no table, or no such column.
             ValueError: The column has nulls, text or rows of different lengths.

@@ -66,8 +66,10 @@ class Task(ABC):
         Args:
             **functions: Implementations of the methods with these names, without `self`. `model` and `data` are
                 required.
+
         Returns:
             A subclass of Task.
+
         Raises:
             TypeError: Task has no method with one of the names.
         """
@@ -83,6 +85,7 @@ class Task(ABC):
         Args:
             *args: Not passed. Declare named arguments with defaults instead.
             **arguments: The values under `model:` in the spec.
+
         Returns:
             The model. All trainable parameters must have the same floating-point dtype.
         """
@@ -93,6 +96,7 @@ class Task(ABC):
 
         Args:
             split: The split to load.
+
         Returns:
             A map-style dataset (`len` and indexing) that is the same on every machine.
         """
@@ -105,6 +109,7 @@ class Task(ABC):
         Args:
             model: Newly initialized model.
             given: State dict of the checkpoint named by the spec's `start`. May be modified.
+
         Returns:
             Tensors keyed by the model's names. Omitted ones keep their initial values.
         """
@@ -127,6 +132,7 @@ class Task(ABC):
             model: The model with the new weights, and the step's gradient in `.grad`. Change its trainable parameters
                 and buffers in place.
             step: The step's number, the hook's memory and the optimizer's state.
+
         Returns:
             Numbers to log as `hook/<name>`, or None.
         """
@@ -137,6 +143,7 @@ class Task(ABC):
 
         Args:
             samples: Items of the dataset. Must not be modified.
+
         Returns:
             The batch. The default is torch's `default_collate`.
         """
@@ -150,6 +157,7 @@ class Task(ABC):
         Args:
             data: The dataset returned by `data`.
             samples: Indices into it, int64 [N]: all of them, or those of one federated client.
+
         Returns:
             N indices taken from `samples`, possibly with repeats. Batches are consecutive slices of them.
         """
@@ -164,6 +172,7 @@ class Task(ABC):
         Args:
             model: The model.
             batch: A batch from `collate`.
+
         Returns:
             The scalar mean over the batch's samples. For a mean over something else, such as unpadded tokens, return
             `Weighted(mean, tokens)` so that batches are weighted correctly.
@@ -180,11 +189,12 @@ class Task(ABC):
         """Compute the evaluation metrics of one batch.
 
         The default reports `loss`. It adds `accuracy` in [0, 1] for class scores [B, classes, …] with integer targets
-        [B, …], or `compute_coverage` (the fraction of targets between the outer quantiles) if `quantiles` is set.
+        [B, …], or `coverage` (the fraction of targets between the outer quantiles) if `quantiles` is set.
 
         Args:
             model: The model, in eval mode with gradients disabled.
             batch: A batch from `collate`.
+
         Returns:
             Metrics by name. A number is a mean over the samples and a `Weighted` is a mean with its own weight; both
             are averaged exactly over the split. A `Total` or an `Each` is passed to `summary`.
@@ -208,6 +218,7 @@ class Task(ABC):
 
         Args:
             batch: A batch from `collate`.
+
         Returns:
             The count, or 0 if the batch is not text. The default counts the integers [B, T] in `input_ids` or in the
             batch's first element, except those excluded by `attention_mask`.
@@ -220,6 +231,7 @@ class Task(ABC):
         Args:
             figures: The accumulated results of `metrics` by name: means as floats, each `Total` as a CPU tensor, and
                 each `Each` as a CPU tensor of all rows in sample order.
+
         Returns:
             Additional metrics by name.
         """
@@ -235,6 +247,7 @@ class Task(ABC):
         Args:
             model: The model, in eval mode with gradients disabled.
             batch: A batch from `collate`. Its targets are None if the files have no labels.
+
         Returns:
             By column name, a tensor [B, …], an array or a list with one value per sample.
         """
@@ -249,6 +262,7 @@ class Task(ABC):
 
         Args:
             files: The paths in `predict.files`.
+
         Returns:
             A map-style dataset whose samples `collate` accepts. The default, None, reads the `text` columns for a
             `HuggingFaceTask`, and otherwise the columns of the `ArrowData` that `data` returns for the test split.

@@ -22,7 +22,7 @@ from torch import Tensor
 from ripieno.trainers.errors import DtypeUnsupported, ValueDamaged
 
 Tensors: TypeAlias = Mapping[str, Tensor]
-"""A value: named CPU tensors, which must not be modified once handed over."""
+"""CPU tensors by name. Do not modify them after passing them on."""
 
 Bytes: TypeAlias = bytes | bytearray | memoryview
 

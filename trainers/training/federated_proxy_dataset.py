@@ -21,14 +21,27 @@ from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 
 class ProxyScore(NamedTuple):
-    """Mean loss and accuracy on a proxy dataset of `samples` samples. Accuracy is NaN if the task has none."""
+    """A model's result on the server's proxy data.
+
+    Attributes:
+        loss: Mean loss.
+        accuracy: Mean accuracy, or NaN if the task has no such metric.
+        samples: Number of samples.
+    """
 
     loss: float
     accuracy: float
     samples: int
 
     def is_below(self, other: ProxyScore) -> bool:
-        """Return whether this accuracy is more than two standard errors below the other's."""
+        """Test whether the accuracy is significantly lower than another.
+
+        Args:
+            other: The score to compare with.
+
+        Returns:
+            True if it is lower by more than two standard errors.
+        """
         # a custom accuracy may be a percentage
         error = sqrt(max(other.accuracy * (1 - other.accuracy), 0.0) / self.samples)
         return self.accuracy < other.accuracy - 2 * error

@@ -11,7 +11,7 @@ from torch import Tensor
 
 @dataclass(frozen=True, slots=True)
 class Factor:
-    """One stored array, on the CPU. Zeros take little room.
+    """One array of a compressed tensor, on the CPU. Set elements to zero to prune them; the file then shrinks.
 
     Attributes:
         values: The elements before quantization.
@@ -26,7 +26,11 @@ class Factor:
     limits: tuple[int, int] | None = None
 
     def dequantize(self) -> Tensor:
-        """Return the elements as they will be loaded."""
+        """Compute the elements that loading the file will give.
+
+        Returns:
+            `codes` times `scale`, or `values` if the factor is not quantized.
+        """
         if self.codes is None or self.scale is None:
             return self.values
         return (self.codes.reshape(len(self.scale), -1) * self.scale).reshape(self.codes.shape)
@@ -52,24 +56,59 @@ class FactoredTensor:
 
     @classmethod
     def from_tensor(cls, tensor: Tensor) -> FactoredTensor:
-        """Wrap an uncompressed tensor."""
+        """Wrap an uncompressed tensor.
+
+        Args:
+            tensor: A CPU tensor.
+
+        Returns:
+            A tensor with this one as its only factor.
+        """
         return cls(tuple(tensor.shape), tensor.dtype, (Factor(tensor),))
 
     def factorize(self, equation: str, *factors: Tensor) -> FactoredTensor:
-        """Return this tensor with the product `torch.einsum(equation, *factors)` in place of its factors."""
+        """Replace the factors, for example with a low-rank approximation.
+
+        Args:
+            equation: Their product, for `torch.einsum`, such as "ir,ro->io".
+            *factors: The new factors, on the CPU.
+
+        Returns:
+            A copy with these factors.
+        """
         stored = torch.float32 if self.dtype == torch.float64 else self.dtype
         return replace(self, factors=tuple(Factor(f.to(stored).contiguous()) for f in factors), equation=equation)
 
     def map(self, change: Callable[[Factor], Factor]) -> FactoredTensor:
-        """Return this tensor with every factor changed."""
+        """Apply a function to every factor.
+
+        Args:
+            change: Takes a factor and returns its replacement.
+
+        Returns:
+            A copy with the new factors.
+        """
         return replace(self, factors=tuple(map(change, self.factors)))
 
     def compose(self, factors: Sequence[Tensor]) -> Tensor:
-        """Return the tensor that these values of the factors give. It is differentiable, and has their dtype."""
+        """Compute the full tensor from given values of the factors. Gradients flow to them.
+
+        Args:
+            factors: One tensor in place of each of `self.factors`.
+
+        Returns:
+            Their product plus `residual`, in the factors' dtype.
+        """
         product = (torch.einsum(self.equation, *factors) if self.equation else factors[0]).reshape(self.shape)
         return product if self.residual is None else product + self.residual.to(product)
 
     def to_dense(self) -> Tensor:
-        """Return the tensor as it will be loaded. Products use float64, so that summation order hardly matters."""
+        """Compute the tensor that loading the file will give.
+
+        Products use float64, so that the summation order hardly matters.
+
+        Returns:
+            A tensor of this `shape` and `dtype`.
+        """
         factors = [factor.dequantize() for factor in self.factors]
         return self.compose([f.double() for f in factors] if self.equation else factors).to(self.dtype).contiguous()

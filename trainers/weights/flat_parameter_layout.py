@@ -75,7 +75,14 @@ class Layout:
 
     @classmethod
     def from_module(cls, module: nn.Module, *, values: bool = True) -> Layout:
-        """Compute the layout of a module. Without `values`, parameters may be meta tensors, and `frozen` holds such.
+        """Compute the layout of a module.
+
+        Args:
+            module: The model.
+            values: Keep copies of the frozen parameters. Pass False for a model on the meta device.
+
+        Returns:
+            The layout.
 
         Raises:
             ModelUnsupported: The model has no parameters, mixed trainable dtypes, lazy or sparse tensors, state that

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from ripieno.extending import Cohort, Combined, Rule, Served
+from ripieno.extending import AggregationResult, Cohort, ProxyData, Rule
 
 
 class Halfway(Rule, frozen=True):
@@ -17,7 +17,7 @@ class Halfway(Rule, frozen=True):
 
     share: Annotated[float, Meta(gt=0, le=1, description="fraction of the distance to the median")] = 1.0
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         import torch
 
         weights = {}
@@ -28,4 +28,4 @@ class Halfway(Rule, frozen=True):
                 if before.is_floating_point()
                 else theirs[0].clone()
             )
-        return Combined(weights, {}, {"share": self.share})
+        return AggregationResult(weights, {}, {"share": self.share})

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta
 
-from ripieno.extending import ClientRound, Cohort, Combined, Rule, Served
+from ripieno.extending import AggregationResult, ClientRound, Cohort, ProxyData, Rule
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -26,7 +26,7 @@ class FedAdmm(Rule, frozen=True):
     def update_client_state(self, client: ClientRound, trained: Tensor, reach: float | None) -> Tensor:
         return client.state + self.rho * (trained - client.weights)
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         import torch
 
         weights = {}
@@ -35,4 +35,4 @@ class FedAdmm(Rule, frozen=True):
             weights[name] = stacked.mean(0) if first.is_floating_point() else first.clone()
         duals = torch.stack([update.state["parameters"] for update in cohort.updates])
         weights["parameters"] += duals.mean(0) / self.rho
-        return Combined(weights, {}, {})
+        return AggregationResult(weights, {}, {})

@@ -44,7 +44,7 @@ def check_start(spec: Spec, start: str, context: Context | None, *, unchanged: b
 
 def _find_tensor_error(spec: Spec, model: FoundModel, context: Context, unchanged: bool) -> str:
     """Describe what is wrong with the tensors, or return ""."""
-    from ripieno.trainers.merging import unusable
+    from ripieno.trainers.merging import find_unusable_values
     from ripieno.trainers.merging.errors import SourceInvalid, SourceNonFinite
 
     try:
@@ -53,7 +53,7 @@ def _find_tensor_error(spec: Spec, model: FoundModel, context: Context, unchange
         return f"cannot be read: {invalid.problem}."
     if why := _find_load_error(spec, model, source, context, unchanged):
         return why
-    for error in unusable([source], allow_unrelated=True):
+    for error in find_unusable_values([source], allow_unrelated=True):
         assert isinstance(error, SourceNonFinite)
         why = f"has NaN or Inf in {error.count:,} of the {error.size:,} elements of tensor {error.tensor!r}"
         return f"{why}. Use an earlier checkpoint."

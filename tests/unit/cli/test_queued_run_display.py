@@ -16,7 +16,7 @@ from ripieno.orchestrator.cli.queue_status_formatting import (
 )
 from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.credentials_file import FILE
-from ripieno.orchestrator.client.response_types import Submitted
+from ripieno.orchestrator.client.response_types import SubmittedRun
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
@@ -29,7 +29,7 @@ from tests.unit.cli.test_run_listing import make_outcome
 from tests.unit.cli.test_run_reports import printed
 
 WHY = "it needs 2 of 2 CPUs, of which 0 are free; it is next"
-WAITING = Submitted(
+WAITING = SubmittedRun(
     run="sweep",
     status=Status.WAITING,
     why=WHY,

@@ -25,7 +25,7 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.workers.worker_launch import OpenPool
 from ripieno.trainers import encode
-from ripieno.trainers.merging import Plan, merge_to_folder, method_of, open_source
+from ripieno.trainers.merging import Plan, get_method, merge_to_folder, open_source
 from ripieno.trainers.merging.io.shard_writer import MANIFEST, SHARD_LOG, UNFINISHED
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header
 
@@ -63,7 +63,7 @@ def test_a_run_writes_the_same_files_as_the_command_and_is_a_valid_source(tmp_pa
     outcome = start(make_spec(tmp_path), open_pool=NO_POOL, name="first")
     assert (outcome.outcome, outcome.done) == ("done", 100)
     base, *sources = [open_source(name, Path(name)) for name in models(tmp_path)]
-    ties = method_of("ties")
+    ties = get_method("ties")
     merge_to_folder(Plan(ties, ties.options({}), tuple(sources), base), tmp_path / "out")
     assert outcome.model_file == RunFolder(outcome.folder).merged
     assert digests(outcome.model_file) == digests(tmp_path / "out")
@@ -119,7 +119,7 @@ def ended_after(tensors: int, plan: Plan, out: Path) -> int:
 @pytest.mark.slow
 def test_a_merge_killed_twenty_times_resumes_to_identical_output(tmp_path: Path) -> None:
     base, *sources = [open_source(name, Path(name)) for name in models(tmp_path)]
-    ties, out, random, kills = method_of("ties"), tmp_path / "out", Random(5), 0
+    ties, out, random, kills = get_method("ties"), tmp_path / "out", Random(5), 0
     plan = Plan(ties, ties.options({}), tuple(sources), base, threads=2)
     merge_to_folder(plan, tmp_path / "whole", 7_000)
     while kills < 20:
@@ -140,7 +140,7 @@ def test_a_merge_killed_twenty_times_resumes_to_identical_output(tmp_path: Path)
 
 def test_a_merge_resumes_after_its_last_complete_shard_unless_its_plan_changed(tmp_path: Path) -> None:
     base, *sources = [open_source(name, Path(name)) for name in models(tmp_path)]
-    ties, shares = method_of("ties"), list[float]()
+    ties, shares = get_method("ties"), list[float]()
     plan = Plan(ties, ties.options({}), tuple(sources), base)
     assert ended_after(3, plan, tmp_path / "out") == signal.SIGKILL
     assert ended_after(3, plan, tmp_path / "other") == signal.SIGKILL

@@ -11,7 +11,7 @@ from ripieno import simulate
 from ripieno.orchestrator.core.event_and_action_types import EventBatch
 from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.simulation import CannotSimulate, Simulated
+from ripieno.orchestrator.simulation import CannotSimulate, SimulationResult
 from ripieno.orchestrator.spec import Spec
 from tests.support.digits_runs import digits_spec, make_virtual_opener
 
@@ -29,11 +29,11 @@ def folder(spec: Spec) -> Path:
 
 
 @pytest.fixture(scope="module")
-def traced(spec: Spec, folder: Path) -> Simulated:
+def traced(spec: Spec, folder: Path) -> SimulationResult:
     return simulate(spec, trace=folder)
 
 
-def test_timings_and_curve_match_the_recorded_run(spec: Spec, folder: Path, traced: Simulated) -> None:
+def test_timings_and_curve_match_the_recorded_run(spec: Spec, folder: Path, traced: SimulationResult) -> None:
     result = traced
     assumptions = dict(result.assumed)
     assert re.match("measured: .* 4 workers", assumptions["gradients"])
@@ -45,7 +45,7 @@ def test_timings_and_curve_match_the_recorded_run(spec: Spec, folder: Path, trac
     assert dynamic.target_s < full.target_s  # one of the four was five times slower
 
 
-def test_a_trace_extrapolates_to_more_workers(spec: Spec, folder: Path, traced: Simulated) -> None:
+def test_a_trace_extrapolates_to_more_workers(spec: Spec, folder: Path, traced: SimulationResult) -> None:
     few, many = traced.row("full"), simulate(spec, trace=folder, workers=16).row("full")
     assert many.samples_per_s > 2 * few.samples_per_s
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ripieno import simulate
-from ripieno.orchestrator.simulation import Assumptions, CannotSimulate, Simulated, simulate_quorums
+from ripieno.orchestrator.simulation import Assumptions, CannotSimulate, SimulationResult, simulate_quorums
 from ripieno.orchestrator.simulation.noisy_quadratic_model import fit_curve
 from ripieno.orchestrator.simulation.recorded_step_metrics import StepRecorder
 from ripieno.orchestrator.simulation.recorded_timings import RecordedRun, record_entry
@@ -34,7 +34,7 @@ def spec(tmp_path_factory: pytest.TempPathFactory) -> Spec:
 
 
 @pytest.fixture(scope="module")
-def tailed(spec: Spec) -> Simulated:
+def tailed(spec: Spec) -> SimulationResult:
     return simulate(spec, workers=16, latency="pareto:1.5", step_seconds=0.1, price=3.6)
 
 
@@ -47,7 +47,7 @@ def test_with_equal_workers_every_quorum_waits_for_all(spec: Spec) -> None:
         assert row.busy == pytest.approx(1)
 
 
-def test_backup_workers_are_three_times_faster_with_heavy_tailed_times(tailed: Simulated) -> None:
+def test_backup_workers_are_three_times_faster_with_heavy_tailed_times(tailed: SimulationResult) -> None:
     full, dynamic = tailed.row("full"), tailed.row("dynamic")
     assert full.target_s is not None
     assert dynamic.target_s is not None
@@ -56,7 +56,7 @@ def test_backup_workers_are_three_times_faster_with_heavy_tailed_times(tailed: S
     assert dynamic.goodput < full.goodput == 1
 
 
-def test_each_row_is_consistent_with_its_points_and_its_cost(tailed: Simulated) -> None:
+def test_each_row_is_consistent_with_its_points_and_its_cost(tailed: SimulationResult) -> None:
     for row in tailed.rows:
         assert row.worker_seconds == 16 * row.finish_s
         assert row.cost == pytest.approx(row.worker_seconds / 1000)

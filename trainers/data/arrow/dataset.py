@@ -63,9 +63,11 @@ class ArrowData(Dataset[Any]):
         nulls: What to do with missing values in the columns used: "error", "drop" their rows, or fill them from a
             mapping of column names to values.
         strings: Columns of CSV and JSON files to read as strings, even if they look like numbers.
+
     Raises:
         DataInvalid: A file is missing, damaged or ambiguous, or a column is missing, has nulls or has incompatible
             types in two files.
+
     Cost: 30 µs per record batch to open; 10 µs for 64 cached rows of 784 bytes and their labels.
     """
 
@@ -155,8 +157,10 @@ class ArrowData(Dataset[Any]):
 
         Args:
             indices: Row numbers, int64 [B].
+
         Returns:
             The result of `transform`, or a tuple with one entry per column.
+
         Raises:
             IndexError: An index is out of range.
             DataInvalid: A column has variable-length rows and there is no transform.
@@ -188,8 +192,10 @@ class ArrowData(Dataset[Any]):
         Args:
             path: Files with the same columns. If the last one is absent or not filled with valid labels, a placeholder
                 takes its place, and `Task.predict` gets None as the targets.
+
         Returns:
             The new dataset.
+
         Raises:
             DataInvalid: As in the constructor.
         """
@@ -214,14 +220,22 @@ class ArrowData(Dataset[Any]):
         return unlabeled
 
     def list_unread_columns(self) -> list[str]:
-        """Return the columns that all files have, but that are not in `columns`."""
+        """List the columns that the dataset does not use.
+
+        Returns:
+            The names that all files have, but that are not in `columns`.
+        """
         read = {*self._selection.names, *(name.partition(".")[0] for name in self._selection.names)}
         common = set.intersection(*(set(source.schema.names) for source in self._sources))
         return [name for name in list_data_columns(self._sources[0].schema) if name in common - read]
 
     @property
     def labels(self) -> Tensor:
-        """The last column, untransformed, [samples]. Raises LabelsMissing if it is not numeric."""
+        """The last column, untransformed, [samples].
+
+        Raises:
+            LabelsMissing: The column is not numeric.
+        """
         last = self._columns[-1]
         if not isinstance(last, NumericColumn):
             raise LabelsMissing(f"the last column, {self.columns[-1]!r}, is not numeric; list its values in `classes`")
@@ -230,7 +244,11 @@ class ArrowData(Dataset[Any]):
 
     @property
     def clients(self) -> np.ndarray[Any, Any]:
-        """The client of each row, [samples]. Raises AttributeError if `clients` was not given."""
+        """The client of each row, [samples].
+
+        Raises:
+            AttributeError: The argument `clients` was not given.
+        """
         if not self._clients:
             raise AttributeError("no client column was given: use ArrowData(…, clients=NAME)")
         return self.column(self._clients)
@@ -240,8 +258,10 @@ class ArrowData(Dataset[Any]):
 
         Args:
             name: Column name; need not be in `columns`.
+
         Returns:
             An array with one value per sample.
+
         Raises:
             DataInvalid: The column does not exist.
         """

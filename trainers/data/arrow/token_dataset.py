@@ -31,9 +31,11 @@ class Tokens(Dataset[Any]):
         window: Tokens per sample, >= 1.
         column: Column with a list of integers per document, or one integer per row.
         cache: See `ArrowData`.
+
     Raises:
         DataInvalid: A file is missing or damaged, the column is missing or has another type, or there are too few
             tokens for one window.
+
     Cost: 30 µs per record batch to open; Parquet is converted in batches of 1,024 rows.
     """
 
@@ -62,8 +64,10 @@ class Tokens(Dataset[Any]):
 
         Args:
             indices: Window numbers, int64 [B].
+
         Returns:
             Inputs and targets, both [B, window].
+
         Raises:
             IndexError: An index is out of range.
         """

@@ -185,10 +185,13 @@ def open_source(name: str, path: Path, base: Source | None = None) -> Source:
         path: A weights file, or a folder with a model, adapter, signature or residual.
         base: The model that an adapter or signature is applied to. A residual uses it only if its recorded base no
             longer exists.
+
     Returns:
         A source that loads tensors on demand.
+
     Raises:
         SourceInvalid: The path does not hold a readable model.
+
     Cost: 10 µs per tensor.
     """
     try:

@@ -167,11 +167,13 @@ def merge_to_folder(
         folder: Output folder, created if missing. Files with the same names are replaced.
         shard_bytes: Maximum size of one shard.
         seen: Called after each tensor with the completed fraction.
+
     Returns:
         The manifest.
+
     Raises:
         DiskTooSmall: The result does not fit on the disk.
-        SourceNonFinite: A source contains NaN or Inf; `unusable` lists all such tensors.
+        SourceNonFinite: A source contains NaN or Inf; `find_unusable_values` lists all such tensors.
         SourceInvalid: A source file changed during the merge.
         ResultNonFinite: The result overflows its dtype.
     """

@@ -46,18 +46,24 @@ BUILT_IN_METHODS = {
 }
 
 METHODS: Mapping[str, MergeMethod] = Registry("merge_methods", BUILT_IN_METHODS)
+"""The built-in and installed merge methods, by name."""
 
 
-def method_of(name: str) -> MergeMethod:
+def get_method(name: str) -> MergeMethod:
     """Look up a merge method.
 
     Args:
         name: A key of `METHODS`.
+
     Returns:
         The method.
+
     Raises:
         MethodUnknown: No method has this name.
     """
     if name not in METHODS:
         raise MethodUnknown(name, tuple(METHODS))
     return METHODS[name]
+
+
+method_of = get_method  # the earlier name

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from ripieno.trainers.aggregation import Cohort, Combined, Rule, Update, make_rule
+from ripieno.trainers.aggregation import AggregationResult, Cohort, Rule, Update, make_rule
 from ripieno.trainers.aggregation.dp_fedavg import Privacy, compute_private_mean
 from ripieno.trainers.aggregation.update_statistics import measure_updates
 from ripieno.trainers.hooks.step_hooks import HOOK, FlatStep, has_step_hooks, step_with_hooks
@@ -101,7 +101,7 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     updates = [update for update in sent if _is_usable(update, rule)]
     server = {**inputs.get("server", {}), **inputs.get("step_state", {})}
     if not updates:
-        combined = Combined(_clone_value(weights), _clone_value(server), {})
+        combined = AggregationResult(_clone_value(weights), _clone_value(server), {})
     elif request.privacy is not None:
         combined = compute_private_mean(weights, updates, request.privacy, _select_rule_state(server))
     else:
@@ -125,8 +125,8 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
 
 
 def _take_server_step(
-    request: CombineParams, weights: Tensors, combined: Combined, server: Tensors, context: Context
-) -> Combined:
+    request: CombineParams, weights: Tensors, combined: AggregationResult, server: Tensors, context: Context
+) -> AggregationResult:
     """Apply the server optimizer, if any, and the hooks, with the negated aggregated update as the pseudo-gradient.
 
     Source: Reddi et al. 2021, arXiv:2003.00295, algorithm 1.
@@ -145,7 +145,7 @@ def _take_server_step(
     step = FlatStep(request.model, request.optimizer, new, gradient, request.progress, lr)
     stored = {name: tensor for name, tensor in server.items() if name.startswith((STATE, HOOK))}
     state, logged = step_with_hooks(step, take, stored, None, context)
-    return Combined(new, {**combined.state, **state}, {**combined.metrics, **logged})
+    return AggregationResult(new, {**combined.state, **state}, {**combined.metrics, **logged})
 
 
 def _select_rule_state(server: Tensors) -> Tensors:
@@ -154,7 +154,7 @@ def _select_rule_state(server: Tensors) -> Tensors:
 
 
 def _compute_round_metrics(
-    weights: Tensors, combined: Combined, updates: Sequence[Update], norms: Sequence[float | None]
+    weights: Tensors, combined: AggregationResult, updates: Sequence[Update], norms: Sequence[float | None]
 ) -> dict[str, float]:
     norms2 = [norm**2 for norm in norms if norm is not None]
     moved = [(update.weights[PARAMETERS], update.base[PARAMETERS]) for update in updates]

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from ripieno.trainers.merging import Plan, merge_by_products, method_of, of_model
+from ripieno.trainers.merging import Plan, get_method, merge_by_products, wrap_weights
 from ripieno.trainers.operations.merge.batch_norm_calibration import finalize_merge
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
@@ -34,10 +34,12 @@ def merge_models(inputs: Mapping[str, Tensors], params: Mapping[str, Json], cont
     Exact: Sources are processed in order of their numbers.
     """
     request = msgspec.convert(params, MergeParams)
-    method = method_of(request.method)
+    method = get_method(request.method)
     method.require_sources(request.sources, with_base="base" in inputs, options=request.options)
     model = context.model(request.model)
-    sources = [of_model(name, model.layout, inputs[name]) for name in map("source.{}".format, range(request.sources))]
-    base = of_model("base", model.layout, inputs["base"]) if method.needs_base else None
+    sources = [
+        wrap_weights(name, model.layout, inputs[name]) for name in map("source.{}".format, range(request.sources))
+    ]
+    base = wrap_weights("base", model.layout, inputs["base"]) if method.needs_base else None
     merged = merge_by_products(Plan(method, method.options(request.options), tuple(sources), base))
     return {"weights": finalize_merge(model, merged, sources, context)}, {}

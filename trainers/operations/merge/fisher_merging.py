@@ -8,7 +8,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from ripieno.trainers.merging import Kept, Plan, merge, of_model
+from ripieno.trainers.merging import Kept, Plan, merge, wrap_weights
 from ripieno.trainers.merging.method_interface import merge_method
 from ripieno.trainers.merging.method_registry import FISHER
 from ripieno.trainers.models.flat_parameters import FlatModel
@@ -38,7 +38,7 @@ def run_fisher(inputs: Mapping[str, Tensors], params: Mapping[str, Json], contex
     request = msgspec.convert(params, DataMergeParams)
     settings, model = FISHER.options(request.options), context.model(request.model)
     names = [f"source.{number}" for number in range(request.sources)]
-    sources = tuple(of_model(name, model.layout, inputs[name]) for name in names)
+    sources = tuple(wrap_weights(name, model.layout, inputs[name]) for name in names)
     samples = select_calibration_samples(context, request.sources, settings["samples"], settings["data"])
     information = [
         _estimate_fisher(context, model, inputs[name], indices) for name, indices in zip(names, samples, strict=True)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import msgspec
 from torch.nn.functional import cosine_similarity
 
-from ripieno.trainers.merging import InMemory, Kept, Plan, merge, method_of, of_model
+from ripieno.trainers.merging import InMemory, Kept, Plan, get_method, merge, wrap_weights
 from ripieno.trainers.merging.weight_matching import Symmetries, find_symmetries, match_weights
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.merge.batch_norm_calibration import DataMergeParams, finalize_merge
@@ -32,7 +32,9 @@ def run_git_re_basin(inputs: Mapping[str, Tensors], params: Mapping[str, Json], 
     """
     request = msgspec.convert(params, DataMergeParams)
     model = context.model(request.model)
-    sources = [of_model(name, model.layout, inputs[name]) for name in map("source.{}".format, range(request.sources))]
+    sources = [
+        wrap_weights(name, model.layout, inputs[name]) for name in map("source.{}".format, range(request.sources))
+    ]
     orders = _trace_permutations(context, model, inputs["source.0"])
     trained = {piece.name for piece in model.layout.pieces}
     aligned = [sources[0]]
@@ -59,7 +61,7 @@ def _trace_permutations(context: Context, model: FlatModel, weights: Tensors) ->
 
 def _average_sources(sources: list[InMemory]) -> Tensors:
     kept = Kept()
-    merge(Plan(method_of("uniform"), {}, tuple(sources)), kept)
+    merge(Plan(get_method("uniform"), {}, tuple(sources)), kept)
     return kept.tensors
 
 

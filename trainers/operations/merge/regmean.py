@@ -8,7 +8,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from ripieno.trainers.merging import Kept, Plan, merge, of_model
+from ripieno.trainers.merging import Kept, Plan, merge, wrap_weights
 from ripieno.trainers.merging.method_interface import merge_method
 from ripieno.trainers.merging.method_registry import REGMEAN, REGMEAN_PLUSPLUS
 from ripieno.trainers.merging.single_tensor_merge import merge_tensor
@@ -75,7 +75,7 @@ def run_regmean_plusplus(inputs: Mapping[str, Tensors], params: Mapping[str, Jso
 
 
 def _make_sources(request: DataMergeParams, model: FlatModel, inputs: Mapping[str, Tensors]) -> Sequence[InMemory]:
-    return [of_model(name, model.layout, inputs[name]) for name in map("source.{}".format, range(request.sources))]
+    return [wrap_weights(name, model.layout, inputs[name]) for name in map("source.{}".format, range(request.sources))]
 
 
 def _make_layer_options(options: Mapping[str, object], grams: Sequence[Tensor]) -> Mapping[str, object]:

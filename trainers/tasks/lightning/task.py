@@ -68,8 +68,10 @@ class LightningTask(Task):
 
         Args:
             **arguments: The arguments of the module's constructor.
+
         Returns:
             The LightningModule.
+
         Raises:
             ValueError: The module or the data module uses something that would be ignored.
         """
@@ -92,8 +94,10 @@ class LightningTask(Task):
 
         Args:
             split: The split. It is empty if the data module has no loader for it.
+
         Returns:
             The loader's dataset, or the subset that its sampler selects.
+
         Raises:
             ValueError: The loader or its sampler is not supported.
         """
@@ -132,6 +136,7 @@ class LightningTask(Task):
         Args:
             data: The training dataset.
             samples: Indices into it.
+
         Returns:
             As many indices.
         """
@@ -147,6 +152,7 @@ class LightningTask(Task):
 
         Args:
             samples: Items of the dataset.
+
         Returns:
             The batch.
         """
@@ -159,6 +165,7 @@ class LightningTask(Task):
         Args:
             model: The LightningModule.
             batch: A batch from `collate`.
+
         Returns:
             The step's loss. If the step returns None, the batch has weight 0.
         """
@@ -180,6 +187,7 @@ class LightningTask(Task):
         Args:
             model: The LightningModule.
             batch: A batch from `collate`.
+
         Returns:
             The logged means, and the state from which `summary` computes the other metrics.
         """
@@ -209,8 +217,12 @@ class LightningTask(Task):
 
         Args:
             figures: The accumulated results of `metrics`.
+
         Returns:
             The metrics that are not means over batches.
+
+        Raises:
+            ValueError: The epoch-end hook updates a metric or changes the module.
         """
         if logged_metrics.RECORDS not in figures:
             return {}
@@ -252,6 +264,7 @@ class LightningTask(Task):
         Args:
             model: The LightningModule.
             batch: A batch from `collate`.
+
         Returns:
             The columns by name. A single tensor is the column `prediction`.
         """

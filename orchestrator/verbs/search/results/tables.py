@@ -24,7 +24,7 @@ from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
     format_config_value,
 )
 from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
-from ripieno.trainers.merging import MergeError, describe_bytes, differences, open_source
+from ripieno.trainers.merging import MergeError, describe_bytes, find_mismatches, open_source
 from ripieno.trainers.merging.io.weight_delta_writer import ResidualSummary, write_residual
 
 
@@ -166,7 +166,7 @@ def _pack_residual(file: Path, best: Path, share: float) -> ResidualSummary | No
     """Write the residual folder and then delete the file. Return None if the file is kept."""
     folder, model, base = file.with_suffix(""), open_source(file.name, file), open_source(best.name, best)
     shutil.rmtree(folder, ignore_errors=True)  # left over if an engine was killed here
-    if differences([base, model]):
+    if find_mismatches([base, model]):
         return None
     try:
         with safe_open(file, "np") as opened:

@@ -16,7 +16,7 @@ from torch import Tensor
 from ripieno.testing.example_tasks import Digits
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Context, Split, Tensors, fingerprint
-from ripieno.trainers.aggregation import Cohort, Combined, Update
+from ripieno.trainers.aggregation import AggregationResult, Cohort, Update
 from ripieno.trainers.aggregation.fedavg import average_cohort
 from ripieno.trainers.aggregation.fedlaw import FedLaw, Learn
 from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
@@ -65,7 +65,7 @@ def cohort_of(models: list[Tensor], samples: list[float]) -> Cohort:
     return Cohort(weights, updates, population=len(models))
 
 
-def loss_of(combined: Combined, proxy: NearTarget) -> float:
+def loss_of(combined: AggregationResult, proxy: NearTarget) -> float:
     return (combined.weights[PARAMETERS] - proxy.target).square().sum().item()
 
 

@@ -15,13 +15,13 @@ from torch import Tensor
 
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import fingerprint
-from ripieno.trainers.aggregation import Cohort, Combined, Update, make_rule
+from ripieno.trainers.aggregation import AggregationResult, Cohort, Update, make_rule
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 ZERO = torch.zeros(3, dtype=torch.float64)
 
 
-def combined(rule: dict[str, Any], clients: Sequence[Tensor], reaches: Sequence[float] = ()) -> Combined:
+def combined(rule: dict[str, Any], clients: Sequence[Tensor], reaches: Sequence[float] = ()) -> AggregationResult:
     """Aggregate from zero weights. Client i, counted from 1, has i samples."""
     base = {PARAMETERS: torch.zeros_like(clients[0])}
     updates = [

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import fingerprint
-from ripieno.trainers.aggregation import RULES, ClientRound, Cohort, Combined, Rule, Served
+from ripieno.trainers.aggregation import RULES, AggregationResult, ClientRound, Cohort, ProxyData, Rule
 from ripieno.trainers.aggregation.aggregation_rule_interface import Control
 from ripieno.trainers.aggregation.feddyn import FedDyn
 from ripieno.trainers.data.client_partition import Iid
@@ -180,7 +180,7 @@ class Named(Rule, frozen=True):
     control: ClassVar[Control] = "feddyn"
     alpha: float = 0.1
 
-    def combine(self, cohort: Cohort, proxy: Served) -> Combined:
+    def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         return FedDyn(alpha=self.alpha).combine(cohort, proxy)
 
 

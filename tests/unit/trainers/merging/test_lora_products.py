@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from ripieno.trainers.merging import InMemory, Plan, merge_by_products, method_of
+from ripieno.trainers.merging import InMemory, Plan, get_method, merge_by_products
 
 A, B = "q.lora_A.default.weight", "q.lora_B.default.weight"
 
@@ -19,7 +19,7 @@ def adapter(name: str, seed: int, rank: int = 2, used: int = 2) -> InMemory:
 
 
 def merged(*sources: InMemory, method: str = "uniform") -> dict[str, torch.Tensor]:
-    chosen = method_of(method)
+    chosen = get_method(method)
     return dict(merge_by_products(Plan(chosen, chosen.options({}), sources)))
 
 

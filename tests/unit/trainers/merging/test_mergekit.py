@@ -12,7 +12,7 @@ import yaml
 from safetensors.torch import save_file
 from torch import Tensor
 
-from ripieno.trainers.merging import method_of, open_source
+from ripieno.trainers.merging import get_method, open_source
 from tests.support.merge_command import run_merge_command
 
 LAYERS = 3
@@ -161,7 +161,7 @@ def test_the_base_is_rejected_as_a_source(models: Models, capsys: pytest.Capture
 
 def test_nuslerp_interpolates_weights_or_with_a_base_task_vectors(models: Models) -> None:
     options = {"t": 0.25}
-    for base, method in ((None, method_of("slerp")), ("base", method_of("nuslerp"))):
+    for base, method in ((None, get_method("slerp")), ("base", get_method("nuslerp"))):
         result = merged(two("nuslerp", {"weight": 3}, {"weight": 1}, **({"base_model": base} if base else {})))
         for name, tensor in result.items():
             expected = method(models["base"][name], [models["one"][name], models["two"][name]], options)

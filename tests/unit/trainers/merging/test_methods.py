@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from ripieno.trainers.merging.methods import method_of
+from ripieno.trainers.merging.methods import get_method
 from ripieno.trainers.merging.methods.wudi_merging import RIDGE
 from ripieno.trainers.merging.per_tensor_options import resolve_tensor_options
 
@@ -20,7 +20,7 @@ counts = st.integers(2, 5)
 
 
 def apply(name: str, base: Tensor | None, sources: Sequence[Tensor], **options: Any) -> Tensor:
-    method = method_of(name)
+    method = get_method(name)
     return method(base, sources, resolve_tensor_options(method.options(options), "weight", 0.0))
 
 

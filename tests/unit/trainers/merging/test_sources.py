@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from ripieno.testing.example_tasks import build_mlp
 from ripieno.trainers import encode, fingerprint
 from ripieno.trainers.errors import WeightsMismatch
-from ripieno.trainers.merging import InMemory, differences, of_model, open_source, unusable
+from ripieno.trainers.merging import InMemory, find_mismatches, find_unusable_values, open_source, wrap_weights
 from ripieno.trainers.merging.errors import (
     SourceInvalid,
     SourceNonFinite,
@@ -237,12 +237,12 @@ def test_flat_weights_and_a_state_dict_give_the_same_source() -> None:
     module = nn.ModuleList([nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(3, 4)])
     module[2].weight = module[0].weight
     model = FlatModel(module, torch.device("cpu"))
-    flat = of_model("flat", model.layout, model.weights())
-    state = of_model("state", model.layout, dict(module.state_dict()))
+    flat = wrap_weights("flat", model.layout, model.weights())
+    state = wrap_weights("state", model.layout, dict(module.state_dict()))
     assert fingerprint(flat.tensors) == fingerprint(state.tensors)
     assert "2.weight" not in flat.headers  # tied to 0.weight, and so it is merged once
     with pytest.raises(WeightsMismatch, match="extra"):
-        of_model("other", model.layout, {**module.state_dict(), "extra": torch.ones(1)})
+        wrap_weights("other", model.layout, {**module.state_dict(), "extra": torch.ones(1)})
 
 
 def test_all_differences_between_sources_are_reported_from_headers_alone() -> None:
@@ -255,7 +255,7 @@ def test_all_differences_between_sources_are_reported_from_headers_alone() -> No
         InMemory("finer", {**tensors, "b": torch.ones(4)}),
         InMemory("same", tensors),
     ]
-    messages = [str(error) for error in differences(sources)]
+    messages = [str(error) for error in find_mismatches(sources)]
     for message, source, clause in zip(
         messages,
         ["fewer", "more", "wider", "finer"],
@@ -271,7 +271,7 @@ def test_every_tensor_that_is_not_finite_is_named_with_its_source() -> None:
     bad = {name: tensor.clone() for name, tensor in good.items()}
     bad["1.weight"][0, 0] = float("nan")
     bad["3.bias"][:2] = float("inf")
-    errors = unusable([InMemory("good", good), InMemory("bad", bad)], allow_unrelated=True)
+    errors = find_unusable_values([InMemory("good", good), InMemory("bad", bad)], allow_unrelated=True)
     assert [(error.source, error.tensor, error.count) for error in errors if isinstance(error, SourceNonFinite)] == [
         ("bad", "1.weight", 1),
         ("bad", "3.bias", 2),
@@ -281,13 +281,13 @@ def test_every_tensor_that_is_not_finite_is_named_with_its_source() -> None:
 def test_a_shared_mask_of_infinities_is_accepted() -> None:
     mask = torch.full((4, 4), -torch.inf).triu(1)
     sources = [InMemory(name, {"mask": mask.clone(), "bias": torch.ones(2) * len(name)}) for name in ("one", "other")]
-    assert unusable(sources, allow_unrelated=True) == []
-    assert unusable(sources[:1], allow_unrelated=True) == []
+    assert find_unusable_values(sources, allow_unrelated=True) == []
+    assert find_unusable_values(sources[:1], allow_unrelated=True) == []
     other = InMemory("wider", {"mask": mask.triu(2), "bias": torch.ones(2)})
-    (error,) = unusable([sources[0], other], allow_unrelated=True)[:1]
+    (error,) = find_unusable_values([sources[0], other], allow_unrelated=True)[:1]
     assert (type(error), error.args[1]) == (SourceNonFinite, "mask")
     weights = InMemory("diverged", {"weight": torch.tensor([1.0, 2.0, torch.inf])})
-    assert len(unusable([weights], allow_unrelated=True)) == 1
+    assert len(find_unusable_values([weights], allow_unrelated=True)) == 1
 
 
 @pytest.mark.parametrize(
@@ -310,11 +310,11 @@ def test_low_rank_factors_are_rejected_only_if_both_differ(pair: tuple[str, str]
     one, other = pair
     first = {one: torch.ones(2, 4), other: torch.ones(4, 2)}
     both = InMemory("both", {name: tensor * 2 for name, tensor in first.items()})
-    (error,) = unusable([InMemory("first", first), both], allow_unrelated=True)
+    (error,) = find_unusable_values([InMemory("first", first), both], allow_unrelated=True)
     assert isinstance(error, SourcesFactored)
     assert error.tensors == pair
     half = InMemory("half", {**first, other: torch.ones(4, 2) * 2})
-    assert unusable([InMemory("first", first), half], allow_unrelated=True) == []
+    assert find_unusable_values([InMemory("first", first), half], allow_unrelated=True) == []
 
 
 @pytest.mark.parametrize("dtype", [torch.int8, torch.uint8, torch.int32, torch.bool])
@@ -322,9 +322,9 @@ def test_differing_integers_are_rejected_except_for_a_counter(dtype: torch.dtype
     scales = torch.ones(2)
     one = {"weight": torch.tensor([[0, 1], [1, 1]], dtype=dtype), "scale": scales, "seen": torch.tensor(3)}
     other = {**one, "scale": 2 * scales, "seen": torch.tensor(4)}
-    assert unusable([InMemory("one", one), InMemory("other", other)], allow_unrelated=True) == []
+    assert find_unusable_values([InMemory("one", one), InMemory("other", other)], allow_unrelated=True) == []
     codes = {**other, "weight": torch.tensor([[0, 1], [0, 1]], dtype=dtype)}
-    (error,) = unusable([InMemory("one", one), InMemory("codes", codes)], allow_unrelated=True)
+    (error,) = find_unusable_values([InMemory("one", one), InMemory("codes", codes)], allow_unrelated=True)
     assert isinstance(error, SourcesDiscrete)
     assert (error.source, error.peer, error.tensor) == ("codes", "one", "weight")
 
@@ -333,19 +333,19 @@ def test_differing_integers_are_rejected_except_for_a_counter(dtype: torch.dtype
 def test_only_parents_with_different_initializations_are_rejected(seed: int) -> None:
     parent, unrelated = start(seed), start(seed + 100)
     sources = [InMemory("parent", parent), InMemory("child", near(parent, seed)), InMemory("stranger", unrelated)]
-    (error,) = unusable(sources, allow_unrelated=False)
+    (error,) = find_unusable_values(sources, allow_unrelated=False)
     assert isinstance(error, SourcesUnrelated)
     assert (error.source, error.peer) == ("stranger", "parent")
     assert error.tensor in {"1.weight", "3.weight"}
     assert "allow_unrelated: true" in str(error)
-    assert unusable(sources, allow_unrelated=True) == []
+    assert find_unusable_values(sources, allow_unrelated=True) == []
 
 
 def test_a_new_head_does_not_make_a_fine_tune_unrelated() -> None:
     torch.manual_seed(1)
     body = {f"{layer}.weight": torch.randn(16, 16) for layer in range(4)}
     child = {**near(body, 2), "3.weight": torch.randn(16, 16)}
-    assert unusable([InMemory("parent", body), InMemory("child", child)], allow_unrelated=False) == []
+    assert find_unusable_values([InMemory("parent", body), InMemory("child", child)], allow_unrelated=False) == []
 
 
 def test_the_error_names_three_differing_tensors_and_counts_the_rest() -> None:

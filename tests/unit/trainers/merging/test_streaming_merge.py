@@ -24,9 +24,9 @@ from ripieno.trainers.merging import (
     Kept,
     Plan,
     describe_bytes,
+    get_method,
     merge,
     merge_to_folder,
-    method_of,
     open_source,
 )
 from ripieno.trainers.merging.errors import OptionInvalid, SourceNonFinite
@@ -52,7 +52,7 @@ def plan_of(method: str, folder: Path, count: int = 2) -> Plan:
     for seed, path in enumerate(paths):
         path.write_bytes(b"".join(encode(model(seed))))
     base, *sources = [open_source(path.stem, path) for path in paths]
-    chosen = method_of(method)
+    chosen = get_method(method)
     return Plan(chosen, chosen.options({}), tuple(sources), base if chosen.needs_base else None)
 
 
@@ -138,7 +138,7 @@ class Counted(InMemory):
 
 def test_a_merge_reads_each_tensor_of_each_source_once(tmp_path: Path) -> None:
     sources = tuple(Counted(str(seed), model(seed)) for seed in range(3))
-    merge_to_folder(Plan(method_of("model_stock"), {}, sources[1:], sources[0]), tmp_path / "out")
+    merge_to_folder(Plan(get_method("model_stock"), {}, sources[1:], sources[0]), tmp_path / "out")
     assert sorted(Counted.read) == sorted(3 * [*model(0)])
 
 
@@ -154,7 +154,7 @@ def test_the_thread_count_does_not_change_the_output(method: str, tmp_path: Path
 
 def test_nan_in_a_source_stops_the_merge_without_output(tmp_path: Path) -> None:
     broken = {**model(1), "a": torch.full((16, 8), torch.nan)}
-    plan = Plan(method_of("uniform"), {}, (InMemory("good", model(0)), InMemory("broken", broken)), threads=2)
+    plan = Plan(get_method("uniform"), {}, (InMemory("good", model(0)), InMemory("broken", broken)), threads=2)
     with pytest.raises(SourceNonFinite, match=r"'broken'.* 128 .*'a'.* NaN"):
         merge_to_folder(plan, tmp_path / "out")
     assert not (tmp_path / "out").exists()

@@ -1,0 +1,43 @@
+"""Other types that public signatures name, for your annotations. Each is imported on first use."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from ripieno.lazy_exports import import_export
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.core.event_and_action_types import Json
+    from ripieno.orchestrator.search_objectives.trial_api import Metrics
+    from ripieno.orchestrator.searching.search_space import Config, Domain, Parameter
+    from ripieno.orchestrator.simulation.cluster_assumptions import Assumptions
+    from ripieno.orchestrator.spec.validation_errors import Keys, Problem
+    from ripieno.trainers.data.arrow.column_selection import Nulls
+    from ripieno.trainers.tabular_files.path_resolution import Paths
+    from ripieno.trainers.tasks.metrics import MetricValue
+    from ripieno.trainers.tasks.previous_stage_outputs import Previous
+    from ripieno.trainers.tensors.safetensors_encoding import Tensors
+
+__all__ = [
+    "Assumptions",
+    "Config",
+    "Domain",
+    "Json",
+    "Keys",
+    "MetricValue",
+    "Metrics",
+    "Nulls",
+    "Parameter",
+    "Paths",
+    "Previous",
+    "Problem",
+    "Tensors",
+]
+
+
+def __getattr__(name: str) -> Any:
+    return import_export(globals(), name)
+
+
+def __dir__() -> list[str]:
+    return __all__
