@@ -23,7 +23,7 @@ services:
   controller:
     <<: *ripieno
     entrypoint: [ripieno-controller]
-    stop_grace_period: 2m      # time for runs to save a snapshot
+    stop_grace_period: 2m      # time for runs to save their state
     environment:
       <<: *ray
       RAY_ADDRESS: ray-head:6379
@@ -38,7 +38,7 @@ services:
       test: [CMD, bash, -c, ": </dev/tcp/127.0.0.1/7300"]
       start_period: 60s
 
-  ray-head:                # has no /state, so it offers no CPUs for workers and no memory for engines
+  ray-head:                # lacks /state, so it offers no CPUs or memory, and Ray places no run on it
     <<: *ripieno
     entrypoint:
       [ray, start, --head, --port=6379, --num-cpus=0, --num-gpus=0, --memory=0, --object-store-memory=104857600, --block]
@@ -115,7 +115,7 @@ services:
       store: {condition: service_healthy}
 
 configs:
-  databases:               # MLflow needs its own database, because its version table has the same name as the queue's
+  databases:               # MLflow needs its own database, because it and the run queue use the same Alembic table name
     content: CREATE DATABASE mlflow;
 
 volumes:

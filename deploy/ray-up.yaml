@@ -7,7 +7,7 @@
 #     examples/fashion_mnist/train.yaml --name fashion --resume --set state=/home/ubuntu/runs
 #   ray down deploy/ray-up.yaml           # stops the machines but keeps their disks, with the runs
 #
-# Change region, ImageId and both InstanceTypes. For another cloud change `provider` and each `node_config`.
+# Change region, ImageId and both InstanceTypes. For another cloud, change `provider` and each `node_config`.
 cluster_name: ripieno
 provider:
   type: aws
@@ -17,7 +17,7 @@ auth: {ssh_user: ubuntu}
 max_workers: 4             # upper limit for the autoscaler
 head_node_type: head
 available_node_types:
-  head:                    # runs the engines and stores the journals; no workers
+  head:                    # coordinates and stores the runs; has no workers
     resources: {CPU: 0}
     node_config:
       InstanceType: m7i.xlarge

@@ -5,7 +5,7 @@
 #
 # The run starts once all nodes have joined Ray; the job fails if that takes more than JOIN_TIMEOUT_S (900) seconds.
 # Submit with Ripieno's environment active, from a folder that all nodes share. Two minutes before the time limit, the
-# run saves a snapshot and stops. Submit the same command to resume it.
+# run saves its state and stops. Submit the same command to resume it.
 #SBATCH --job-name=ripieno
 #SBATCH --nodes=1
 #SBATCH --ntasks-per-node=1

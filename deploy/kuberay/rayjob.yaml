@@ -3,7 +3,7 @@
 #   kubectl apply -f deploy/kuberay/rayjob.yaml
 #   kubectl logs -f job/fashion
 #
-# If the cluster is lost, it is recreated and the run resumes from its journal on the volume.
+# If the cluster is lost, it is recreated and the run resumes from its saved state on the volume.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:
@@ -25,7 +25,7 @@ spec:
   rayClusterSpec:
     rayVersion: 2.60.0
     authOptions: {mode: token}
-    headGroupSpec:         # the engine runs here
+    headGroupSpec:         # coordinates and stores the run; has no workers
       rayStartParams: {num-cpus: "0", object-store-memory: "104857600"}
       template:
         spec:
@@ -35,7 +35,7 @@ spec:
               image: ripieno:0.1.0
               securityContext: *container
               env:
-                - {name: RAY_JOB_STOP_WAIT_TIME_S, value: "30"}    # time to save a snapshot when the job is stopped
+                - {name: RAY_JOB_STOP_WAIT_TIME_S, value: "30"}    # time to save the run when the job is stopped
               resources:
                 requests: {cpu: 2, memory: 8Gi}
                 limits: {memory: 8Gi}

@@ -14,7 +14,7 @@ ACTIVATIONS = {"relu": nn.ReLU, "hardswish": nn.Hardswish}
 
 class MobileNets(FashionMnist):
     def model(self, **blocks: Any) -> nn.Module:
-        """Build the network whose block N has the arguments `blockN`; see `InvertedResidual`."""
+        """Build the network. The arguments `block0` to `block4` are each a dict of `InvertedResidual` options."""
         layers: list[nn.Module] = [] if self._installed else [nn.Unflatten(2, (1, -1))]  # MNIST-1D as one-row images
         layers += [nn.Conv2d(1, 16, 3, stride=2, padding=1, bias=False), nn.BatchNorm2d(16), nn.ReLU()]
         inputs = 16
@@ -25,7 +25,7 @@ class MobileNets(FashionMnist):
 
 
 class InvertedResidual(nn.Module):
-    """MobileNetV2's block (Sandler et al. 2018). Its layers have the same names for all options, so they are shared."""
+    """MobileNetV2's block (Sandler et al. 2018). All variants use the same layer names, so they share weights."""
 
     def __init__(
         self, inputs: int, outputs: int, stride: int, kernel: int = 3, expansion: int = 3, activation: str = "relu"

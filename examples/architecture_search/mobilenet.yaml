@@ -1,4 +1,4 @@
-# 248,832 MobileNet-style architectures and a learning rate, searched for the cost of two trainings.
+# Search 248,832 MobileNet-style architectures and the learning rate with a weight-sharing supernet (AutoHAS).
 #   ripieno run examples/architecture_search/mobilenet.yaml
 task: examples.architecture_search.mobilenet:MobileNets
 
@@ -6,9 +6,9 @@ search:
   workers: 2
   method:
     autohas:
-      trainings: 2
-      cost: {parameters: 30000}
-  epochs: 1                      # of one training
+      trainings: 2               # budget: the compute of two ordinary training runs
+      cost: {parameters: 30000}  # target model size
+  epochs: 1                      # length of an ordinary training run
   optimizer: {name: adamw, lr: 0.003}
   learning_rate_schedule: {name: CosineAnnealingLR, T_max: 100%}
   space:

@@ -15,7 +15,7 @@ class Transformers(Bytes):
     window = 64
 
     def model(self, **layers: Any) -> nn.Module:  # type: ignore[override]
-        """Build the transformer whose layer N has the arguments `layerN`; see `Layer`."""
+        """Build the transformer. The arguments `layer0` to `layer3` are each a dict of `Layer` options."""
         blocks = (Layer(**layers.get(f"layer{number}", {})) for number in range(LAYERS))
         return nn.Sequential(Embedding(self.window), *blocks, nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 256))
 
@@ -31,7 +31,7 @@ class Embedding(nn.Module):
 
 
 class Layer(nn.Module):
-    """A pre-norm decoder layer. Projections are laid out head by head, so fewer heads use the leading weights."""
+    """A pre-norm decoder layer. Weights are ordered by head, so a variant with fewer heads shares the first ones."""
 
     def __init__(self, heads: int = 2, hidden: int = 128, activation: str = "gelu") -> None:
         super().__init__()

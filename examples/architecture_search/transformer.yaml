@@ -1,4 +1,4 @@
-# 104,976 small transformers, searched for the cost of two trainings.
+# Search 104,976 small transformers with a weight-sharing supernet (AutoHAS).
 #   ripieno run examples/architecture_search/transformer.yaml
 task: examples.architecture_search.transformer:Transformers
 
@@ -6,10 +6,10 @@ search:
   workers: 2
   method:
     autohas:
-      trainings: 2
-      cost: {parameters: 150000, weight: 0.02}
+      trainings: 2               # budget: the compute of two ordinary training runs
+      cost: {parameters: 150000, weight: 0.02}   # target model size, and the penalty for missing it
   metric: loss
-  epochs: 0.2                    # of one training
+  epochs: 0.2                    # length of an ordinary training run
   batch_size: 16
   optimizer: {name: adamw, lr: 0.003}
   learning_rate_schedule: {name: CosineAnnealingLR, T_max: 100%}

@@ -1,1 +1,1 @@
-"""A small image classification task that works with every verb."""
+"""A small image classification task for training, federated learning, search, merging and compression."""

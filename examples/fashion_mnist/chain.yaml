@@ -1,5 +1,5 @@
-# All four verbs in sequence: train a model, fine-tune it in a search, merge the best trials, and continue with
-# federated learning.
+# Four stages in sequence: train a model, fine-tune it in a search, merge the trials, and continue with federated
+# learning.
 #   ripieno run examples/fashion_mnist/chain.yaml
 task: examples.fashion_mnist.task:FashionMnist
 
@@ -20,8 +20,8 @@ then:
         optimizer.lr: {log: [0.001, 0.004]}
         batch_size: {choice: [64, 128]}
       confirm: null                # no retraining: merge the trials as they are
-      keep: 6
-  - merge: {workers: 2, method: [uniform, greedy_soup]}   # merges the trials that the search kept, at most 8
+      keep: 6                      # save the weights of all six trials
+  - merge: {workers: 2, method: [uniform, greedy_soup]}   # merges the saved trials
   - federate:                      # starts from the merged model
       workers: 2
       clients: 10

@@ -1,4 +1,4 @@
-# Train an MLP, then keep the smallest file that loses at most 0.3 points of validation accuracy.
+# Train an MLP, compress it in several ways, and keep the smallest file that is still accurate enough.
 #   ripieno run examples/fashion_mnist/compress.yaml
 task: examples.fashion_mnist.perceptron:Perceptron
 
@@ -13,7 +13,7 @@ train:
 then:
   - compress:
       workers: 2
-      max_loss: 0.003
+      max_loss: 0.003              # validation accuracy may drop by 0.3 percentage points
       calibration_samples: 2000
       method:                      # the methods in one entry are combined; each value in a list is tried
         - half

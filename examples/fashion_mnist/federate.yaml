@@ -14,7 +14,7 @@ federate:
     optimizer: {name: sgd, lr: 0.05, momentum: 0.9}
     decay: 0.99              # learning rate factor per round
   aggregation: fedlaw        # fedavg | fedlaw: {…} | fine_tuning: {…} | scaffold | fedbuff: {…}
-  proxy: {samples: 200}      # labeled samples on the server, from the validation split
+  proxy: {samples: 200}      # validation samples on which the server learns FedLAW's client weights
   evaluate_every: {rounds: 2}
 
 resources: {per_worker: {cpu: 0.5, gpu: 0}}          # four workers on two cores

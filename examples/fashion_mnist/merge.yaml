@@ -9,7 +9,7 @@ merge:
     start_epochs: 1          # epochs of the shared base model
     epochs: 1                # epochs of each fine-tune, each with its own data order
     optimizer: {name: adam, lr: 0.002}
-  method:                    # one method or a list; a list of option values tries each
+  method:                    # every method, and every listed option value, is tried
     - uniform
     - greedy_soup
     - model_stock
@@ -18,7 +18,7 @@ merge:
     - iso_c: {alpha: [0.5, 1.0]}
     - atlas: {steps: 100}
     - ensemble               # averages predictions, so it is as large as all four models
-  metric: accuracy           # chosen on validation data; only the best source and the winner are tested
+  metric: accuracy           # picks the winner on validation data; only it and the best fine-tune see the test data
 
 resources: {per_worker: {cpu: 1, gpu: 0}}
 tracking: {experiment: fashion-mnist}

@@ -4,9 +4,9 @@ task: examples.fashion_mnist.task:FashionMnist
 
 search:
   workers: 2                     # each trains one trial at a time
-  method: {asha: {eta: 3, first: 0.25}}   # or hyperband, tpe, gp, random, …
+  method: {asha: {eta: 3, first: 0.25}}   # stop 2 of 3 trials at each rung, first at 0.25 epochs; or tpe, random, …
   trials: 27
-  epochs: 2.25                   # maximum per trial; most stop after 0.25 or 0.75
+  epochs: 2.25                   # maximum per trial; most stop after 0.25 or 0.75 epochs
   space:                         # parameters nested under a choice apply only to that choice
     model.width: {choice: [8, 16, 32]}
     model.activation: {choice: [relu, gelu, silu, tanh]}

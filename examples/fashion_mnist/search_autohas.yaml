@@ -1,4 +1,4 @@
-# AutoHAS: short runs train a policy, and its three most likely configurations are retrained from scratch.
+# AutoHAS learns a distribution over configurations from 20-step training runs, then retrains the three likeliest.
 #   ripieno run examples/fashion_mnist/search_autohas.yaml
 # search.yaml finds an equally good model faster. AutoHAS is meant for much larger spaces.
 task: examples.fashion_mnist.perceptron:Perceptron
@@ -7,9 +7,9 @@ search:
   workers: 2
   method:
     autohas:
-      updates: 60                # maximum policy updates, each from four candidates of 20 steps
+      updates: 60                # maximum updates of the distribution; each compares four configurations
       values: 5                  # points per numeric range
-  epochs: 1                      # per confirmation run
+  epochs: 1                      # length of each retraining
   space:
     model.width: {choice: [16, 32, 64, 128]}
     model.depth: {int: [1, 3]}

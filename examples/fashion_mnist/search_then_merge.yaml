@@ -20,7 +20,7 @@ then:
         optimizer.lr: {log: [0.0005, 0.003]}
         batch_size: {choice: [64, 128]}
       confirm: null                # no retraining: merge the trials as they are
-      keep: 8
+      keep: 8                      # save the weights of all eight trials
   - merge:
       workers: 2
       method:

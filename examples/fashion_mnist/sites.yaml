@@ -1,5 +1,7 @@
-# Real sites: docs/pages/cross-silo.md. Certificates first: ripieno certs init certificates --host HOST --site north …
-# Then: ripieno run examples/fashion_mnist/sites.yaml --serve HOST:PORT
+# Federated learning with three real clients (sites) on their own machines. See docs/pages/cross-silo.md.
+#   ripieno certs init certificates --host HOST --site north --site south --site west
+#   ripieno run examples/fashion_mnist/sites.yaml --serve HOST:PORT
+#   ripieno site join HOST:PORT --data FOLDER --certificates site-north   # on each site, with its own certificate
 task: examples.fashion_mnist.task:FashionMnist
 federate:
   clients: sites

@@ -30,7 +30,7 @@ class FashionMnist(Task):
     def model(self, width: int = 32, activation: str = "relu") -> nn.Module:
         """Build a CNN for 28x28 images, or for MNIST-1D signals of length 40.
 
-        It uses GroupNorm because, unlike with BatchNorm, n gradients then average to that of one large batch.
+        With GroupNorm, unlike BatchNorm, the mean of the workers' gradients equals the gradient of one large batch.
 
         Args:
             width: Channels of the first convolution. Later ones have twice as many.
@@ -48,7 +48,7 @@ class FashionMnist(Task):
 
 
 def cnn(width: int, act: type[nn.Module]) -> nn.Module:
-    """422,346 parameters for width 32. Cost: a gradient of 64 images takes 6 ms on one core."""
+    """Build the CNN for images, with 422,346 parameters at width 32."""
     return nn.Sequential(  # [B, 1, 28, 28]
         nn.Conv2d(1, width, kernel_size=5, stride=2, padding=2),
         nn.GroupNorm(1, width),
@@ -64,7 +64,7 @@ def cnn(width: int, act: type[nn.Module]) -> nn.Module:
 
 
 def cnn_1d(width: int, act: type[nn.Module]) -> nn.Module:
-    """196,618 parameters for width 32. Cost: a gradient of 64 signals takes 6 ms on one core."""
+    """Build the CNN for signals, with 196,618 parameters at width 32."""
     return nn.Sequential(  # [B, 1, 40]
         nn.Conv1d(1, width, kernel_size=5, padding=2),
         nn.GroupNorm(1, width),

@@ -16,7 +16,7 @@ WINDOW = 64
 
 
 class Reference(Task):
-    """To use your own text, copy this file and change `text`."""
+    """Next-token prediction. To use your own text, copy this file and change `text`."""
 
     def model(self, rank: int = 8) -> nn.Module:
         """Add a LoRA adapter of this rank. At rank 8, 147,456 of the 82 million parameters are trained."""

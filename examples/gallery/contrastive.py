@@ -9,7 +9,7 @@ from ripieno.data import digits
 
 
 def augment(images):
-    """Augment the images: shift them by up to one pixel, rescale them and add noise."""
+    """Shift the images by up to one pixel, scale their intensity and add noise."""
     moved = torch.roll(images, tuple(torch.randint(-1, 2, (2,)).tolist()), dims=(2, 3))
     scale = 0.7 + 0.6 * torch.rand(len(images), 1, 1, 1, device=images.device)
     return moved * scale + 0.15 * torch.randn_like(images)

@@ -10,7 +10,7 @@ SIDE, STRIDE = 32, 4
 
 
 def compute_iou(boxes, others):
-    """Return the overlaps [n, m] of boxes given as (center x, center y, width, height)."""
+    """Return the intersection over union [n, m] of boxes given as (center x, center y, width, height)."""
     (centers, sizes), (other_centers, other_sizes) = boxes[:, None].split(2, -1), others.split(2, -1)
     low = torch.maximum(centers - sizes / 2, other_centers - other_sizes / 2)
     common = (torch.minimum(centers + sizes / 2, other_centers + other_sizes / 2) - low).clamp(min=0).prod(-1)
@@ -19,7 +19,7 @@ def compute_iou(boxes, others):
 
 class Rectangles(Task):
     def model(self, width: int = 24):
-        """Return a map [5, 8, 8]: whether a cell holds an object's center, and that box relative to the cell."""
+        """Build a CNN with the output [5, 8, 8]. Each cell has a logit for an object's center, and that box."""
         layers = [nn.Conv2d(1, width, 4, 2, 1), nn.ReLU(), nn.Conv2d(width, width, 4, 2, 1), nn.ReLU()]
         return nn.Sequential(*layers, nn.Conv2d(width, width, 3, padding=1), nn.ReLU(), nn.Conv2d(width, 5, 1))
 
@@ -68,6 +68,6 @@ class Rectangles(Task):
         return {"scores": scores, "hits": Each(torch.tensor(hits, dtype=torch.float32)), "objects": objects}
 
     def summary(self, figures):
-        """Return the average precision at an overlap of 0.5."""
+        """Return the average precision at an IoU threshold of 0.5."""
         hits = figures["hits"][figures["scores"].argsort(descending=True, stable=True)]
         return {"ap": (hits * hits.cumsum(0) / torch.arange(1, len(hits) + 1)).sum() / max(figures["objects"], 1)}

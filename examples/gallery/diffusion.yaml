@@ -1,4 +1,4 @@
-# Training with weight averaging, as is usual for diffusion models.
+# Training with an exponential moving average of the weights, as is usual for diffusion models.
 #   ripieno run examples/gallery/diffusion.yaml
 task: diffusion:Moons
 train:

@@ -1,4 +1,4 @@
-"""Class-incremental learning: each stage of a chain adds new digits, and keeps ten samples of each earlier one."""
+"""Class-incremental learning: each training stage adds new digits, and keeps ten samples of each earlier digit."""
 
 import torch
 from torch import nn

@@ -1,4 +1,4 @@
-"""Offline reinforcement learning: learn the way around a wall from logged random moves, without new interaction."""
+"""Offline reinforcement learning: learn to walk around a wall from logged random moves, without new interaction."""
 
 import torch
 from torch import nn

@@ -1,4 +1,4 @@
-"""Deep Q-learning with experience replay: a paddle learns to catch balls in the wind."""
+"""Deep Q-learning with experience replay: a paddle learns to catch falling balls that drift sideways."""
 
 from copy import deepcopy
 

@@ -1,4 +1,4 @@
-# Population-based training of four models: the worst copy the best and perturb its learning rate.
+# Population-based training of four models: the worst model periodically copies the best and perturbs its learning rate.
 #   ripieno run examples/gallery/robot.yaml
 task: robot:Arm
 search:

@@ -12,7 +12,7 @@ from torch.utils.data import Dataset
 from ripieno import Split, Task
 
 EVALUATION_WINDOWS = 200
-"""Number of validation windows and of test windows, enough for two digits of the loss."""
+"""Number of validation windows and of test windows. A limit keeps evaluation quick."""
 
 
 class Bytes(Task):

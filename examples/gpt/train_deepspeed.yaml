@@ -3,10 +3,10 @@
 task: examples.gpt.task:Bytes
 
 train:
-  workers: 1                 # with several workers, a quorum can skip stragglers
-  trainer: {deepspeed: {stage: 2}}     # or stage: 1 | 3, fsdp, ddp
+  workers: 1                 # each worker is a group of processes with one sharded copy of the model
+  trainer: {deepspeed: {stage: 2}}     # ZeRO stage 1, 2 or 3; or trainer: fsdp, or trainer: ddp
   batch_size: 12             # samples per step, split across the processes
-  local_steps: 10            # optimizer steps per round
+  local_steps: 10            # optimizer steps before the workers' weights are averaged
   quorum: full
   optimizer: {name: adamw, lr: 0.001}
   clip_norm: 1.0

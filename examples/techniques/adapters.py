@@ -19,7 +19,7 @@ def _pretrain() -> nn.Module:
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(0)
         model = nn.Sequential(nn.Flatten(), nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 32), nn.ReLU())
-        model.append(nn.Linear(32, 10)).double()  # rounded at the end, so that the thread count does not matter
+        model.append(nn.Linear(32, 10)).double()  # float64 makes the result independent of the thread count
     for _ in range(30):
         loss = functional.cross_entropy(model(images[labels < 8].double()), labels[labels < 8])
         for parameter, gradient in zip(model.parameters(), torch.autograd.grad(loss, model.parameters()), strict=True):
@@ -35,7 +35,7 @@ def load_pretrained() -> nn.Module:
 class Eva(Digits):
     """LoRA whose A starts as the principal directions of each layer's inputs, with ranks by explained variance.
 
-    The ranks decide shapes, so this runs in `model`.
+    The ranks determine the parameters' shapes, so the initialization runs in `model`, not in `initialise`.
 
     Source: One Initialization to Rule them All: Fine-tuning via Explained Variance Adaptation.
     """

@@ -33,7 +33,7 @@ def attribute_change(losses: np.ndarray, source: np.ndarray, target: np.ndarray,
         losses: The loss of each row of `source`.
         source: The old data, [N, columns].
         target: The new data, [M, columns].
-        mechanisms: By name, the lists (columns, parent columns) of one factor P(columns | parents).
+        mechanisms: For each name, the column indices (columns, parents) of one factor P(columns | parents).
     Returns:
         Each mechanism's share. Their sum is the importance-weighted estimate of the whole change.
     """
@@ -185,7 +185,7 @@ class Detector:
 class Rola(Callback):
     """Report evaluations at which a metric and most of the metrics that correlate with it are abnormal.
 
-    `observe` takes any stream of named values. Correlations are those before the current values.
+    `observe` accepts any stream of named values. Correlations are computed from earlier values only.
 
     Source: Lee and Lin, RoLA, arXiv:2305.16509.
     """

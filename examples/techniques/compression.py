@@ -33,7 +33,7 @@ def lossy_lossless(
     """
     dense = {name: model.tensors[name].to_dense().float().to(model.device) for name in model.matrices}
     units = {name: weight.square().mean().sqrt() + 1e-12 for name, weight in dense.items()}
-    learned = {  # the weights in their unit, and the logarithms of the step and of the threshold in half steps
+    learned = {  # per layer: weights / their RMS, log(step size), and log(threshold in half steps)
         name: [one.requires_grad_() for one in (weight / units[name], weight.new_zeros(()), weight.new_zeros(()))]
         for name, weight in dense.items()
     }
@@ -56,9 +56,9 @@ def lossy_lossless(
         return torch.stack([count_entropy_bits(transform(name)) for name in learned]).sum()
 
     def meet_budget() -> None:
-        """Scale all steps alike, by bisection."""
+        """Scale all step sizes by one factor, found by bisection, so that the entropy meets the budget."""
         for power in range(-1, 11):
-            too_large = power == 10 or bool(count_bits() > budget)  # end on the safe side
+            too_large = power == 10 or bool(count_bits() > budget)  # the last pass ends below the budget
             for _, log_step, _ in learned.values():
                 log_step.add_(2.0 ** -min(power, 9) * (1 if too_large else -1))
 
@@ -84,7 +84,7 @@ def lossy_lossless(
 
 
 def round_through(values: Tensor) -> Tensor:
-    """Round, with the gradient of the identity."""
+    """Round with a straight-through gradient."""
     return values.detach().round() + (values - values.detach())
 
 
@@ -100,7 +100,7 @@ def count_entropy_bits(values: Tensor) -> Tensor:
 
 @compression_method("detach_outliers", source="arXiv:2503.01901", phase="edit")
 def detach_outliers(model: CompressibleModel, *, fraction: Fraction = 0.005) -> None:
-    """ReQuant, before quantization: store each matrix's largest weights apart, which narrows the range of the rest."""
+    """ReQuant, before quantization: store each matrix's largest weights separately, to narrow the others' range."""
     for name in model.matrices:
         weight = model.tensors[name].to_dense()
         outliers = weight.where(mark_largest(weight.abs(), fraction), 0)

@@ -1,4 +1,4 @@
-"""The plain task that the examples change: an MLP on scikit-learn's digits."""
+"""The baseline task that the other examples subclass: an MLP on scikit-learn's digits."""
 
 import torch
 from torch import Tensor, nn

@@ -202,7 +202,7 @@ class InverseFreeNaturalGradient(Digits):
 
 
 class TiedStack(nn.Module):
-    """Residual blocks, of which number i uses the weights of block `ties[i]`."""
+    """Residual blocks, where block i uses the weights of block `ties[i]`."""
 
     def __init__(self, depth: int) -> None:
         super().__init__()
@@ -227,7 +227,7 @@ class TiedStack(nn.Module):
 class DynamicLayerTying(Digits):
     """Every few steps, Q-learning chooses for each layer whether it trains alone or shares an earlier layer's weights.
 
-    Tied blocks get no gradient, but keep their memory. The controller's settings were not checked against the paper.
+    Tied blocks get no gradient, but still use memory. The Q-learning settings were not checked against the paper.
 
     Source: Dynamic Layer Tying for Parameter-Efficient Transformers.
     """

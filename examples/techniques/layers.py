@@ -1,4 +1,4 @@
-"""Techniques that live in `Task.model`: structured layers, reparametrizations and dynamic architectures."""
+"""Techniques implemented in `Task.model`: structured layers, reparametrizations and dynamic architectures."""
 
 from itertools import product
 
@@ -194,7 +194,7 @@ class Supernet(nn.Module):
 
 class GroupedSupernets(nn.ModuleList):
     def forward(self, images, number: int = 0):
-        """Run one child. Neighbors in `CHILDREN` are similar, and share a supernet."""
+        """Run one child architecture. Neighbors in `CHILDREN` are similar, and share a supernet."""
         return self[number * len(self) // len(CHILDREN)](images.flatten(1), CHILDREN[number])
 
 

@@ -69,7 +69,7 @@ class RoutedExperts(nn.Module):
         return self.router(torch.cat((summary, mean_scores.detach().topk(5).values), dim=1))[:, 0]
 
     def route(self, images):
-        """Return the mean scores of the experts that each sample used, and their number."""
+        """Return each sample's mean logits over the experts that it used, and the number of those experts."""
         features = self.trunk(images)
         total = self.experts[0](features)
         used, rows = torch.ones_like(total[:, 0]), torch.arange(len(total), device=total.device)

@@ -1,4 +1,4 @@
-"""Techniques that live in `Task.loss`. Their settings are class attributes: subclass to change them."""
+"""Techniques implemented in `Task.loss`. Their settings are class attributes: subclass to change them."""
 
 from math import log
 
@@ -15,7 +15,7 @@ from ripieno import Split
 class NormLoss(Digits):
     """Pull the weights of each output unit toward norm 1. Use it in place of weight decay.
 
-    Source: Preprint: Norm Loss: An efficient yet effective regularization method for deep neural networks.
+    Source: Norm Loss: An efficient yet effective regularization method for deep neural networks.
     """
 
     strength = 0.01
@@ -139,7 +139,7 @@ def solve_pareto_weights(gradients: Tensor, guide: Tensor | None) -> Tensor:
 
 
 def shift_domain(images: Tensor) -> Tensor:
-    """Turn digits into the target domain's, by smearing them to the right."""
+    """Convert digits to the target domain by blurring them to the right."""
     return 0.4 * images + 0.6 * images.roll(1, dims=-1)
 
 

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 
 class PerParameter(Optimizer):
-    """An optimizer that treats each parameter by itself."""
+    """An optimizer that updates each parameter independently."""
 
     @torch.no_grad()
     def step(self):

@@ -1,7 +1,8 @@
 """Techniques in which a stage reads the previous one: sample reweighting, active learning and distillation.
 
-Each docstring gives the chain. "predict" is `predict: {split: train}`, and `→ input` means `previous: input`; see
-stages.yaml.
+A "Stages" line lists the tasks to train in order, under the spec's `then` key; stages.yaml is an example. "predict" is
+the stage `predict: {split: train}`. "(input)" marks a stage with `previous: input`, which starts from new weights and
+reads the previous stage through `self.previous`.
 """
 
 from functools import cached_property
@@ -21,7 +22,7 @@ def make_rng(split: Split):
 
 
 def call(model: nn.Module, inputs):
-    """Call a model on CPU inputs, wherever it is."""
+    """Run the model on its own device, with inputs and outputs on the CPU."""
     return model(inputs.to(next(model.parameters()).device)).cpu()
 
 
@@ -46,8 +47,9 @@ class NoisyDigits(Digits):
 
 
 class Rent(NoisyDigits):
-    """Resample each batch by f_y / (Tᵀf)_y, for the label transition matrix T. NoisyDigits, predict → input.
+    """Resample each batch by f_y / (Tᵀf)_y, for the label transition matrix T.
 
+    Stages: NoisyDigits, predict, Rent (input).
     Source: Bae et al. 2024, Dirichlet-based Per-Sample Weighting by Transition Matrix for Noisy Label Learning.
     """
 
@@ -120,8 +122,9 @@ class Reweighted:
 
 
 class CoresetWeights(Reweighted, NoisyDigits):
-    """Learn weights on a coreset, and give each sample its nearest neighbor's. NoisyDigits, predict → input.
+    """Learn weights on a coreset, and give each sample the weight of its nearest neighbor there.
 
+    Stages: NoisyDigits, predict, CoresetWeights (input).
     Source: Jafari et al. 2024, The Power of Few, arXiv:2403.12166.
     """
 
@@ -162,7 +165,7 @@ class Drifting(Task):
 
 
 class Propensity(Drifting):
-    """Learn g with g(x, t) - g(x, t') = log p_t(x) / p_t'(x), by telling a sample's period from a random one."""
+    """Learn g with g(x, t) - g(x, t') = log p_t(x) / p_t'(x), by classifying a sample's period against a random one."""
 
     def model(self):
         return nn.Sequential(nn.Linear(2, 32), nn.Tanh(), nn.Linear(32, 1))
@@ -186,8 +189,9 @@ class Propensity(Drifting):
 
 
 class TimeVaryingPropensity(Drifting):
-    """Sample past data by exp(g(x, now) - g(x, t)). Propensity, predict → input.
+    """Sample past data by exp(g(x, now) - g(x, t)).
 
+    Stages: Propensity, predict, TimeVaryingPropensity (input).
     Source: Fakoor et al. 2022, Time-Varying Propensity Score, arXiv:2210.01422.
     """
 
@@ -213,8 +217,9 @@ class ArmClassifier(Task):
 
 
 class WeightedArm(Reweighted, Experiment):
-    """Train one arm's model on both arms' data, weighted by p(arm | x) / p(arm). ArmClassifier, predict → input.
+    """Train one arm's model on both arms' data, weighted by p(arm | x) / p(arm).
 
+    Stages: ArmClassifier, predict, WeightedArm (input).
     Source: Si 2023, Tackling Interference Induced by Data Training Loops in A/B Tests.
     """
 
@@ -241,9 +246,11 @@ def compute_kernel(points, others):
 
 
 class Retasa(Reweighted, TargetShift):
-    """Solve E[w(y) | x] = p_new(x) / p_old(x) for w, with Tikhonov regularization. TargetShift, predict → input.
+    """Solve E[w(y) | x] = p_new(x) / p_old(x) for w, with Tikhonov regularization.
 
     The previous model reduces x to one number. Only the inputs of the new data are used.
+
+    Stages: TargetShift, predict, Retasa (input).
     Source: Kim et al. 2024, ReTaSA: A Nonparametric Functional Estimation Approach for Continuous Target Shift.
     """
 
@@ -260,7 +267,7 @@ class Retasa(Reweighted, TargetShift):
 
 
 class Learner(nn.Module):
-    """A classifier with a second head. Its buffers record how often it saw each sample, and what it predicted."""
+    """A classifier with a second head. The buffer `history` sums its predictions for each training sample."""
 
     def __init__(self, pool: int) -> None:
         super().__init__()
@@ -312,8 +319,9 @@ def compute_entropy(logits):
 
 
 class Tidal(ActiveLearning):
-    """A second head learns each sample's mean prediction over training; query by its entropy. Tidal, predict → input, …
+    """A second head learns each sample's mean prediction over training; query by its entropy.
 
+    Stages: Tidal, then predict and Tidal (input) for each query.
     Source: Kye et al. 2023, TiDAL: Learning Training Dynamics for Active Learning.
     """
 
@@ -330,9 +338,11 @@ class Tidal(ActiveLearning):
 
 
 class AnchorAL(ActiveLearning):
-    """Score only the unlabeled neighbors of a few anchors per class. AnchorAL → input, …
+    """Score only the unlabeled neighbors of a few anchors per class.
 
     The pixels stand in for the paper's fixed sentence embeddings.
+
+    Stages: AnchorAL, then AnchorAL (input) for each query.
     Source: Lesci and Vlachos 2024, AnchorAL: Computationally Efficient Active Learning.
     """
 
@@ -369,8 +379,9 @@ def stack(stages):
 
 
 class Learngene(Digits):
-    """Distill into a network whose three stages each repeat one block. Digits → input, then Descendant.
+    """Distill into a network whose three stages each repeat one block.
 
+    Stages: Digits, Learngene (input), Descendant.
     Source: Xia et al. 2024, Exploring Learngene via Stage-wise Weight Sharing for Initializing Variable-sized Models.
     """
 
@@ -383,7 +394,7 @@ class Learngene(Digits):
 
 
 class Descendant(Digits):
-    """A network of any depth. All blocks of a stage start as that stage's learngene, and are then trained apart."""
+    """A network of any depth. All blocks of a stage start as that stage's learngene, and then train separately."""
 
     def model(self, depth: int = 3):
         return stack([[Residual() for _ in range(depth)] for _ in range(3)])
@@ -435,8 +446,9 @@ class Boosted(nn.Module):
 
 
 class FosterBoosting(NewClasses):
-    """A new module fits the residual of the frozen old model. OldClasses, this, then FosterCompression → input.
+    """A new module fits the residual of the frozen old model.
 
+    Stages: OldClasses, FosterBoosting, FosterCompression (input).
     Source: Wang et al. 2022, FOSTER: Feature Boosting and Compression for Class-Incremental Learning.
     """
 

@@ -33,7 +33,7 @@ class MomentumInterpolation(Digits):
         return model
 
     def start(self, model, given):
-        return given  # overriding it lets `slow` be missing
+        return given  # with `start` overridden, the checkpoint may lack `slow`
 
     def initialise(self, model, batches):
         model.slow.copy_(parameters_to_vector(model.parameters()))
@@ -299,7 +299,8 @@ class StatisticalQuantizer(nn.Module):
 class OscillationFree(Digits):
     """Quantization-aware training that ends by updating only the weights near a threshold, until they leave it.
 
-    Source: Liu et al. 2023, arXiv:2302.02210: StatsQ and confidence-guided annealing. The third part needs attention.
+    Source: Liu et al. 2023, arXiv:2302.02210: StatsQ and confidence-guided annealing. Its query-key
+        reparameterization is omitted, because this model has no attention layers.
     """
 
     annealing, boundary = 0.7, 0.005

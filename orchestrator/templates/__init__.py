@@ -1,1 +1,1 @@
-"""Project templates for `ripieno new`, and the default specs of `ripieno run task.py`."""
+"""Project templates for `ripieno new`, also used by `ripieno explain` and `ripieno run task.py`."""

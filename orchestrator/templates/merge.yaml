@@ -4,9 +4,9 @@ task: task:MyTask
 
 merge:
   workers: 2
-  parents:                               # trained first; for existing models use sources: [run:RUN, model.safetensors]
+  parents:                               # the models to merge; for existing ones, use sources: [run:RUN, x.safetensors]
     count: 3
-    start_epochs: 1
-    epochs: 3
+    start_epochs: 1                      # epochs of the shared base model
+    epochs: 3                            # epochs of each fine-tune
     optimizer: {name: sgd, lr: 0.3}
   method: [greedy_soup, model_stock, ensemble]

@@ -5,11 +5,11 @@ imagePullSecrets: []       # [{name: my-registry}]
 
 # A Secret with these keys:
 #   auth_token  the Ray cluster's token, for example 64 random characters
-#   database    the queue's URL, postgresql+psycopg://USER:PASSWORD@HOST/NAME; default: SQLite on the `queue` volume
+#   database    the run queue's URL, postgresql+psycopg://USER:PASSWORD@HOST/NAME; default: SQLite on the `queue` volume
 secret: ripieno
 
-# For the controller and all Ray workers, in the syntax of a Pod. Every user's runs can read them.
-# `controller`, `ray` and each of `ray.groups` accept the same four keys, and add to these.
+# Environment variables and volumes of the controller and all Ray workers, in Pod syntax. All users' runs can read them.
+# To add some to fewer Pods, set the same keys under `controller`, `ray` or a group in `ray.groups`.
 env: []                    # [{name: HF_HOME, value: /data/huggingface}]
 envFrom: []                # [{secretRef: {name: s3-keys}}]
 volumes: []                # [{name: data, persistentVolumeClaim: {claimName: data}}]
@@ -19,19 +19,19 @@ controller:
   replicas: 1              # 2 adds a standby, which needs the Secret's `database`. The standby is never Ready, so
                            # do not pass --wait to Helm.
   options: []              # options of `ripieno controller`, such as [--share, ann=3]
-  resources:               # allow half a CPU and 1 GiB per concurrent run for its engine, unless
-                           # --engines-on-ray moves the engines to Ray's workers
+  resources:               # each active run's main process (engine) needs half a CPU and 1 GiB here, unless
+                           # --engines-on-ray moves these processes to Ray's workers
     requests: {cpu: 2, memory: 8Gi}
     limits: {memory: 8Gi}
-  stopSeconds: 120         # time for runs to save a snapshot when the Pod is replaced
+  stopSeconds: 120         # time for runs to save their state when the Pod is replaced
   pod: {}                  # extra Pod fields: nodeSelector, tolerations, affinity
 
-state:                     # journals, snapshots and models of all runs, and the code that users upload
+state:                     # the volume with all runs' logs, saved states and models, and users' uploaded code
   size: 100Gi
   storageClass: ""         # must support ReadWriteMany; "" uses the cluster's default
   accessMode: ReadWriteMany   # Ray's workers mount it too; ReadWriteOnce works if all Pods share a node
 
-queue:                     # the controller's own volume, because SQLite is unsafe on a network file system
+queue:                     # the volume for the run queue, because SQLite is unsafe on a network file system
   size: 2Gi
   storageClass: ""         # a block device; "" uses the cluster's default
 
@@ -56,12 +56,12 @@ ray:
   stopDelaySeconds: 45     # how long Ray's Pods stay up when they are replaced, so that runs can stop first
   workers: 2               # number of Pods in the group `workers`; may be 0
   resources: {cpu: 4, memory: 16Gi}   # per Pod; add nvidia.com/gpu: 1 for a GPU
-  labels: {}               # Ray's node labels, which resources.per_worker.labels selects
+  labels: {}               # Ray node labels; a run selects them with resources.per_worker.labels
   pod: {}                  # extra Pod fields: nodeSelector, tolerations, affinity
-  groups: {}               # more groups by name, with the four keys above:
+  groups: {}               # more worker groups by name, each with workers, resources, labels and pod:
                            #   {h100: {workers: 4, resources: {cpu: 96, memory: 900Gi, nvidia.com/gpu: 8}}}
 
-mlflow:                    # where runs log unless their spec names a server
+mlflow:                    # where runs log unless they set tracking.uri
   uri: ""                  # an existing server. "" starts a small one, with SQLite and artifacts on its own volume.
   size: 50Gi
   storageClass: ""         # a block device. Default: state.storageClass.

@@ -1,1 +1,1 @@
-"""Example plug-ins: a quorum, a searcher, an aggregation rule and a merge method."""
+"""Example plug-ins: a quorum, a searcher, two aggregation rules and a merge method."""

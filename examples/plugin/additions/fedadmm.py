@@ -1,4 +1,4 @@
-"""`federate: {aggregation: fedadmm}`: a rule with client state."""
+"""An aggregation rule with per-client state: `federate: {aggregation: fedadmm}`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`train: {quorum: half}`, or `quorum: {half: {more: 2}}`."""
+"""A quorum, the rule for how many gradients a step waits for: `train: {quorum: half}` or `{half: {more: 2}}`."""
 
 from __future__ import annotations
 

@@ -27,8 +27,8 @@ securityContext:
 {{- end }}
 
 {{/* A Pod's spec with the user's additions. Takes a list: the root, the spec as YAML, and the values of the controller
-     or of a worker group. The first container gets the variables and mounts. Lists are appended to, and a variable
-     replaces an earlier one of its name. */}}
+     or of a worker group. The first container gets the variables and mounts. Lists are concatenated, and a variable
+     replaces an earlier one with the same name. */}}
 {{- define "ripieno.extend" -}}
 {{- $values := (index . 0).Values }}
 {{- $spec := index . 1 | fromYaml }}

@@ -53,7 +53,7 @@ containers:
       limits: {memory: 2Gi}
     volumeMounts:
       - {name: state, mountPath: /state}
-shareProcessNamespace: true    # the UI sees which engines are alive
+shareProcessNamespace: true    # lets the UI see which runs' processes are alive
   {{- end }}
 volumes:
   {{- if $alone }}

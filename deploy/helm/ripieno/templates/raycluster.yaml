@@ -1,4 +1,4 @@
-{{/* The Pod of a Ray node, up to its container's resources. */}}
+{{/* The start of a Ray node's Pod spec. The caller appends the container's name, resources and mounts. */}}
 {{- define "ripieno.rayPod" -}}
 {{- $delay := dig "stopDelaySeconds" 45 .Values.ray | int }}
 {{- include "ripieno.pod" . }}
@@ -36,7 +36,7 @@ metadata:
 spec:
   rayVersion: 2.60.0
   authOptions: {mode: token, secretName: {{ .Values.secret }}}
-  upgradeStrategy: {type: Recreate}    # or the workers would keep the old image, while the engines get the new one
+  upgradeStrategy: {type: Recreate}    # otherwise only the controller would get a new image
   headGroupSpec:
     # The head has no /state. It offers no CPUs and no memory, so that neither workers nor engines are placed on it.
     rayStartParams: {num-cpus: "0", memory: "0", object-store-memory: "104857600"}
