@@ -37,11 +37,13 @@ def format_amount(number: float) -> str:
 def format_count(number: float, noun: str) -> str:
     """Format a quantity with its unit, given in the plural: 1 epoch, 2.5 epochs, 1,434 rounds."""
     text = format_amount(number)
-    return f"{text} {LAST_S.sub('', noun, count=1) if text == '1' else noun}"
+    return f"{text}{'' if noun.startswith('%') else ' '}{LAST_S.sub('', noun, count=1) if text == '1' else noun}"
 
 
 def format_progress(done: float, total: float, noun: str) -> str:
-    """Format progress: 0.29 of 5 epochs."""
+    """Format progress: 0.29 of 5 epochs, or 40% predicted."""
+    if noun.startswith("%"):
+        return format_count(done, noun)
     return f"{format_amount(done)} of {format_count(total, noun)}"
 
 

@@ -32,6 +32,7 @@ def _preserve_process_state() -> Iterator[None]:
     """
     import multiprocessing
 
+    from ripieno.orchestrator.cli.log_config import log_unless_configured
     from ripieno.orchestrator.environment.environment_activation import deactivate_afterwards
     from ripieno.orchestrator.errors import NotGuarded
     from ripieno.trainers import get_importing_module
@@ -48,7 +49,7 @@ def _preserve_process_state() -> Iterator[None]:
     if determinism := sys.modules.get("ripieno.trainers.determinism"):
         determinism.forget_saved_determinism()
     try:
-        with deactivate_afterwards():
+        with deactivate_afterwards(), log_unless_configured():
             yield
     finally:
         random.setstate(rng_state)

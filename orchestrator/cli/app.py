@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn, TypeAlias
 import typer
 from rich.console import Console
 from rich.text import Text
-from typer.core import TyperGroup
 
 from ripieno.orchestrator.cli import admin_commands, queue_commands, run_inspection_commands
 from ripieno.orchestrator.cli.controller_commands import service
@@ -31,7 +30,7 @@ from ripieno.orchestrator.cli.external_program_arguments import (
     make_tracking_overrides,
 )
 from ripieno.orchestrator.cli.federated_site_commands import certs, site
-from ripieno.orchestrator.cli.help_examples import add_examples
+from ripieno.orchestrator.cli.help_examples import PlainSwitchGroup, complete_help
 from ripieno.orchestrator.cli.json_output import print_text_or_json
 from ripieno.orchestrator.cli.logs_command import logs
 from ripieno.orchestrator.cli.lr_range_test import range_test
@@ -75,7 +74,7 @@ OVERRIDE_WITHOUT_SET = re.compile(r"extra argument.*?\(([\w.]+=\S*?)[ )]")
 Template = Literal["train", "federate", "search", "merge", "gpt"]
 
 
-class Commands(TyperGroup):
+class Commands(PlainSwitchGroup):
     """Command group that turns expected errors into a message and an exit code."""
 
     def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]  # typer's vendored click is private
@@ -457,7 +456,7 @@ def sync(run: RunName, state: State = RUNS) -> None:
     raise typer.Exit(0 if complete else 1)
 
 
-add_examples(app)
+complete_help(app)
 
 
 def _resume_run(run: RecordedRun, prestart: Prestart, show: OutputMode) -> Outcome:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -160,7 +161,7 @@ def _run_until_interrupted(
     from ripieno.orchestrator.controller.startup import detect_capacity, run_controller
 
     capacity = detect_capacity(options)
-    log_to_stderr("info")
+    log_to_stderr("info", structured=not sys.stderr.isatty())
     queue = Queue(state.resolve(), database)
     if metrics is not None:
         start_http_server(metrics.port, metrics.host)

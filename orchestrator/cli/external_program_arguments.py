@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from typer.core import TyperCommand
+
+from ripieno.orchestrator.cli.help_examples import PlainSwitchCommand
 
 PANEL, ARGUMENTS = "Options for a command after --", "ripieno.command"
 
@@ -44,7 +45,7 @@ Retries = Annotated[
 ]
 
 
-class TrailingCommand(TyperCommand):
+class TrailingCommand(PlainSwitchCommand):
     """A CLI command that keeps the words after `--` for `make_command_overrides`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:

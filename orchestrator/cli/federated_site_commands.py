@@ -56,11 +56,13 @@ def join(
     once: Annotated[bool, typer.Option("--once", help="Exit after one run.")] = False,
 ) -> None:
     """Join a federated server and train on local data. The task is imported from the current folder."""
+    from ripieno.orchestrator.cli.log_config import log_to_stderr
     from ripieno.orchestrator.workers.federated_client_process import SiteConfig
     from ripieno.orchestrator.workers.federated_client_process import join as take_part
 
     cwd = Path.cwd()
     add_import_paths(cwd)
+    log_to_stderr("info")
     signal.signal(signal.SIGTERM, end_command)
     try:
         take_part(SiteConfig(address, certificates, data, task, (cwd,), device, patience, once, processes), _print_line)

@@ -46,6 +46,7 @@ def run_in_foreground(spec: Spec, runner: Runner, *, show: OutputMode, live: boo
     if live and console.is_terminal:
         outcome = _run_with_terminal_view(spec, runner, console)
     else:
+        print_blocks("", summarize_spec(spec).partition(" · ")[0])  # in a chain, a new stage and its clock start here
         with _announce_interrupts() as stop, open_plain_view(sys.stdout, get_verb(spec).goal(spec)) as view:
             log_to_stderr("info", view.read_clock)
             outcome = runner([view], stop)
@@ -78,7 +79,7 @@ def _run_with_terminal_view(spec: Spec, runner: Runner, console: Console) -> Out
 def _run_with_json_view(spec: Spec, runner: Runner) -> Outcome:
     with _reserve_stdout() as out:
         with _announce_interrupts() as stop, open_json_view(out, get_verb(spec).goal(spec)) as view:
-            log_to_stderr("info", view.read_clock)
+            log_to_stderr("info", view.read_clock, structured=True)
             outcome = runner([view], stop)
         print(text_and_json_output.encode_event("ended", msgspec.to_builtins(outcome, enc_hook=str)), file=out)
     return outcome

@@ -1,10 +1,12 @@
-"""The example shown at the end of each command's --help."""
+"""Adjustments to --help: an example at the end of each command's, and no value type after a switch."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 import typer
+from typer.core import TyperCommand, TyperGroup
 
 EXAMPLES: Mapping[str, str] = {
     "run": "train.yaml --set train.workers=8",
@@ -53,14 +55,37 @@ EXAMPLES: Mapping[str, str] = {
 }
 
 
-def add_examples(app: typer.Typer, command_name: str = "") -> None:
-    """Attach its example to every command. Raises KeyError if a command has none."""
+class PlainSwitchCommand(TyperCommand):
+    """A command whose help shows no value after a switch. Typer would print `<bool>`."""
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        return _hide_switch_types(super().get_params(ctx))
+
+
+class PlainSwitchGroup(TyperGroup):
+    """The same for a group of commands."""
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        return _hide_switch_types(super().get_params(ctx))
+
+
+def _hide_switch_types(parameters: list[Any]) -> list[Any]:
+    for parameter in parameters:
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+    return parameters
+
+
+def complete_help(app: typer.Typer, command_name: str = "") -> None:
+    """Give every command its example and plain switches. Raises KeyError if a command has no example."""
     for command in app.registered_commands:
         assert command.callback is not None
         name = f"{command_name}{command.name or command.callback.__name__}"
+        command.cls = PlainSwitchCommand if command.cls in (None, TyperCommand) else command.cls
         command.epilog = f"Example: ripieno {name} {EXAMPLES[name]}"
     for group in app.registered_groups:
         assert group.typer_instance is not None
+        group.cls = PlainSwitchGroup
         if group.name is not None and group.name in EXAMPLES:
             group.epilog = f"Example: ripieno {group.name} {EXAMPLES[group.name]}"
-        add_examples(group.typer_instance, f"{command_name}{group.name} ")
+        complete_help(group.typer_instance, f"{command_name}{group.name} ")

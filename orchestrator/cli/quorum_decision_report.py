@@ -4,17 +4,35 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from textwrap import fill
 
 from ripieno.orchestrator.core.event_and_action_types import ClosedRound, DecisionRecord
 from ripieno.orchestrator.progress.text_and_json_output import decision_to_dict
+from ripieno.orchestrator.text_formatting import format_seconds
 
-HEADER = f"{'rounds':>13}  {'eligible':>8}  {'present':>7}  {'arrived':>7}  {'quorum':>9}  {'per round':>9}  why"
+WIDTH = 120
+ROW = "{:>9}  {:>8}  {:>7}  {:>7}  {:>6}  {:>7}  "
+HEADER = ROW.format("rounds", "eligible", "present", "arrived", "quorum", "time") + "why"
+COLUMNS = {
+    "eligible": "workers or clients that may be asked for a result; outside train and federate, the open work items",
+    "present": "those of the eligible that were available",
+    "arrived": "results that had arrived when the row's last round closed",
+    "quorum": "results that each round waited for",
+    "time": "mean duration of the row's rounds",
+    "why": "the reason for the quorum in the row's last round",
+}
+FIGURES = {
+    "step": 'predicted time of a step with this quorum; "all" is the same when waiting for all workers',
+    "loss gap": "the loss minus its estimated lower bound",
+    "noise": "the loss gap that gradient noise would leave with this quorum",
+}
+"""Terms in the explanations of the built-in quorums."""
 
 
 @dataclass(slots=True)
 class Span:
-    """Consecutive rounds with the same decision. `arrived` is that of the last round; `took_s` is their total time."""
+    """Consecutive rounds with the same quorum. `decided` and `arrived` are the last round's; `took_s` is the total."""
 
     first: int
     last: int
@@ -38,21 +56,43 @@ def group_rounds(records: Iterable[DecisionRecord | ClosedRound], *, every: bool
             if span is not None:
                 yield span
             span = Span(record.round, record.round, latest, record.arrived)
-        span.last, span.arrived = record.round, record.arrived
+        span.last, span.decided, span.arrived = record.round, latest, record.arrived
         span.rounds += 1
         span.took_s += record.closed_s - record.opened_s
     if span is not None:
         yield span
 
 
-def format_span(span: Span) -> str:
-    """Format a span as one line below `HEADER`."""
-    decided = span.decided
-    rounds = f"{span.first}" if span.first == span.last else f"{span.first}-{span.last}"
-    return (
-        f"{rounds:>13}  {decided.eligible:>8}  {decided.present:>7}  {span.arrived:>7}  "
-        f"{decided.decision.wait_for:>9}  {span.took_s / span.rounds:>7.3f} s  {decided.decision.why}"
-    )
+@dataclass(slots=True)
+class DecisionTable:
+    """Formats rows below `HEADER`, and then their legend.
+
+    An explanation of the form "reason; figures" that is too long for its row gets a footnote for its reason.
+    """
+
+    _notes: dict[str, str] = field(default_factory=dict)  # reason -> its mark
+    _terms: dict[str, str] = field(default_factory=COLUMNS.copy)
+
+    def format_span(self, span: Span) -> str:
+        """Format a span in at most `WIDTH` columns."""
+        decided, why = span.decided, span.decided.decision.why
+        rounds = f"{span.first}-{span.last}" if span.first != span.last else span.first or "-"  # a search numbers none
+        time = format_seconds(span.took_s / span.rounds)
+        start = ROW.format(rounds, decided.eligible, decided.present, span.arrived, decided.decision.wait_for, time)
+        reason, _, figures = why.partition("; ")
+        self._terms |= {term: text for term, text in FIGURES.items() if f", {term} " in f", {figures}"}
+        if figures and len(start + why) > WIDTH:
+            why = f"{self._notes.setdefault(reason, f'[{len(self._notes) + 1}]')} {figures}"
+        return _wrap(start, why)
+
+    def format_legend(self) -> str:
+        """Format the footnotes and the terms of the rows so far."""
+        sections = [[(mark, reason) for reason, mark in self._notes.items()], list(self._terms.items())]
+        return "\n\n".join("\n".join(_wrap(f"{name:>9}  ", text) for name, text in rows) for rows in sections if rows)
+
+
+def _wrap(start: str, text: str) -> str:
+    return fill(text or "-", WIDTH, initial_indent=start, subsequent_indent=" " * len(start), break_on_hyphens=False)
 
 
 def encode_span(span: Span) -> str:
@@ -64,6 +104,7 @@ def encode_span(span: Span) -> str:
             "last": span.last,
             "round_s": mean_s,
             **decision_to_dict(span.decided),
+            "round": span.first,
             "arrived": span.arrived,
         }
     )

@@ -296,16 +296,20 @@ def show(
 
 
 def _print_decisions(folder: Path, every: bool, json: bool) -> None:
-    from ripieno.orchestrator.cli.quorum_decision_report import HEADER, encode_span, format_span, group_rounds
+    from ripieno.orchestrator.cli.quorum_decision_report import HEADER, DecisionTable, encode_span, group_rounds
     from ripieno.orchestrator.replay.journal_replay import replay_decisions
     from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders
 
-    parts = list_stage_folders(folder)
+    parts, table = list_stage_folders(folder), DecisionTable()
     for part in parts:
         if not json:
             print(HEADER if len(parts) == 1 else f"{part.name}\n{HEADER}")
         for span in group_rounds(replay_decisions(part), every=every):
-            print(encode_span(span) if json else format_span(span))
+            print(encode_span(span) if json else table.format_span(span))
+        if not json:
+            print()
+    if not json:
+        print(table.format_legend())
 
 
 def _print_advice(folder: Path, json: bool) -> None:

@@ -88,9 +88,8 @@ def render_outcome(
     rows.extend(_list_fault_rows(outcome.faults))
     if outcome.peak_memory_bytes:
         memory = f"{outcome.peak_memory_bytes / 1e6:,.0f} MB peak in the run's main process"
-        if outcome.total_memory_bytes:
-            total = f"{outcome.total_memory_bytes / 1e6:,.0f} MB peak on this host, including shared memory"
-            memory = f"{total}; {outcome.peak_memory_bytes / 1e6:,.0f} MB in the engine"
+        if outcome.total_memory_bytes > outcome.peak_memory_bytes:  # PSS can be below the main process's RSS
+            memory = f"{outcome.total_memory_bytes / 1e6:,.0f} MB peak on this host, including shared memory; {memory}"
         rows.append(("memory", memory))
     if outcome.model_file is not None:
         rows.append(("model", f"{_shorten_path(outcome.model_file)} (sha256 {outcome.weights_sha256[:12]}…)"))
@@ -277,10 +276,13 @@ def build_commands(folder: Path, verbs: Iterable[tuple[str, str]]) -> list[tuple
 
 
 def _format_extent(outcome: Outcome) -> str:
-    """Format the run's progress. The last round may overshoot the total, which is not shown."""
+    """Format the run's progress. The last round may overshoot the total, which is not shown.
+
+    Rounds are added for training only. In a search or merge they are internal.
+    """
     done, total, unit = outcome.done, outcome.total, outcome.unit
     extent = format_progress(done, total, unit) if done < total else format_count(total or done, unit) if done else ""
-    rounds = format_count(outcome.rounds, "rounds") if outcome.rounds and unit != "rounds" else ""
+    rounds = format_count(outcome.rounds, "rounds") if outcome.rounds and unit == "epochs" else ""
     return "".join(f"{part} · " for part in (extent, rounds) if part)
 
 
@@ -314,7 +316,7 @@ def _format_speed(speed: Mapping[str, float]) -> str:
 
 def _format_goodput(outcome: Outcome) -> str:
     used = f"{outcome.goodput:.0%} of worker results were used"
-    return f"{used} ({outcome.useful_time:.0%} of worker time)" if outcome.workers else used
+    return f"{used}; computing them took {outcome.useful_time:.0%} of the workers' time" if outcome.workers else used
 
 
 def _list_fault_rows(faults: Faults) -> Iterator[tuple[str, str]]:

@@ -8,20 +8,31 @@ from typing import Any
 
 from ripieno.orchestrator.result_files.chart_types import Chart, Heatmap, Parallel, Series, build_axis
 
+MAX_UNIT_TICKS = 12
+"""On longer axes, Plotly's own ticks are integers."""
+
 
 def convert_chart(chart: Chart) -> dict[str, Any]:
     """Return the figure's `data` and `layout`."""
     x: dict[str, Any] = {"title": {"text": chart.x}, "type": "log" if chart.log_x else "-"}
-    y: dict[str, Any] = {"title": {"text": chart.y}}
+    y: dict[str, Any] = {"title": {"text": chart.y, "standoff": 10}}
+    if chart.log_x:
+        x["minorloglabels"] = "complete"  # 2k instead of 2
     layout = {"xaxis": x, "yaxis": y, "height": chart.height}
     if isinstance(chart.data, Parallel):
         return {"data": [_convert_parallel(chart.data)], "layout": layout | {"margin": {"t": 45, "r": 45}}}
     if isinstance(chart.data, Heatmap):
         x["showticklabels"] = chart.data.x != chart.data.y
+        if len(chart.data.x) <= MAX_UNIT_TICKS and all(isinstance(column, int) for column in chart.data.x):
+            x["dtick"] = 1
         y |= {"type": "category", "autorange": "reversed"}
         return {"data": [_convert_heatmap(chart.data)], "layout": layout}
     if any(isinstance(value, str) for series in chart.data for value in series.x[:1]):
         x["type"] = "category"
+    for axis in chart.integer_axes:
+        values = [value for series in chart.data for value in getattr(series, axis) if not isnan(value)]
+        if max(values, default=0) - min(values, default=0) <= MAX_UNIT_TICKS:
+            (x if axis == "x" else y)["dtick"] = 1
     if chart.y_ticks:
         y |= {"tickvals": list(range(len(chart.y_ticks))), "ticktext": chart.y_ticks, "zeroline": False}
         y["range"] = [len(chart.y_ticks) - 0.5, -0.5]

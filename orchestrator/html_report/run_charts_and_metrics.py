@@ -60,12 +60,13 @@ def build_run_charts(
 ) -> Sequence[Chart]:
     """Return all charts of a run. `tables` are its results so far; `with_learning=False` omits the learning curves."""
     _, _, waited_for, _ = history.rounds.columns
+    round_charts = chart_rounds(history.rounds, "clients" if run.verb == "federate" else "workers")
     return [
         *(chart_learning({run.name: history}) if with_learning and run.verb in SINGLE_MODEL_VERBS else ()),
         *(chart for name, build in TABLE_CHARTS.items() if tables.get(name) for chart in build(tables[name])),
         *(chart_hooks(history) if run.verb in SINGLE_MODEL_VERBS else ()),
         *chart_entropy(history),
-        *(chart_rounds(history.rounds) if max(waited_for, default=0) > 1 else ()),  # a search waits for single results
+        *(round_charts if max(waited_for, default=0) > 1 else ()),  # a search waits for single results
         *chart_workers(history),
     ]
 
@@ -80,7 +81,7 @@ def select_headline_metrics(run: Run, history: History) -> Mapping[str, str]:
     if saved is not None and saved.actual_s < saved.same_data_s:
         values["time saved by not waiting for the slowest workers"] = f"{1 - saved.actual_s / saved.same_data_s:.0%}"
     count = history.newest.get("round", history.rounds.count)  # a federation counts model versions
-    rounds = {"rounds": f"{count:,.0f}"} if count else {}  # a chain has no rounds of its own
+    rounds = {"rounds": f"{count:,.0f}"} if count and run.verb in SINGLE_MODEL_VERBS else {}
     return {**values, **rounds, "time": format_duration(elapsed_s)}
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from math import inf
 from threading import Event, Lock, Thread
 from time import monotonic
 from types import TracebackType
@@ -32,7 +33,7 @@ class View:
     def __init__(self, goal: Goal, draw: Draw, every_s: float) -> None:
         self._progress, self._draw, self._every_s = ProgressTracker(goal), draw, every_s
         self._updates: deque[ProgressUpdate] = deque(maxlen=MAX_PENDING_UPDATES)
-        self._last = 0.0, monotonic()  # time of the last event batch on the pool's clock and on ours
+        self._zero_s = inf  # when the run's clock read 0, on our clock; inf until it starts
         self._lock, self._ended, self._broken = Lock(), Event(), False
         self._thread = Thread(target=self._run, name="live view", daemon=True)
 
@@ -43,16 +44,23 @@ class View:
         try:
             with self._lock:
                 self._progress.add(batch, actions)
-                self._last = batch.now_s, monotonic()
+                self.start_clock(batch.now_s)
                 self._updates.extend(actions.decided)
                 self._updates.extend(actions.rows)
         except Exception as error:  # a display error must never end the run
             self._disable_after_error(error)
 
+    def start_clock(self, now_s: float) -> None:
+        """Note that the run's clock has reached `now_s`. Readings arrive with varying delay, so the fastest counts."""
+        self._zero_s = min(self._zero_s, monotonic() - now_s)
+
     def read_clock(self) -> float:
-        """Return the current time on the run's clock."""
-        run_s, read_s = self._last
-        return run_s + monotonic() - read_s
+        """Return the elapsed time that a progress line would show now."""
+        with self._lock:
+            return self._read_run_clock() if self._broken else self._progress.frame(self._read_run_clock()).elapsed_s
+
+    def _read_run_clock(self) -> float:
+        return max(monotonic() - self._zero_s, 0.0)
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -75,7 +83,7 @@ class View:
             return
         try:
             with self._lock:
-                frame, updates = self._progress.frame(self.read_clock()), tuple(self._updates)
+                frame, updates = self._progress.frame(self._read_run_clock()), tuple(self._updates)
                 self._updates.clear()
             self._draw(frame, updates)
         except Exception as error:

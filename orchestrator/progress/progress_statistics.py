@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ripieno.orchestrator.core.event_and_action_types import (
@@ -118,6 +118,11 @@ class Frame:
     lines: tuple[WorkerStatus, ...]
     hosts: Mapping[str, int] = field(default_factory=dict)
     ended: bool = False
+
+    @property
+    def smoothed_loss(self) -> dict[str, float]:
+        """The loss under the name that views show, which tells it from the summary's last loss. Empty if unknown."""
+        return {} if self.loss is None else {"smoothed_loss": self.loss}
 
     @property
     def has_started(self) -> bool:
@@ -239,7 +244,7 @@ class ProgressTracker:
             hosts=Counter(worker.host for worker in connected if worker.host),
             ended=ended,
         )
-        return replace(frame, elapsed_s=self._last_s) if frame.is_saving else frame
+        return self.frame() if frame.is_saving and now_s != self._last_s else frame  # saving must not lower the rates
 
     @property
     def _burst_size(self) -> int:

@@ -17,10 +17,11 @@ from ripieno.orchestrator.text_formatting import format_amount, format_duration,
 def render_frame(title: str, frame: Frame) -> RenderableType:
     """Render a frame below the run's title."""
     quorum = _render_quorum(frame)
+    has_quorum = frame.present and not frame.waiting and not frame.is_saving
     rows = [
         (frame.unit, _render_progress(frame)),
         ("metrics", _render_metrics(frame)),
-        *([("quorum", quorum)] if quorum else []),
+        *([("quorum" if has_quorum else "status", quorum)] if quorum else []),
         ("speed", _render_speed(frame)),
     ]
     workers: list[RenderableType] = ["", _render_workers(frame.lines)] if frame.lines else []
@@ -57,8 +58,10 @@ def _render_progress(frame: Frame) -> RenderableType:
 
 
 def _render_metrics(frame: Frame) -> Text:
-    known = {} if frame.loss is None else {"loss": frame.loss}
-    return Text(" · ".join(format_metric(*item) for item in (known | dict(frame.evaluations)).items()) or "none yet")
+    return Text(
+        " · ".join(format_metric(*item) for item in (frame.smoothed_loss | dict(frame.evaluations)).items())
+        or "none yet"
+    )
 
 
 def _render_quorum(frame: Frame) -> Text:
@@ -67,7 +70,7 @@ def _render_quorum(frame: Frame) -> Text:
     if frame.is_saving:
         return Text(SAVING)
     if not frame.present:
-        return Text("none (single process)" if frame.done else "workers are starting")
+        return Text("running in a single process" if frame.done else "workers are starting")
     if RUNNING in frame.evaluations:
         return Text()  # a run without rounds has no quorum
     sets = f"{frame.eligible} eligible · {frame.present} present · {frame.arrived} arrived"

@@ -25,10 +25,9 @@ def format_state(frame: Frame) -> str:
         return f"waiting: {frame.waiting}"
     if not frame.has_started:
         return f"starting, {format_connected(frame)}" if frame.present else "workers are starting"
-    known = {} if frame.loss is None else {"loss": frame.loss}
     parts = [
         format_progress(frame.done, frame.total, frame.unit),
-        *(format_metric(*item) for item in (known | dict(frame.evaluations)).items()),
+        *(format_metric(*item) for item in (frame.smoothed_loss | dict(frame.evaluations)).items()),
         *([SAVING] if frame.is_saving else _format_speed(frame)),
     ]
     return " · ".join(parts)

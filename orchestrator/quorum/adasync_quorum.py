@@ -53,17 +53,13 @@ class AdaSync:
             smoothed = loss if smoothed is None else smoothed + SMOOTHING * (loss - smoothed)
         memory = {"round": evidence.round, "first": first, "loss": smoothed}
         if smoothed is None:
-            return Decision(
-                n, f"waiting for all {n} workers: no statistics yet, because no loss has been reported", memory=memory
-            )
+            return Decision(n, "no statistics yet: no loss has been reported", memory=memory)
         if smoothed <= 0 or first <= 0:
-            return Decision(
-                n, f"waiting for all {n} workers: adasync needs a positive loss, got {smoothed:.3g}", memory=memory
-            )
+            return Decision(n, f"adasync needs a positive loss, got {smoothed:.3g}", memory=memory)
         target = self.k0 * sqrt(first / smoothed)
         k = n if target >= n else max(ceil(target - 1e-9), 1)
         why = (
-            f"waiting for {k} of {n} workers, a number that grows as the loss falls: initial number·√(first "
-            f"loss/current loss) = {self.k0}·√({first:.3g}/{smoothed:.3g}) = {target:.3g}"
+            "the quorum grows as the loss falls, as initial quorum·√(first loss/current loss); "
+            f"{self.k0}·√({first:.3g}/{smoothed:.3g}) = {target:.3g}"
         )
         return Decision(k, why, memory=memory)

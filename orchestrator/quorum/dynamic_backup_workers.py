@@ -135,23 +135,13 @@ class Dynamic:
         if now.step is None and now.first == evidence.round:
             return now.decide_first_round(evidence)
         if now.step is None:
-            return now.decided(
-                n, f"waiting for all {n} workers: no statistics yet, because no optimizer step has completed"
-            )
+            return now.decided(n, "no statistics yet: no optimizer step has completed")
         if not now.variances:
-            return now.decided(
-                n,
-                f"waiting for all {n} workers: no statistics yet on the gradient variance, which is needed to choose "
-                "a smaller number",
-            )
+            return now.decided(n, "no statistics yet on the gradient variance")
         for_epochs = self.aim == "epochs"
         now = _refresh_times(now, evidence, overdue=2.0 if for_epochs else 1.0)
         if now.times is None or now.step is None:
-            return now.decided(
-                n,
-                f"waiting for all {n} workers: no statistics yet, because fewer than half of the workers have been "
-                "timed",
-            )
+            return now.decided(n, "no statistics yet on the speed of most workers")
         progress = Progress(now.step, fmean(now.variances), now.losses.gap)
         margin = MARGIN if evidence.tails_s else TOLERANCE  # runs of behavior 1 have no tails, and accept a 2% slowdown
         choice = maximize_progress_rate(progress, now.times, keeps_up=for_epochs, margin=margin)
@@ -189,28 +179,16 @@ def _refresh_times(past: _Memory, evidence: Evidence, overdue: float) -> _Memory
 
 
 def _explain_choice(choice: Choice, progress: Progress, times: RoundTimes) -> str:
-    n, k = times.n, choice.k
-    seconds = f"{times.at(k):.3g} s per step vs {times.at(n):.3g} s with all workers"
-    noise = (
-        f"the loss is {progress.gap:.3g} above its lower bound, and gradient noise keeps it from getting closer than "
-        f"{progress.noise_floor(k):.3g}"
-    )
+    k = choice.k
     if choice.no_progress:
-        return (
-            f"waiting for {k} of {n} workers: this gives the most gradients per second, and the loss is not expected "
-            f"to fall with any number of workers; {seconds}; {noise}"
-        )
-    if k > maximize_progress_rate(progress, times).k:
-        return (
-            f"waiting for {k} of {n} workers: waiting for fewer would lower the loss faster, but would make an epoch "
-            f"take too long; {seconds}; {noise}"
-        )
-    if k == choice.limit < n:
-        return (
-            f"waiting for {k} of {n} workers: waiting for more would give fewer gradients per second; {seconds}; "
-            f"{noise}"
-        )
-    return f"waiting for {k} of {n} workers: this lowers the loss fastest; {seconds}; {noise}"
+        reason = "no quorum is expected to lower the loss, and this one gives the most gradients per second"
+    elif k > maximize_progress_rate(progress, times).k:
+        reason = "a smaller quorum would lower the loss faster, but would make an epoch take too long"
+    elif k == choice.limit < times.n:
+        reason = "a larger quorum would give fewer gradients per second"
+    else:
+        reason = "this quorum lowers the loss fastest"
+    return f"{reason}; {times.describe_step(k)}, loss gap {progress.gap:.3g}, noise {progress.noise_floor(k):.3g}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,8 +220,8 @@ class _Memory:
         deadline_s = now_s + max(now_s - evidence.opened_s, 0.0)
         minimum = min(max(-(-n // 2), 2), n)
         why = (
-            f"waiting for all {n} workers: no statistics yet. Once {minimum} gradients have arrived, the step skips "
-            "workers that take over twice as long as the fastest"
+            "no statistics yet, so the step waits for all workers except those that take over twice as long as the "
+            f"fastest; at least {minimum} gradients"
         )
         return self.decided(n, why)._replace(deadline_s=deadline_s, at_least=minimum)
 

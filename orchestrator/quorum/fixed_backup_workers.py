@@ -53,4 +53,4 @@ class First:
     needs: ClassVar = frozenset({Need.NO_ROUNDS})
 
     def decide(self, evidence: Evidence) -> Decision:
-        return Decision(1, f"the first of {evidence.present} present")
+        return Decision(1, "each result is used as soon as it arrives")

@@ -33,12 +33,12 @@ class Rate:
         before = past["before"] if past["round"] == evidence.round else past["k"]
         table = fit_order_table(evidence.arrivals, n, current=before, by_rank=parse_rank_times(past["by_rank"]))
         if table is None:
-            return Decision(n, f"waiting for all {n} workers: no statistics yet on how long the workers take")
+            return Decision(n, "no statistics yet on the speed of the workers")
         times = estimate_tail(evidence).extend(table.get_diagonal())
         k = times.maximize_throughput()
         why = (
-            f"waiting for {k} of {n} workers takes {times.at(k):.3g} s and gives the highest throughput: "
-            f"{k / times.at(k):.3g} worker results per second, vs {n / times.at(n):.3g} when waiting for all"
+            f"this quorum gives the most results per second; {times.describe_step(k)}, "
+            f"{k / times.at(k):.3g} results/s (all: {n / times.at(n):.3g})"
         )
         decision, contention = Contention.from_json(past.get("contention")).check(Decision(k, why), evidence, times)
         memory = {"round": evidence.round, "k": decision.wait_for, "before": before, "by_rank": table.memory()}

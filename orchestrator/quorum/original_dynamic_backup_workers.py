@@ -68,9 +68,7 @@ class Dbw:
         if table is not None:
             now = replace(now, by_rank=table.memory())
         if table is None or now.last is None or not now.variances or not now.curvatures:
-            return now.decided(
-                n, f"waiting for all {n} workers: no statistics yet ({_describe_missing(now, timed=table is not None)})"
-            )
+            return now.decided(n, f"no statistics yet: {_describe_missing(now, timed=table is not None)}")
         times = estimate_tail(evidence).extend(table.after(now.waited_for or n))
         landscape = Landscape(now.last.gradient_norm2, now.last.variance, now.mean_curvature, now.last.step)
         numbers = (
@@ -79,19 +77,15 @@ class Dbw:
         )
         best = maximize_decrease_rate(landscape, times)
         if best is None:
-            return now.decided(
-                n,
-                f"waiting for all {n} workers: the loss is not expected to fall with any number of workers; {numbers}",
-            )
+            return now.decided(n, f"no quorum is expected to lower the loss; {numbers}")
         at_least = min(now.last.step.k + 1, n) if now.loss_rose else 1
         k = max(best, at_least)
         reason = (
             f"the loss rose after a step with {now.last.step.k} gradients, so this step needs more"
             if k > best
-            else "this lowers the loss fastest"
+            else "this quorum lowers the loss fastest"
         )
-        seconds = f"{times.at(k):.3g} s per step vs {times.at(n):.3g} s with all workers"
-        return now.decided(k, f"waiting for {k} of {n} workers: {reason}; {seconds}; {numbers}")
+        return now.decided(k, f"{reason}; {times.describe_step(k)}, {numbers}")
 
     def _observe_step(self, past: _Memory, evidence: Evidence) -> _Memory:
         """Return the history updated with the latest step."""

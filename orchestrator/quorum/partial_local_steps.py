@@ -40,5 +40,5 @@ class Bell:
     def decide(self, evidence: Evidence) -> Decision:
         n = evidence.present
         k = max(1, ceil(self.part * n * (1 - CLOSE)))
-        others = f"; the other {n - k} then stop early and send their updates so far" if k < n else ""
-        return Decision(k, f"waiting for {k} of {n} workers to finish their local steps{others}", rings=True)
+        others = f", then the other {n - k} stop early" if k < n else ""
+        return Decision(k, f"{k} finish their local steps{others}", rings=True)

@@ -16,6 +16,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from ripieno.orchestrator.core.event_and_action_types import Evidence, Json
 from ripieno.orchestrator.quorum.loss_and_gradient_norms import get_finite_signal
+from ripieno.orchestrator.text_formatting import format_seconds
 
 STEPS = 4
 STEP_RATIO = 1.25
@@ -52,6 +53,10 @@ class RoundTimes:
     def at(self, k: int) -> float:
         """Return the duration for the smallest estimated value >= k, or for n if k > n."""
         return self.seconds[min(bisect_left(self.ks, k), len(self.ks) - 1)]
+
+    def describe_step(self, k: int) -> str:
+        """Format the durations for k and for all workers, for an explanation."""
+        return f"step {format_seconds(self.at(k))} (all: {format_seconds(self.at(self.n))})"
 
     def maximize_throughput(self, min_k: int = 1) -> int:
         """Return argmax k/T(k) over k >= `min_k`, preferring the larger k on ties (the blind rule of Xu et al.).

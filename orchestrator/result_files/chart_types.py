@@ -80,6 +80,7 @@ class Chart:
         y_ticks: Labels of the y positions 0, 1, …, from the top.
         height: Height in pixels.
         per_row: Number of such charts that fit side by side on a web page.
+        y_is_count: The y axis counts something, although its values may be means.
     """
 
     title: str
@@ -92,6 +93,16 @@ class Chart:
     y_ticks: Sequence[str] = ()
     height: int = 300
     per_row: int = 1
+    y_is_count: bool = False
+
+    @property
+    def integer_axes(self) -> list[Literal["x", "y"]]:
+        """The axes that get ticks only at integers: a count on y, and a linear x axis with only integer values."""
+        axes: list[Literal["x", "y"]] = ["y"] if self.y_is_count else []
+        if isinstance(self.data, Heatmap | Parallel) or self.log_x or self.x == TIME:
+            return axes
+        values = (x for series in self.data for x in series.x)
+        return ["x", *axes] if all(isinstance(x, int | float) and not x % 1 > 0 for x in values) else axes
 
 
 def build_band(x: Sequence[float], low: Sequence[float], high: Sequence[float], name: str, color: str) -> Series:

@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from math import ceil
 from pathlib import Path
+from textwrap import fill
 from typing import TYPE_CHECKING, Any
 
 from ripieno.orchestrator.result_files.chart_types import BY_NAME, Chart, Heatmap, Parallel, Series, build_axis
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 MAX_TICKS, MAX_ANNOTATED_CELLS = 12, 144
+MAX_LINES, MAX_TICK_CHARS = 3, 48
 STYLES: dict[str, dict[str, Any]] = {"line": {}, "dashed": {"linestyle": "--"}, "steps": {"drawstyle": "steps-post"}}
 
 
@@ -33,7 +36,30 @@ def draw_charts(charts: Iterable[Chart], file: Path) -> None:
             _plot_parallel(axes, chart.data)
         else:
             _plot_series(axes, chart, chart.data)
+    save_figure(figure, file)
+
+
+def save_figure(figure: Figure, file: Path) -> None:
+    """Save a figure with constrained layout, after wrapping the title and axis labels of each panel to its size."""
+    labels = [(axes, text) for axes in figure.axes for text in (axes.title, axes.xaxis.label, axes.yaxis.label)]
+    for _, text in labels:
+        text.set_parse_math(False)  # a dollar sign in a user's name is no formula
+    layout = figure.get_layout_engine()
+    assert layout is not None
+    layout.execute(figure)
+    for axes, text in labels:
+        side = "height" if text is axes.yaxis.label else "width"
+        whole, columns = text.get_text(), len(text.get_text())
+        while columns > 1 and (excess := getattr(text.get_window_extent(), side) / getattr(axes.bbox, side)) > 1:
+            columns = max(1, min(columns - 1, int(max(map(len, text.get_text().splitlines())) / excess)))
+            text.set_text(fill(whole, columns, max_lines=MAX_LINES, placeholder="…"))
     figure.savefig(file)
+
+
+def _shorten_tick(label: object) -> str:
+    """Return a tick label that leaves room for the panel. The end of a long name tells it from its neighbors."""
+    text = str(label)
+    return (text if len(text) <= MAX_TICK_CHARS else f"…{text[1 - MAX_TICK_CHARS :]}").replace("$", r"\$")
 
 
 def _plot_series(axes: Axes, chart: Chart, data: Sequence[Series]) -> None:
@@ -46,21 +72,30 @@ def _plot_series(axes: Axes, chart: Chart, data: Sequence[Series]) -> None:
             width = 0.8 / len(data)
             axes.barh([y - 0.4 + (number + 0.5) * width for y in series.y], series.x, width, **style)
         elif series.kind in STYLES:
-            axes.plot(series.x, series.y, marker="." if len(series.x) < 30 else "", **STYLES[series.kind], **style)
+            axes.plot(
+                series.x,
+                series.y,
+                marker="." if series.kind != "dashed" and len(series.x) < 30 else "",
+                **STYLES[series.kind],
+                **style,
+            )
         else:
             axes.scatter(series.x, series.y, s=28, marker="o" if series.kind == "dots" else "x", zorder=3, **style)
         for x, y, label in zip(series.x, series.y, series.labels, strict=False):
             axes.annotate(label, (x, y), (4, 4), textcoords="offset points", fontsize=8)
     if chart.log_x:
         axes.set_xscale("log")
-    elif all(isinstance(x, int) for series in data for x in series.x):
-        axes.locator_params("x", integer=True)
+    for axis in chart.integer_axes:
+        axes.locator_params(axis, integer=True, min_n_ticks=1)
+    if any(series.kind == "bars" and min(series.x, default=0) >= 0 for series in data):
+        axes.set_xlim(0, None if any(x for series in data for x in series.x) else 1)
     axes.set_ylim(*chart.y_range)
     if chart.y_ticks:
-        axes.set_yticks(range(len(chart.y_ticks)), chart.y_ticks)
+        axes.set_yticks(range(len(chart.y_ticks)), [*map(_shorten_tick, chart.y_ticks)])
         axes.set_ylim(len(chart.y_ticks) - 0.5, -0.5)
     if any(series.name for series in data):
-        axes.legend(fontsize="small")
+        beside: dict[str, Any] = {"loc": "upper left", "bbox_to_anchor": (1, 1)}  # rows leave no free corner
+        axes.legend(fontsize="small", **(beside if chart.y_ticks else {}))
     axes.grid(alpha=0.25)
     axes.spines[["top", "right"]].set_visible(False)
 
@@ -73,7 +108,7 @@ def _plot_heatmap(axes: Axes, heatmap: Heatmap) -> None:
     axes.figure.colorbar(image, ax=axes)
     for axis, labels in ((axes.xaxis, heatmap.x), (axes.yaxis, heatmap.y)):
         stride = ceil(len(labels) / MAX_TICKS)
-        axis.set_ticks(range(0, len(labels), stride), [str(label) for label in labels[::stride]], fontsize="small")
+        axis.set_ticks(range(0, len(labels), stride), [*map(_shorten_tick, labels[::stride])], fontsize="small")
     if heatmap.x == heatmap.y:
         axes.tick_params("x", labelbottom=False)
         for row, values in enumerate(heatmap.z if len(heatmap.x) ** 2 <= MAX_ANNOTATED_CELLS else ()):

@@ -53,24 +53,22 @@ def write_timing(summary: Summary, folder: Path) -> None:
     for first in range(0, len(summary.closed), 5):
         rounds.add(*summary.closed[first : first + 4])
     quorum, durations = chart_rounds(rounds)
-    if (saved := summary.time_saved) is not None and saved.actual_s < saved.same_data_s:
+    if (saved := summary.time_saved) is not None and saved.actual_s < 0.995 * saved.same_data_s:  # not "0%"
         share = f"{'at least ' if saved.unfinished else ''}{1 - saved.actual_s / saved.same_data_s:.0%}"
-        quorum = replace(
-            quorum,
-            title=f"workers waited for per round; the run took {share} less time than if it had waited for all workers",
-        )
+        quorum = replace(quorum, title=f"{quorum.title}: {share} less time than waiting for all workers")
     draw_charts([quorum, durations, *_chart_stragglers(workers)], folder / "timing.png")
 
 
-def chart_rounds(rounds: RoundMeans) -> Iterator[Chart]:
-    """Yield the charts of quorum size and of round time. There must be at least one round."""
+def chart_rounds(rounds: RoundMeans, members: str = "workers") -> Iterator[Chart]:
+    """Yield the charts of quorum size and of round time. Needs at least one round, which waits for `members`."""
     time_s, duration_s, waited_for, present = rounds.columns
-    caption = f"on average, a round waited for {sum(waited_for) / max(sum(present), 1):.0%} of the connected workers"
+    caption = f"on average, a round waited for {sum(waited_for) / max(sum(present), 1):.0%} of the connected {members}"
     data = [
         build_band(time_s, [0.0] * len(time_s), present, "connected", "pale"),
         Series(time_s, waited_for, "waited for"),
     ]
-    yield Chart("quorum size", caption, data, TIME, "workers", y_range=(0, 1.05 * max(*present, 1)), per_row=2)
+    y_range = 0, 1.05 * max(*present, 1)
+    yield Chart("quorum size", caption, data, TIME, members, y_range=y_range, per_row=2, y_is_count=True)
     durations_ms = [1e3 * seconds for seconds in duration_s]
     top = MARGIN * sorted(durations_ms)[ceil(CUT * len(durations_ms)) - 1]
     caption = "duration of each round; in long runs, each point is the mean of several rounds"

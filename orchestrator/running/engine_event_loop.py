@@ -115,6 +115,9 @@ class Engine:
 
         A kill between any two lines loses nothing: either the journal has the event batch or the pool redelivers it.
         """
+        for observer in self.observers:
+            if start_clock := getattr(observer, "start_clock", None):  # a view shows the time before the first batch
+                start_clock(self.core.state.now_s)
         for batch, actions in run_event_loop(self.core, self.pool, self._journal_and_handle):
             self._manage_values(batch, actions)
             self._show(batch, actions)

@@ -29,6 +29,7 @@ def plot_simulation(result: Simulated, file: Path) -> None:
     losses.axhline(result.target, color=GREEN, linewidth=1, linestyle=":", label=f"loss {result.target:.3g}")
     ks.set(xlabel="virtual seconds", ylabel=f"k of {result.workers:,} workers", title="results waited for")
     ks.set_ylim(0, result.workers * 1.04)
+    ks.locator_params("y", integer=True)
     losses.set(xlabel="virtual seconds", ylabel="training loss", title="progress", yscale="log")
     for axes in (ks, losses):
         axes.set_xscale("symlog", linthresh=_find_linear_range(result))

@@ -110,7 +110,7 @@ def _format_headline(frame: Frame | None) -> str:
     """Return the reason why the run is stalled, or else its main metric."""
     if frame is None or frame.waiting:
         return frame.waiting if frame else ""
-    return format_headline(frame.evaluations or ({} if frame.loss is None else {"loss": frame.loss}))
+    return format_headline(frame.evaluations or frame.smoothed_loss)
 
 
 def _build_waiting_row(run: SubmittedRun, now_s: float) -> WaitingRow:

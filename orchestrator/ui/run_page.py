@@ -125,9 +125,8 @@ def build_progress(frame: Frame) -> Mapping[str, Any]:
 
 def _select_metrics(frame: Frame) -> Mapping[str, str]:
     """Return the headline metrics."""
-    known = {} if frame.loss is None else {"loss": frame.loss}
     shown = {name: frame.evaluations[name] for name in sorted(frame.evaluations, key=rank_metric)[:4]}
-    named = {name.replace("_", " "): format_number(value) for name, value in (known | shown).items()}
+    named = {name.replace("_", " "): format_number(value) for name, value in (frame.smoothed_loss | shown).items()}
     if frame.wait_for is None:
         return named
     return (

@@ -26,6 +26,9 @@ class RemoteWorkersRun(FaultyRun):
     host = format_address(0)
     launched = ("aggregator-0",)
 
+    def command(self, *words: str) -> Command:
+        return super().command(*words, "--json")  # which logs how each worker joined
+
 
 @pytest.fixture
 def hosts() -> Iterator[Hosts]:

@@ -116,7 +116,7 @@ def test_a_run_ends_whatever_happens_to_its_server_and_sites(ray_cluster: str, t
             return stack.enter_context(stage.resume())
 
         server = stack.enter_context(stage.serve())
-        until(lambda: "sites_awaited" in server.read_output(), server)
+        until(lambda: "listening on" in server.read_output(), server)
         server = resumed(server)
 
         stage.hold("north")

@@ -47,7 +47,7 @@ def test_a_gpu_that_keeps_failing_is_retired_and_its_worker_gets_a_free_one(tmp_
     train = {"workers": 2, "epochs": 2, "quorum": "full"}
     status, output = run_on_gpus(tmp_path, "BrokenGpu", gpus=3, env={"BROKEN_GPUS": "1"}, train=train)
     assert status == 0
-    assert re.search("device_retired.*gpus=.?1", output)
+    assert re.search("device_retired.*GPU 1 ", output)
     assert Counter(process["gpu"] for process in read_processes(tmp_path)) == {"0": 1, "1": 3, "2": 1}
 
 

@@ -22,3 +22,7 @@ def test_singular_and_plural() -> None:
     ]
     assert format_progress(0.19, 1, "epochs") == "0.19 of 1 epoch"
     assert format_progress(12, 1e6, "rounds") == "12 of 1,000,000 rounds"
+
+
+def test_a_percentage_is_shown_without_its_total() -> None:
+    assert format_progress(40, 100, "% predicted") == format_count(40, "% predicted") == "40% predicted"

@@ -22,7 +22,7 @@ def chart_sizes(table: pa.Table) -> Iterator[Chart]:
     metadata = read_metadata(table)
     rows = [row for row in table.to_pylist() if row["size_bytes"] and isfinite(row["value"])]
     sizes = [row["size_bytes"] for row in rows]
-    data = [Series([min(sizes) / 1.1, max(sizes) * 1.1], [float(metadata["bound"])] * 2, "bound", "gray", "dashed")]
+    data = [Series([min(sizes) / 1.1, max(sizes) * 1.1], [float(metadata["bound"])] * 2, "max_loss", "gray", "dashed")]
     for status, color in COLORS.items():
         if matching := [row for row in rows if row["status"] == status]:
             x, y, hover = ([row[column] for row in matching] for column in ("size_bytes", "value", "label"))

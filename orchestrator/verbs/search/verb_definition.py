@@ -102,7 +102,7 @@ def _build_quorum(spec: Spec) -> First:
 def _get_goal(spec: Spec) -> Goal:
     search = get_search_section(spec)
     epochs = build_searcher(spec).epochs + _count_confirmation_epochs(search)
-    shown = ("trials", "stopped_early", f"best_{search.metric}")
+    shown = ("trials", "confirmation_runs", "stopped_early", f"best_{search.metric}")
     return Goal("epochs", epochs, "epochs of all trials", "finishing the last trials", shown, rounds=False)
 
 

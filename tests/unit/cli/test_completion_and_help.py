@@ -8,14 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import structlog
 from typer.main import get_command
 
 from ripieno import load
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.cli.foreground_run import print_outcome, run_in_foreground
 from ripieno.orchestrator.cli.help_examples import EXAMPLES
-from ripieno.orchestrator.cli.log_config import log_to_stderr
 from ripieno.orchestrator.cli.run_inspection_commands import MAX_LISTED
 from ripieno.orchestrator.cli.shared_options import _complete_run_name
 from ripieno.orchestrator.models.model_reference_resolution import SourceMissing
@@ -95,16 +93,7 @@ def test_a_quiet_run_prints_its_name_alone(home: Path, capsys: pytest.CaptureFix
     assert capsys.readouterr() == ("r-7f3\n", "")
 
 
-def test_color_can_be_disabled(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
-    for wanted in ("", "1"):
-        monkeypatch.setenv("NO_COLOR", wanted)
-        log_to_stderr("info")
-        structlog.get_logger().info("worker_joined")
-        assert ("\x1b[" in capsys.readouterr().err) is (not wanted)
-
-
-def test_log_lines_of_a_run_show_its_elapsed_time(capsys: pytest.CaptureFixture[str]) -> None:
-    log_to_stderr("info", lambda: 75.0)
-    structlog.get_logger().info("worker_joined")
-    assert capsys.readouterr().err.startswith("[0:01:15] ")
+@pytest.mark.parametrize("name", ["", "run", "merge", "show", "controller", "site", "site join"])
+def test_help_shows_no_value_after_a_switch(name: str) -> None:
+    code, output, _ = ripieno(*name.split(), "--help")
+    assert (code, "--help" in output, "bool" in output) == (0, True, False)

@@ -103,7 +103,7 @@ def test_json_is_the_only_standard_output() -> None:
 def test_redirected_output_has_metric_lines_followed_by_the_report() -> None:
     with start_run(wait=False) as process:
         out, _ = finish(process)
-    assert "1 of 1 epoch · loss" in out
+    assert "1 of 1 epoch · smoothed loss" in out
     assert out.index("1 of 1 epoch") < out.index("done  r-1  1 epoch · 25 rounds · 2.0 s")
 
 

@@ -11,7 +11,7 @@ import pytest
 from rich.console import Console, RenderableType
 
 from ripieno.orchestrator.cli import run_output_formatting
-from ripieno.orchestrator.cli.quorum_decision_report import HEADER, format_span, group_rounds
+from ripieno.orchestrator.cli.quorum_decision_report import HEADER, WIDTH, DecisionTable, group_rounds
 from ripieno.orchestrator.core.event_and_action_types import ClosedRound, Decision, DecisionRecord
 from ripieno.orchestrator.replay.run_status import Run
 from ripieno.orchestrator.summary.run_outcome_types import (
@@ -223,14 +223,30 @@ HISTORY: list[DecisionRecord | ClosedRound] = [
 
 
 def test_decisions_are_shown_when_they_change() -> None:
-    assert [format_span(span) for span in group_rounds(HISTORY)] == [
-        "            1         4        4        4          4    0.500 s  too early",
-        "          2-3         4        4        3          3    0.500 s  0.5 s a round",
-        "            4         4        4        2          2    0.500 s  it is back",
+    rows = [DecisionTable().format_span(span) for span in group_rounds(HISTORY)]
+    assert rows == [
+        "        1         4        4        4       4   500 ms  too early",
+        "      2-3         4        4        3       3   500 ms  0.6 s a round",
+        "        4         4        4        2       2   500 ms  it is back",
     ]
-    assert [len(HEADER.partition("why")[0])] == [
-        format_span(span).index(span.decided.decision.why) for span in group_rounds(HISTORY)
-    ][:1]
+    assert HEADER.index("why") == rows[0].index("too early")
+
+
+def test_a_row_has_the_reason_of_its_last_round() -> None:
+    (span,) = group_rounds([decided(1, 4, "no statistics"), closed(1, 4), decided(2, 4, "fastest"), closed(2, 4)])
+    assert span.decided.decision.why == "fastest"
+
+
+def test_long_reasons_are_printed_once_and_rows_keep_their_figures() -> None:
+    reason, table = "a reason that is too long " * 6, DecisionTable()
+    whys = [f"{reason}; loss gap 0.25", f"{reason}; loss gap 0.125", "a plug-in's own words " * 9]
+    records = [record for k, why in enumerate(whys, 1) for record in (decided(k, k, why), closed(k, k))]
+    rows, legend = [table.format_span(span) for span in group_rounds(records)], table.format_legend()
+    assert [row[HEADER.index("why") :] for row in rows[:2]] == ["[1] loss gap 0.25", "[1] loss gap 0.125"]
+    assert rows[2].count("plug-in's") == 9
+    assert " ".join(legend.split()).count(f"[1] {reason}") == 1
+    assert all(f" {term}  " in legend for term in [*HEADER.split()[1:], "loss gap"])
+    assert max(map(len, "\n".join([*rows, legend]).splitlines())) <= WIDTH
 
 
 def test_all_decisions_are_shown_on_request() -> None:
@@ -272,7 +288,7 @@ all checks passed; nothing was started
 """
 
 TROUBLED = """
-goodput           93% of worker results were used (61% of worker time)
+goodput           93% of worker results were used; computing them took 61% of the workers' time
 failed            1 lost worker, 2 non-finite; 1 retried
 duplicates        3 results ignored
 workers lost      1; 1 returned or replaced

@@ -22,3 +22,10 @@ def test_candidates_are_plotted_in_order_without_the_discarded_ones() -> None:
         figure = convert_chart(chart)
         assert figure["layout"]["yaxis"]["ticktext"] == labels.split()
         assert figure["data"][0]["x"] == values
+
+
+def test_soups_of_one_size_have_different_labels() -> None:
+    rows = [MergeRow("source", name, "", {}, [], False, 0.5, {}, "", True) for name in "abc"]
+    rows += [MergeRow("candidate", "of 2", "greedy_soup", {}, [0, last], False, 0.5, {}, "", True) for last in (1, 2)]
+    (chart,) = chart_candidates(build_merge_table(rows))
+    assert [label[-1] for label in chart.y_ticks[:2]] == ["b", "c"]

@@ -68,6 +68,29 @@ def test_the_log_view_prints_nothing_twice() -> None:
     assert out.getvalue() == "[0.0 s] workers are starting\n"
 
 
+def test_the_clock_never_runs_backwards(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = [100.0]
+    monkeypatch.setattr("ripieno.orchestrator.progress.live_view.monotonic", lambda: now_s[0])
+    view = View(Goal("epoch", 1.0, "epochs"), lambda frame, updates: None, 10.0)
+    now_s[0] = 103.0  # setup before the run's clock starts
+    readings = [view.read_clock()]
+    view.start_clock(0.0)
+    for batch_s, seen_s, rows in ((1.0, 104.0, ()), (1.25, 105.0, ()), (3.0, 106.0, (Row(1, {"epoch": 1.0}),))):
+        now_s[0] = seen_s
+        readings.append(view.read_clock())
+        view.observe(EventBatch(batch_s, ()), Actions((), (), rows=rows))
+        readings.append(view.read_clock())
+    now_s[0] = 110.0  # saving is not part of the run's time
+    assert [*readings, view.read_clock()] == [0.0, 1.0, 1.0, 2.0, 2.0, 3.0, 3.0, 3.0]
+
+
+def test_saving_does_not_lower_the_rates() -> None:
+    tracker = ProgressTracker(Goal("epoch", 2.0, "epochs"))
+    for step in (1, 2):
+        tracker.add(EventBatch(float(step), ()), Actions((), (), rows=(Row(step, {"epoch": step, "samples": 8}),)))
+    assert tracker.frame(60.0).samples_per_s == tracker.frame().samples_per_s == 8
+
+
 def test_a_waiting_reason_replaces_the_quorum_line() -> None:
     tracker = ProgressTracker(Goal("epoch", 5, "epochs"))
     tracker.add(EventBatch(0.0, ()), Actions((), (), waiting="1 of at least 2 workers are connected"))
@@ -114,7 +137,7 @@ def test_a_view_survives_inconsistent_event_batches() -> None:
 BLOCK = """
 Digits · 4 workers
 epochs   ━━━━━━━━━━━━━━━━━━━       0.81 of 1 · 81% · 5.9 s · 1.2 s left
-metrics  loss 0.8579
+metrics  smoothed loss 0.8579
 quorum   4 eligible · 4 present · 1 arrived · waiting for 3
          static k = 3 of 4 present
 speed    914 samples/s · 4.8 rounds/s · 11% of results unused
@@ -127,6 +150,6 @@ worker-3  busy 0.48 s           469 ms  648 ms  668 ms  10 of 10
 """
 
 LINE = (
-    "[5.9 s] 0.81 of 1 epoch · loss 0.8579 · quorum 3 of 4 · "
+    "[5.9 s] 0.81 of 1 epoch · smoothed loss 0.8579 · quorum 3 of 4 · "
     "914 samples/s · 4.8 rounds/s · 11% of results unused · 1.2 s left"
 )

@@ -44,7 +44,7 @@ def test_dynamic_reports_the_numbers_behind_its_decision() -> None:
     slow = {f"w{i}": [RoundTrip(1.0, 9.0 if i == 3 else 1.0, True)] for i in range(4)}
     decision = Dynamic().decide(evidence(round_trips=slow))
     assert decision.wait_for == 3
-    assert re.findall(r"[\d.]+", decision.why) == ["3", "4", "1", "9", "1", "0.0444"]  # k, n, T(k), T(n), gap, noise
+    assert re.findall(r"[\d.]+", decision.why) == ["1.00", "9.00", "1", "0.0444"]  # T(k), T(n), gap, noise
 
 
 def test_the_first_round_of_dynamic_does_not_wait_for_stragglers_for_ever() -> None:

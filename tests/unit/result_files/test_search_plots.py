@@ -29,6 +29,11 @@ def test_the_plot_labels_the_chosen_and_the_best_trial(chosen: int, tmp_path: Pa
     assert (tmp_path / "trials.png").stat().st_size > 1000
 
 
+def test_a_trial_that_ties_with_the_chosen_one_is_not_called_better() -> None:
+    table = build_trial_table([row(0, 1, 0.97), row(3, 2, 0.97)]).replace_schema_metadata({"chosen": "3"})
+    assert "trial 0" not in TrialCharts(table).chart_values().title
+
+
 def test_a_plot_without_values_says_so() -> None:
     assert TrialCharts(build_trial_table([row(0, None, None)])).chart_values().title == "no trial had a value"
 

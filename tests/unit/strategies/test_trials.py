@@ -115,6 +115,9 @@ def test_the_best_trial_is_tested_once_and_becomes_the_model(method: str) -> Non
     assert run.trials.model is not None
     assert {work.inputs["weights"] for work in evaluations} == {run.trials.model.weights}
     assert run.rows[-1].metrics == {"test_score": 0.5}
+    *_, counts = (row.metrics for row in run.rows if "trials" in row.metrics)
+    assert counts["trials"] == len(run.trials.table.trials)
+    assert counts["confirmation_runs"] == len(run.trials.confirmation.runs)
     assert run.rows[-2].metrics["chosen_trial"] == chosen.trial
 
 

@@ -9,12 +9,11 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 from matplotlib.figure import Figure
-from matplotlib.ticker import MaxNLocator
 from torch import Tensor, arange, linspace, tensor
 
 from ripieno.orchestrator.core.event_and_action_types import Row
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
-from ripieno.orchestrator.result_files.png_charts import draw_charts
+from ripieno.orchestrator.result_files.png_charts import draw_charts, save_figure
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs
 from ripieno.orchestrator.verbs.federate.results.charts import chart_client_weights, chart_clients, chart_evaluations
 from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import METRIC
@@ -145,11 +144,10 @@ def draw_histogram(histogram: Tensor, labels: Tensor, file: Path) -> None:
         axes.stairs(top, edges, baseline=bottom, fill=True, color=color, label=name)
     note = "" if len(bars) == clients else f"; {len(bars)} of {clients:,} clients, by size"
     axes.set(xlabel="client", ylabel="samples", title=f"{int(histogram.sum()):,} samples of {classes} classes{note}")
+    axes.locator_params(integer=True, min_n_ticks=1)
     if note:
         axes.set_xticks([])
-    else:
-        axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     axes.margins(y=0.05)
     if classes <= 20:
         figure.legend(loc="outside right upper", title="class", fontsize="small")
-    figure.savefig(file)
+    save_figure(figure, file)

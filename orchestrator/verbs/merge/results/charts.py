@@ -19,7 +19,11 @@ MAX_ROWS = 20
 def chart_candidates(table: pa.Table) -> Iterator[Chart]:
     """Chart the candidates above the sources, best first. Candidates that a search dropped early have no value."""
     metadata = read_metadata(table)
-    rows = [row for row in table.to_pylist() if isfinite(row["value"])]
+    rows = table.to_pylist()
+    for row in rows:  # soups of one size differ in their last member; sources come first in the table
+        if row.get("recipe") == "greedy_soup" and len(row["members"]) > 1:
+            row["label"] += f", adding {rows[row['members'][-1]]['label'].rpartition('/')[2]}"
+    rows = [row for row in rows if isfinite(row["value"])]
     rows.sort(key=lambda row: (not row["best"], row["value"] if metadata.get("mode") == "min" else -row["value"]))
     candidates, sources = ([row for row in rows if row["kind"] == kind][:MAX_ROWS] for kind in ("candidate", "source"))
     rows = [*candidates, *sources]

@@ -38,7 +38,7 @@ class TrialCharts:
         top = min(rows, key=lambda row: row["rank"] or len(rows) + 1, default={"trial": 0, "value": 0.0})
         mode = metadata.get("mode") or ("min" if any(row["value"] > top["value"] for row in rows) else "max")
         self._metric, self._better = metadata.get("metric", "value"), max if mode == "max" else min
-        self._chosen, self._top = int(metadata.get("chosen", top["trial"])), top["trial"]
+        self._chosen, self._top = int(metadata.get("chosen", top["trial"])), top
         self._ranked = sorted(rows, key=lambda row: row["value"], reverse=mode == "max")
         self._parameters = [name for name in self._columns if name.startswith(CONFIG)][:MAX_PARAMETERS]
 
@@ -64,7 +64,8 @@ class TrialCharts:
         if missing := [row[column] for row in self._all if row["value"] is None]:
             data.append(Series(missing, [min(y, default=0.0)] * len(missing), "no value", "orange", "crosses"))
         title = f"trial {self._chosen} was chosen" if rows else "no trial had a value"
-        title += f"; trial {self._top} had the best value" if rows and self._top != self._chosen else ""
+        if any(row["trial"] == self._chosen and row["value"] != self._top["value"] for row in rows):
+            title += f"; trial {self._top['trial']} had the best value"
         caption = f"{len(rows)} trials; the chosen one is red"
         return Chart(
             title if column == "trial" else "trials by end time", caption, data, label, self._metric, per_row=2
@@ -121,7 +122,8 @@ class TrialCharts:
         ends = Counter(f"{row['points'][-1]['epochs'] if row['points'] else 0:.4g}" for row in self._all)
         epochs = sorted(ends, key=float)
         bars = Series(epochs, [ends[end] for end in epochs], kind="bars")
-        return Chart("trial lengths", "the epochs at which trials stopped", [bars], "epochs", "trials", per_row=2)
+        caption = "the epochs at which trials stopped"
+        return Chart("trial lengths", caption, [bars], "epochs", "trials", per_row=2, y_is_count=True)
 
     def _chart_parameter(self, column: str) -> Chart:
         rows = [row for row in self._rows if row[column] is not None]

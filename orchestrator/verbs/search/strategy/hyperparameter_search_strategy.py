@@ -299,7 +299,9 @@ class TrialSearch:
 
     def _describe_progress(self) -> dict[str, float]:
         state, plan = self._state, self.settings.plan
-        metrics = {"trials": float(state.table.num_evaluated + state.confirmation.num_finished), "epochs": state.epochs}
+        metrics = {"trials": float(state.table.num_evaluated), "epochs": state.epochs}
+        if state.confirmation.runs:
+            metrics["confirmation_runs"] = float(state.confirmation.num_finished)
         if self.settings.stops:
             metrics["stopped_early"] = float(state.table.num_stopped_early)
         if best := state.table.best(1):

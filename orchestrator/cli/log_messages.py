@@ -1,0 +1,91 @@
+"""Log events as sentences, for people. Logs that programs read keep the event and its fields."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from ripieno.cluster.text_sanitizing import sanitize_text
+
+ROUTINE_EVENTS = ("worker_joined", "audit_passed")
+"""Events that people are not shown."""
+
+DETAIL_FIELDS = {"reason": ": ", "error": ": ", "why": ": ", "because": ": ", "so": "; "}
+"""Fields that are appended to any sentence, with their separators."""
+
+SENTENCES = {
+    # workers and sites
+    "member_restarted": "restarting {member}",
+    "member_given_up": "{member} will not be restarted again",
+    "member_moved": "moving {member}",
+    "device_retired": "{worker} stops using GPU {gpus} on {host}",
+    "audit_failed": "the gradient comparison at step {step} failed for {worker}{workers}",
+    "value_not_collected": "could not fetch {value} from {worker}",
+    "answer_refused": "rejected the result of work item {work} from {worker}",
+    "session_refused": "refused the connection of {worker} from {peer}",
+    "foreign_message_ignored": "ignored a message of {worker} from connection {epoch}; the current one is {current}",
+    "sites_awaited": "listening on {address} for the sites {sites}",
+    "site_refused": "refused the connection from {peer}",
+    "site_not_accepted": "could not accept a site's connection",
+    "certificates_renewed": "loaded the new certificates in {folder}",
+    "certificates_not_renewed": "could not load the new certificates, so the previous ones stay in use",
+    # files
+    "snapshot_written": "writing a snapshot took {took_s} s; the next one is due in {next_in_s} s",
+    "snapshot_passed_over": "skipped a snapshot",
+    "torn_tail_cut": "removed an incomplete last record of {lost_bytes} bytes from {file}, at offset {offset}",
+    "journal_not_synced": "could not flush {file} to disk",
+    "journal_copied_whole": "backing up the whole journal",
+    "segment_not_compressed": "could not compress {file}",
+    "copy_failed": "could not back up the run to {storage}",
+    "checkpoint_not_written": "could not write the checkpoint {file}",
+    "checkpoints_not_listed": "could not update the list of checkpoints",
+    "not_written": "could not write {what}",
+    "mlflow_run_missing": "MLflow did not create the run within {waited_s} s",
+    "live_view_stopped": "the progress display failed, but the run continues",
+    # resuming
+    "recomputing_values": "recomputing the outputs of {work_items} work items",
+    "computing_in_engine": "computing in the run's main process instead of on a worker",
+    "continued_as_new_run": "{run} continues as a new run from the weights in {start}",
+    "restarted_as_new_run": "{run} restarts as a new run",
+    "other_device": "the device has changed from {before} to {now}",
+    "other_machine": "the machine has changed from {before} to {now}",
+    "other_code": "Ripieno's code has changed from {before} to {now}",
+    "task_changed": "the task's files have changed ({files})",
+    "data_changed": "the data has changed ({splits})",
+    "working_directory_gone": "the run's working directory {folder} no longer exists",
+    # the controller
+    "cluster_changed": "the cluster's capacity has changed from {before} to {now}",
+    "cluster_asked": "requested {cpus} CPUs and {gpus} GPUs from Ray's autoscaler",
+    "cluster_not_asked": "could not request resources from Ray's autoscaler",
+    "queue_away": "the queue's database is unavailable",
+    "setting_unreadable": "could not read the stored setting {name}",
+    "scheduling_failed": "a scheduling pass failed",
+    "background_task_failed": "a background task failed",
+    "request_failed": "the request {call} of {user} failed",
+    "retention": "deleted {deleted} expired runs",
+    "run_error": "could not manage the run {run}",
+    "run_killed": "killed the run {run}",
+    "webhook_failed": "could not call the webhook {webhook}",
+}
+
+
+def format_event(level: str, event: Mapping[str, Any]) -> str:
+    """Format a log event as a sentence. Warnings and errors start with the event's name, which the manual lists.
+
+    An event without a sentence shows its `message` or its name. Fields that the sentence lacks follow in parentheses.
+    """
+    fields = {key: _format_field(value) for key, value in event.items() if value not in (None, "", {})}
+    name, trace = fields.pop("event"), fields.pop("exception", "")
+    text = fields.pop("message", "") or re.sub(
+        r"{(\w+)}", lambda found: fields.pop(found[1], ""), SENTENCES.get(name, name.replace("_", " "))
+    )
+    details = "".join(separator + fields.pop(key) for key, separator in DETAIL_FIELDS.items() if key in fields)
+    others = f" ({', '.join(f'{key} {value}' for key, value in fields.items())})" if fields else ""
+    label = "" if level == "info" else f"{'warning' if level == 'warning' else 'error'} ({name}): "
+    line = f"{label}{text}{others}{details}".replace("\n", "\n  ")  # so that a peer's text cannot pass for a log line
+    return sanitize_text(f"{line}\n{trace}".rstrip())
+
+
+def _format_field(value: Any) -> str:
+    return ", ".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
