@@ -35,14 +35,13 @@ class Cost(Section):
         default=0.1,
         gt=0,
         le=1e6,
-        description="strength of the penalty for missing a target. A candidate model's reward (derived from its "
-        "validation metric) is reduced by weight * abs(cost / target - 1). With `limit: true`, only a cost above the "
-        "target is penalized",
+        description="strength of the penalty for missing a target. The penalty, weight * abs(cost / target - 1), is "
+        "subtracted from a model's validation score. Here, cost is the model's parameter count, FLOPs or latency",
     )
     limit: bool = Field(
         default=False,
-        description="if true, the targets are upper limits: only a cost above a target is penalized, and the chosen "
-        "model stays within all targets",
+        description="if true, `parameters`, `flops` and `latency_s` are upper limits. A model below them is not "
+        "penalized, and the chosen model never exceeds them",
     )
 
     @property
@@ -59,9 +58,9 @@ class AutohasOptions(Section):
         default=None,
         gt=1,
         le=1e6,
-        description="compute budget of a supernet (weight-sharing) search, as a multiple of the cost of training one "
-        "model. The budget includes scoring the candidates and retraining the best ones. By default, the search gets "
-        "the cost of one training (at least 8,000 steps), and the final retraining (search.confirm) is extra",
+        description="total compute budget of a supernet (weight-sharing) search. For example, 10 costs as much as "
+        "training one model 10 times, including the final retraining (search.confirm). Default: the cost of one "
+        "training (at least 8,000 steps), plus the final retraining",
     )
     updates: int = Field(
         default=100,
@@ -79,71 +78,70 @@ class AutohasOptions(Section):
     )
     quorum: Quorum = Field(
         default=Quorum.model_validate("full"),
-        description="rule for how many results to wait for. In a supernet search, the results are the gradients of a "
-        "training step. Otherwise, they are the candidates' scores from which AutoHAS updates its sampling "
-        "distribution",
+        description="rule for how many configurations must be scored before AutoHAS updates its sampling distribution. "
+        "In a supernet search, the rule instead sets how many gradients each training step waits for",
     )
     late: bool = Field(
         default=True,
-        description="if true, a candidate's score that arrives after AutoHAS has updated its sampling distribution "
-        "(the policy) is used in the next update",
+        description="if true, a score that arrives too late for one update of the AutoHAS sampling distribution is "
+        "used in the next update",
     )
     steps: int = Field(
         default=20,
         ge=1,
         le=1_000_000,
-        description="number of steps for which each candidate is trained before it is scored. With fewer than 20 "
-        "steps, the scores are misleading",
+        description="number of steps for which each sampled configuration is trained before it is scored. With fewer "
+        "than 20 steps, the scores are misleading",
     )
     validation_samples: int | None = Field(
         default=None,
         ge=1,
         le=1_000_000_000,
-        description="number of validation samples that candidates are scored on. A new subset is drawn for each update "
-        "of the AutoHAS sampling distribution (the policy). Default: the batch size (at least 32) with `weights: "
-        "supernet`, and 256 otherwise",
+        description="number of validation samples that configurations are scored on, drawn anew for each update of the "
+        "AutoHAS sampling distribution. Default: the batch size (at least 32) with `weights: supernet`, and 256 "
+        "otherwise",
     )
     values: int | None = Field(
         default=None,
         ge=1,
         le=10_000,
-        description="number of evenly spaced values to try in each numeric range of search.space. Default: 5. A wide "
-        "log range gets more, at least 2 per order of magnitude",
+        description="number of evenly spaced values to try in each numeric range of search.space. Default: 5, but at "
+        "least 2 per order of magnitude in a log range",
     )
     weights: Literal["auto", "supernet", "fresh", "young", "kept"] = Field(
         default="auto",
-        description="how candidates get their weights. `supernet` trains one set of shared weights and scores "
-        "candidates along the way. With the other values, each candidate is trained briefly: from new weights "
-        "(`fresh`), from shared weights (`kept`), or from shared weights that are reset periodically (`young`). "
-        "`auto` picks the first that applies: (1) `supernet`, if `trainings`, search.budget_steps or "
-        "search.budget_gpu_s is set; (2) `supernet`, if it supports search.space and no AutoHAS option but `cost` is "
-        "changed; (3) `kept`, if only the architecture is searched; (4) `fresh`",
+        description="which weights a sampled configuration is scored with. `supernet` trains one network whose weights "
+        "all configurations share. `fresh` briefly trains each configuration from scratch. `kept` briefly trains each "
+        "from shared weights. `young` is like `kept`, but resets the shared weights periodically. `auto` picks "
+        "`supernet` if you set a budget (`trainings`, search.budget_steps or search.budget_gpu_s), or if a supernet "
+        "supports search.space and you change no AutoHAS option except `cost`. Otherwise, `auto` picks `kept` for a "
+        "pure architecture search, and `fresh` for any other",
     )
     renew: int = Field(
         default=5,
         ge=1,
         le=1_000_000_000,
-        description="with `weights: young`, how often the weights that candidates share are reset, counted in updates "
-        "of the AutoHAS sampling distribution (the policy)",
+        description="with `weights: young`, the shared weights are reset after this many updates of the AutoHAS "
+        "sampling distribution",
     )
     share_steps: int = Field(
         default=1,
         ge=1,
         le=1_000_000,
-        description="number of steps for which each sampled architecture trains the shared weights. These steps use "
+        description="number of steps that the shared weights are trained with each sampled architecture, using "
         "search.optimizer",
     )
     group_by: list[str] = Field(
         default=[],
-        description="model.* hyperparameters that two architectures must agree on to share weights. For example, "
+        description="model.* hyperparameters whose values each get their own shared weights. For example, "
         "[model.activation] keeps separate shared weights for each activation function",
     )
     warm_up: int | None = Field(
         default=None,
         ge=0,
         le=1_000_000_000,
-        description="number of initial rounds in which random architectures train the shared weights, before the "
-        "first candidate is scored. Default: a quarter of `updates` with `weights: kept`, and 0 otherwise",
+        description="number of warm-up rounds, in which the shared weights are trained with random architectures and "
+        "nothing is scored. Default: a quarter of `updates` with `weights: kept`, and 0 otherwise",
     )
     cost: Cost | None = Field(
         default=None,
@@ -155,8 +153,7 @@ class AutohasOptions(Section):
         gt=0,
         le=1e6,
         description="learning rate of the Adam optimizer that trains the AutoHAS policy (the distribution that "
-        "configurations are sampled from). Default: 0.3, lowered automatically in a supernet search with many policy "
-        "updates",
+        "configurations are sampled from). Default: 0.3, or less in a long supernet search",
     )
     momentum: float = Field(
         default=0.9,
@@ -182,15 +179,15 @@ class AutohasOptions(Section):
         ge=0,
         lt=1,
         description="share of the sampling probability that AutoHAS spreads evenly over all values of a "
-        "hyperparameter, so that every value can still be sampled. For the architecture choices of a supernet search, "
-        "0 is replaced by 0.3",
+        "hyperparameter, so that every value can still be sampled. With 0, a supernet search still uses 0.3 for its "
+        "architecture choices",
     )
     confident: float = Field(
         default=0.9,
         gt=0,
         le=1,
-        description="the search stops early once AutoHAS's probability of sampling one particular configuration "
-        "exceeds this value",
+        description="the search stops early once AutoHAS samples its most likely configuration with a probability "
+        "above this value",
     )
 
     def resolve_weights(self, decisions: Sequence[Category]) -> Literal["fresh", "young", "kept"]:

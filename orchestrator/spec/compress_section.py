@@ -28,8 +28,9 @@ class Compress(ByMetric, VerbSection):
     )
     method: Recipes = Field(
         default=[{"round": {"step": [0.03, 0.12, 0.25, 0.5, 0.8]}, "entropy": {}}],
-        description="compression method, written as a name or as {name: {option: value}}. Methods in one mapping are "
-        "combined. Give a list of mappings, or a list of values for an option, to try each one",
+        description="compression method, written as a name or as {name: {option: value}}. To apply several methods "
+        "together, write {name1: {…}, name2: {…}}. To compare alternatives, give a list of methods, or a list of "
+        "values for an option",
     )
     max_loss: float = Field(
         default=0.01,

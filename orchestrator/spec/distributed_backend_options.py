@@ -82,8 +82,8 @@ class Trainer(OneOf):
 
 TRAINER = Field(
     default=None,
-    description="backend that runs each worker as several processes. A worker gets one process per GPU in "
-    "resources.per_worker, or one per core if it has no GPUs. Default: each worker is a single process",
+    description="distributed backend for workers that consist of several processes. A worker gets one process per GPU "
+    "in resources.per_worker, or one per core if it has no GPUs. Default: each worker is a single process",
 )
 
 

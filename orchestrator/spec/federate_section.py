@@ -163,8 +163,8 @@ class SamplePrivacy(GaussianMechanism):
     clip_norm: float = Field(default=1.0, gt=0, le=1e30, description="clipping norm for per-sample gradients")
     before: list[PriorSteps] = Field(
         default=[],
-        description="earlier differentially private training on the same samples. The privacy that it spent counts "
-        "toward this run's budget, `epsilon`. Default: read from the runs that produced the model in federate.start",
+        description="list of earlier DP-SGD trainings on the same samples. They count toward this run's privacy "
+        "budget, `epsilon`. Default: the runs that produced the model in federate.start",
     )
 
 
@@ -221,14 +221,14 @@ class Draw(Section):
 
     by: Literal["chance", "samples"] = Field(
         default="chance",
-        description="how clients are sampled. `chance` gives every client the same probability. `samples` picks "
-        "clients in proportion to their number of samples, and then weights their updates equally",
+        description="how clients are sampled. `chance` samples them uniformly. `samples` samples them in proportion to "
+        "their dataset size, and then gives their updates equal weight",
     )
     day: list[Annotated[float, Field(gt=0, le=1)]] = Field(
         default=[],
         max_length=10_000,
-        description="fraction of the clients that is available, as a repeating list with one value per round. For "
-        "example, [1.0, 0.2] makes only 20% available in every second round",
+        description="fraction of the clients available in each round, as a list that repeats. For example, [1.0, 0.2] "
+        "makes only 20% available in every second round",
     )
     trace: dict[str, list[Annotated[list[Round], Field(min_length=2, max_length=2)]]] = Field(
         default={},
@@ -290,7 +290,7 @@ class EvaluateClients(Section):
     split: Literal["validation", "test"] = Field(
         default="validation",
         description="data split on which each real client (site) evaluates the model. A simulated client instead "
-        "evaluates on a held-out tenth of its training samples",
+        "evaluates on 10% of its samples, which are held out from training",
     )
 
 
@@ -298,8 +298,8 @@ class Federate(VerbSection):
     """Federated learning over simulated clients or real sites."""
 
     workers: Workers = Field(
-        description="number of worker processes that train the simulated clients. With `clients: sites`, it is the "
-        "number of real clients expected to connect"
+        description="number of worker processes that train the simulated clients. With real clients (`clients: "
+        "sites`), set it to the number of clients expected to connect"
     )
     clients: Annotated[int, Field(ge=1, le=1_000_000)] | Sites = Field(
         default=20,
@@ -309,16 +309,15 @@ class Federate(VerbSection):
         default=None,
         ge=1,
         le=1_000_000,
-        description="number of clients sampled in each round. Default: all clients. Asynchronous aggregation "
-        f"({BUFFERED_RULES}) has no rounds. In that case, this key sets how many clients train at once (default: one "
-        "per worker)",
+        description="number of clients sampled in each round. Default: all clients. With asynchronous aggregation "
+        f"({BUFFERED_RULES}), it is the number of clients that train at once, by default one per worker",
     )
     over_sample: float = Field(
         default=1.0,
         ge=1,
         le=10_000,
-        description="ratio of the clients sampled in a round to the clients needed (federate.clients_per_round). For "
-        "example, 1.3 samples 30% extra clients. The round uses the clients that answer first",
+        description="factor for sampling more clients than federate.clients_per_round, so that a round need not wait "
+        "for the slowest. For example, 1.3 samples 30% extra clients. The round uses the clients that answer first",
     )
     prefetch: int = Field(
         default=1,
@@ -357,8 +356,8 @@ class Federate(VerbSection):
         default=1,
         ge=1,
         le=1_000_000,
-        description="minimum number of client updates per round. With fewer updates, the round keeps waiting after "
-        "federate.deadline_s has passed",
+        description="minimum number of client updates that a round waits for, even after federate.deadline_s has "
+        "passed",
     )
     partition: Partition = Field(
         default=Partition.model_validate("iid"), description="how the training data is split among simulated clients"

@@ -205,8 +205,8 @@ def _describe_error(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, s
         return keys, f"{format_keys(keys)}: {value} is not {expected}. No shell reads a command; write {example}."
     if keys == ("behavior",):
         return keys, (
-            f"behavior: {value} is not supported; this Ripieno release supports 1 to {BEHAVIOR}. Remove the "
-            "`behavior` key, which Ripieno sets itself, or upgrade Ripieno."
+            f"behavior: {value} is not supported; this Ripieno release supports behavior versions 1 to {BEHAVIOR}. "
+            "Remove the `behavior` key, which Ripieno sets itself, or upgrade Ripieno."
         )
     if keys[0] in INTERVAL_FORMS and keys[1:2] == ("evaluate_every",) and _is_key_error(keys, kind):
         return (
@@ -216,7 +216,7 @@ def _describe_error(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, s
         )
     if kind == "value_error" and isinstance(error["input"], dict) and error["input"]:
         return keys, (
-            f"{format_keys(keys)}: {value} has {len(error['input'])} keys, which exclude each other; give exactly one."
+            f"{format_keys(keys)}: {value} has {len(error['input'])} keys, but only one is allowed. Remove the others."
         )
     # A bare name, which `OneOf` expanded to a mapping.
     if kind == "extra_forbidden" and error["loc"][-1] not in keys[-1:]:

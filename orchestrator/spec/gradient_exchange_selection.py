@@ -61,9 +61,9 @@ def choose_exchange(spec: Spec) -> Choice:
         return Choice(
             "auto",
             f"optimizer steps run on the worker if the model has at least {IN_PLACE_PARAMETERS:,} parameters or the "
-            "worker is on another host, and in a central process otherwise",
+            "worker is on a remote host, and in a central process otherwise",
         )
     return Choice(
         "auto",
-        "gradients are averaged by all-reduce if any worker is on another host, and in one central process otherwise",
+        "gradients are averaged by all-reduce if any worker is on a remote host, and in one central process otherwise",
     )

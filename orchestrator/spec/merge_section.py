@@ -84,8 +84,8 @@ class Merge(ByMetric, VerbSection):
 
     workers: Workers = Field(
         default=2,
-        description="number of worker processes that build and evaluate merged models. If the spec has no task, it "
-        "is the number of tensors merged in parallel",
+        description="number of worker processes that build and evaluate merged models. Without a task, this many "
+        "tensors are merged in parallel",
     )
     sources: list[Source] = Field(
         default=[],
@@ -96,13 +96,13 @@ class Merge(ByMetric, VerbSection):
     )
     base: Source | None = Field(
         default=None,
-        description="model that the models in merge.sources were fine-tuned from. Write it like an entry of "
-        "merge.sources, or as start:RUN for the initial weights of a run",
+        description="model that the models in merge.sources were fine-tuned from. It takes the same forms as "
+        "merge.sources, and also start:RUN for the initial weights of a run",
     )
     parents: Parents | None = Field(
         default=None,
-        description="if set, this run trains a base model and fine-tunes the models to merge from it, instead of "
-        "loading existing models",
+        description="if set, the run trains a base model, fine-tunes several copies of it and merges those copies, "
+        "instead of loading existing models",
     )
     method: Recipes = Field(
         default=[{"greedy_soup": {}}],

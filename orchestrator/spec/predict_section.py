@@ -31,8 +31,8 @@ class Predict(VerbSection):
     files: Names = Field(
         default=[],
         max_length=10_000,
-        description="files, folders or globs with the inputs to predict, instead of a data split. Task.load_files "
-        "reads the files, which need no labels. Every worker must have access to the files",
+        description="files, folders or globs to make predictions for, instead of a data split. Task.load_files reads "
+        "the files, which need no labels. Every worker must have access to the files",
     )
     keep: Names | None = Field(
         default=None,

@@ -50,9 +50,9 @@ class Residuals(Section):
         default=0.0,
         ge=0,
         le=1,
-        description="maximum size of each saved trial, as a fraction of the model's size. To fit, the trial's "
-        "difference from the best trial is stored as a low-rank approximation. With 0, the exact difference is "
-        "stored, whatever its size",
+        description="maximum size of each saved trial, as a fraction of the model's size. A trial is stored as a "
+        "low-rank approximation of its difference from the best trial. 0 means no limit: the exact difference is "
+        "stored",
     )
 
 
@@ -125,8 +125,8 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
         default=1.0,
         gt=0,
         le=1e6,
-        description="maximum epochs per trial. If trials run your own function or command, it is the last step at "
-        "which a trial reports its metrics, with no limit by default",
+        description="maximum epochs per trial. If trials run your own function or command, set it to the last step "
+        "number that they report; the default is then no limit",
     )
     budget_s: float | None = Field(
         default=None,
@@ -168,8 +168,8 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
     )
     learning_rate_schedule: Schedule | None = Field(
         default=None,
-        description="learning rate scheduler of every trial. The schedule is always laid out over search.epochs, even "
-        "if the trial is stopped early. Default: a constant rate",
+        description="learning rate scheduler of every trial. The schedule always spans search.epochs, even if the "
+        "trial is stopped early. Default: a constant rate",
     )
     trainer: Trainer | None = TRAINER
     validate_every: float = Field(
@@ -239,7 +239,7 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
     trial_resources: TrialResources | None = Field(
         default=None,
         description="CPU cores and GPUs for each trial, if trials run your own function or command. A worker then runs "
-        "as many trials at once as fit into resources.per_worker. Default: a trial has its whole worker",
+        "as many trials at once as fit into resources.per_worker. Default: one trial per worker",
     )
 
     @model_validator(mode="before")

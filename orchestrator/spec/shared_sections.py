@@ -263,8 +263,7 @@ class Schedule(Section):
         default=2,
         ge=0,
         le=1000,
-        description="maximum number of consecutive times that the controller restarts the run after its engine (main "
-        "process) dies",
+        description="maximum number of consecutive restarts of a submitted run whose main process crashes",
     )
     max_wait_h: float | None = Field(
         default=None,
@@ -278,13 +277,14 @@ class Schedule(Section):
         gt=0,
         le=1e6,
         description="maximum hours that the run may hold resources. After that time, the run saves its state and "
-        "fails. A resumed run gets the full time again. Default: the limit in the team's policy, if any",
+        "fails. A resumed run gets the full time again. Default: the limit that the cluster's administrator set, if "
+        "any",
     )
     notify: list[str] = Field(
         default=[],
         max_length=20,
-        description="webhooks to notify when the run ends, by their names in the team's policy (`ripieno controller "
-        "policy`)",
+        description="names of the webhooks to notify when the run ends. The cluster's administrator defines them with "
+        "`ripieno controller policy`",
     )
 
 
@@ -321,8 +321,8 @@ class Times(Section):
         default=None,
         gt=0,
         le=1e9,
-        description="timeout in seconds for one unit of work, such as a gradient or an evaluation. Default: derived "
-        "from how long earlier work took",
+        description="timeout in seconds for one unit of work, such as a gradient or an evaluation. Default: 20 times "
+        "the longest duration of such work so far, and at least a minute. Search trials get longer",
     )
     snapshot_s: float | None = Field(
         default=None,
@@ -358,8 +358,7 @@ class Inject(Section):
     slow: Slow | None = Field(default=None, description="a deliberately slow worker")
     delay: Delay | None = Field(
         default=None,
-        description="simulated stragglers: a random delay added to everything that a worker computes, such as each "
-        "gradient",
+        description="simulated stragglers: workers are delayed by a random time for each gradient or other result",
     )
 
 

@@ -92,8 +92,8 @@ class EarlyStopping(Best):
         default=0.0,
         ge=0,
         le=1e30,
-        description="minimum change of the validation metric that counts as an improvement for early stopping. The "
-        "change is measured from the metric's value at the last improvement",
+        description="minimum change of the validation metric, since its last improvement, that early stopping counts "
+        "as a new improvement",
     )
 
 
@@ -155,7 +155,8 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
         ge=1,
         le=100_000,
         description="number of gradients averaged in each optimizer step. Set it to keep the global batch size fixed "
-        "when the number of workers changes. Default: at most one gradient per worker",
+        "when the number of workers changes. Default: each worker contributes at most one gradient, and train.quorum "
+        "decides how many a step waits for",
     )
     elastic_batch: ElasticBatch | None = Field(
         default=None,
@@ -181,9 +182,9 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     )
     learning_rate_rule: Literal["constant", "proportional", "knee"] = Field(
         default="constant",
-        description="how the learning rate changes when a step averages gradients from only a fraction of the workers. "
-        "`constant` leaves the rate unchanged. `proportional` multiplies the rate by that fraction. `knee` multiplies "
-        "the rate by a power of that fraction, and fits the exponent with learning rate range tests before training",
+        description="how the learning rate changes when a step averages gradients from only a fraction f of the "
+        "workers. `constant` leaves the rate unchanged. `proportional` multiplies it by f. `knee` multiplies it by f "
+        "** p, where p is fitted by learning rate range tests before training",
     )
     local_steps: int = Field(
         default=1,
@@ -206,9 +207,8 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     exchange: Literal["auto", "collective", "central"] = Field(
         default="auto",
         description="how the workers' gradients are averaged. `collective` uses an unencrypted all-reduce between the "
-        "workers. `central` sends all gradients to one process. `auto` picks `collective` if the workers have GPUs or "
-        "are not on the host of the run's main process. A single worker with a large model also gets `collective`, "
-        "which avoids copying its gradients",
+        "workers. `central` sends all gradients to one process. `auto` picks `collective` for workers with GPUs or on "
+        "remote hosts, and for a single worker with a large model",
     )
     exchange_dtype: Literal["int32", "bfloat16"] = Field(
         default="int32",
@@ -226,10 +226,11 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     trainer: Trainer | None = TRAINER
     quorum: Quorum = Field(
         default_factory=lambda given: Quorum.model_validate(_choose_default_quorum(**given)),
-        description="rule for how many gradients each optimizer step waits for. Default: `dynamic`, which chooses "
-        "that number from the workers' speeds and the gradient noise. If train.local_steps is above 1, the default is "
-        "`bell`: once half of the workers finish their local steps, the others stop early and send their updates. If "
-        "train.gradients_per_round or train.elastic_batch is set, the default is `full`, which waits for all gradients",
+        description="rule for how many gradients each optimizer step waits for. `full` waits for all of them. "
+        "`dynamic` chooses the number from the workers' speeds and the gradient noise. `bell` waits until half of the "
+        "workers finish their local steps, and then stops the others early. Default: `full` if "
+        "train.gradients_per_round or train.elastic_batch is set; otherwise `bell` if train.local_steps is above 1; "
+        "otherwise `dynamic`",
         json_schema_extra={"default": "dynamic"},
     )
     compression: Compression | None = Field(
@@ -253,8 +254,8 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     continues: str | None = Field(
         default=None,
         min_length=1,
-        description="ID of a finished train run to train further, or `last` for the latest run. Its weights, "
-        "optimizer state and position in the data are kept, and train.epochs is the new total",
+        description="ID of a finished `train` run to continue, or `last` for the latest run. Its weights, optimizer "
+        "state and position in the data are kept, and train.epochs is the new total",
     )
     epochs: float = Field(default=1.0, gt=0, le=1e6, description="passes over the training data; fractions are allowed")
     evaluate_every: Every = Field(

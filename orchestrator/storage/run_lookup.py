@@ -31,7 +31,10 @@ class NoSuchRun(BadInput):
 
     def __str__(self) -> str:
         if not self.known:
-            return f"there are no runs in {self.state}; start one with `ripieno run SPEC`, or pass --state FOLDER."
+            return (
+                f"there are no runs in {self.state}; start one with `ripieno run SPEC`, or look in another folder "
+                "with --state FOLDER."
+            )
         matches = [run for run in self.known if run.startswith(self.name)]
         if matches:
             return f"{self.name!r} is ambiguous: it matches {', '.join(matches)}. Use a longer prefix."

@@ -169,8 +169,8 @@ def _suggest(use: TimeCategory, spec: Spec, spent: TimeBreakdown, workers: Seque
     match use:
         case TimeCategory.START:
             return (
-                "Every run pays the same start-up time. For many short runs, submit them to `ripieno controller "
-                "--local`, which keeps Ray running."
+                "Start-up takes the same time however short the run is. To save that time, submit short runs to "
+                "`ripieno controller --local`, which keeps Ray running."
             )
         case TimeCategory.UNUSED if spec.train is not None:
             return _suggest_fewer_workers(spent, len(workers))
@@ -192,8 +192,8 @@ def _suggest_fewer_workers(spent: TimeBreakdown, workers: int) -> str:
     if needed >= workers:
         return ""
     return (
-        f"Training steps waited for {needed} of {workers} workers on average. Set train.workers={needed} for a "
-        "similar speed at lower cost, or train.quorum=full to use every gradient."
+        f"On average, a training step used the gradients of only {needed} of {workers} workers. Set "
+        f"train.workers={needed} for a similar speed at lower cost, or train.quorum=full to use every gradient."
     )
 
 
@@ -203,8 +203,8 @@ def _suggest_longer_rounds(spent: TimeBreakdown, fix: str) -> str:
     computed_s = spent.computed_s / spent.answers
     carried_s = max(0.0, spent.answered_s / spent.answers - computed_s)
     return (
-        f"A worker computes for {format_seconds(computed_s)} at a time, and transferring its output takes "
-        f"{format_seconds(carried_s)}. Combining the workers' outputs takes "
+        f"On average, a worker computes a result in {format_seconds(computed_s)}, and transferring it takes "
+        f"{format_seconds(carried_s)}. Combining the workers' results takes "
         f"{format_seconds(spent.stepped_s / spent.rounds)}. {fix}."
     )
 
@@ -219,6 +219,6 @@ def _describe_straggler(spec: Spec, workers: Sequence[WorkerStats]) -> str:
     if spec.train is not None and spec.train.quorum.name == "full" and not spec.train.fixed_gradients:
         fix = " Set train.quorum=dynamic to stop waiting for stragglers when that is faster."
     return (
-        f"{slowest} takes {format_seconds(slowest_s)} per gradient or other unit of work; the median worker takes "
+        f"{slowest} takes {format_seconds(slowest_s)} per result (such as a gradient); the median worker takes "
         f"{format_seconds(middle_s)}.{fix}"
     )

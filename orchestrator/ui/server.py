@@ -80,7 +80,7 @@ class NotSignedIn(RipienoError):
     """The request has no valid token."""
 
     def __str__(self) -> str:
-        return "The token is missing or invalid. Use the token in the access file that `ripieno access USER` prints."
+        return "The token is missing or invalid. Copy it from your access file (made by `ripieno access USER`)."
 
 
 def create_app(source: Source, authenticator: Authenticator | None = None) -> Starlette:

@@ -108,7 +108,7 @@ def validate_trial_trainer(spec: Spec, search: Search) -> Iterator[Violation]:
             yield reject(keys, why, ("resources", "per_worker"))
     if search.trainer.deepspeed is not None:
         for key in sorted(_list_active_keys(search.trainer.deepspeed.config) - {"zero_optimization", *PASSED_KEYS}):
-            why = "is not supported in a search, where each trial has its own settings. Remove it."
+            why = "is not supported in a search, because Ripieno sets the training options of each trial. Remove it."
             yield reject((*where, "deepspeed", "config", key), why)
 
 
@@ -134,7 +134,10 @@ def _validate_deepspeed_config(spec: Spec, train: Train, options: DeepspeedOptio
         given = _get_nested(options.config, path)
         if given not in (None, AUTO) and not _is_same(given, expected):
             implied, name = train.precision if spec_key == PRECISION else repr(expected), format_keys(spec_key)
-            why = f"is {given!r}, but {name} implies {implied}. Make them agree, or remove the DeepSpeed key."
+            why = (
+                f"is {given!r}, but {name} requires {implied}. Make them agree, or remove this key from the DeepSpeed "
+                "configuration."
+            )
             yield reject((*keys, *path), why, spec_key)
     known = {path[0] for path in (*implied_values, *UNSUPPORTED_KEYS)} | {"scheduler", *PASSED_KEYS}
     for key in sorted(_list_active_keys(options.config) - known):  # DeepSpeed ignores unknown keys
@@ -145,8 +148,8 @@ def _validate_deepspeed_config(spec: Spec, train: Train, options: DeepspeedOptio
             yield reject((*keys, key), why, TRAINER)
     if not _defers_schedule(options.config.get("scheduler"), train):
         why = (
-            "is not supported: use train.learning_rate_schedule. In the DeepSpeed configuration, remove `scheduler` "
-            "or set all its params to auto."
+            "cannot define the schedule, because Ripieno takes it from train.learning_rate_schedule. Set the schedule "
+            "there, and remove `scheduler` from the DeepSpeed configuration."
         )
         yield reject((*keys, "scheduler"), why, TRAINER)
     for path, alternative in UNSUPPORTED_KEYS.items():
@@ -155,7 +158,7 @@ def _validate_deepspeed_config(spec: Spec, train: Train, options: DeepspeedOptio
     params = _get_nested(options.config, ("optimizer", "params"))
     for name in drop_placeholders(params) if isinstance(params, dict) else ():
         if name not in (*train.optimizer.options, *DEEPSPEED_OPTIMIZER_FLAGS):
-            why = f"is set, but train.optimizer has no {name}. Set {name} in train.optimizer."
+            why = f"would be ignored, because Ripieno builds the optimizer from train.optimizer. Set {name} there."
             yield reject((*keys, "optimizer", "params", name), why, ("train", "optimizer"))
     for offload in OFFLOADS:
         path = ("zero_optimization", offload, "device")

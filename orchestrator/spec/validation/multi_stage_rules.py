@@ -38,12 +38,12 @@ def validate_previous(spec: Spec) -> Iterator[Violation]:
     elif spec.section.has_real_sites:
         yield reject(
             ("previous",),
-            "would send the server's model and predictions to every site (real federated client). Remove the "
-            "`previous` key.",
+            "is not supported with real clients (sites), because every site would receive the earlier run's model and "
+            "predictions. Remove the `previous` key.",
         )
     elif spec.resources.per_worker.hosts > 1:
         why = (
-            "is not available in workers that span several hosts. Remove either `previous` or "
+            "cannot pass an earlier run's model to workers that span several hosts. Remove either `previous` or "
             "resources.per_worker.hosts."
         )
         yield reject(("previous",), why, ("resources", "per_worker", "hosts"))
@@ -83,7 +83,7 @@ def _validate_same_model(stage: Spec, prefix: Keys, model: Mapping[str, Any]) ->
 def _validate_merge_after_search(merge: Merge, prefix: Keys, search: Search, search_keys: Keys) -> Iterator[Violation]:
     """Check that the models of the preceding search can be merged."""
     if count_kept_models(search) < 2 and merge.base is None:
-        why = f"needs at least 2 models, but the preceding search ({format_keys(search_keys)}) keeps 1. "
+        why = f"needs at least 2 models, but the preceding search ({format_keys(search_keys)}) saves only 1. "
         budget = ", and search.method.autohas.trainings to at least 6" if search.has_supernet else ""
         fix = f"Set search.keep, search.trials and search.confirm.top (if used) to at least 2{budget}."
         yield reject((*prefix, "merge"), why + fix, search_keys)

@@ -95,8 +95,8 @@ def _validate_name(keys: Keys, name: str) -> Iterator[Violation]:
         start = format_value(name.partition("=")[0][:8] + "…")
         yield reject(
             keys,
-            f"has {start}, which is not a variable name. Give only the name, without a value, using letters, digits "
-            "and _.",
+            f"contains {start}, which is not a variable name. Give only the name, without a value, using letters, "
+            "digits and _.",
         )
     for pattern, alternative in RESERVED.items():
         if re.fullmatch(pattern, name):
@@ -120,7 +120,7 @@ def validate_serve(spec: Spec) -> Iterator[Violation]:
         return
     if not served:
         why = (
-            "is set, but no stage has real federated clients (sites). Set federate.clients to `sites`, or remove the "
+            "has no effect without real federated clients (sites). Set federate.clients to `sites`, or remove the "
             "`serve` section."
         )
         yield reject(("serve",), why)

@@ -45,8 +45,8 @@ def validate_command(spec: Spec) -> Iterator[Violation]:
         yield reject(ARGS, "contains a NUL character, which no program can receive. Remove it.")
     if command.workers > 1 and not LAUNCHERS.get(command.launcher, True):
         why = (
-            f"starts {command.launcher}, which cannot find the other nodes of this run. Start the script with python "
-            "instead; Ripieno runs one copy per GPU, as torchrun does."
+            f"uses the launcher {command.launcher}, which cannot find the other nodes of this run. Start the script "
+            "with python instead; Ripieno runs one copy per GPU, as torchrun does."
         )
         yield reject(ARGS, why, ("command", "workers"))
     for key in ("variables", "secrets"):

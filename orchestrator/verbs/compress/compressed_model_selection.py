@@ -242,9 +242,8 @@ class Compression:
         if number == SOURCE and not isfinite(self.compute_loss(self.source)):
             found = ", ".join(f"{name} {value:.4g}" for name, value in self.source.metrics.items())
             raise RunFailed(
-                f"compress.metric is {self.settings.metric!r}, but the task reports no finite value for that metric; "
-                f"it reports: {found}. "
-                "Set compress.metric to a metric with a finite value"
+                f"compress.metric is {self.settings.metric!r}, but that metric is missing, NaN or Inf. The task "
+                f"reports: {found}. Set compress.metric to one of these with a finite value"
             )
         if self.source.is_done:
             for other in range(1, len(state.entries)) if number == SOURCE else (number,):

@@ -31,15 +31,15 @@ def validate_compress(spec: Spec) -> Iterator[Violation]:
     compress = get_section(spec)
     if compress.start is None:
         why = (
-            "is not set. Set it to the model to compress, such as run:last. Or list this stage under `then`, to "
-            "compress the previous stage's model."
+            "is not set. Set it to the model to compress, such as run:last. To compress a model that this spec trains, "
+            "move the `compress` section under `then`."
         )
         yield reject(START, why)
     if compress.frozen:
         why = "has no effect, because nothing is trained. To store parameters unchanged, use compress.skip."
         yield reject(("compress", "frozen"), why)
     if not compress.method or not all(compress.method):
-        yield reject(METHOD, "has no compression method in it. Name one, such as {round: {step: 0.25}, entropy: {}}.")
+        yield reject(METHOD, "names no compression method. Name one, or remove compress.method to use the default.")
     for name, options in (pair for entry in compress.method for pair in entry.items()):
         for option in (option for option, value in options.items() if value == []):
             yield reject(METHOD, f"has an empty list for {name}.{option}. Give at least one value.")

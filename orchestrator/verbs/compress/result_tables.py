@@ -123,7 +123,7 @@ def _summarize(strategy: Compression, rows: Sequence[Mapping[str, Any]]) -> Iter
         why = f"no smaller candidate has a validation {metric} within {max_loss:g} of the original model's"
         yield (
             "source kept",
-            f"the model is not compressed: {why}. Raise compress.max_loss, or try options that compress less",
+            f"the model is left uncompressed: {why}. Raise compress.max_loss, or try milder compression",
         )
         return
     yield "after", _format_entry(chosen)

@@ -48,9 +48,9 @@ def _check_data(context: Context, federate: Federate) -> Iterator[Violation]:
         minimum = federate.partition.min_samples
         if samples < (needed := federate.population * minimum):
             why = (
-                f"is {federate.population}, which at {minimum} samples per client needs {needed:,} training samples, "
-                f"but there are {samples:,}. Use at most {samples // minimum:,} clients, or lower the partition's "
-                "`minimum` option."
+                f"is {federate.population} and each client needs at least {minimum} training samples ({needed:,} in "
+                f"total), but there are only {samples:,}. Use at most {samples // minimum:,} clients, or lower the "
+                "partition's `minimum` option."
             )
             yield reject(("federate", "clients"), why, ("federate", "partition"), ("task",))
         if federate.partition.needs_labels:

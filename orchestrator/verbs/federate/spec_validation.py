@@ -68,8 +68,8 @@ def _validate_rule(federate: Federate) -> Iterator[Violation]:
     rule = federate.aggregation.rule
     if rule.control and rule.is_buffered:
         why = (
-            f"is {federate.aggregation.name}, but an asynchronous (buffered) aggregation rule cannot keep per-client "
-            "state. Use another aggregation rule."
+            f"is {federate.aggregation.name}, which is asynchronous (is_buffered) and also keeps per-client state. A "
+            "rule cannot do both. Use another aggregation rule."
         )
         yield reject(("federate", "aggregation"), why)
     if (rule.needs_sgd or rule.control == "scaffold") and not _uses_sgd(federate):
@@ -86,8 +86,8 @@ def _validate_rule(federate: Federate) -> Iterator[Violation]:
         yield reject(("federate", "local", "proximal"), why, ("federate", "aggregation"))
     if rule.control and federate.compression is not None:
         why = (
-            f"is {federate.compression.name}, but with {federate.aggregation.name}, clients also send a state as "
-            "large as the model, which must not be compressed. Change federate.aggregation, or remove "
+            f"is {federate.compression.name}, but {federate.aggregation.name} makes clients send per-client state with "
+            "their updates, and that state cannot be compressed. Change federate.aggregation, or remove "
             "federate.compression."
         )
         yield reject(("federate", "compression"), why, ("federate", "aggregation"))
@@ -102,8 +102,8 @@ def _validate_client_evaluation(federate: Federate) -> Iterator[Violation]:
         ("secure_aggregation",): (federate.secure_aggregation, "the server would see each site's own metrics"),
         ("personal",): (
             federate.personal,
-            "the global model is incomplete without the parameters that each client keeps for itself (the metric "
-            "own_accuracy already evaluates each client's own model)",
+            "the global model lacks the clients' personal parameters, and the metric own_accuracy already evaluates "
+            "each client's own model",
         ),
         ("together",): (
             federate.together > 1,
@@ -191,14 +191,14 @@ def _validate_secure(federate: Federate) -> Iterator[Violation]:
         yield reject(keys, why, ("federate", "aggregation"))
     if federate.compression is not None:
         why = (
-            "sends masked 64-bit integers, which cannot be compressed. Remove federate.secure_aggregation or "
-            "federate.compression."
+            "masks the updates with random numbers, so they cannot be compressed. Remove federate.secure_aggregation "
+            "or federate.compression."
         )
         yield reject(keys, why, ("federate", "compression"))
     if Need.GRADIENTS in federate.quorum.needs:
         why = (
-            f"hides each client's gradients, but federate.quorum is {federate.quorum.name}, which needs them. Set "
-            f"federate.quorum to {list_quorums_without(Need.GRADIENTS, Need.STEPS)}."
+            f"hides each client's gradients, but federate.quorum {federate.quorum.name} uses them to decide how many "
+            f"clients to wait for. Set federate.quorum to {list_quorums_without(Need.GRADIENTS, Need.STEPS)}."
         )
         yield reject(keys, why, QUORUM)
 
@@ -213,14 +213,14 @@ def _validate_personal(federate: Federate) -> Iterator[Violation]:
         yield reject(keys, why, ("federate", "clients"))
     if rule.rule.uses_proxy:
         why = (
-            f"leaves part of the global model untrained, but the aggregation rule {rule.name} runs the whole model on "
-            "the server's data. Set federate.aggregation to fedavg."
+            f"keeps some parameters on the clients, but the aggregation rule {rule.name} needs the complete model to "
+            "run it on the server's data. Set federate.aggregation to fedavg."
         )
         yield reject(keys, why, ("federate", "aggregation"))
     elif rule.rule.control or rule.rule.is_buffered:
         why = (
-            f"cannot be combined with {rule.name}. Set federate.aggregation to fedavg, or to another synchronous rule "
-            "that keeps no per-client state."
+            f"cannot be combined with {rule.name}, which is asynchronous or keeps per-client state. Use another "
+            "federate.aggregation, such as fedavg."
         )
         yield reject(keys, why, ("federate", "aggregation"))
 
@@ -248,8 +248,8 @@ def _validate_together(federate: Federate) -> Iterator[Violation]:
         or federate.sampled_clients > federate.updates_per_round
     ):
         why = (
-            f"{text} a round must wait for all its clients to train them in one vectorized pass. Set federate.quorum "
-            "to full, and remove federate.over_sample and federate.deadline_s."
+            f"{text} clients that are trained together finish together, so a round cannot leave out the slow ones. Set "
+            "federate.quorum to full, and remove federate.over_sample and federate.deadline_s."
         )
         related: tuple[Keys, ...] = (QUORUM, ("federate", "over_sample"), ("federate", "deadline_s"))
         yield reject(keys, why, *related)
@@ -282,8 +282,8 @@ def _validate_privacy(federate: Federate) -> Iterator[Violation]:
     keys: Keys = ("federate", "privacy")
     if federate.aggregation.name != "fedavg":
         why = (
-            f"needs a plain sum of clipped updates, but {federate.aggregation.name} combines updates differently. Set "
-            "federate.aggregation to fedavg."
+            f"adds noise to the sum of the clipped client updates, but {federate.aggregation.name} combines updates "
+            "differently. Set federate.aggregation to fedavg."
         )
         yield reject(keys, why, ("federate", "aggregation"))
     if federate.has_real_sites:
@@ -300,8 +300,8 @@ def _validate_privacy(federate: Federate) -> Iterator[Violation]:
         yield reject(keys, why, ("federate", "quorum"), ("federate", "over_sample"), ("federate", "deadline_s"))
     if federate.updates_per_round < min(MIN_PRIVATE_CLIENTS, federate.population):
         why = (
-            "samples each client independently, so a round may have no clients if the average is only "
-            f"{federate.updates_per_round}. Use clients_per_round >= {min(MIN_PRIVATE_CLIENTS, federate.population)}."
+            f"samples each client independently. With an average of only {federate.updates_per_round} per round, a "
+            f"round may have no clients. Use clients_per_round >= {min(MIN_PRIVATE_CLIENTS, federate.population)}."
         )
         yield reject(keys, why, ("federate", "clients_per_round"))
 
@@ -311,7 +311,10 @@ def _validate_privacy(federate: Federate) -> Iterator[Violation]:
         and federate.privacy.quantile is not None
         and federate.privacy.noise_multiplier >= limit
     ):
-        why = f"needs noise_multiplier < {limit:g} with {federate.updates_per_round} clients per round. "
+        why = (
+            f"adapts clip_norm privately, which needs noise_multiplier < {limit:g} with {federate.updates_per_round} "
+            "clients per round. "
+        )
         why += "Lower federate.privacy.noise_multiplier, or raise federate.clients_per_round."
         yield reject((*keys, "quantile"), why, (*keys, "noise_multiplier"), ("federate", "clients_per_round"))
 
@@ -338,7 +341,7 @@ def _validate_cohort(federate: Federate) -> Iterator[Violation]:
         )
     if federate.at_least > federate.updates_per_round:
         why = (
-            f"is {federate.at_least} but a round uses only {federate.updates_per_round} updates. Use at_least <= "
+            f"is {federate.at_least} but a round collects only {federate.updates_per_round} updates. Use at_least <= "
             f"{federate.updates_per_round}."
         )
         yield reject(("federate", "at_least"), why, ("federate", "clients_per_round"))
@@ -370,16 +373,16 @@ def _validate_quorum(federate: Federate) -> Iterator[Violation]:
     else:
         if Need.GRADIENTS in quorum.needs and not _uses_sgd(federate):
             why = (
-                f"is {quorum.name}, which estimates gradient noise from SGD steps, but {format_keys(OPTIMIZER)} is "
+                f"is {quorum.name}, which needs clients that train with SGD, but {format_keys(OPTIMIZER)} is "
                 f"{federate.local.optimizer.name}. Set the optimizer to sgd, or set federate.quorum to "
                 f"{list_quorums_without(Need.GRADIENTS, Need.STEPS)}."
             )
             yield reject(QUORUM, why, OPTIMIZER)
         if Need.ONE_EACH in quorum.needs and not federate.has_real_sites and sampled > federate.max_worker_count:
             why = (
-                f"is {quorum.name}, which needs a worker for each client, but a round has {sampled} clients and only "
-                f"{federate.max_worker_count} workers. Use federate.workers >= {sampled}, or set federate.quorum to "
-                f"{list_quorums_without(Need.ONE_EACH, Need.STEPS)}."
+                f"is {quorum.name}, which needs a worker for each client, but a round has {sampled} clients and there "
+                f"are only {federate.max_worker_count} workers. Use federate.workers >= {sampled}, or set "
+                f"federate.quorum to {list_quorums_without(Need.ONE_EACH, Need.STEPS)}."
             )
             yield reject(QUORUM, why, ("federate", "workers"), ("federate", "clients_per_round"))
 
@@ -405,8 +408,8 @@ def _validate_buffered(federate: Federate) -> Iterator[Violation]:
         yield reject(("federate", "server_optimizer"), why, rule)
     if federate.updates_per_round > federate.population:
         why = (
-            f"is {federate.updates_per_round} but there are {federate.population} clients, and the server buffers at "
-            "most one update per client. "
+            f"is {federate.updates_per_round} but there are only {federate.population} clients, and the buffer holds "
+            "at most one update from each. "
         )
         keys = (*rule, federate.aggregation.name, "buffer")
         yield reject(keys, f"{why}Use at most {federate.population}.", ("federate", "clients"))

@@ -43,8 +43,8 @@ def _check_source_data(context: Context, merge: Merge) -> Iterator[Violation]:
         context.clients(Natural(merge.max_sources))
     except ClientIdsMissing as error:
         why = (
-            f"is {needing_data[0]}, which needs each model's own training samples but cannot find them by client ID: "
-            f"{error.problem}. Fix the dataset, or change merge.method."
+            f"is {needing_data[0]}, which runs each input model on its own training samples, and finds them by client "
+            f"ID (one client per model). But {error.problem}. Fix the dataset, or change merge.method."
         )
         yield reject(("merge", "method"), why, ("task",))
     except (Exception, SystemExit):  # errors of the user's dataset are reported elsewhere

@@ -30,7 +30,10 @@ def validate_merge(spec: Spec) -> Iterator[Violation]:
         keys: Keys = (*METHOD, number) if len(merge.method) > 1 else METHOD
         if len(recipe) != 1:
             yield reject(
-                keys, f"has {len(recipe)} merge methods in one mapping. Write a list with one method per entry.", METHOD
+                keys,
+                f"has {len(recipe)} merge methods in one entry. Write a list with one method per entry, such as "
+                "[ties, greedy_soup].",
+                METHOD,
             )
         for name, options in recipe.items():
             empty = [option for option, value in options.items() if value == []]
@@ -79,5 +82,5 @@ def _validate_sources(merge: Merge) -> Iterator[Violation]:
         why = "is empty. List the models to merge, or train them in this run with parents: {count: 4}."
         yield reject(SOURCES, why, PARENTS)
     elif merge.max_sources < 2 and merge.base is None:
-        why = "has only one model. List at least two, or set merge.base."
+        why = "has only one model. List at least two, or set merge.base to merge the model with its base model."
         yield reject(SOURCES, why, BASE)

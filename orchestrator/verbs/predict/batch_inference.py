@@ -133,7 +133,7 @@ class Prediction:
         state.to_retry.append(start)
         state.failures[start] = state.failures.get(start, 0) + 1
         if state.failures[start] >= ATTEMPTS:
-            reason = f"predicting the range of samples that starts at sample {start:,} failed {ATTEMPTS} times"
+            reason = f"prediction failed {ATTEMPTS} times on the chunk that starts at sample {start:,}"
             raise RunFailed(f"{reason}: {failure.cause}: {failure.message}", traceback=failure.traceback)
 
     def _require_same_data(self, worker: str, metrics: Mapping[str, float]) -> None:
@@ -141,7 +141,7 @@ class Prediction:
         differs = before is not None and now is not None and not isclose(before, now, rel_tol=FINGERPRINT_TOLERANCE)
         if differs or metrics["samples"] != self.state.samples:
             raise RunFailed(
-                f"{worker} loaded a dataset ({metrics['samples']:,.0f} samples) that differs from the one that the "
-                f"run began with ({self.state.samples:,} samples). Restore the original data on every host and "
-                "resume, or start a new run"
+                f"{worker} loaded different data ({metrics['samples']:,.0f} samples) than the run started with "
+                f"({self.state.samples:,} samples). Restore the original data on every host and resume, or start a new "
+                "run"
             )

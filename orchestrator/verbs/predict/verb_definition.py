@@ -71,8 +71,8 @@ def _validate(spec: Spec) -> Iterator[Violation]:
         yield reject(("predict", "split"), why, ("predict", "files"))
     if predict.keep and not predict.files:
         why = (
-            "lists input columns to copy from predict.files, but predict.files is not set. Remove predict.keep, and "
-            "return the extra columns from Task.predict."
+            "lists input columns to copy from predict.files, but predict.files is not set. Remove predict.keep. To add "
+            "columns to the output, return them from Task.predict."
         )
         yield reject(("predict", "keep"), why)
     for key in ("frozen", "registered_as"):

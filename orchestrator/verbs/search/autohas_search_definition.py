@@ -164,7 +164,7 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, upda
             (
                 "agreement",
                 f"Kendall's tau is {tau:.2f} between the ranks of {len(ranking)} configurations before and after "
-                "retraining",
+                "retraining (1 means the same order)",
             )
         )
     if (samples := autohas.validation_samples) > autohas.settings.validation:

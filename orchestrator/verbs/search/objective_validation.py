@@ -107,8 +107,8 @@ def _validate_method(search: Search) -> Iterator[Violation]:
         yield reject(METHOD, f"is {name}, which shares weights between trials and so needs a Task. Use asha or tpe.")
     if name in NEED_LENGTH and search.max_step == inf:
         why = (
-            f"is not set, but the search method {name} needs the length of a trial. Set it to the last step at which "
-            "a trial reports its metrics (more than 1)."
+            f"is not set, but the search method {name} needs the length of a trial. Set it to the last step number "
+            "that a trial reports, which must be above 1."
         )
         yield reject(("search", "epochs"), why, METHOD)
     for key in ("first", "interval"):
@@ -138,8 +138,8 @@ def _validate_trial_resources(spec: Spec, search: Search, space: Space) -> Itera
             yield reject(keys, why, ("resources", "per_worker", key))
         elif available and not amount:
             why = (
-                f"is 0 but resources.per_worker.{key} is {available:g}, which no trial would use. Set it to the "
-                "amount that one trial needs."
+                f"is 0, so no trial would use the {available:g} reserved by resources.per_worker.{key}. Set "
+                f"search.trial_resources.{key} to the amount that one trial needs."
             )
             yield reject(keys, why, ("resources", "per_worker", key))
         elif key == "gpu" and amount > 1 and amount % 1:

@@ -60,8 +60,8 @@ def validate_search(spec: Spec) -> Iterator[Violation]:
         yield from _validate_folds(search)
     if search.trial_resources is not None:
         why = (
-            "applies only to trials that run search.objective or search.command. Each trial of a Task class gets a "
-            "whole worker, so set resources.per_worker instead."
+            "applies only to a search over a function or command (search.objective or search.command). With a Task "
+            "class, each worker runs one trial at a time, so set resources.per_worker instead."
         )
         yield reject(("search", "trial_resources"), why)
 
@@ -84,7 +84,10 @@ def validate_sampling(spec: Spec) -> Iterator[Violation]:
         yield reject(("search", "known" if search.known else "start_from"), why, ("search", "method"))
     for number, config in enumerate(search.known if not faults else ()):
         if config.config not in space:
-            why = f"is {dict(config.config)}, which is not in search.space. Give every parameter a value in its range."
+            why = (
+                f"is {dict(config.config)}, which lies outside search.space. Give each hyperparameter of search.space "
+                "a value within its range."
+            )
             yield reject(("search", "known", number, "config"), why, ("search", "space"))
     yield from _validate_objectives(search)
 
@@ -98,8 +101,8 @@ def _validate_schedule(search: Search, space: Space) -> Iterator[Violation]:
     for keys, parameter in walk_parameters(space):
         if parameter.name in ("optimizer.lr", *momentum):
             why = (
-                f"has no effect, because the schedule {schedule.name} overwrites this value. Remove it from "
-                "search.space, or set search.learning_rate_schedule to CosineAnnealingLR."
+                f"has no effect, because the schedule {schedule.name} overwrites this hyperparameter. Remove it from "
+                "search.space, or use another search.learning_rate_schedule, such as CosineAnnealingLR."
             )
             yield reject((*SPACE, *keys), why, ("search", "learning_rate_schedule"))
 
@@ -255,8 +258,8 @@ def validate_autohas(search: Search, options: AutohasOptions) -> Iterator[Violat
     for key in ("budget_s", "patience", *(() if search.has_supernet else ("budget_steps", "budget_gpu_s"))):
         if getattr(search, key) is not None:
             why = (
-                "applies only to search methods that run separate trials, which autohas does not. Remove "
-                f"search.{key}, and limit the search with the autohas option {limit}."
+                f"does not apply to autohas, which runs no separate trials. Remove search.{key}, and limit the search "
+                f"with the autohas option {limit}."
             )
             yield reject(("search", key), why, ("search", "method"))
     if options.cost is not None and not options.cost.targets:
@@ -303,8 +306,8 @@ def _validate_supernet(search: Search, options: AutohasOptions, decisions: tuple
         if not (is_tunable or decision.name.startswith("model.")) or (parent and not parent.name.startswith("model.")):
             why = (
                 f"contains {decision.name}, but autohas with a supernet can search only model.* hyperparameters and "
-                f"numeric optimizer.* hyperparameters that are not nested in a choice. Remove {decision.name}, or set "
-                "search.method to asha."
+                f"unconditional, numeric optimizer.* hyperparameters. Remove {decision.name}, or set search.method to "
+                "asha."
             )
             yield reject(("search", "space"), why, weights)
     if not any(decision.name.startswith("model.") for decision in decisions):
@@ -348,7 +351,7 @@ def _validate_quorum(search: Search, options: AutohasOptions) -> Iterator[Violat
     quorum = options.quorum
     if not quorum.needs.isdisjoint(needs := (Need.GRADIENTS, Need.STEPS, Need.PARTS)):
         why = (
-            f"is {quorum.name}, which needs gradients, but the workers in this search return only scores. Use "
+            f"is {quorum.name}, which works only when workers send gradients, but in this search they send scores. Use "
             f"{list_quorums_without(*needs)}."
         )
         yield reject((*AUTOHAS, "quorum"), why)

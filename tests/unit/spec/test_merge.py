@@ -72,7 +72,7 @@ def list_violations(*overrides: str) -> list[str]:
         (["merge.method=[]"], "merge.method … empty list … greedy_soup"),
         (
             ["merge.method={ties: {}, uniform: {}}"],
-            "merge.method … 2 … mapping … list",
+            "merge.method … 2 … one entry … list",
         ),
         (
             ["merge.method={ties: {density: []}}"],

@@ -39,7 +39,7 @@ CASES: list[tuple[dict[str, Any], str]] = [
     ),
     (
         {"trainer": {"deepspeed": {"config": {"fp16": {"enabled": True}}}}},
-        "search.trainer.deepspeed.config.fp16 … search … settings",
+        "search.trainer.deepspeed.config.fp16 … not supported … search … trial",
     ),
     ({"budget_gpu_s": 60}, "search.budget_gpu_s … budget_s … budget_steps"),
     ({"trainer": "fsdp", "method": "autohas"}, "search.trainer … fsdp … autohas"),

@@ -415,7 +415,7 @@ def test_three_consecutive_versions_without_a_usable_update_fail_the_run() -> No
 
     for counted in (0, 0, 1, 0, 0):
         check_rounds(counted)
-    with pytest.raises(RunFailed, match=r"finite weights.* 3 "):
+    with pytest.raises(RunFailed, match=r"NaN.* 3 .*federate.local.optimizer.lr"):
         check_rounds(0)
 
 

@@ -130,7 +130,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
         self.empty_versions = 0 if completed.result.metrics["counted"] else self.empty_versions + 1
         if self.empty_versions >= MAX_EMPTY_VERSIONS:
             raise RunFailed(
-                f"no client sent finite weights (free of NaN and Inf) in {MAX_EMPTY_VERSIONS} rounds in a row: lower "
+                f"the weights of all clients had NaN or Inf in {MAX_EMPTY_VERSIONS} rounds in a row. Lower "
                 "federate.local.optimizer.lr"
             )
         is_last = self.number >= rounds.rounds or self.stopping

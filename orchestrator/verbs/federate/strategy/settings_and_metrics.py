@@ -205,7 +205,8 @@ def require_usable_client(left_out: ExcludedClients, unusable: int, settings: Fe
     if unusable >= settings.population:
         client, reason = next(iter(left_out.reasons.items()))
         raise RunFailed(
-            f"none of the {settings.population:,} clients can take part, so check their data; client {client}: {reason}"
+            f"none of the {settings.population:,} clients can take part. Check their data. For example, client "
+            f"{client}: {reason}"
         )
 
 

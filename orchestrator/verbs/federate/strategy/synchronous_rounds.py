@@ -178,8 +178,8 @@ class Federation(FederatedStrategy):
             names = sample_next_available(settings.draw, population, settings.rounds.sampled, self._round, random)
             if not names:
                 raise RunFailed(
-                    f"federate.draw.trace leaves no client available in round {self._round} or later. Extend its "
-                    "ranges, or lower federate.rounds"
+                    f"federate.draw.trace leaves no client available in round {self._round} or later. List more rounds "
+                    "in the trace, or lower federate.rounds"
                 )
             names = select_fastest(settings.draw, population, names, settings.rounds.needed)
         state.requested.update(dict.fromkeys(names))
@@ -371,8 +371,8 @@ def _find_failure(client: str, metrics: Mapping[str, float]) -> Failure | None:
     if not metrics["weight"]:
         return Failure(
             Cause.UNFIT,
-            f"client {client} cannot take part: it has too few samples, or the weights of its samples in the loss "
-            "sum to 0",
+            f"client {client} cannot take part: it has too few samples, or all its samples have a weight of 0 in the "
+            "loss",
         )
     if not (isfinite(metrics["loss"]) and isfinite(metrics["update_norm"])):
         problem = f"the loss of client {client} became NaN or Inf. Lower the learning rate or the local epochs."

@@ -147,8 +147,8 @@ def _summarize(
 def _describe_flips(flips: Flips | None, source: MergeEntry) -> Pairs:
     if flips is None or flips == (0, 0):
         return []
-    fixed = f"compared with {source.label}, the merge fixes {flips.gained:.1%} of the test samples"
-    return [("", f"{fixed} and breaks {flips.lost:.1%}")]
+    fixed = f"compared with {source.label}, the merged model is newly right on {flips.gained:.1%} of the test samples"
+    return [("", f"{fixed} and newly wrong on {flips.lost:.1%}")]
 
 
 def _format_metrics(entry: MergeEntry) -> str:
