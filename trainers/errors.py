@@ -94,9 +94,9 @@ class PartitionImpossible(TrainersError):
 
     def __str__(self) -> str:
         return (
-            f"{self.clients:,} clients with at least {self.minimum:,} samples each need "
-            f"{self.clients * self.minimum:,} training samples, but there are {self.samples:,}. Use at most "
-            f"{self.samples // self.minimum:,} clients, or lower the partition's `minimum` option."
+            f"{self.samples:,} training samples are too few to give each of {self.clients:,} clients at least "
+            f"{self.minimum:,}. Use at most {self.samples // self.minimum:,} clients, or lower the partition's "
+            "`minimum` option."
         )
 
 

@@ -102,8 +102,7 @@ class SparseOptions(Struct, frozen=True, kw_only=True):
                 ge=1,
                 le=1_000_000_000,
                 description="optimizer steps between updates of the sparsity masks (default: 100). In `federate`, or "
-                "if train.local_steps is above 1, the unit is rounds of weight averaging instead "
-                "(default: 5)",
+                "if train.local_steps is above 1, it counts rounds, not steps (default: 5)",
             ),
         ]
         | None
@@ -113,8 +112,8 @@ class SparseOptions(Struct, frozen=True, kw_only=True):
         Meta(
             ge=0,
             lt=1,
-            description="fraction of the active weights that each mask update replaces. The fraction decays to 0 "
-            "on a cosine schedule. With 0, the masks never change",
+            description="fraction of the unmasked weights that each update of the sparsity masks prunes and regrows "
+            "elsewhere. The fraction decays to 0 on a cosine schedule. With 0, the masks never change",
         ),
     ] = 0.3
     until: Annotated[
@@ -125,8 +124,8 @@ class SparseOptions(Struct, frozen=True, kw_only=True):
         Meta(
             ge=0,
             le=1e6,
-            description="with `grow: exploration`, the size c of the bonus for rarely active weights. A weight's "
-            "score is abs(gradient) + c·ln(step)/(times active + 1)",
+            description="with `grow: exploration`, the bonus c for regrowing weights that were rarely active. A weight "
+            "that was active n times scores abs(gradient) + c·ln(step)/(n + 1)",
         ),
     ] = 0.001
     parameters: Annotated[list[str], Meta(description=f"parameters to make sparse, {_PATTERNS}")] = []
@@ -142,8 +141,8 @@ class WatchOptions(Struct, frozen=True, kw_only=True):
                 ge=1,
                 le=1_000_000_000,
                 description="optimizer steps between measurements of each layer's weight and update norms. In "
-                "`federate`, or if train.local_steps is above 1, the unit is rounds of weight averaging instead. "
-                "Default: 2% of the training",
+                "`federate`, or if train.local_steps is above 1, it counts rounds, not steps. Default: 2% of the "
+                "training",
             ),
         ]
         | None
@@ -151,7 +150,8 @@ class WatchOptions(Struct, frozen=True, kw_only=True):
     rank: Annotated[
         bool,
         Meta(
-            description="also measure each layer's effective rank. This keeps a copy of the initial weights in memory"
+            description="also measure the effective rank of each layer's weights, updates and change since the start. "
+            "This keeps a copy of the initial weights in memory"
         ),
     ] = True
     parameters: Annotated[list[str], Meta(description=f"parameters to measure, {_PATTERNS}")] = []

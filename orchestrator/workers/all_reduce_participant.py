@@ -291,7 +291,7 @@ class Member:
         while not ended and self._queue.empty() and self._wake.wait(ends_s - perf_counter()):
             self._wake.clear()
         late = ExchangeAborted(
-            f"the other workers did not respond within {timeout_s:g} s; Ripieno retries unless this keeps happening"
+            f"the other workers did not respond within {timeout_s:g} s; Ripieno retries a few times before giving up"
         )
         result, error = ended[0] if ended else (None, late if self._queue.empty() else WorkFailed(ABORTED))
         if error is not None:
@@ -328,8 +328,8 @@ class Member:
             raise WorkFailed(
                 Failure(
                     Cause.BAD_REPLY,
-                    f"{self._session.worker} has no copy of the weights of step {version}; "
-                    "the worker rejoins automatically unless this keeps happening",
+                    f"{self._session.worker} has no copy of the weights of step {version}; Ripieno retries a few times "
+                    "before giving up",
                 )
             )
 
@@ -417,7 +417,7 @@ class Member:
                 Failure(
                     Cause.BAD_REPLY,
                     f"{self._session.worker} no longer has the gradient that it must contribute to this all-reduce; "
-                    "the worker rejoins automatically unless this keeps happening",
+                    "Ripieno retries a few times before giving up",
                 )
             )
         gradients = {position: self._gradients[work_id] for position, work_id in params["own"]}
@@ -444,7 +444,7 @@ class Member:
                 Failure(
                     Cause.BAD_REPLY,
                     f"{self._session.worker} does not have the averaged gradient that the optimizer step needs; "
-                    "the worker rejoins automatically unless this keeps happening",
+                    "Ripieno retries a few times before giving up",
                 )
             )
         self._replace_replica(replica, self._version + 1)

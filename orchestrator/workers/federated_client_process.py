@@ -194,7 +194,7 @@ def _make_executor(site: SiteConfig, training: TaskSettings, session: WorkerSess
         )
     if site.processes > 1 and training.compute.precision == "float16":
         raise CannotJoin(
-            "the run trains in float16, but a site with several processes has no loss scaling. Join with --processes "
+            "the run trains in float16, which is not supported on a site with several processes. Join with --processes "
             "1, or train in bfloat16"
         )
     keep_freed_memory()

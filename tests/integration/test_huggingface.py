@@ -273,7 +273,7 @@ def test_a_long_prompt_is_truncated_to_fit_its_completion(tasks, caplog, side, c
 @pytest.mark.parametrize("other", ["Café", "café ", "cafe\u0301"])
 def test_two_spellings_of_a_label_are_two_classes_only_if_listed(tasks: Any, other: str) -> None:
     rows = [{"text": "good", "label": label} for label in ("café", other)]
-    with pytest.raises(ValueError, match="two classes"):
+    with pytest.raises(ValueError, match=r"labels .+ and .+`classes`"):
         make_task(tasks.Films, rows).model()
     assert make_task(tasks.Films, rows, classes=("café", other)).collate(rows)["labels"].tolist() == [0, 1]
 

@@ -44,8 +44,8 @@ class TrimmedMean(Rule, frozen=True):
         Meta(
             ge=0,
             lt=0.5,
-            description="fraction of the clients' values to drop at each end (largest and smallest) before "
-            "averaging, separately for each model weight",
+            description="fraction to trim. With 0.2, each model weight is averaged over the clients without its "
+            "largest 20% and smallest 20% of values",
         ),
     ] = 0.2
 
@@ -53,8 +53,8 @@ class TrimmedMean(Rule, frozen=True):
         if not self.part or floor(self.part * clients):
             return ""
         return (
-            f"trimmed_mean trims nothing with `part: {self.part:g}` and {clients} clients in a round, so it is a "
-            f"plain mean. Use at least {ceil(1 / self.part)} clients per round, raise `part`, or use the median rule"
+            f"trimmed_mean trims nothing, because the fraction `part: {self.part:g}` of {clients} clients is less than "
+            f"one client. Use at least {ceil(1 / self.part)} clients per round, raise `part`, or use the median rule"
         )
 
     def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
@@ -83,7 +83,11 @@ class Krum(Rule, frozen=True):
     ] = 1
     keep: Annotated[
         int,
-        Meta(ge=1, le=1_000_000, description="number of clients with the best Krum scores whose updates are averaged"),
+        Meta(
+            ge=1,
+            le=1_000_000,
+            description="number of updates to average. Krum picks those closest to the other updates",
+        ),
     ] = 1
 
     def check_cohort_size(self, clients: int) -> str:

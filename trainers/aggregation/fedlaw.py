@@ -68,21 +68,21 @@ class FedLaw(Rule, frozen=True):
         Meta(
             ge=0,
             le=100,
-            description="limit on FedLAW's scale factor gamma, which stays between exp(-limit) and exp(limit)",
+            description="FedLAW scales the averaged model by a learned factor between exp(-limit) and exp(limit)",
         ),
     ] = 0.7
     guard: Annotated[
         bool,
         Meta(
-            description="if true, a round that lowers the accuracy on the server's samples (federate.proxy) discards "
-            "FedLAW's scale factor gamma and fine-tunes the averaged model instead. The paper has no such check"
+            description="if true, the server fine-tunes the averaged model instead of scaling it whenever accuracy "
+            "drops on the server's own samples (federate.proxy). The paper has no such check"
         ),
     ] = True
     fine_tune: Annotated[
         bool,
         Meta(
             description="if true, the server also fine-tunes the averaged model on its own samples (federate.proxy) in "
-            "every round. Use it with `learn: lambda`"
+            "every round. Use it with `learn: lambda` (no scaling)"
         ),
     ] = False
 

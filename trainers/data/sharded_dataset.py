@@ -99,7 +99,7 @@ class Shards(Dataset[Any]):
             if isinstance(samples, IterableDataset) or not hasattr(samples, "__getitem__"):
                 samples = list(islice(samples, size))
         if len(samples) < size:
-            problem = f"has {len(samples):,} samples, but {size:,} were declared: set `samples` to each part's size"
+            problem = f"has {len(samples):,} samples, but `samples` says {size:,}; set `samples` to each part's size"
             raise DataInvalid(f"part {part} ({self._parts[part]})", problem)
         return samples
 

@@ -272,7 +272,7 @@ def diagnose_dataset(dataset: object) -> str:
         return f"returned {kind}; {advice}. For streamed data, use ripieno.data.Shards, which loads one shard at a time"
     if hasattr(dataset, "iloc"):  # pandas: len() counts rows, but [] selects columns
         return (
-            f"returned {_describe_type(dataset)}, which is indexed by column; return TensorDataset(inputs, "
+            f"returned {_describe_type(dataset)}, whose [] selects columns, not samples; return TensorDataset(inputs, "
             "targets) instead"
         )
     if isinstance(dataset, Mapping):

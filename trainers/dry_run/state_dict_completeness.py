@@ -87,11 +87,10 @@ def require_no_hidden_state(context: Context, pair: ModelPair, split: Split, ind
             before, now = (_format_loss(context, module, batch, training) for module in (pair.used.module, pair.new))
             if before != now and not _is_rounding(context, before, now):
                 raise CheckFailed(
-                    f"{task}.loss() is {before} for a model that has run before but {now} for a new model with the "
-                    "same weights, samples and seed. So the loss depends on state that is neither saved nor sent to "
-                    "workers. Keep all state in parameters and buffers (register_buffer). Avoid buffers with "
-                    "persistent=False, mutable or random attributes, and counters or generators in the model or the "
-                    "task"
+                    f"{task}.loss() depends on state that is neither saved nor sent to workers: it is {before} for a "
+                    f"used model but {now} for a new one with the same weights, samples and seed. Keep all state in "
+                    "parameters and buffers (register_buffer). Avoid buffers with persistent=False, mutable or random "
+                    "attributes, and counters or generators in the model or the task"
                 )
 
 

@@ -41,8 +41,8 @@ class Subspace(Codec, frozen=True):
         Meta(
             gt=0,
             le=1,
-            description="number of elements in the low-rank factors that are sent (in bfloat16), as a fraction of the "
-            "elements in the uncompressed update",
+            description="elements in the low-rank factors, as a fraction of those in the full update. The factors are "
+            "sent in bfloat16",
         ),
     ] = 0.04
     shapes: Shapes = ()

@@ -80,7 +80,7 @@ def store_weights(model: FlatModel, weights: Tensors, hook: str) -> None:
         model.store(weights)
     except ModelChanged as error:
         problem = f"{error.name} {error.problem.replace(' in the forward pass', '')}"
-        advice = "Change only the values of trainable parameters and of buffers, in place"
+        advice = "Make only in-place changes to trainable parameters and buffers"
         raise HookInvalid(hook, f"changed the model's structure: {problem}. {advice}") from None
 
 

@@ -203,8 +203,8 @@ class ResultNonFinite(MergeError):
 
     def __str__(self) -> str:
         return (
-            f"merged tensor {self.tensor!r} overflows {self.dtype} and contains Inf. Use a smaller alpha, or convert "
-            "the models to a wider dtype first."
+            f"merged tensor {self.tensor!r} overflows {self.dtype} and contains Inf. Lower the merge method's `alpha`, "
+            "or convert the models to a wider dtype first."
         )
 
 

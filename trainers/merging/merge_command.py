@@ -126,7 +126,7 @@ def _save_residual(model: Source, base: Source, out: Path, options: Options) -> 
     quality = (
         "lossless"
         if packed.exact
-        else f"lossy: {packed.kept:.1%} of the squared norm of the difference from the base model is kept"
+        else f"lossy: keeps {packed.kept:.1%} of the difference from the base model (by squared norm)"
     )
     print(f"{describe_bytes(packed.bytes)} for a model of {describe_bytes(packed.model_bytes)}, {quality}")
     print(f"{out} can be loaded in place of the model, as long as the base model {base.name} still exists")
@@ -136,8 +136,8 @@ def _save_signature(model: Source, base: Source, out: Path, options: Options) ->
     written = write_signature(model, base, out, options["layers"])
     print(f"{describe_bytes(sum(tensor.nbytes for tensor in written.values()))} for {', '.join(written)}")
     print(
-        f"{out} holds weight differences (a weight signature). To add them to a model, scaled by alpha, run a "
-        f"task_arithmetic merge of {out} with that model as --base"
+        f"{out} holds weight differences. To add them to a model, run a task_arithmetic merge of {out} with that model "
+        "as --base; the option alpha scales them"
     )
 
 

@@ -34,9 +34,8 @@ def lrq(
 def _learn_rounding(model: CompressibleModel, steps: int, lr: float, rank: int) -> None:
     if not (grams := model.compute_input_grams()):
         raise CompressionInvalid(
-            "learned rounding needs the inputs of a Linear or Conv2d layer, but none of the matrices to compress "
-            f"(such as {model.matrices[0]}) is in such a layer that runs in the forward pass. Remove flexround or lrq "
-            "from compress.method"
+            "learned rounding works only on Linear and Conv2d layers that run in the forward pass, but no matrix to "
+            f"compress (such as {model.matrices[0]}) belongs to one. Remove flexround or lrq from compress.method"
         )
     for name, gram in grams.items():
         if all(factor.codes is not None for factor in model.tensors[name].factors):

@@ -55,12 +55,12 @@ def build_pipeline(methods: Mapping[str, Mapping[str, Any]]) -> Pipeline:
         if len(names[phase]) > 1:
             listed = " and ".join(names[phase])
             raise CompressionInvalid(
-                f"{listed} cannot be combined, because only one method can {phase} the weights; put them in separate "
-                "entries of compress.method"
+                f"{listed} cannot be combined, because each would {phase} the weights; to compare them, list them "
+                "separately in compress.method"
             )
     if names["refine"] and not names["quantize"]:
         raise CompressionInvalid(
-            f"{names['refine'][0]} refines quantized weights; add `quantize` or `round` to the same entry of "
+            f"{names['refine'][0]} works only on quantized weights; add `quantize` or `round` to the same entry of "
             "compress.method"
         )
     return [(method, method.options(options)) for method, options in found]

@@ -41,13 +41,15 @@ def select_parameters(module: nn.Module, layers: Sequence[str], skip: Sequence[s
                 raise CompressionInvalid(f"the pattern {pattern!r} in compress.{key} matches no parameter{hint}")
             if key == "layers" and not any(id(named[name]) in matrices for name in names):
                 raise CompressionInvalid(
-                    f"the pattern {pattern!r} in compress.layers matches no unquantized weight matrix, only "
-                    f"parameters such as {names[0]} of shape {list(named[names[0]].shape)}. Remove or widen the pattern"
+                    f"the pattern {pattern!r} in compress.layers matches no unquantized weight matrix. Its first match "
+                    f"is {names[0]} of shape {list(named[names[0]].shape)}. Remove or widen the pattern"
                 )
             matched[key].update(id(named[name]) for name in names)
     selected = (matched["layers"] - matched["skip"]) & usable
     if not selected & matrices:
-        raise CompressionInvalid("compress.skip matches every weight matrix in compress.layers. Remove a pattern")
+        raise CompressionInvalid(
+            "compress.skip matches every weight matrix in compress.layers, so none is left; skip fewer"
+        )
     return {name: tuple(p.shape) for name, p in module.named_parameters() if id(p) in selected}
 
 

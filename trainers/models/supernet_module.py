@@ -87,10 +87,9 @@ class Supernet(nn.Module):
             kernel = is_kernel(use.name, use.owner)
             return whole if whole.shape == shape else whole[find_region(shape, whole.shape, kernel)]
         warnings.warn(
-            f"the search's shared weights (supernet) do not include {use.name} of shape {list(shape)}, which only "
-            "some combinations of options in search.space create. That parameter stays untrained, so those "
-            "architectures score too low. Give each option's layers their own names, or set "
-            "search.method.autohas.weights to `kept`",
+            f"some architectures in search.space will score too low: their parameter {use.name} of shape {list(shape)} "
+            "is missing from the shared weights (supernet) and stays untrained. Give alternative layers different "
+            "attribute names, or set search.method.autohas.weights to `kept` to train each candidate briefly",
             stacklevel=1,
         )
         return use.parameter.detach().to(next(self.parameters()).device)

@@ -150,7 +150,7 @@ def load_new_files(task: Task, files: Sequence[str]) -> Dataset[Any]:
         name = type(task).__name__
         raise DataInvalid(
             ", ".join(files),
-            f"{name}.data(test) is a {type(data).__name__} and not an ArrowData, so the format of its samples in a "
-            f"file is unknown. Define {name}.load_files(files)",
+            f"{name}.data(test) is a {type(data).__name__} and not an ArrowData, so Ripieno does not know how to read "
+            f"samples from files. Define {name}.load_files(files)",
         )
     return data.with_files(files)

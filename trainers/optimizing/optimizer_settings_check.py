@@ -30,7 +30,7 @@ PROBE_STEPS = 20
 
 NO_LEARNING_RATE = "has no learning rate, but a spec always sets lr. Write a subclass whose constructor takes lr"
 
-WRAPS = "wraps another optimizer, which a spec cannot provide. Write a subclass whose constructor builds both"
+WRAPS = "wraps another optimizer. Write a subclass that creates the inner optimizer itself"
 UNSUPPORTED_ARGUMENTS = {"model": "takes a model instead of parameters", "optimizer": WRAPS, "base_optimizer": WRAPS}
 """Reasons for rejecting a class, by the name of a required argument of its constructor."""
 

@@ -83,15 +83,15 @@ class Party:
         if self.name not in keys or keys[self.name] != self.keys or not len(keys) < 2 * threshold <= 2 * len(keys):
             raise SecureSumRefused(
                 self.name,
-                f"the server's request is invalid: its threshold ({threshold}) must be a majority of its {len(keys)} "
-                "sites, and its list of sites must have this site's public keys. Check with the server's operator",
+                f"the server's request lacks this site's public keys, or its minimum number of sites ({threshold}) is "
+                f"not a majority of the {len(keys)} sites. Check with the server's operator",
             )
         if self._sealed:
             if (self._keys, self._threshold) != (keys, threshold):
                 raise SecureSumRefused(
                     self.name,
-                    "this site has already shared its keys, and the server has since changed the sites or the "
-                    "threshold. Continuing could reveal the site's update; check with the server's operator",
+                    "the server changed the list or the minimum number of sites after this site shared its keys. "
+                    "Continuing could reveal the site's update; check with the server's operator",
                 )
             return self._sealed
         self._keys, self._threshold, self._own = keys, threshold, token_bytes(SECRET_BYTES)
@@ -149,8 +149,8 @@ class Party:
         if present & dropped or len(present) < self._threshold or not (present | dropped) <= self._shares.keys():
             raise SecureSumRefused(
                 self.name,
-                f"the server asked to unmask the sum of {len(present)} sites, but that needs at least "
-                f"{self._threshold} sites that have shared their keys and have not dropped out. Check with the "
+                f"the server asked to reveal the sum of {len(present)} updates, but that needs at least "
+                f"{self._threshold}, all from sites that shared their keys and did not drop out. Check with the "
                 "server's operator",
             )
         if self._opened not in (None, (present, dropped)):

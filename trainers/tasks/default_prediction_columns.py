@@ -41,8 +41,8 @@ class Targets(NamedTuple):
         if not isinstance(batch, tuple | list):
             raise MetricsInvalid(
                 "Task.collate or the dataset's transform",
-                f"a {type(batch).__name__}, but must return (inputs, targets) so that Ripieno can leave out the "
-                "targets for files without labels. Return that pair, or define Task.load_files",
+                f"a {type(batch).__name__}, but predicting on files without labels needs (inputs, targets). Return "
+                "that pair, or define Task.load_files",
             )
         return (*batch[:-1], None)
 

@@ -114,8 +114,9 @@ def record_inference_call(task: ModelCaller, model: nn.Module, batch: Any) -> Ca
         return Call((parts[0],), {})
     if problem and not calls:
         raise CallUnknown(
-            f"Task.metrics fails before it calls the model{problem}, so the model's input is unknown. If the data has "
-            "no labels, call the model before using the targets, or define Task.predict"
+            f"Task.metrics fails before it calls the model{problem}, so Ripieno cannot tell which inputs to predict "
+            "on. If the data has no labels, make Task.metrics call the model before it uses the targets, or define "
+            "Task.predict"
         )
     return call
 
@@ -128,8 +129,8 @@ def _select_call(calls: Sequence[Call], inputs: Any) -> Call:
 @cache  # once per process
 def _warn_of_skipped_transform(task: str) -> None:
     logging.getLogger("ripieno").warning(
-        "%s.loss transforms the model's inputs, but predictions use them unchanged. Unless that transform is only for "
-        "training, define Task.predict.",
+        "%s.loss transforms the model's inputs, but prediction skips that transform. Unless it is only for training, "
+        "define Task.predict.",
         task,
     )
 

@@ -401,8 +401,8 @@ class HuggingFaceTask(Task):
             ids = [index in ids for index in range(len(self._class_ids))]
         elif any(isinstance(item, int) and item not in (0, 1) for item in label) and float not in map(type, label):
             raise ValueError(
-                f"a row has the labels {label}, which may be class ids or regression targets; for multi-label "
-                "classification, give class names or a 0 or 1 for each class; for regression, give floats"
+                f"a row has the labels {label}, which could be class ids or regression targets. For multi-label "
+                "classification, give class names or a multi-hot list of 0s and 1s. For regression, give floats"
             )
         return {LABELS: torch.tensor(ids, dtype=torch.float32)}
 

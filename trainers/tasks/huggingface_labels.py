@@ -36,8 +36,8 @@ def require_distinct(names: set[Any]) -> None:
     for name in sorted(map(str, names)):
         if (other := spellings.setdefault(normalize("NFKC", name).casefold().strip(), name)) != name:
             raise ValueError(
-                f"the labels {other!a} and {name!a} would be two classes; spell them alike, or list all class names "
-                "as `classes` in the task"
+                f"the labels {other!a} and {name!a} differ only in case, spaces or Unicode form; spell them alike or, "
+                "to keep both, list all class names as `classes` in the task"
             )
 
 

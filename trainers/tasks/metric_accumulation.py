@@ -152,8 +152,8 @@ class MetricState:
         names = [*self.totals, *self.rows]
         if names and not has_summary(task):
             problem = (
-                f"{names[0]!r} as a ripieno.Total or ripieno.Each, which holds raw values; define Task.summary to "
-                "compute a metric from them"
+                f"{names[0]!r} as a ripieno.Total or ripieno.Each, but the task has no Task.summary to turn it into a "
+                "metric; define that method"
             )
             raise MetricsInvalid(METRICS, problem)
 
@@ -167,7 +167,8 @@ class MetricState:
             shapes = f"{list(before.shape)} and {list(tensor.shape)}"
             raise MetricsInvalid(
                 METRICS,
-                f"{name!r} as totals of shapes {shapes}, which cannot be added up; use one shape in all batches",
+                f"{name!r} as a ripieno.Total with the shapes {shapes} in different batches; use one shape in all "
+                "batches",
             )
         self.totals[name] = tensor if before is None else before + tensor
 
@@ -210,7 +211,8 @@ def _to_wide_tensor(name: str, value: Any) -> Tensor:
 def _check_rows(name: str, values: Any) -> Tensor:
     if not isinstance(values, Tensor) or not values.dim():
         raise MetricsInvalid(
-            METRICS, f"Each({_format_value(values)}) for {name!r}, but Each needs a tensor of shape [n, …]"
+            METRICS,
+            f"Each({_format_value(values)}) for {name!r}, but ripieno.Each needs a tensor of shape [samples, …]",
         )
     return values.detach().cpu()
 

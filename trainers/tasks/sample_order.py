@@ -44,7 +44,7 @@ def compute_custom_order(task: Task, dataset: Dataset[Any], samples: Tensor, see
     if not bool(known.all()):
         unknown = int(order[~known][0])
         raise OrderInvalid(
-            f"index {unknown:,}, which is not in `samples`. Return elements of `samples`, for example "
-            "`samples[positions]` instead of `positions`"
+            f"index {unknown:,}, which is not in `samples`. Return elements of `samples`, not positions in it, as in "
+            "`samples[permutation]`"
         )
     return order.long()

@@ -244,7 +244,7 @@ class Layout:
         if FROZEN in value and not (self.frozen and same_bits(value[FROZEN], self.frozen_hash[FROZEN])):
             raise WeightsMismatch(
                 description,
-                "no frozen parameters with that checksum on this machine",
+                "different frozen parameters on this machine",
                 "a checksum of the frozen parameters",
             )
         for name, tensor in value.items():

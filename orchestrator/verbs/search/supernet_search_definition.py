@@ -89,8 +89,8 @@ def _plan(spec: Spec, local: LocalTask) -> Pairs:
     budget = f"at most {_format_budget(search)}, including rewards and retraining"
     if not search.has_autohas_budget:
         budget = (
-            f"the cost of training one model (at least {DEFAULT_STEPS:,} steps) for the search, and that of "
-            f"{prod(search.retraining)} more for retraining"
+            f"1 full training for the search (at least {DEFAULT_STEPS:,} steps), plus {prod(search.retraining)} for "
+            "retraining"
         )
     return [("data", f"{local.samples(Split.TRAIN):,} samples"), ("cost", budget)]
 

@@ -60,8 +60,8 @@ def _check_continues(spec: Spec, train: Train, run: str, context: Context | None
     for name, current in must_match.items():
         if previous[name] != current:
             why = (
-                f"is {before.run}, whose train.{name} was {previous[name]}, but this spec has {current}. "
-                "Use the same value as that run."
+                f"is {before.run}, a run with train.{name} = {previous[name]}, but this spec has {current}. Use the "
+                "same value as that run."
             )
             yield reject(keys, why, ("train", *name.split(".")))
     if train.epochs <= before.epoch:
@@ -93,7 +93,7 @@ def _check_optimizer_state(train: Train, before: FinalCheckpoint, context: Conte
     except Exception:  # a missing entry of its state can make an optimizer raise anything
         options = ", ".join(f"{key} from {old.get(key, 'default')} to {new.get(key, 'default')}" for key in changed)
         why = (
-            f"changes {options}, which does not fit the optimizer state of {before.run}. Undo the change, or use "
+            f"changes {options}, so the saved optimizer state of {before.run} cannot be used. Undo the change, or use "
             "train.start to load only the weights."
         )
         yield reject(("train", "optimizer"), why, ("train", "continues"))

@@ -48,8 +48,8 @@ def validate_train(spec: Spec) -> Iterator[Violation]:
     stopping, best = train.early_stopping, train.checkpoints.best
     if stopping is not None and best is not None and _describe_criterion(stopping) != _describe_criterion(best):
         why = (
-            f"selects by {_describe_criterion(best)} but train.early_stopping by {_describe_criterion(stopping)}. "
-            "Use the same metric and mode for both."
+            f"uses {_describe_criterion(best)}, but train.early_stopping uses {_describe_criterion(stopping)}. Use the "
+            "same metric and mode for both."
         )
         yield reject(("train", "checkpoints", "best"), why, ("train", "early_stopping"))
 
@@ -72,12 +72,12 @@ def _validate_fixed_batch(spec: Spec, train: Train) -> Iterator[Violation]:
         )
         yield reject(related, why, ("train", "local_steps" if train.local_steps > 1 else "trainer"))
     if (workers := train.max_worker_count) > (limit := train.max_results):
-        why = f"is {workers}, but a step has at most {limit} gradients, so the other workers would always be idle."
+        why = f"is {workers}, but at most {limit} workers compute a gradient in each step, so the rest would be idle."
         yield reject(locate_max_workers(spec), f"{why} Use at most {limit} workers.", related)
     if train.compression is not None:
         why = (
-            f"is {train.compression.name}, which needs exactly one gradient from each worker per step for its error "
-            f"feedback. With {format_keys(related)}, that number can vary. Remove train.compression or "
+            f"is {train.compression.name}, which needs exactly one gradient from each worker per step, but with "
+            f"{format_keys(related)} a worker may compute several or none. Remove train.compression or "
             f"{format_keys(related)}."
         )
         yield reject(("train", "compression"), why, related)
@@ -89,7 +89,7 @@ def _validate_elastic_batch(train: Train, limit: int) -> Iterator[Violation]:
     if train.max_results == train.fixed_gradients:
         batch = train.fixed_gradients * train.batch_size
         why = (
-            f"is {limit}, but a step already has {batch} samples, so additional workers could not enlarge the batch. "
+            f"is {limit}, but the global batch size is already {batch}, so it has no room to grow when workers join. "
             f"Use at least {batch + train.batch_size}."
         )
         yield reject((*ELASTIC, "max"), why, PER_ROUND)
@@ -203,10 +203,8 @@ def _validate_local_steps(train: Train) -> Iterator[Violation]:
     steps = ("train", "local_steps")
     if Need.PARTS in train.quorum.needs and not train.has_local_optimizer:
         why = (
-            f"is {train.quorum.name}, which lets slow workers stop partway through their local steps, but each worker "
-            f"computes only one gradient per round. Use {list_quorums_without(*train.unmet_needs)}, "
-            "or train.local_steps > "
-            "1."
+            f"is {train.quorum.name}, which lets slow workers stop partway through their local steps, but "
+            f"train.local_steps is 1. Use {list_quorums_without(*train.unmet_needs)}, or train.local_steps > 1."
         )
         yield reject(("train", "quorum"), why, steps)
     if train.outer_optimizer is not None and not train.has_local_optimizer:
@@ -217,8 +215,8 @@ def _validate_local_steps(train: Train) -> Iterator[Violation]:
         yield reject(("train", "outer_optimizer"), why, steps)
     if train.has_local_optimizer and train.learning_rate_rule == "knee":
         why = (
-            "is knee, a learning rate rule that is not supported when each worker runs its own optimizer "
-            "(train.local_steps or train.trainer). Use constant or proportional."
+            "is knee, which is not supported when each worker runs its own optimizer (train.local_steps or "
+            "train.trainer). Use `constant` or `proportional`."
         )
         yield reject(("train", "learning_rate_rule"), why, steps)
     if train.has_local_optimizer and train.trainer is not None and train.learning_rate_plateau is not None:

@@ -233,8 +233,7 @@ def _load_inputs(spec: Spec) -> Mapping[str, Path | Tensors]:
     if spec.sparse is not None and spec.sparse.drop:
         warn_about_difference(
             checkpoint.run,
-            "sparse.until is a fraction of the total epochs of the earlier run and this one, so sparsity masks that "
-            "had stopped changing may change again",
+            "sparse.until is a fraction of both runs together, so the sparsity masks may start changing again",
         )
     return pack_final_state(checkpoint, _build_settings(parse_stored(checkpoint.spec)), _build_settings(spec))
 
@@ -257,7 +256,7 @@ def _summarize_exchange(train: Train, strategy: SyncTraining) -> Pairs:
         return warnings
     members = exchange.members.hosts
     membership = f"{format_count(len(members), 'workers')} on {format_count(len(set(members.values())), 'hosts')}"
-    duration = f"each all-reduce and optimizer step together take {exchange.exchange_s:.3g} s"
+    duration = f"{exchange.exchange_s:.3g} s per step for the all-reduce and the optimizer"
     return [
         (
             "exchange",
@@ -292,8 +291,8 @@ def _summarize_steps(train: Train, strategy: SyncTraining) -> Pairs:
     return [
         (
             "steps",
-            f"{', '.join(counts)}; estimated to make as much progress as {batches.worth:,.0f} steps with a batch size "
-            f"of {train.fixed_gradients * train.batch_size:,}",
+            f"{', '.join(counts)}; equivalent to an estimated {batches.worth:,.0f} steps with a batch size of "
+            f"{train.fixed_gradients * train.batch_size:,}",
         )
     ]
 

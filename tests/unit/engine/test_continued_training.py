@@ -133,7 +133,7 @@ IMPATIENT = {"early_stopping": {**STOPPING, "patience": 1}}
         (SCHEDULE, SCHEDULE, "train.learning_rate_schedule"),
         ({"average": "ema"}, {"average": LAWA}, "train.average"),
         ({"learning_rate_plateau": {**PLATEAU, "patience": 0}}, {}, "train.learning_rate_plateau"),
-        ({}, {"early_stopping": STOPPING}, "best loss"),
+        ({}, {"early_stopping": STOPPING}, "criterion (loss)"),
         (IMPATIENT, IMPATIENT, "train.early_stopping.patience"),
     ],
 )

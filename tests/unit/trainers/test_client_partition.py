@@ -149,7 +149,7 @@ def test_other_seeds_give_other_parts() -> None:
 
 @pytest.mark.parametrize("description", [Iid(11, 0), Iid(5, 0, minimum=3), Dirichlet(4, 0, alpha=1.0, minimum=3)])
 def test_too_few_samples_are_rejected_with_what_would_work(description: Partition) -> None:
-    with pytest.raises(PartitionImpossible, match="there are 10") as raised:
+    with pytest.raises(PartitionImpossible, match=r"\b10 training samples") as raised:
         partition(description, labelled([0] * 10))
     assert str(pickle.loads(pickle.dumps(raised.value))) == str(raised.value)
 

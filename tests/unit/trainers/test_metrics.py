@@ -193,7 +193,7 @@ class Returning(Screening):
         ({"\ud800": 1.0}, r"'\\ud800'.*printable"),
         ({"f" * 201: 1.0}, "f'.*200"),
         ({"f1": Weighted(0.5, -1)}, "weight of -1"),
-        ({"f1": Each(torch.tensor(1.0))}, r"Each.* 'f1'.*\[n, …\]"),
+        ({"f1": Each(torch.tensor(1.0))}, r"Each.* 'f1'.*tensor of shape"),
         ({"f1": Total("many")}, "'many' as 'f1'.* tensor"),
     ],
 )

@@ -62,13 +62,13 @@ def test_masked_values_look_random_and_differ_each_time() -> None:
 def test_shares_are_revealed_once_and_only_for_a_majority() -> None:
     parties, _, _ = hidden(SITES, SITES)
     all_sites = frozenset(SITES)
-    with pytest.raises(SecureSumRefused, match=r"3 sites.* at least 4 "):
+    with pytest.raises(SecureSumRefused, match=r"\b3\D+at least 4\b"):
         parties["site-0"].reveal_shares(frozenset(SITES[:3]), frozenset(SITES[3:]))
     first = parties["site-0"].reveal_shares(all_sites, frozenset())
     assert parties["site-0"].reveal_shares(all_sites, frozenset()) == first, "a repeated request gets the same answer"
     with pytest.raises(SecureSumRefused, match="already revealed"):
         parties["site-0"].reveal_shares(all_sites - {"site-6"}, frozenset({"site-6"}))
-    with pytest.raises(SecureSumRefused, match=r"threshold\D+3\D+7 sites"):
+    with pytest.raises(SecureSumRefused, match=r"\(3\)\D+7 sites"):
         Party("site-0").share_secrets({site: Party(site).keys for site in SITES}, 3)
 
 
@@ -79,7 +79,7 @@ def test_a_repeated_request_gets_the_same_answer_and_masks_nothing_new() -> None
     sealed = {site: party.share_secrets(keys, THRESHOLD) for site, party in parties.items()}
     one, numbers = parties["site-0"], torch.arange(50)
     assert one.share_secrets(keys, THRESHOLD) == sealed["site-0"]
-    with pytest.raises(SecureSumRefused, match="already shared"):
+    with pytest.raises(SecureSumRefused, match="server changed"):
         one.share_secrets(keys, THRESHOLD + 1)
     others = {by: sealed[by]["site-0"] for by in SITES[1:]}
     first = one.mask(numbers.clone(), others)

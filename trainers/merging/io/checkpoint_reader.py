@@ -42,8 +42,8 @@ ADAPTER_HINT = (
     "set `base` to the adapter's base model, or merge the adapter into its base model first (peft's merge_and_unload)"
 )
 SIGNATURE_HINT = (
-    "it holds weight differences. To add them to a model, list it as a source in a merge spec without `task`, and set "
-    "`base` to that model"
+    "it holds weight differences. To add them to a model, merge it with `base` set to that model, in a spec that has "
+    "no `task`"
 )
 
 SHARD = re.compile(r"(?P<stem>.+)-(?P<number>\d+)-of-(?P<count>\d{1,6})(?P<ending>\.safetensors|\.bin)")

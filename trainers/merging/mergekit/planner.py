@@ -106,7 +106,7 @@ def _check_config(config: Config, note: Callable[[str], None]) -> Iterator[str]:
         yield "layer_range is allowed only in `slices[].sources`, not in `models`"
     for ranges in ([source.layer_range for source in part.sources] for part in slices):
         if None in ranges or len({span[1] - span[0] for span in ranges if span}) > 1:
-            yield f"the sources of a slice need a layer_range of equal length, but have {ranges}"
+            yield f"each source of a slice needs a layer_range with the same number of layers, but got {ranges}"
     if name not in SUPPORTED:
         yield f"merge_method {name!r} is not supported{suggest_name(name, tuple(SUPPORTED))}"
         return
@@ -226,8 +226,8 @@ def _place_tensors(slices: Sequence[Slice], slot: int, models: Mapping[str, Sour
         counts = _count_layers(models[str(model)].headers)
         if len(counts) != 1:
             raise ValueError(
-                f"`slices` needs a model with a single stack of layers, but {model} has {len(counts)} stacks; use "
-                "`models` instead"
+                f"`slices` needs a model with one numbered list of layers, but {model} has {len(counts)} such lists; "
+                "use `models` instead"
             )
         if not 0 <= start < end <= (count := max(counts.values())):
             raise ValueError(

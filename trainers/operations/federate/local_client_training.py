@@ -184,8 +184,8 @@ def require_positive_weight(request: LocalUpdateParams, trained: TrainingResult)
     if not trained.weight:
         raise ClientTooSmall(
             request.client,
-            "Task.loss returns a weight of 0 for all of the client's batches, so there is nothing to train on. Check "
-            "the client's labels",
+            "Task.loss returns Weighted(loss, 0) for all of the client's batches, so there is nothing to train on. "
+            "Check the client's labels",
         )
 
 

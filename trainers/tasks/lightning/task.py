@@ -126,8 +126,8 @@ class LightningTask(Task):
                 return dataset
         raise ValueError(
             f"{LOADERS[split]}() uses a {kind.__name__} that is not supported. Supported are SequentialSampler, "
-            "RandomSampler, SubsetRandomSampler and, for training, WeightedRandomSampler. A sampler's num_samples "
-            "must equal the dataset's length. Select samples with a Subset, or override `data` and `order` in the task"
+            "RandomSampler, SubsetRandomSampler and, for training, WeightedRandomSampler. A sampler's num_samples must "
+            "equal the dataset's length. Use a Subset instead, or override `data` and `order` in the task"
         )
 
     def order(self, data: Dataset[Any], samples: Tensor) -> Tensor:

@@ -260,8 +260,8 @@ class ObjectiveTrials:
         state, number = self._state, segment.trial
         if segment.source is not None and segment.source.trial != number:
             raise RunFailed(
-                "search.method copies weights between trials, but the trials of a function or command have no weights "
-                "that Ripieno can copy. Use another method, or define the training as a Task"
+                "search.method copies weights between trials, but Ripieno cannot access the weights when the objective "
+                "is a function or a command. Use another method, or define the training as a Task"
             )
         if (trial := state.trials.get(number)) is None:
             trial = state.trials[number] = Trial(dict(segment.config), state.now_s)

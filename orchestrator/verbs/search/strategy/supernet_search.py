@@ -257,9 +257,9 @@ class SupernetSearch(PolicySearch):
         gradients = int(search / (1 + (1 - WARM_UP) * scoring))
         if gradients < settings.candidates * (updates + 2):
             raise RunFailed(
-                f"the budget of {budget:,.0f} steps leaves too few for the search, because training the chosen "
-                f"configuration alone takes {total:,.0f} steps. Raise search.method.autohas.trainings (the budget, as "
-                "a multiple of that cost), or set search.method to asha"
+                f"the budget of {budget:,.0f} steps is too small to both search and train the chosen model "
+                f"({total:,.0f} steps). Raise the budget (search.method.autohas.trainings, search.budget_steps or "
+                "search.budget_gpu_s), or set search.method to asha"
             )
         return Plan(gradients, updates, horizon, top, runs // top)
 

@@ -66,9 +66,8 @@ def export_state(state: State, before: SyncTrainingSettings, now: SyncTrainingSe
     _export_plateau(carried, state, before, now)
     if has_percentages(now.learning_rate.schedule):
         warnings.append(
-            "the percentages in train.learning_rate_schedule refer to the total epochs of the earlier run and this "
-            "one, so the learning rate may jump. To continue the same schedule, write step counts instead of "
-            "percentages"
+            "the percentages in train.learning_rate_schedule now refer to both runs together, so the learning rate may "
+            "jump. To continue the same schedule, write step counts instead of percentages"
         )
     return carried
 
@@ -79,8 +78,8 @@ def _export_best(carried: CarriedState, state: State, before: SyncTrainingSettin
     if before.best != now.best:
         carried.numbers.pop("evaluated_step", None)  # so that the current weights compete too
         carried.warnings.append(
-            f"the earlier run did not save its weights with the best {now.best[0]}, so the best weights are chosen "
-            "only from this run"
+            f"the earlier run did not track its best weights by the same criterion ({now.best[0]}), so they are "
+            "chosen only from this run"
         )
     elif state.best.weights:
         carried.numbers.update(_flatten("best", state.best), best_epoch=state.best_version.epoch)

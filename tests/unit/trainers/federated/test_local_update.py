@@ -155,7 +155,7 @@ def test_a_diverged_client_raises_a_picklable_error_with_its_name(lr: float) -> 
 
 
 def test_a_machine_with_too_few_samples_reports_it() -> None:
-    with pytest.raises(PartitionImpossible, match="there are 1,300"):
+    with pytest.raises(PartitionImpossible, match=r"1,300\D+500 clients"):
         Federation(FEDAVG, clients=500).local_update(1)
 
 
