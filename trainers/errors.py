@@ -212,6 +212,13 @@ class WeightsMismatch(TrainersError):
         )
 
 
+class ShardMissing(TrainersError):
+    """The processes of a sharded worker lack the value that the argument names."""
+
+    def __str__(self) -> str:
+        return f"the worker's processes lost {self.args[0]} in a restart; Ripieno retries a few times before giving up"
+
+
 class MetricsInvalid(TrainersError):
     """`Task.loss`, `Task.metrics` or `Task.summary` (named by `where`) returned an invalid value."""
 

@@ -140,7 +140,7 @@ class Setting:
             model={},
             server_optimizer=method.server_optimizer,
             seed=self.seed,
-            parted_by=self.seed,
+            partition_seed=self.seed,
         )
         federation.proximal = federation.proximal or method.proximal
         reached, random = [], Random(self.seed)

@@ -104,7 +104,7 @@ def _federation(images: int) -> Federation:
         task=Cnn(images),
         model={},
         seed=0,
-        parted_by=0,
+        partition_seed=0,
     )
 
 

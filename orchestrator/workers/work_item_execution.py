@@ -40,6 +40,7 @@ from ripieno.trainers.errors import (
     Interrupted,
     NonFinite,
     OverlapUnsafe,
+    ShardMissing,
     ValueDamaged,
     WeightsMismatch,
 )
@@ -147,7 +148,7 @@ def _match_error(error: BaseException) -> Failure:
             return Failure(Cause.CANCELLED, str(error))
         case MemoryError() | torch.OutOfMemoryError():
             return Failure(Cause.OUT_OF_MEMORY, message)
-        case ValueMissing() | ValueConflict() | ValueDamaged() | WeightsMismatch():
+        case ValueMissing() | ValueConflict() | ValueDamaged() | WeightsMismatch() | ShardMissing():
             return Failure(Cause.BAD_REPLY, str(error))
         case _:
             return Failure(Cause.USER_ERROR, message, _format_user_traceback(error))

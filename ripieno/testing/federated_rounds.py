@@ -15,7 +15,7 @@ PLAIN_SGD: dict[str, Any] = {"name": "sgd", "lr": 0.1}
 
 @dataclass
 class Federation:
-    """The global weights and the server and client state. `parted_by` seeds the partition."""
+    """The global weights and the server and client state. `partition_seed` seeds the partition."""
 
     rule: Mapping[str, Any]
     clients: int = 4
@@ -31,7 +31,7 @@ class Federation:
     server_optimizer: Mapping[str, Any] | None = None
     seed: int = 3
     work_id: int = 0
-    parted_by: int = 1
+    partition_seed: int = 1
 
     def __post_init__(self) -> None:
         self.context = Context(self.task, self.seed)
@@ -61,7 +61,7 @@ class Federation:
         partition = {
             "kind": "dirichlet",
             "clients": self.clients,
-            "seed": self.parted_by,
+            "seed": self.partition_seed,
             "alpha": self.alpha,
             "minimum": 5,
         }

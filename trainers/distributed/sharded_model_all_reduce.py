@@ -24,7 +24,7 @@ from ripieno.trainers.distributed.distributed_model import Gang
 from ripieno.trainers.distributed.multi_rank_operations import GANG_OPERATIONS
 from ripieno.trainers.distributed.rank_local_parameters import LocalView, can_shard
 from ripieno.trainers.distributed.train_and_eval_steps import parse_training
-from ripieno.trainers.errors import ExchangeAborted, WeightsMismatch
+from ripieno.trainers.errors import ExchangeAborted, ShardMissing
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import MeanGradient, average
 from ripieno.trainers.gradient_exchange.process_group import Group
@@ -71,7 +71,7 @@ class ShardedReplica:
 
         Raises:
             ExchangeAborted, Interrupted: Raised in all ranks, which remain usable.
-            WeightsMismatch: These ranks were started after the replica was loaded.
+            ShardMissing: These ranks were started after the replica was loaded.
         """
         operations: Mapping[str, Callable[[Inputs, Any, Context], Outputs]] = {
             "connect": self._connect,
@@ -92,7 +92,7 @@ class ShardedReplica:
 
     def _require_replica(self) -> Replica:
         if self._replica is None:
-            raise WeightsMismatch("the replica", "a shard in each process", "none")
+            raise ShardMissing("the weights")
         return self._replica
 
     def _join(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
@@ -169,7 +169,7 @@ class ShardedReplica:
     def _reduce(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
         weights, self._mean = self._require_replica().weights, None
         if any(work_id not in self._gradients for _, work_id in params["own"]):
-            raise WeightsMismatch("the counted gradient", "a shard in each process", "none")
+            raise ShardMissing("the counted gradient")
         own = {position: self._gradients[work_id] for position, work_id in params["own"]}
         layout = self._view(params, context, weights).layout
         reduce = partial(
@@ -182,7 +182,7 @@ class ShardedReplica:
     def _step(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
         replica, mean, request = self._require_replica(), self._mean, msgspec.convert(params, StepParams)
         if mean is None:
-            raise WeightsMismatch("the mean gradient", "a shard in each process", "none")
+            raise ShardMissing("the mean gradient")
         self._mean, self._gradients = None, {}
         self._inner = {ref: inner for ref, inner in self._inner.items() if ref in params["inner"]}
         view = self._view(params, context, replica.weights)

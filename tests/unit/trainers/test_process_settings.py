@@ -32,6 +32,7 @@ EXAMPLES = [
     errors.HookInvalid("Task.after_step", "returned a list"),
     errors.NotVectorizable("layer 'norm' looks at several samples"),
     errors.WeightsMismatch("weights", "3 parameters", "4 parameters"),
+    errors.ShardMissing("the weights"),
     errors.MetricsInvalid("Task.metrics", "None as 'f1', which is no number"),
     errors.OrderInvalid("int64 [9] for 10 samples"),
     errors.ClientTooSmall("7", "it has no training samples"),
