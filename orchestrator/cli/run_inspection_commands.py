@@ -19,7 +19,7 @@ from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.client.response_types import Submitted
+    from ripieno.orchestrator.client.response_types import SubmittedRun
 
 MAX_LISTED = 50
 """Number of runs that `list` prints without --all."""
@@ -161,7 +161,7 @@ def list_(
         code = forward("list", (), [*options, *["--all"] * every, *["--json"] * json], state)
         if code or not list_run_folders(state):
             raise typer.Exit(code)
-        queued: Sequence[Submitted] = ()
+        queued: Sequence[SubmittedRun] = ()
         print("" if json else "\nruns on this machine:\n", end="")
     elif best or where:
         queued = () if best else queue_commands.filter_submitted(state, conditions)
@@ -193,7 +193,7 @@ def list_(
         _print_no_runs(state)
 
 
-def _print_queue(queued: Sequence[Submitted], *, limited: bool, followed: bool) -> None:
+def _print_queue(queued: Sequence[SubmittedRun], *, limited: bool, followed: bool) -> None:
     """Print the queued runs. `limited`: not all were requested. `followed`: another table comes next."""
     from ripieno.orchestrator.cli.queue_status_formatting import render_queue
     from ripieno.orchestrator.cli.terminal_output import print_blocks
@@ -321,7 +321,7 @@ def _print_advice(folder: Path, json: bool) -> None:
         print_text_or_json(found, render_advice(found), json)
 
 
-def _print_queued(run: Submitted, state: Path, json: bool, *, why: bool = False) -> None:
+def _print_queued(run: SubmittedRun, state: Path, json: bool, *, why: bool = False) -> None:
     """Print the controller's record of a run that has not started, or whose files are on another machine."""
     from ripieno.orchestrator.cli.queue_status_formatting import explain_status, render_submitted
 

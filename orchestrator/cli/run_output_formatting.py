@@ -25,7 +25,7 @@ from ripieno.orchestrator.summary.run_outcome_types import (
     Faults,
     Outcome,
     Plan,
-    Replayed,
+    ReplayResult,
     TimeSaved,
     WorkerStats,
 )
@@ -124,7 +124,7 @@ def render_plan(plan: Plan) -> RenderableType:
     return Group(render_pairs(rows), "", Text("all checks passed; nothing was started", style="dim"))
 
 
-def render_replay(result: Replayed) -> RenderableType:
+def render_replay(result: ReplayResult) -> RenderableType:
     """Render the result of a replay."""
     verdict = Text("identical", style="green") if result.same else Text("different", style="bold red")
     if result.unmade and not result.differing:

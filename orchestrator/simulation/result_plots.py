@@ -8,13 +8,13 @@ from pathlib import Path
 from matplotlib.figure import Figure
 
 from ripieno.orchestrator.result_files.chart_types import GREEN, GREY, SERIES
-from ripieno.orchestrator.simulation.per_quorum_results import Row, Simulated
+from ripieno.orchestrator.simulation.per_quorum_results import Row, SimulationResult
 from ripieno.orchestrator.spec.quorum_options import POLICIES
 
 QUORUM_COLORS = dict(zip(POLICIES, cycle(SERIES), strict=False))
 
 
-def plot_simulation(result: Simulated, file: Path) -> None:
+def plot_simulation(result: SimulationResult, file: Path) -> None:
     """Save two panels against virtual time, as PNG or SVG according to the file's suffix.
 
     The best static quorum is dashed and labeled; the other static ones are thin and gray.
@@ -39,7 +39,7 @@ def plot_simulation(result: Simulated, file: Path) -> None:
     figure.savefig(file)
 
 
-def _choose_style(row: Row, result: Simulated) -> dict[str, object]:
+def _choose_style(row: Row, result: SimulationResult) -> dict[str, object]:
     if row.quorum in QUORUM_COLORS:
         return {"color": QUORUM_COLORS[row.quorum], "linewidth": 2.4 if row.chosen else 1.4, "label": row.quorum}
     if row.quorum == result.best_static:
@@ -47,6 +47,6 @@ def _choose_style(row: Row, result: Simulated) -> dict[str, object]:
     return {"color": GREY, "linewidth": 0.7}
 
 
-def _find_linear_range(result: Simulated) -> float:
+def _find_linear_range(result: SimulationResult) -> float:
     """Return the time up to which the axis is linear: the earliest finish."""
     return min(row.points[-1].now_s for row in result.rows if row.points)

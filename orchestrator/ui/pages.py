@@ -12,7 +12,7 @@ import yaml
 from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.client.errors import Refused
-from ripieno.orchestrator.client.response_types import Submitted
+from ripieno.orchestrator.client.response_types import SubmittedRun
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
 from ripieno.orchestrator.errors import BadInput, RipienoError
 from ripieno.orchestrator.html_report.run_charts_and_metrics import (
@@ -154,7 +154,7 @@ class RunPage:
         }
         return PageContent(sections, read.draw, complete=read.up_to_s is None)
 
-    def _query_controller(self) -> tuple[Submitted | None, str]:
+    def _query_controller(self) -> tuple[SubmittedRun | None, str]:
         if self._was_submitted:
             with suppress(Refused):
                 return self._source.fetch_submitted(self._client, self.title)
@@ -181,14 +181,14 @@ class RunPage:
             up_to_s=None if complete else followed.read_state(lambda observer: observer.history.elapsed_s),
         )
 
-    def _log(self, queued: Submitted | None) -> str:
+    def _log(self, queued: SubmittedRun | None) -> str:
         if queued is not None:
             with suppress(Refused, ControllerUnreachable):
                 text = self._client.read_end(self.title, LOG_BYTES)
                 return text[text.find(b"\n") + 1 if len(text) == LOG_BYTES else 0 :].decode(errors="replace")
         return ""
 
-    def _read_details(self, run: Run | None, queued: Submitted | None) -> Mapping[str, str]:
+    def _read_details(self, run: Run | None, queued: SubmittedRun | None) -> Mapping[str, str]:
         """Return the collapsible texts, which are cached until the status changes."""
         status = run.status if run is not None else str(queued.status) if queued is not None else ""
         if status != self._details[0]:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias, TypeVar
 
 from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.credentials_file import ControllerUnreachable, find_access_file, get_local_access_file
-from ripieno.orchestrator.client.response_types import Cluster, Submitted
+from ripieno.orchestrator.client.response_types import Cluster, SubmittedRun
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.html_report.chart_data import History
 from ripieno.orchestrator.journal.reader import JournalReader
@@ -49,7 +49,7 @@ MAX_FOLLOWERS = 8
 class Queue(NamedTuple):
     """Unfinished submitted runs, plus the latest finished ones of a remote controller. `problem` is an error, or ""."""
 
-    runs: Sequence[Submitted] = ()
+    runs: Sequence[SubmittedRun] = ()
     problem: str = ""
 
 
@@ -76,7 +76,7 @@ class Source:
         """Return the cluster's usage, or None without a controller. Raises Refused."""
         return self._query(client.cluster)[0]
 
-    def fetch_submitted(self, client: Client, run: str) -> tuple[Submitted | None, str]:
+    def fetch_submitted(self, client: Client, run: str) -> tuple[SubmittedRun | None, str]:
         """Return (the run's record or None, an error message or ""). Raises Refused if it was not submitted."""
         return self._query(lambda: client.run(run))
 

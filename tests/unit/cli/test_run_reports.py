@@ -19,7 +19,7 @@ from ripieno.orchestrator.summary.run_outcome_types import (
     Faults,
     Outcome,
     Plan,
-    Replayed,
+    ReplayResult,
     TimeSaved,
     WorkerStats,
 )
@@ -165,7 +165,7 @@ def test_a_plan_shows_what_would_run_and_that_nothing_ran(tmp_path: Path, monkey
 
 
 def test_a_replay_reports_whether_it_matched() -> None:
-    same = Replayed("r-7f3", 100, 20, (), "aa", "aa")
+    same = ReplayResult("r-7f3", 100, 20, (), "aa", "aa")
     assert printed(run_output_formatting.render_replay(same)).startswith("r-7f3  identical\n")
     other = replace(same, differing=("wake 7: another worker",), weights_sha256="bb")
     assert printed(run_output_formatting.render_replay(other)).splitlines() == [
