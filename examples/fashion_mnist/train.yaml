@@ -4,8 +4,8 @@ task: examples.fashion_mnist.task:FashionMnist
 
 train:
   workers: 4
-  batch_size: 64             # samples per gradient
-  quorum: dynamic            # how many gradients a round waits for: full | static: {k: 3} | dynamic | dbw | adasync | rate
+  batch_size: 64             # samples per gradient, on each worker
+  quorum: dynamic            # how many gradients each step waits for; or full, {static: {k: 3}}, …
   optimizer: {name: sgd, lr: 0.05, momentum: 0.9}   # any torch.optim optimizer and its options
   epochs: 5                  # use 0.2 for a quick try
 
