@@ -81,7 +81,7 @@ PREDICT = Field(default=None, description="batch inference, with one Parquet row
 MERGE = Field(default=None, description="model merging and ensembles")
 SEARCH = Field(default=None, description="hyperparameter and architecture search")
 FEDERATE = Field(default=None, description="federated learning")
-TRAIN = Field(default=None, description="data-parallel training that need not wait for the slowest workers")
+TRAIN = Field(default=None, description="data-parallel training that can skip the slowest workers in each step")
 
 
 class Stage(OneVerb):
@@ -90,8 +90,8 @@ class Stage(OneVerb):
     task: str | None = Field(
         default=None,
         min_length=1,
-        description="Task class for this stage only. If it is set, the stage must also give its own model arguments. "
-        "Default: the spec's top-level task",
+        description="Task class for this stage only. A stage inherits the previous stage's model arguments only if "
+        "both use the same task. Default: the spec's top-level task",
     )
     train: Train | None = TRAIN
     federate: Federate | None = FEDERATE

@@ -164,7 +164,7 @@ def chart_policy(table: pa.Table) -> Iterator[Chart]:
         for index, name in enumerate(name for name in columns if name.startswith(TOP_PROBABILITY))
     ]
     data.append(Series(x, columns["confidence"], "whole configuration", "gray", "dashed"))
-    caption = "probability with which AutoHAS samples the most likely value of each hyperparameter"
+    caption = "how strongly AutoHAS prefers one value of each hyperparameter: the probability of its top choice"
     yield Chart("policy confidence", caption, data, "update", "probability", y_range=(0, 1.02), per_row=2)
 
 
