@@ -62,7 +62,8 @@ def test_every_page_is_executed_here_or_covered_by_another_test(page: Path) -> N
 @pytest.mark.soak
 @pytest.mark.parametrize(
     "page",
-    [page for page in (*PAGES, *EXAMPLES) if page.name in TYPED],
+    # The multi-node example needs a cluster; test_multi_node_example.py runs it.
+    [page for page in (*PAGES, *EXAMPLES) if page.name in TYPED and page.parent.name != "multi_node"],
     ids=lambda page: f"{page.parent.name}/{page.name}",
 )
 def test_the_commands_of_a_page_run(page: Path, tmp_path: Path) -> None:
