@@ -45,7 +45,7 @@ SCORE_METRICS = ("accuracy", "iou", "psnr", "r2", "pehe", "error", "steps", "cau
 def measure(*, quick: bool, part: str = "") -> Report:
     """Run all tasks and update the manual's plot. `quick` runs the first three; `part` updates one task's row."""
     add_import_paths(SPECS)
-    report, drawn = Report("gallery", {"quick": quick}), dict[str, Callable[..., None]]()
+    report, plotters = Report("gallery", {"quick": quick}), dict[str, Callable[..., None]]()
     if part:
         before = json.loads(RESULTS.read_text(encoding="utf-8"))["rows"]
         report.rows = [row for row in before if row["task"] != part]
@@ -54,10 +54,10 @@ def measure(*, quick: bool, part: str = "") -> Report:
         report.rows.append(row)
         print(row, file=sys.stderr, flush=True)
         if file.stem in PLOTS:
-            drawn[file.stem] = partial(PLOTS[file.stem], model)
+            plotters[file.stem] = partial(PLOTS[file.stem], model)
     report.rows.sort(key=lambda row: str(row["task"]))
     if not quick and not part:
-        draw_grid(drawn, PLOT_FILE)
+        draw_grid(plotters, PLOT_FILE)
     return report
 
 
@@ -65,28 +65,28 @@ def _run_task(file: Path) -> tuple[dict[str, Any], nn.Module]:
     """Run one task and return its row and its trained model."""
     from ripieno import load
 
-    begun_s = time.monotonic()
+    started_s = time.monotonic()
     with TemporaryDirectory(dir="/dev/shm") as folder:
         spec = check(file, [f"state={folder}", "tracking.enabled=false"])
         outcome = run_chain(spec, do=_stage) if spec.then else start(spec, open_pool=_open_inline_pool)
         assert outcome.outcome == "done", outcome.reason
         assert outcome.model_file is not None
         model = load(outcome.model_file.parent.name, state=folder)
-    took_s = time.monotonic() - begun_s
+    took_s = time.monotonic() - started_s
     metric = next(name for name in SCORE_METRICS if f"test_{name}" in outcome.metrics)
     plain: nn.Module | None = None
     for stage in (spec, *(extract_stage(spec, number + 1) for number in range(len(spec.then)))):
         task = load_task(stage.task)
         plain = train(task, **_get_loop_settings(stage), model=plain)
     assert plain is not None
-    plainly = evaluate(task, plain)
+    plain_metrics = evaluate(task, plain)
     return {
         "task": file.stem,
         "verb": spec.verb,
         "lines": len((SPECS / f"{file.stem}.py").read_text(encoding="utf-8").splitlines()),
         "metric": metric,
         "Ripieno": outcome.metrics[f"test_{metric}"],
-        "a plain loop": plainly[metric],
+        "a plain loop": plain_metrics[metric],
         "took, s": took_s,
     }, model
 
@@ -97,9 +97,9 @@ def _get_loop_settings(spec: Spec) -> Mapping[str, Any]:
     section = {"federate": "local", "merge": "parents"}.get(spec.verb)
     section = getattr(whole, section) if section else whole
     epochs = section.epochs * getattr(whole, "rounds", 1) + getattr(section, "start_epochs", 0)
-    named = {name.lower(): found for name, found in vars(torch.optim).items()}
+    optimizers = {name.lower(): found for name, found in vars(torch.optim).items()}
     return {
-        "optimizer": partial(named[section.optimizer.name], **section.optimizer.options),
+        "optimizer": partial(optimizers[section.optimizer.name], **section.optimizer.options),
         "epochs": int(epochs),
         "batch_size": section.batch_size,
     }

@@ -15,14 +15,14 @@ def train(task: Task, optimizer: Any, epochs: int, batch_size: int, model: nn.Mo
     """Train `model`, or a new one. `optimizer` builds a torch optimizer from the parameters."""
     torch.manual_seed(0)
     model = model or task.model()
-    stepping = optimizer(model.parameters())
+    optim = optimizer(model.parameters())
     data: Any = DataLoader(task.data(Split.TRAIN), batch_size, shuffle=True, collate_fn=task.collate)
     for _ in range(epochs):
         for batch in data:
-            stepping.zero_grad()
+            optim.zero_grad()
             loss = task.loss(model, batch)
             (loss.mean if isinstance(loss, Weighted) else loss).backward()  # type: ignore[union-attr]
-            stepping.step()
+            optim.step()
     return model.eval()
 
 

@@ -20,13 +20,13 @@ Draw: TypeAlias = Callable[[Any, Axes], None]
 COLUMNS = 4
 
 
-def draw_grid(drawn: Mapping[str, Callable[[Axes], None]], file: Path) -> None:
+def draw_grid(plots: Mapping[str, Callable[[Axes], None]], file: Path) -> None:
     """Draw all plots into one figure, titled by task."""
-    rows = -(-len(drawn) // COLUMNS)
+    rows = -(-len(plots) // COLUMNS)
     figure = Figure(figsize=(3 * COLUMNS, 3 * rows), layout="constrained")
     with torch.no_grad():
         torch.manual_seed(0)
-        for number, (name, draw) in enumerate(drawn.items()):
+        for number, (name, draw) in enumerate(plots.items()):
             axes = figure.add_subplot(rows, COLUMNS, number + 1, title=name.replace("_", " "))
             draw(axes)
     figure.savefig(file, dpi=110)
@@ -34,8 +34,8 @@ def draw_grid(drawn: Mapping[str, Callable[[Axes], None]], file: Path) -> None:
 
 def _draw_images(rows: list[Tensor], axes: Axes) -> None:
     """Draw rows of images [n, side, side]."""
-    framed = [nn.functional.pad(row, (1, 1, 1, 1), value=float(row.min())) for row in rows]
-    axes.imshow(torch.cat([torch.cat(list(row), dim=1) for row in framed]), cmap="gray_r")
+    padded = [nn.functional.pad(row, (1, 1, 1, 1), value=float(row.min())) for row in rows]
+    axes.imshow(torch.cat([torch.cat(list(row), dim=1) for row in padded]), cmap="gray_r")
     axes.axis("off")
 
 
@@ -44,8 +44,8 @@ def _draw_points(points: Tensor, axes: Axes) -> None:
     axes.set_aspect("equal")
 
 
-def _draw_parity(found: Tensor, right: Tensor, axes: Axes) -> None:
-    axes.scatter(right, found, s=3)
+def _draw_parity(predictions: Tensor, targets: Tensor, axes: Axes) -> None:
+    axes.scatter(targets, predictions, s=3)
     axes.axline((0, 0), slope=1, color="grey")
     axes.set(xlabel="true", ylabel="predicted")
 
@@ -57,7 +57,7 @@ def vae(model: Any, axes: Axes) -> None:
 
 
 def diffusion(model: Any, axes: Axes) -> None:
-    _draw_points(model.drawn(1500), axes)
+    _draw_points(model.sample(1500), axes)
 
 
 def gan(model: Any, axes: Axes) -> None:
@@ -67,8 +67,8 @@ def gan(model: Any, axes: Axes) -> None:
 def physics(model: nn.Module, axes: Axes) -> None:
     spring = import_module("physics")
     times = torch.linspace(0, spring.END_S, 200)[:, None]
-    axes.plot(times, spring.exact(times), color="grey", linewidth=5, label="exact")
-    axes.plot(times, spring.Spring().place(model, times), label="learned")
+    axes.plot(times, spring.solve_exactly(times), color="grey", linewidth=5, label="exact")
+    axes.plot(times, spring.Spring().predict_position(model, times), label="learned")
     axes.legend()
 
 
@@ -81,21 +81,21 @@ def image_field(model: nn.Module, axes: Axes) -> None:
 
 def segmentation(model: nn.Module, axes: Axes) -> None:
     """Draw inputs, predicted masks and true masks."""
-    seen, discs = (part[:4] for part in import_module("segmentation").Discs().data(Split.TEST).tensors)
-    _draw_images([seen[:, 0], model(seen)[:, 0].sigmoid(), discs[:, 0]], axes)
+    inputs, discs = (part[:4] for part in import_module("segmentation").Discs().data(Split.TEST).tensors)
+    _draw_images([inputs[:, 0], model(inputs)[:, 0].sigmoid(), discs[:, 0]], axes)
 
 
 def denoising(model: nn.Module, axes: Axes) -> None:
     """Draw noisy inputs, reconstructions and clean images."""
-    seen, clean = (part[:6] for part in import_module("denoising").Cleaner().data(Split.TEST).tensors)
-    _draw_images([seen[:, 0], (seen - model(seen))[:, 0], clean[:, 0]], axes)
+    inputs, clean = (part[:6] for part in import_module("denoising").Cleaner().data(Split.TEST).tensors)
+    _draw_images([inputs[:, 0], (inputs - model(inputs))[:, 0], clean[:, 0]], axes)
 
 
 def contrastive(model: nn.Module, axes: Axes) -> None:
     data = digits(Split.TEST)
     images, classes = ([data[number][part] for number in range(len(data))] for part in (0, 1))
-    places = model(torch.stack(images))
-    points = places @ torch.pca_lowrank(places, 2)[2]
+    embeddings = model(torch.stack(images))
+    points = embeddings @ torch.pca_lowrank(embeddings, 2)[2]
     axes.scatter(points[:, 0], points[:, 1], c=torch.tensor(classes), cmap="tab10", s=8)
 
 
@@ -103,27 +103,27 @@ def policy(model: nn.Module, axes: Axes) -> None:
     cart = import_module("policy")
     state, angles = 0.1 * torch.rand(10, 4) - 0.05, []
     for _ in range(cart.STEPS):
-        state = cart.moved(state, model(state).argmax(1))
+        state = cart.step(state, model(state).argmax(1))
         angles.append(state[:, 2].rad2deg())
     axes.plot(torch.stack(angles))
     axes.set(xlabel="step", ylabel="angle of ten poles, degrees", ylim=(-13, 13))
 
 
 def treatment(model: nn.Module, axes: Axes) -> None:
-    people, _, _, effect = import_module("treatment").Effect().data(Split.TEST).tensors
-    _draw_parity(model(people).diff(dim=1)[:, 0], effect, axes)
+    covariates, _, _, effect = import_module("treatment").Effect().data(Split.TEST).tensors
+    _draw_parity(model(covariates).diff(dim=1)[:, 0], effect, axes)
 
 
 def robot(model: nn.Module, axes: Axes) -> None:
-    seen, torques = import_module("robot").Arm().data(Split.TEST).tensors
-    _draw_parity(model(seen)[:, 0], torques[:, 0], axes)
+    inputs, torques = import_module("robot").Arm().data(Split.TEST).tensors
+    _draw_parity(model(inputs)[:, 0], torques[:, 0], axes)
 
 
 def forecast(model: nn.Module, axes: Axes) -> None:
-    seen, future = (part[100] for part in import_module("forecast").Power().data(Split.TEST).tensors)
-    axes.plot(range(-len(seen), 0), seen, color="grey")
+    inputs, future = (part[100] for part in import_module("forecast").Power().data(Split.TEST).tensors)
+    axes.plot(range(-len(inputs), 0), inputs, color="grey")
     axes.plot(range(len(future)), future, color="grey", linestyle=":", label="true")
-    axes.plot(range(len(future)), model(seen[None])[0], label="forecast")
+    axes.plot(range(len(future)), model(inputs[None])[0], label="forecast")
     axes.set(xlabel="hours")
     axes.legend()
 
@@ -131,11 +131,11 @@ def forecast(model: nn.Module, axes: Axes) -> None:
 def replay(model: Any, axes: Axes) -> None:
     """Draw forty games, up to the row in which the ball is caught or missed."""
     games = import_module("replay")
-    state, apart = games.Catch().data(Split.TEST).tensors[0][:40], []
+    state, offsets = games.Catch().data(Split.TEST).tensors[0][:40], []
     for _ in range(games.ROWS):
-        apart.append(state[:, 1] - state[:, 2])
-        state = games.moved(state, model(state).argmax(1))[0]
-    axes.plot(torch.stack(apart), color="tab:blue", alpha=0.3)
+        offsets.append(state[:, 1] - state[:, 2])
+        state = games.step(state, model(state).argmax(1))[0]
+    axes.plot(torch.stack(offsets), color="tab:blue", alpha=0.3)
     axes.set(xlabel="row", ylabel="columns from paddle to ball")
 
 
@@ -143,8 +143,8 @@ def incremental(model: nn.Module, axes: Axes) -> None:
     """Draw the recall of the last stage's digits, and of earlier digits with ten stored samples each."""
     data = digits(Split.TEST)
     images, classes = (torch.stack([torch.as_tensor(data[n][part]) for n in range(len(data))]) for part in (0, 1))
-    right = (model(images).argmax(1) == classes).double()
-    axes.bar(range(10), [float(right[classes == digit].mean()) for digit in range(10)])
+    correct = (model(images).argmax(1) == classes).double()
+    axes.bar(range(10), [float(correct[classes == digit].mean()) for digit in range(10)])
     axes.set(xlabel="digit, in training order", ylabel="recall")
 
 
@@ -156,15 +156,15 @@ def sparse(model: Any, axes: Axes) -> None:
 
 def graph(model: Any, axes: Axes) -> None:
     """Draw the node embeddings, colored by community."""
-    people = torch.arange(import_module("graph").PEOPLE)
-    answers = model(people)
-    points = answers @ torch.pca_lowrank(answers, 2)[2]
-    axes.scatter(points[:, 0], points[:, 1], c=people % import_module("graph").GROUPS, cmap="tab10", s=8)
+    nodes = torch.arange(import_module("graph").NODES)
+    logits = model(nodes)
+    points = logits @ torch.pca_lowrank(logits, 2)[2]
+    axes.scatter(points[:, 0], points[:, 1], c=nodes % import_module("graph").GROUPS, cmap="tab10", s=8)
 
 
 PLOTS: Mapping[str, Draw] = {
-    drawn.__name__: drawn
-    for drawn in (
+    draw.__name__: draw
+    for draw in (
         contrastive,
         denoising,
         diffusion,

@@ -18,8 +18,8 @@ class MobileNets(FashionMnist):
         layers: list[nn.Module] = [] if self._installed else [nn.Unflatten(2, (1, -1))]  # MNIST-1D as one-row images
         layers += [nn.Conv2d(1, 16, 3, stride=2, padding=1, bias=False), nn.BatchNorm2d(16), nn.ReLU()]
         inputs = 16
-        for number, (outputs, stride) in enumerate(STAGES):
-            layers.append(InvertedResidual(inputs, outputs, stride, **blocks.get(f"block{number}", {})))
+        for index, (outputs, stride) in enumerate(STAGES):
+            layers.append(InvertedResidual(inputs, outputs, stride, **blocks.get(f"block{index}", {})))
             inputs = outputs
         return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(inputs, 10))
 

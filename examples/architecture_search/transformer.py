@@ -16,7 +16,7 @@ class Transformers(Bytes):
 
     def model(self, **layers: Any) -> nn.Module:  # type: ignore[override]
         """Build the transformer. The arguments `layer0` to `layer3` are each a dict of `Layer` options."""
-        blocks = (Layer(**layers.get(f"layer{number}", {})) for number in range(LAYERS))
+        blocks = (Layer(**layers.get(f"layer{index}", {})) for index in range(LAYERS))
         return nn.Sequential(Embedding(self.window), *blocks, nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 256))
 
 
@@ -25,8 +25,8 @@ class Embedding(nn.Module):
         super().__init__()
         self.bytes, self.positions = nn.Embedding(256, WIDTH), nn.Embedding(window, WIDTH)
 
-    def forward(self, text: Tensor) -> Tensor:
-        embedded: Tensor = self.bytes(text) + self.positions.weight[: text.shape[1]]
+    def forward(self, tokens: Tensor) -> Tensor:
+        embedded: Tensor = self.bytes(tokens) + self.positions.weight[: tokens.shape[1]]
         return embedded
 
 

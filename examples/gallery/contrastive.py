@@ -10,9 +10,9 @@ from ripieno.data import digits
 
 def augment(images):
     """Shift the images by up to one pixel, scale their intensity and add noise."""
-    moved = torch.roll(images, tuple(torch.randint(-1, 2, (2,)).tolist()), dims=(2, 3))
+    shifted = torch.roll(images, tuple(torch.randint(-1, 2, (2,)).tolist()), dims=(2, 3))
     scale = 0.7 + 0.6 * torch.rand(len(images), 1, 1, 1, device=images.device)
-    return moved * scale + 0.15 * torch.randn_like(images)
+    return shifted * scale + 0.15 * torch.randn_like(images)
 
 
 class Views(Task):
@@ -25,13 +25,13 @@ class Views(Task):
 
     def loss(self, model, batch):
         """Source: Chen et al. 2020, SimCLR, arXiv:2002.05709, equation 1, applied in one direction."""
-        one, other = (normalize(model(augment(batch[0]))) for _ in range(2))
-        return cross_entropy(one @ other.T / 0.2, torch.arange(len(one), device=one.device))
+        first, second = (normalize(model(augment(batch[0]))) for _ in range(2))
+        return cross_entropy(first @ second.T / 0.2, torch.arange(len(first), device=first.device))
 
     def metrics(self, model, batch):
         return {"embeddings": Each(normalize(model(batch[0]))), "digits": Each(batch[1])}
 
-    def summary(self, figures):
+    def summary(self, metrics):
         """Compute the nearest-neighbor accuracy of the embeddings."""
-        similarity = (figures["embeddings"] @ figures["embeddings"].T).fill_diagonal_(-1)
-        return {"accuracy": (figures["digits"][similarity.argmax(1)] == figures["digits"]).double().mean().item()}
+        similarity = (metrics["embeddings"] @ metrics["embeddings"].T).fill_diagonal_(-1)
+        return {"accuracy": (metrics["digits"][similarity.argmax(1)] == metrics["digits"]).double().mean().item()}

@@ -17,17 +17,17 @@ class Denoiser(nn.Module):
 
     def __init__(self, width: int) -> None:
         super().__init__()
-        self.register_buffer("waves", 2.0 ** torch.arange(5))
+        self.register_buffer("waves", 2.0 ** torch.arange(5))  # frequencies
         layers = [nn.Linear(33, width), nn.SiLU(), nn.Linear(width, width), nn.SiLU(), nn.Linear(width, 2)]
         self.net = nn.Sequential(*layers)
 
     def forward(self, points, steps):
         inputs = torch.cat([points, steps[:, None] / STEPS], dim=1)
-        waves = (inputs[:, :, None] * self.waves).flatten(1)
-        return self.net(torch.cat([inputs, waves.sin(), waves.cos()], dim=1))
+        angles = (inputs[:, :, None] * self.waves).flatten(1)
+        return self.net(torch.cat([inputs, angles.sin(), angles.cos()], dim=1))
 
     @torch.no_grad()
-    def drawn(self, count: int):
+    def sample(self, count: int):
         """Sample new points. Source: Ho et al. 2020, arXiv:2006.11239, algorithm 2."""
         points = torch.randn(count, 2, device=self.waves.device)
         for step in reversed(range(STEPS)):

@@ -17,19 +17,19 @@ class Student(Task):
     def data(self, split: Split):
         """Return images, labels and the teacher's probabilities, which are out-of-bag for the training split."""
         forest = ExtraTreesClassifier(200, bootstrap=True, oob_score=True, random_state=0)
-        forest.fit(*self.images(Split.TRAIN))
-        images, classes = self.images(split)
+        forest.fit(*self.load_images(Split.TRAIN))
+        images, labels = self.load_images(split)
         teacher = forest.oob_decision_function_ if split is Split.TRAIN else forest.predict_proba(images)
-        return TensorDataset(images, classes, torch.tensor(teacher, dtype=torch.float32))
+        return TensorDataset(images, labels, torch.tensor(teacher, dtype=torch.float32))
 
-    def images(self, split: Split):
-        images, classes = zip(*digits(split), strict=True)
-        return torch.stack(images).flatten(1), torch.tensor(classes)
+    def load_images(self, split: Split):
+        images, labels = zip(*digits(split), strict=True)
+        return torch.stack(images).flatten(1), torch.tensor(labels)
 
     def loss(self, model, batch):
-        images, classes, teacher = batch
+        images, labels, teacher = batch
         logits = model(images)
-        return 0.3 * cross_entropy(logits, classes) + 0.7 * cross_entropy(logits, teacher)
+        return 0.3 * cross_entropy(logits, labels) + 0.7 * cross_entropy(logits, teacher)
 
     def metrics(self, model, batch):
         return {"accuracy": (model(batch[0]).argmax(1) == batch[1]).double().mean()}

@@ -9,7 +9,7 @@ from torch.utils.data import TensorDataset
 from ripieno import Split, Task
 
 
-def mlp(inputs: int, outputs: int):
+def make_mlp(inputs: int, outputs: int):
     return nn.Sequential(
         nn.Linear(inputs, 128), nn.LeakyReLU(0.2), nn.Linear(128, 128), nn.LeakyReLU(0.2), nn.Linear(128, outputs)
     )
@@ -19,13 +19,13 @@ class Ring(Task):
     """A mixture of eight Gaussians on a circle."""
 
     def model(self):
-        return nn.ModuleDict({"generator": mlp(8, 2), "critic": mlp(2, 1)})
+        return nn.ModuleDict({"generator": make_mlp(8, 2), "critic": make_mlp(2, 1)})
 
     def data(self, split: Split):
         rng = torch.Generator().manual_seed(list(Split).index(split))
         angles = torch.randint(8, (8000,), generator=rng) * torch.pi / 4
-        centres = torch.stack([angles.cos(), angles.sin()], dim=1)
-        return TensorDataset(centres + 0.05 * torch.randn(8000, 2, generator=rng))
+        centers = torch.stack([angles.cos(), angles.sin()], dim=1)
+        return TensorDataset(centers + 0.05 * torch.randn(8000, 2, generator=rng))
 
     def loss(self, model, batch):
         """Sum the critic's and the generator's loss. Each detaches the other network, so it trains only its own."""

@@ -6,17 +6,17 @@ from torch.utils.data import TensorDataset
 
 from ripieno import Split, Task
 
-PEOPLE, GROUPS = 600, 4
-PARTS = {Split.TRAIN: slice(0, 60), Split.VALIDATION: slice(60, 300), Split.TEST: slice(300, PEOPLE)}
+NODES, GROUPS = 600, 4
+SPLITS = {Split.TRAIN: slice(0, 60), Split.VALIDATION: slice(60, 300), Split.TEST: slice(300, NODES)}
 
 
 def links():
     """Return the row-normalized adjacency matrix. Edge probability: 0.1 within a group, 0.01 between groups."""
-    group = torch.arange(PEOPLE) % GROUPS
+    group = torch.arange(NODES) % GROUPS
     probability = torch.where(group[:, None] == group, 0.1, 0.01)
-    upper = (torch.rand(PEOPLE, PEOPLE, generator=torch.Generator().manual_seed(0)) < probability).float().triu(1)
-    linked = upper + upper.T + torch.eye(PEOPLE)
-    return linked / linked.sum(1, keepdim=True)
+    upper = (torch.rand(NODES, NODES, generator=torch.Generator().manual_seed(0)) < probability).float().triu(1)
+    adjacency = upper + upper.T + torch.eye(NODES)
+    return adjacency / adjacency.sum(1, keepdim=True)
 
 
 class Convolutions(nn.Module):
@@ -25,10 +25,10 @@ class Convolutions(nn.Module):
     def __init__(self, width: int) -> None:
         super().__init__()
         self.register_buffer("links", links())
-        self.known, self.last = nn.Embedding(PEOPLE, width), nn.Linear(width, GROUPS)
+        self.known, self.last = nn.Embedding(NODES, width), nn.Linear(width, GROUPS)  # node embeddings, head
 
-    def forward(self, people):
-        return self.last((self.links @ (self.links @ self.known.weight).relu())[people])
+    def forward(self, nodes):
+        return self.last((self.links @ (self.links @ self.known.weight).relu())[nodes])
 
 
 class Communities(Task):
@@ -36,5 +36,5 @@ class Communities(Task):
         return Convolutions(width)
 
     def data(self, split: Split):
-        people = torch.arange(PEOPLE)[PARTS[split]]
-        return TensorDataset(people, people % GROUPS)
+        nodes = torch.arange(NODES)[SPLITS[split]]
+        return TensorDataset(nodes, nodes % GROUPS)

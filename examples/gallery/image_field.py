@@ -10,7 +10,7 @@ from ripieno import Split, Task
 SIDE = 128
 
 
-def photograph():
+def load_image():
     """Return the image [3, SIDE, SIDE], with values in [0, 1]."""
     pixels = torch.tensor(load_sample_image("flower.jpg")).permute(2, 0, 1)[None, :, :, 100:527] / 255
     return nn.functional.interpolate(pixels, (SIDE, SIDE), mode="area")[0]
@@ -21,13 +21,13 @@ class Field(nn.Module):
 
     def __init__(self, waves: int) -> None:
         super().__init__()
-        self.register_buffer("waves", 2 * torch.pi * 6 * torch.randn(2, waves))
+        self.register_buffer("waves", 2 * torch.pi * 6 * torch.randn(2, waves))  # frequencies
         self.net = nn.Sequential(
             nn.Linear(2 * waves, 128), nn.ReLU(), nn.Linear(128, 128), nn.ReLU(), nn.Linear(128, 3)
         )
 
-    def forward(self, places):
-        angles = places @ self.waves
+    def forward(self, coordinates):
+        angles = coordinates @ self.waves
         return self.net(torch.cat([angles.sin(), angles.cos()], dim=1)).sigmoid()
 
 
@@ -38,12 +38,12 @@ class Flower(Task):
     def data(self, split: Split):
         """Train on every second pixel, and evaluate on the others."""
         row, column = torch.meshgrid(torch.arange(SIDE), torch.arange(SIDE), indexing="ij")
-        part = (row + column) % 2 == (split is not Split.TRAIN)
-        places = torch.stack([row[part], column[part]], dim=1) / SIDE
-        return TensorDataset(places, photograph()[:, part].T)
+        mask = (row + column) % 2 == (split is not Split.TRAIN)
+        coordinates = torch.stack([row[mask], column[mask]], dim=1) / SIDE
+        return TensorDataset(coordinates, load_image()[:, mask].T)
 
     def loss(self, model, batch):
         return (model(batch[0]) - batch[1]).square().mean()
 
-    def summary(self, figures):
-        return {"psnr": -10 * torch.tensor(figures["loss"]).log10().item()}
+    def summary(self, metrics):
+        return {"psnr": -10 * torch.tensor(metrics["loss"]).log10().item()}

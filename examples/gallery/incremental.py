@@ -7,7 +7,7 @@ from torch.utils.data import Subset
 from ripieno import Split, Task
 from ripieno.data import digits
 
-KEPT = 10
+SHOTS = 10  # exemplars per earlier digit
 
 
 class First(Task):
@@ -18,11 +18,11 @@ class First(Task):
 
     def data(self, split: Split):
         """Train on the new digits plus the kept samples. Evaluate on all digits seen so far."""
-        whole = digits(split)
-        classes = torch.tensor([int(sample[1]) for sample in whole])
-        most = [KEPT if split is Split.TRAIN and digit < self.new[0] else None for digit in range(self.new[-1] + 1)]
-        chosen = [(classes == digit).nonzero()[:count, 0] for digit, count in enumerate(most)]
-        return Subset(whole, torch.cat(chosen).tolist())
+        dataset = digits(split)
+        labels = torch.tensor([int(sample[1]) for sample in dataset])
+        caps = [SHOTS if split is Split.TRAIN and digit < self.new[0] else None for digit in range(self.new[-1] + 1)]
+        indices = [(labels == digit).nonzero()[:count, 0] for digit, count in enumerate(caps)]
+        return Subset(dataset, torch.cat(indices).tolist())
 
 
 class Second(First):

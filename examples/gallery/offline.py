@@ -11,10 +11,10 @@ DISCOUNT, EXPECTILE, INVERSE_TEMPERATURE = 0.9, 0.7, 300.0
 
 def move(position, action):
     """Return the next positions in [-1, 1]², and whether they are at the goal. The wall is at x = 0, above y = -0.3."""
-    moved = (position + 0.4 * action.clamp(-1, 1)).clamp(-1, 1)
-    blocked = (position[:, 0] * moved[:, 0] <= 0) & (torch.maximum(position[:, 1], moved[:, 1]) > -0.3)
-    moved = torch.stack([torch.where(blocked, position[:, 0], moved[:, 0]), moved[:, 1]], dim=1)
-    return moved, (moved > 0.5).all(1).float()
+    new = (position + 0.4 * action.clamp(-1, 1)).clamp(-1, 1)
+    blocked = (position[:, 0] * new[:, 0] <= 0) & (torch.maximum(position[:, 1], new[:, 1]) > -0.3)
+    new = torch.stack([torch.where(blocked, position[:, 0], new[:, 0]), new[:, 1]], dim=1)
+    return new, (new > 0.5).all(1).float()
 
 
 def make_mlp(inputs: int, width: int, outputs: int):
@@ -42,9 +42,9 @@ class Maze(Task):
 
     def loss(self, model, batch):
         """Source: Kostrikov et al. 2021, implicit Q-learning, arXiv:2110.06169; here without a target network."""
-        position, action, following, arrived = batch
+        position, action, next_position, done = batch
         q, value = model.q(torch.cat([position, action], dim=1))[:, 0], model.value(position)[:, 0]
-        target = arrived + DISCOUNT * (1 - arrived) * model.value(following)[:, 0].detach()
+        target = done + DISCOUNT * (1 - done) * model.value(next_position)[:, 0].detach()
         advantage = q.detach() - value
         value_loss = (EXPECTILE - (advantage < 0).float()).abs() * advantage.square()
         weight = (INVERSE_TEMPERATURE * advantage.detach()).clamp(max=4).exp()
@@ -54,6 +54,6 @@ class Maze(Task):
         """Return the fraction of episodes that reach the goal within 30 steps."""
         position, success = batch[0], torch.zeros_like(batch[3])
         for _ in range(30):
-            position, arrived = move(position, model(position))
-            success = torch.maximum(success, arrived)
+            position, done = move(position, model(position))
+            success = torch.maximum(success, done)
         return {"success": success.mean()}

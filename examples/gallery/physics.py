@@ -10,10 +10,10 @@ from ripieno import Split, Task
 END_S = 4.0
 
 
-def exact(times):
+def solve_exactly(times):
     """Return the exact solution for x(0) = 1 and x'(0) = 0."""
-    swing = (4 - 0.2**2) ** 0.5
-    return torch.exp(-0.2 * times) * (torch.cos(swing * times) + 0.2 / swing * torch.sin(swing * times))
+    omega = (4 - 0.2**2) ** 0.5
+    return torch.exp(-0.2 * times) * (torch.cos(omega * times) + 0.2 / omega * torch.sin(omega * times))
 
 
 class Spring(Task):
@@ -26,14 +26,14 @@ class Spring(Task):
 
     def loss(self, model, batch):
         times = batch[0].requires_grad_()
-        place = self.place(model, times)
-        (speed,) = grad(place.sum(), times, create_graph=True)
-        (push,) = grad(speed.sum(), times, create_graph=True)
-        return (push + 0.4 * speed + 4 * place).square().mean()
+        position = self.predict_position(model, times)
+        (velocity,) = grad(position.sum(), times, create_graph=True)
+        (acceleration,) = grad(velocity.sum(), times, create_graph=True)
+        return (acceleration + 0.4 * velocity + 4 * position).square().mean()
 
     def metrics(self, model, batch):
-        return {"error": (self.place(model, batch[0]) - exact(batch[0])).abs().mean()}
+        return {"error": (self.predict_position(model, batch[0]) - solve_exactly(batch[0])).abs().mean()}
 
-    def place(self, model, times):
+    def predict_position(self, model, times):
         """Predict the position, in a form that satisfies both initial conditions for any network."""
         return 1 + times**2 * model(times)

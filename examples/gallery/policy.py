@@ -10,16 +10,16 @@ from ripieno import Split, Task
 STEPS = 200
 
 
-def moved(state, push):
+def step(state, action):
     """Advance the states [n, 4]: position, velocity, angle, angular velocity.
 
     Source: Barto et al. 1983, with Gym's constants.
     """
-    _, speed, angle, turning = state.T
-    force = (push * 20.0 - 10 + 0.05 * turning**2 * angle.sin()) / 1.1
-    turned = (9.8 * angle.sin() - angle.cos() * force) / (0.5 * (4 / 3 - 0.1 * angle.cos() ** 2 / 1.1))
-    pushed = force - 0.05 * turned * angle.cos() / 1.1
-    return state + 0.02 * torch.stack([speed, pushed, turning, turned], dim=1)
+    _, velocity, angle, omega = state.T
+    force = (action * 20.0 - 10 + 0.05 * omega**2 * angle.sin()) / 1.1
+    angular_acc = (9.8 * angle.sin() - angle.cos() * force) / (0.5 * (4 / 3 - 0.1 * angle.cos() ** 2 / 1.1))
+    acceleration = force - 0.05 * angular_acc * angle.cos() / 1.1
+    return state + 0.02 * torch.stack([velocity, acceleration, omega, angular_acc], dim=1)
 
 
 class Balance(Task):
@@ -32,23 +32,23 @@ class Balance(Task):
 
     def loss(self, model, batch):
         """Source: Williams 1992, REINFORCE, with the batch's mean return at each time step as the baseline."""
-        log_probs, alive = self.played(model, batch[0])
+        log_probs, alive = self.rollout(model, batch[0])
         returns = alive.flip(0).cumsum(0).flip(0)
         advantage = (returns - returns.mean(1, keepdim=True)) / (returns.std() + 1)
         return -(log_probs * advantage * alive).sum() / alive.sum()
 
     def metrics(self, model, batch):
-        return {"steps": self.played(model, batch[0])[1].sum(0).mean()}
+        return {"steps": self.rollout(model, batch[0])[1].sum(0).mean()}
 
-    def played(self, model, state):
+    def rollout(self, model, state):
         """Play episodes. Return the actions' log-probabilities [steps, n], and a 0/1 mask of the upright poles."""
         log_probs, alive, upright = [], [], state.new_ones(len(state))
         for _ in range(STEPS):
-            chosen = Categorical(logits=model(state))
-            push = chosen.sample()
-            log_probs.append(chosen.log_prob(push))
+            distribution = Categorical(logits=model(state))
+            action = distribution.sample()
+            log_probs.append(distribution.log_prob(action))
             alive.append(upright)
             with torch.no_grad():
-                state = moved(state, push)
+                state = step(state, action)
                 upright = upright * (state[:, 0].abs() < 2.4) * (state[:, 2].abs() < 0.21)
         return torch.stack(log_probs), torch.stack(alive)

@@ -12,18 +12,18 @@ class Rounded(nn.Module):
 
     def __init__(self, bits: int) -> None:
         super().__init__()
-        self.most = 2 ** (bits - 1) - 1
+        self.max_level = 2 ** (bits - 1) - 1
 
     def forward(self, weight):
-        step = weight.detach().abs().amax(dim=1, keepdim=True) / self.most
-        return weight + ((weight / step).round() * step - weight).detach()
+        scale = weight.detach().abs().amax(dim=1, keepdim=True) / self.max_level
+        return weight + ((weight / scale).round() * scale - weight).detach()
 
 
 class Digits(Task):
     def model(self, width: int = 64, bits: int = 2):
         layers = nn.Sequential(nn.Flatten(), nn.Linear(64, width), nn.ReLU(), nn.Linear(width, 10))
-        for number in (1, 3):
-            register_parametrization(layers[number], "weight", Rounded(bits))
+        for index in (1, 3):
+            register_parametrization(layers[index], "weight", Rounded(bits))
         return layers
 
     def data(self, split: Split):

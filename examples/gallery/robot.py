@@ -7,17 +7,17 @@ from torch.utils.data import TensorDataset
 from ripieno import Split, Task
 
 
-def torques(angle, speed, push):
-    """Compute the torques [n, 2] for two links of 1 m and 1 kg.
+def compute_torques(q, dq, ddq):
+    """Compute the torques [n, 2] for two links of 1 m and 1 kg, from the joint angles `q` and their derivatives.
 
     Source: Spong et al., Robot Modeling and Control, section 7.3.
     """
-    bend, both = angle[:, 1], angle.sum(1)
-    far, twist = 1 / 3 + bend.cos() / 2, bend.sin() / 2
-    first = (5 / 3 + bend.cos()) * push[:, 0] + far * push[:, 1] - twist * (2 * speed[:, 0] + speed[:, 1]) * speed[:, 1]
-    second = far * push[:, 0] + push[:, 1] / 3 + twist * speed[:, 0] ** 2
-    weight = 9.8 * both.cos() / 2
-    return torch.stack([first + 9.8 * 1.5 * angle[:, 0].cos() + weight, second + weight], dim=1)
+    q2, q12 = q[:, 1], q.sum(1)
+    m12, h = 1 / 3 + q2.cos() / 2, q2.sin() / 2
+    first = (5 / 3 + q2.cos()) * ddq[:, 0] + m12 * ddq[:, 1] - h * (2 * dq[:, 0] + dq[:, 1]) * dq[:, 1]
+    second = m12 * ddq[:, 0] + ddq[:, 1] / 3 + h * dq[:, 0] ** 2
+    gravity = 9.8 * q12.cos() / 2
+    return torch.stack([first + 9.8 * 1.5 * q[:, 0].cos() + gravity, second + gravity], dim=1)
 
 
 class Arm(Task):
@@ -26,9 +26,9 @@ class Arm(Task):
 
     def data(self, split: Split):
         rng = torch.Generator().manual_seed(list(Split).index(split))
-        angle = 2 * torch.pi * torch.rand(5000, 2, generator=rng)
-        speed, push = torch.randn(2, 5000, 2, generator=rng)
-        return TensorDataset(torch.cat([angle.cos(), angle.sin(), speed, push], dim=1), torques(angle, speed, push))
+        q = 2 * torch.pi * torch.rand(5000, 2, generator=rng)
+        dq, ddq = torch.randn(2, 5000, 2, generator=rng)
+        return TensorDataset(torch.cat([q.cos(), q.sin(), dq, ddq], dim=1), compute_torques(q, dq, ddq))
 
     def loss(self, model, batch):
         return (model(batch[0]) - batch[1]).square().mean()

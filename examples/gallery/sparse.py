@@ -13,20 +13,20 @@ class Largest(nn.Module):
     Source: Evci et al. 2020, arXiv:1911.11134, with gradient-based regrowth at every step.
     """
 
-    def __init__(self, part: float) -> None:
+    def __init__(self, density: float) -> None:
         super().__init__()
-        self.part = part
+        self.density = density
 
     def forward(self, weight):
-        least = weight.abs().flatten().kthvalue(int((1 - self.part) * weight.numel())).values
-        return weight + (weight * (weight.abs() > least) - weight).detach()
+        threshold = weight.abs().flatten().kthvalue(int((1 - self.density) * weight.numel())).values
+        return weight + (weight * (weight.abs() > threshold) - weight).detach()
 
 
 class Digits(Task):
     def model(self, width: int = 128, part: float = 0.1):
         layers = nn.Sequential(nn.Flatten(), nn.Linear(64, width), nn.ReLU(), nn.Linear(width, 10))
-        for number in (1, 3):
-            register_parametrization(layers[number], "weight", Largest(part))
+        for index in (1, 3):
+            register_parametrization(layers[index], "weight", Largest(part))
         return layers
 
     def data(self, split: Split):

@@ -21,9 +21,9 @@ class DiagonalStateSpace(nn.Module):
 
     def forward(self, inputs):
         length, poles = inputs.shape[1], torch.complex(-self.log_decay.exp(), self.frequency)
-        stepped = poles * self.log_step.exp()
-        powers = (stepped * torch.arange(length, device=inputs.device)[:, None, None]).exp()
-        kernel = 2 * (self.readout * (stepped.exp() - 1) / poles * powers).sum(2).real
+        scaled_poles = poles * self.log_step.exp()
+        powers = (scaled_poles * torch.arange(length, device=inputs.device)[:, None, None]).exp()
+        kernel = 2 * (self.readout * (scaled_poles.exp() - 1) / poles * powers).sum(2).real
         spectrum = torch.fft.rfft(inputs, 2 * length, dim=1) * torch.fft.rfft(kernel, 2 * length, dim=0)
         outputs = torch.fft.irfft(spectrum, 2 * length, dim=1)[:, :length] + self.skip * inputs
         return self.norm(inputs + self.mix(outputs))

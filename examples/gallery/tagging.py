@@ -11,6 +11,8 @@ PADDING = -100  # label of padding positions
 
 
 class Tagger(nn.Module):
+    """A bidirectional GRU (`reads`) and a linear head (`says`)."""
+
     def __init__(self, width: int) -> None:
         super().__init__()
         self.letters = nn.Embedding(8, width)
@@ -28,18 +30,18 @@ class Brackets(Task):
         """Generate texts of the letters 0 to 5 and the brackets 6 and 7. An unclosed bracket is ignored."""
         rng = torch.Generator().manual_seed(list(Split).index(split))
         return [
-            self.labelled(torch.randint(8, (int(length),), generator=rng))
+            self.tag_brackets(torch.randint(8, (int(length),), generator=rng))
             for length in torch.randint(5, 30, (2000,), generator=rng)
         ]
 
-    def labelled(self, text):
-        within, opened = torch.zeros_like(text), None
-        for place, letter in enumerate(text.tolist()):
-            if letter == 6 and opened is None:
-                opened = place
-            elif letter == 7 and opened is not None:
-                within[opened : place + 1], opened = 1, None
-        return text, within
+    def tag_brackets(self, text):
+        labels, start = torch.zeros_like(text), None
+        for index, letter in enumerate(text.tolist()):
+            if letter == 6 and start is None:
+                start = index
+            elif letter == 7 and start is not None:
+                labels[start : index + 1], start = 1, None
+        return text, labels
 
     def collate(self, samples):
         texts, labels = zip(*samples, strict=True)
@@ -47,5 +49,5 @@ class Brackets(Task):
 
     def loss(self, model, batch):
         texts, labels = batch
-        scores = model(texts).transpose(1, 2).flatten(0, 1)  # on a GPU, only a flat cross entropy is deterministic
-        return Weighted(cross_entropy(scores, labels.flatten()), (labels != PADDING).sum())
+        logits = model(texts).transpose(1, 2).flatten(0, 1)  # on a GPU, only a flat cross entropy is deterministic
+        return Weighted(cross_entropy(logits, labels.flatten()), (labels != PADDING).sum())

@@ -15,8 +15,8 @@ class TwoHeads(nn.Module):
         self.shared = nn.Sequential(nn.Linear(5, width), nn.ELU(), nn.Linear(width, width), nn.ELU())
         self.heads = nn.Linear(width, 2)
 
-    def forward(self, people):
-        return self.heads(self.shared(people))
+    def forward(self, inputs):
+        return self.heads(self.shared(inputs))
 
 
 class Effect(Task):
@@ -26,17 +26,17 @@ class Effect(Task):
     def data(self, split: Split):
         """Generate confounded data: older people are treated more often, but younger ones benefit more."""
         rng = torch.Generator().manual_seed(list(Split).index(split))
-        people = torch.randn(4000, 5, generator=rng)
-        treated = torch.rand(4000, generator=rng) < people[:, 0].sigmoid()
-        effect = 2 * (-people[:, 0]).sigmoid() * (1 + people[:, 1].tanh())
-        outcome = people[:, 2] * people[:, 3] + people[:, 0] + treated * effect + 0.3 * torch.randn(4000, generator=rng)
-        return TensorDataset(people, treated.long(), outcome, effect)
+        inputs = torch.randn(4000, 5, generator=rng)
+        treated = torch.rand(4000, generator=rng) < inputs[:, 0].sigmoid()
+        effect = 2 * (-inputs[:, 0]).sigmoid() * (1 + inputs[:, 1].tanh())
+        outcome = inputs[:, 2] * inputs[:, 3] + inputs[:, 0] + treated * effect + 0.3 * torch.randn(4000, generator=rng)
+        return TensorDataset(inputs, treated.long(), outcome, effect)
 
     def loss(self, model, batch):
-        people, treated, outcome, _ = batch
-        return (model(people).gather(1, treated[:, None])[:, 0] - outcome).square().mean()
+        inputs, treated, outcome, _ = batch
+        return (model(inputs).gather(1, treated[:, None])[:, 0] - outcome).square().mean()
 
     def metrics(self, model, batch):
         """Compute the loss and `pehe`, the mean squared error of the individual effect, which is never observed."""
-        without, with_it = model(batch[0]).T
-        return {"loss": self.loss(model, batch).item(), "pehe": (with_it - without - batch[3]).square().mean()}
+        y0, y1 = model(batch[0]).T
+        return {"loss": self.loss(model, batch).item(), "pehe": (y1 - y0 - batch[3]).square().mean()}

@@ -32,5 +32,5 @@ class Digits(Task):
         """Compute the negative ELBO in nats per image, up to a constant."""
         images = batch[0]
         decoded, mean, log_variance = model(images)
-        divergence = (mean**2 + log_variance.exp() - 1 - log_variance).sum(1) / 2
-        return ((decoded - images) ** 2).sum((1, 2, 3)).mean() + divergence.mean()
+        kl = (mean**2 + log_variance.exp() - 1 - log_variance).sum(1) / 2
+        return ((decoded - images) ** 2).sum((1, 2, 3)).mean() + kl.mean()

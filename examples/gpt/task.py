@@ -29,7 +29,7 @@ class Bytes(Task):
         return Gpt(self.window, width, layers, heads)
 
     def data(self, split: Split) -> "Windows":
-        return Windows(self.text(split), self.window, most=None if split == Split.TRAIN else EVALUATION_WINDOWS)
+        return Windows(self.text(split), self.window, limit=None if split == Split.TRAIN else EVALUATION_WINDOWS)
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         inputs, targets = batch
@@ -48,18 +48,18 @@ class Bytes(Task):
 class Windows(Dataset[Any]):
     """Fixed-length windows of a text, each with its targets: the same window shifted by one byte."""
 
-    def __init__(self, text: bytes, window: int, most: int | None = None) -> None:
-        """Use at most `most` windows, or all of them if it is None."""
-        whole = text if most is None else text[: most * window + 1]
-        self._text, self._window = torch.frombuffer(bytearray(whole), dtype=torch.uint8), window
+    def __init__(self, text: bytes, window: int, limit: int | None = None) -> None:
+        """Use at most `limit` windows, or all of them if it is None."""
+        data = text if limit is None else text[: limit * window + 1]
+        self._text, self._window = torch.frombuffer(bytearray(data), dtype=torch.uint8), window
 
     def __len__(self) -> int:
         return (len(self._text) - 1) // self._window
 
-    def __getitem__(self, number: int) -> tuple[Tensor, Tensor]:
-        start = number * self._window
-        piece = self._text[start : start + self._window + 1].long()
-        return piece[:-1], piece[1:]
+    def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
+        start = index * self._window
+        tokens = self._text[start : start + self._window + 1].long()
+        return tokens[:-1], tokens[1:]
 
 
 class Gpt(nn.Module):
@@ -68,7 +68,7 @@ class Gpt(nn.Module):
     def __init__(self, window: int, width: int, layers: int, heads: int) -> None:
         super().__init__()
         self.bytes = nn.Embedding(256, width)
-        self.places = nn.Embedding(window, width)
+        self.places = nn.Embedding(window, width)  # position embeddings
         self.blocks = nn.ModuleList(Block(width, heads) for _ in range(layers))
         self.norm = nn.LayerNorm(width)
         self.head = nn.Linear(width, 256, bias=False)
@@ -92,7 +92,7 @@ class Block(nn.Module):
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
         self.heads = heads
-        self.first, self.second = nn.LayerNorm(width), nn.LayerNorm(width)
+        self.first, self.second = nn.LayerNorm(width), nn.LayerNorm(width)  # before attention, before the MLP
         self.asked, self.answered = nn.Linear(width, 3 * width), nn.Linear(width, width)  # QKV and output projections
         self.thought = nn.Sequential(nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width))  # MLP
 

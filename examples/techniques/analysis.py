@@ -38,9 +38,9 @@ def attribute_change(losses: np.ndarray, source: np.ndarray, target: np.ndarray,
         Each mechanism's share. Their sum is the importance-weighted estimate of the whole change.
     """
     ratios = {
-        name: estimate_density_ratio(source[:, own + parents], target[:, own + parents])
+        name: estimate_density_ratio(source[:, columns + parents], target[:, columns + parents])
         / estimate_density_ratio(source[:, parents], target[:, parents])
-        for name, (own, parents) in mechanisms.items()
+        for name, (columns, parents) in mechanisms.items()
     }
 
     def estimate_loss(shifted):
@@ -81,8 +81,8 @@ class ShiftAttribution(Task):
         losses = (model(x) - y).square()[:, 0]
         return {"loss": losses.mean(), "losses": Each(losses), "rows": Each(torch.cat((x, y), 1)), "new": Each(is_new)}
 
-    def summary(self, figures):
-        losses, rows, is_new = (figures[name].numpy() for name in ("losses", "rows", "new"))
+    def summary(self, metrics):
+        losses, rows, is_new = (metrics[name].numpy() for name in ("losses", "rows", "new"))
         if is_new.all() or not is_new.any():
             return {}
         mechanisms = {"shift_of_inputs": ([0], []), "shift_of_targets": ([1], [0])}
@@ -108,8 +108,8 @@ def find_change_points(series: np.ndarray, penalty: float, grid: int = 50, shrin
 
     candidates = np.unique(np.linspace(0, len(series), grid + 2).round().astype(int))
     costs, paths = [0.0], [[0]]
-    for number, end in enumerate(candidates[1:], start=1):
-        options = np.array(costs) + compute_cost(candidates[:number], end) + penalty
+    for index, end in enumerate(candidates[1:], start=1):
+        options = np.array(costs) + compute_cost(candidates[:index], end) + penalty
         costs.append(options.min())
         paths.append([*paths[options.argmin()], end])
     coarse, points = paths[-1], set()
@@ -205,9 +205,9 @@ class Rola(Callback):
         if not votes.any():
             return []
         with np.errstate(invalid="ignore", divide="ignore"):  # a constant correlates with nothing
-            polls = np.abs(np.atleast_2d(np.corrcoef(past.T))) >= self.min_correlation
-        is_confirmed = votes & (polls.sum(1) > 1) & (2 * (polls & votes).sum(1) > polls.sum(1))
-        return [name for name, found in zip(names, votes & polls[is_confirmed].any(0), strict=True) if found]
+            peers = np.abs(np.atleast_2d(np.corrcoef(past.T))) >= self.min_correlation
+        is_confirmed = votes & (peers.sum(1) > 1) & (2 * (peers & votes).sum(1) > peers.sum(1))
+        return [name for name, flag in zip(names, votes & peers[is_confirmed].any(0), strict=True) if flag]
 
     def on_evaluation(self, run, metrics):
         values = {name: value for name, value in metrics.items() if name.startswith("validation_")}

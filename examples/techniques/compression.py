@@ -34,23 +34,23 @@ def lossy_lossless(
     dense = {name: model.tensors[name].to_dense().float().to(model.device) for name in model.matrices}
     units = {name: weight.square().mean().sqrt() + 1e-12 for name, weight in dense.items()}
     learned = {  # per layer: weights / their RMS, log(step size), and log(threshold in half steps)
-        name: [one.requires_grad_() for one in (weight / units[name], weight.new_zeros(()), weight.new_zeros(()))]
+        name: [p.requires_grad_() for p in (weight / units[name], weight.new_zeros(()), weight.new_zeros(()))]
         for name, weight in dense.items()
     }
     budget = 32 / ratio * sum(weight.numel() for weight in dense.values())
 
-    def get_edge(name: str) -> Tensor:
-        return round_through(2 * learned[name][2].exp()).clamp(min=1) / 4
+    def get_cutoff(name: str) -> Tensor:
+        return round_ste(2 * learned[name][2].exp()).clamp(min=1) / 4
 
     def transform(name: str) -> Tensor:
         """Return the codes before rounding. The threshold maps to ½."""
-        position, edge = learned[name][0] / learned[name][1].exp(), get_edge(name)
-        return torch.where(position.abs() > edge, position - position.sign() * (edge - 0.5), position / edge / 2)
+        position, cutoff = learned[name][0] / learned[name][1].exp(), get_cutoff(name)
+        return torch.where(position.abs() > cutoff, position - position.sign() * (cutoff - 0.5), position / cutoff / 2)
 
     def restore(name: str) -> Tensor:
         """Return the quantized weights, in steps."""
-        codes, edge = round_through(transform(name)), get_edge(name)
-        return torch.where(codes.abs() > 0.5, codes + codes.sign() * (edge - 0.5), 2 * edge * codes)
+        codes, cutoff = round_ste(transform(name)), get_cutoff(name)
+        return torch.where(codes.abs() > 0.5, codes + codes.sign() * (cutoff - 0.5), 2 * cutoff * codes)
 
     def count_bits() -> Tensor:
         return torch.stack([count_entropy_bits(transform(name)) for name in learned]).sum()
@@ -64,7 +64,7 @@ def lossy_lossless(
 
     meet_budget()
     examples = [(batch, model.compute_outputs(batch)) for batch in model.iter_batches()]
-    optimizer = torch.optim.Adam([one for own in learned.values() for one in own], lr=0.01)
+    optimizer = torch.optim.Adam([p for params in learned.values() for p in params], lr=0.01)
     for step, (batch, expected) in enumerate(islice(cycle(examples), steps)):
         optimizer.param_groups[0]["lr"] = 0.01 * (1 - step / steps)
         with torch.enable_grad():
@@ -83,7 +83,7 @@ def lossy_lossless(
     model.entropy_coded = True
 
 
-def round_through(values: Tensor) -> Tensor:
+def round_ste(values: Tensor) -> Tensor:
     """Round with a straight-through gradient."""
     return values.detach().round() + (values - values.detach())
 
@@ -91,10 +91,10 @@ def round_through(values: Tensor) -> Tensor:
 def count_entropy_bits(values: Tensor) -> Tensor:
     """Return the entropy of the rounded values, with the gradient of a histogram that has a linear kernel."""
     values = values.flatten() - values.detach().min().floor()
-    below, nearest = values.detach().floor().long(), values.detach().round().long()
-    empty = values.new_zeros(int(below.max()) + 2)
-    soft = empty.index_add(0, below, below + 1 - values).index_add(0, below + 1, values - below)
-    counts = empty.index_add(0, nearest, torch.ones_like(values)) + (soft - soft.detach())
+    lower, nearest = values.detach().floor().long(), values.detach().round().long()
+    zeros = values.new_zeros(int(lower.max()) + 2)
+    soft = zeros.index_add(0, lower, lower + 1 - values).index_add(0, lower + 1, values - lower)
+    counts = zeros.index_add(0, nearest, torch.ones_like(values)) + (soft - soft.detach())
     return -(counts * (counts.detach().clamp(min=0.5) / len(values)).log2()).sum()
 
 
@@ -112,17 +112,17 @@ def detach_significant(model: CompressibleModel, *, fraction: Fraction = 0.005, 
     """ReQuant, after quantization (Hu et al. 2025): restore the weights with the largest post-quantization integral."""
     gradients, changes = integrate_gradient(model, intervals)
     scores = torch.cat([(gradients[name].abs().mean(0) * changes[name].abs()).flatten() for name in changes])
-    marks = mark_largest(scores, fraction).split([change.numel() for change in changes.values()])
-    for (name, change), marked in zip(changes.items(), marks, strict=True):
-        tensor, restored = model.tensors[name], (-change).where(marked.view_as(change), 0)
+    masks = mark_largest(scores, fraction).split([change.numel() for change in changes.values()])
+    for (name, change), mask in zip(changes.items(), masks, strict=True):
+        tensor, restored = model.tensors[name], (-change).where(mask.view_as(change), 0)
         model.tensors[name] = replace(tensor, residual=restored + (0 if tensor.residual is None else tensor.residual))
 
 
 def integrate_gradient(model: CompressibleModel, intervals: int) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
     """Return the loss's gradients at points on the line from W to Q(W), [intervals, *shape], and Q(W) - W."""
     tensors = {name: model.tensors[name] for name in model.matrices}
-    exact = {name: one.compose([factor.values for factor in one.factors]) for name, one in tensors.items()}
-    changes = {name: one.to_dense() - exact[name] for name, one in tensors.items()}
+    exact = {name: tensor.compose([factor.values for factor in tensor.factors]) for name, tensor in tensors.items()}
+    changes = {name: tensor.to_dense() - exact[name] for name, tensor in tensors.items()}
     gradients = {name: change.new_zeros(intervals, *change.shape) for name, change in changes.items()}
     batches = list(model.iter_batches())
     for interval in range(intervals):
@@ -130,8 +130,8 @@ def integrate_gradient(model: CompressibleModel, intervals: int) -> tuple[dict[s
         for batch in batches:
             with torch.enable_grad():
                 loss = model.compute_loss(batch, point) / len(batches)
-            found = torch.autograd.grad(loss, [*point.values()], materialize_grads=True)
-            for name, gradient in zip(point, found, strict=True):
+            grads = torch.autograd.grad(loss, [*point.values()], materialize_grads=True)
+            for name, gradient in zip(point, grads, strict=True):
                 gradients[name][interval] += gradient
     return gradients, changes
 

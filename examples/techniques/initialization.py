@@ -17,8 +17,8 @@ class WeightSelection(Digits):
         selected = {name: given[name] for name in model.state_dict() if not name.startswith("3.")}
         for name, tensor in selected.items():
             for dimension, size in enumerate(model.state_dict()[name].shape):
-                kept = torch.linspace(0, tensor.shape[dimension] - 1, size).round().long()
-                tensor = tensor.index_select(dimension, kept)
+                indices = torch.linspace(0, tensor.shape[dimension] - 1, size).round().long()
+                tensor = tensor.index_select(dimension, indices)
             selected[name] = tensor
         return selected
 
@@ -59,9 +59,9 @@ class WeightNorm(Digits):
         hidden, _ = next(batches)
         for layer in model:
             if isinstance(layer, nn.Linear):
-                deviation, mean = torch.std_mean(layer(hidden), dim=0)
-                layer.parametrizations.weight.original0 /= deviation[:, None]
-                layer.bias.sub_(mean).div_(deviation)
+                std, mean = torch.std_mean(layer(hidden), dim=0)
+                layer.parametrizations.weight.original0 /= std[:, None]
+                layer.bias.sub_(mean).div_(std)
             hidden = layer(hidden)
 
 
@@ -82,17 +82,17 @@ class GrowingSvd:
         """Append the rows of a sparse COO matrix."""
         rank, used = len(self.values), rows.coalesce().indices()[1].unique()
         block = rows.index_select(1, used).to_dense().double()
-        inside = block @ self.tall_v[used] @ self.small_v
+        projection = block @ self.tall_v[used] @ self.small_v
         # orthonormalize the part outside the span of V from its Gram matrix, without forming it
-        squares, axes = torch.linalg.eigh(block @ block.T - inside @ inside.T)
-        is_new = squares > 1e-10 * block.square().sum()
-        axes, lengths = axes[:, is_new], squares[is_new].sqrt()
+        eigenvalues, axes = torch.linalg.eigh(block @ block.T - projection @ projection.T)
+        is_new = eigenvalues > 1e-10 * block.square().sum()
+        axes, lengths = axes[:, is_new], eigenvalues[is_new].sqrt()
         core = torch.block_diag(self.values.diag(), axes * lengths)
-        core[rank:, :rank] = inside
+        core[rank:, :rank] = projection
         left, values, right = torch.linalg.svd(core, full_matrices=False)
         left, self.values, right = left[:, :rank], values[:rank], right[:rank].T
         mixture = axes / lengths @ right[rank:]
-        self.small_u, self.small_v = self.small_u @ left[:rank], self.small_v @ (right[:rank] - inside.T @ mixture)
+        self.small_u, self.small_v = self.small_u @ left[:rank], self.small_v @ (right[:rank] - projection.T @ mixture)
         self.tall_u.append(torch.linalg.solve(self.small_u, left[rank:], left=False))
         self.tall_v[used] += torch.linalg.solve(self.small_v, block.T @ mixture, left=False)
 

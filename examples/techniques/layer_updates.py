@@ -107,17 +107,17 @@ class TuckerLinear(nn.Module):
 
     @torch.no_grad()
     def unfold(self) -> None:
-        for number, axis in enumerate(self.axes):
-            moved = self.core.movedim(number, -1)
-            q, s = torch.linalg.qr(moved.flatten(0, -2))
-            axis.q.copy_(q.reshape(moved.shape).movedim(-1, number))
+        for index, axis in enumerate(self.axes):
+            permuted = self.core.movedim(index, -1)
+            q, s = torch.linalg.qr(permuted.flatten(0, -2))
+            axis.q.copy_(q.reshape(permuted.shape).movedim(-1, index))
             axis.k.copy_(axis.basis @ s.T)
 
     def forward(self, images):
         weight = multiply_modes(self.core, [axis.basis for axis in self.axes])
-        for own in self.axes:  # adds zero, but gives each K its gradient
-            factors = [own.k - own.k.detach() if axis is own else axis.basis for axis in self.axes]
-            weight = weight + multiply_modes(own.q, factors)
+        for active in self.axes:  # adds zero, but gives each K its gradient
+            factors = [active.k - active.k.detach() if axis is active else axis.basis for axis in self.axes]
+            weight = weight + multiply_modes(active.q, factors)
         return images.flatten(1) @ weight.flatten(1).T + self.bias
 
     def recompress(self) -> None:
@@ -126,13 +126,13 @@ class TuckerLinear(nn.Module):
         added = [torch.linalg.qr(torch.cat((axis.basis, axis.k), 1)).Q[:, axis.k.shape[1] :] for axis in self.axes]
         old = [torch.eye(2 * rank, rank).to(self.core) for rank in ranks]
         core = multiply_modes(self.core, old)
-        for number, (axis, new) in enumerate(zip(self.axes, added, strict=True)):
-            block = functional.pad(new.T @ axis.k, (0, 0, ranks[number], 0))
-            core += multiply_modes(axis.q, [*old[:number], block, *old[number + 1 :]])
-        kept = [torch.linalg.svd(core.movedim(n, 0).flatten(1)).U[:, :rank] for n, rank in enumerate(ranks)]
-        for axis, new, rotation in zip(self.axes, added, kept, strict=True):
+        for index, (axis, new) in enumerate(zip(self.axes, added, strict=True)):
+            block = functional.pad(new.T @ axis.k, (0, 0, ranks[index], 0))
+            core += multiply_modes(axis.q, [*old[:index], block, *old[index + 1 :]])
+        rotations = [torch.linalg.svd(core.movedim(n, 0).flatten(1)).U[:, :rank] for n, rank in enumerate(ranks)]
+        for axis, new, rotation in zip(self.axes, added, rotations, strict=True):
             axis.basis.copy_(torch.cat((axis.basis, new), 1) @ rotation)
-        self.core.copy_(multiply_modes(core, [rotation.T for rotation in kept]))
+        self.core.copy_(multiply_modes(core, [rotation.T for rotation in rotations]))
         self.unfold()
 
 
@@ -189,16 +189,16 @@ class InverseFreeNaturalGradient(Digits):
         return nn.Sequential(nn.Flatten(), PreconditionedLinear(64, width), nn.ReLU(), PreconditionedLinear(width, 10))
 
     def after_step(self, model, step):
-        for number, layer in enumerate(model[1::2]):
+        for index, layer in enumerate(model[1::2]):
             factors, moments = (layer.input_factor, layer.output_factor), (layer.input_moment, layer.output_moment)
             curvatures = [factor.T @ moment @ factor for factor, moment in zip(factors, moments, strict=True)]
             grams = [factor.T @ factor for factor in factors]
-            for own, other in ((0, 1), (1, 0)):
-                local = curvatures[other].trace() * curvatures[own] + self.damping * grams[other].trace() * grams[own]
+            for side, other in ((0, 1), (1, 0)):
+                local = curvatures[other].trace() * curvatures[side] + self.damping * grams[other].trace() * grams[side]
                 slope = (local / len(factors[other]) - torch.eye(len(local)).to(local)) / 2
-                key = f"momentum.{number}.{own}"
+                key = f"momentum.{index}.{side}"
                 step.memory[key] = self.factor_momentum * step.memory.get(key, 0) + slope
-                factors[own].sub_(self.factor_lr * factors[own] @ step.memory[key])  # a truncated exponential
+                factors[side].sub_(self.factor_lr * factors[side] @ step.memory[key])  # a truncated exponential
 
 
 class TiedStack(nn.Module):
@@ -218,10 +218,10 @@ class TiedStack(nn.Module):
 
     def retie(self, actions: list[int]) -> None:
         """Tie each block i to block `actions[i]` ≤ i. An untied block starts from the weights that it used."""
-        for number, action in enumerate(actions):
-            if action == number:
-                self.blocks[number].load_state_dict(self.blocks[int(self.ties[number])].state_dict())
-            self.ties[number] = number if action == number else self.ties[action]
+        for index, action in enumerate(actions):
+            if action == index:
+                self.blocks[index].load_state_dict(self.blocks[int(self.ties[index])].state_dict())
+            self.ties[index] = index if action == index else self.ties[action]
 
 
 class DynamicLayerTying(Digits):
@@ -263,7 +263,7 @@ class DynamicLayerTying(Digits):
             with torch.enable_grad():
                 value = compute_values(memory["state"]).gather(1, memory["actions"][:, None]).sum()
                 gradients = torch.autograd.grad(functional.huber_loss(value, target), network)
-            network = [one - self.controller_lr * gradient for one, gradient in zip(network, gradients, strict=True)]
+            network = [w - self.controller_lr * gradient for w, gradient in zip(network, gradients, strict=True)]
         actions = compute_values(state).argmax(dim=1)
         if torch.rand(()) < max(0.95 ** (step.number // self.every), 0.1):
             actions = (torch.rand(depth) * torch.arange(1, depth + 1)).to(actions)

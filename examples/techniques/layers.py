@@ -74,8 +74,8 @@ class Compander(nn.Module):
         super().__init__()
         self.a, self.b = nn.Parameter(torch.tensor(a)), nn.Parameter(torch.tensor(b))
 
-    def forward(self, free):
-        return self.a * torch.atan(free / self.b)
+    def forward(self, raw):
+        return self.a * torch.atan(raw / self.b)
 
     def right_inverse(self, weight):
         return self.b * torch.tan(weight / self.a)
@@ -166,9 +166,9 @@ class FireTogether(Digits):
         return GatedConvNet(channels)
 
     def loss(self, model, batch):
-        scores, logits, activations = model.trace(batch[0])
+        class_logits, logits, activations = model.trace(batch[0])
         gate_loss = functional.binary_cross_entropy_with_logits(logits, select_by_mass(activations.detach(), self.mass))
-        return functional.cross_entropy(scores, batch[1]) + gate_loss
+        return functional.cross_entropy(class_logits, batch[1]) + gate_loss
 
     def metrics(self, model, batch):
         active = model.trace(batch[0])[1] > 0
@@ -193,9 +193,9 @@ class Supernet(nn.Module):
 
 
 class GroupedSupernets(nn.ModuleList):
-    def forward(self, images, number: int = 0):
+    def forward(self, images, index: int = 0):
         """Run one child architecture. Neighbors in `CHILDREN` are similar, and share a supernet."""
-        return self[number * len(self) // len(CHILDREN)](images.flatten(1), CHILDREN[number])
+        return self[index * len(self) // len(CHILDREN)](images.flatten(1), CHILDREN[index])
 
 
 class GroupSharing(Digits):
@@ -221,5 +221,5 @@ def correlate_rankings(shared, alone) -> float:
     """Return Kendall's tau between the children's accuracies in the final metrics of two `GroupSharing` runs."""
     from scipy.stats import kendalltau
 
-    names = [f"validation_child_{number}" for number in range(len(CHILDREN))]
+    names = [f"validation_child_{index}" for index in range(len(CHILDREN))]
     return float(kendalltau([shared[name] for name in names], [alone[name] for name in names]).statistic)

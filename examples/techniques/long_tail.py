@@ -32,8 +32,8 @@ class EtfNet(nn.Module):
         self.register_buffer("scales", (COUNTS / COUNTS.max()) ** -adjustment)
 
     def forward(self, images):
-        scores = self.features(images) @ self.head.T
-        return scores if self.training else scores * self.scales
+        logits = self.features(images) @ self.head.T
+        return logits if self.training else logits * self.scales
 
 
 class WeightBalancing(LongTail):
@@ -63,18 +63,18 @@ class RoutedExperts(nn.Module):
         self.summaries = nn.ModuleList(nn.Linear(width, 16) for _ in range(experts - 1))
         self.router = nn.Linear(16 + 5, 1)
 
-    def ask_router(self, number, features, mean_scores):
+    def compute_router_logit(self, index, features, mean_logits):
         """Return the logit that the experts after this one are needed. Only the router gets gradients from it."""
-        summary = self.summaries[number](functional.normalize(features.detach())).relu()
-        return self.router(torch.cat((summary, mean_scores.detach().topk(5).values), dim=1))[:, 0]
+        summary = self.summaries[index](functional.normalize(features.detach())).relu()
+        return self.router(torch.cat((summary, mean_logits.detach().topk(5).values), dim=1))[:, 0]
 
     def route(self, images):
         """Return each sample's mean logits over the experts that it used, and the number of those experts."""
         features = self.trunk(images)
         total = self.experts[0](features)
         used, rows = torch.ones_like(total[:, 0]), torch.arange(len(total), device=total.device)
-        for number, expert in enumerate(self.experts[1:]):
-            rows = rows[self.ask_router(number, features[rows], total[rows] / (number + 1)) > 0]
+        for index, expert in enumerate(self.experts[1:]):
+            rows = rows[self.compute_router_logit(index, features[rows], total[rows] / (index + 1)) > 0]
             total = total.index_add(0, rows, expert(features[rows]))
             used[rows] += 1
         return total / used[:, None], used
@@ -98,21 +98,21 @@ class Ride(LongTail):
 
     def loss(self, model, batch):
         features, labels = model.trunk(batch[0]), batch[1]
-        scores = torch.stack([expert(features) for expert in model.experts])
-        means = scores.detach().cumsum(0) / torch.arange(1, len(scores) + 1).to(scores)[:, None, None]
-        temperatures = torch.ones(10).lerp(COUNTS / COUNTS.mean(), self.temperature_spread).to(scores)
+        logits = torch.stack([expert(features) for expert in model.experts])
+        means = logits.detach().cumsum(0) / torch.arange(1, len(logits) + 1).to(logits)[:, None, None]
+        temperatures = torch.ones(10).lerp(COUNTS / COUNTS.mean(), self.temperature_spread).to(logits)
         temperatures = temperatures / temperatures.max()
         consensus, loss = (means[-1] / temperatures).softmax(1), 0
-        for own in scores:
-            divergence = functional.kl_div((own / temperatures).log_softmax(1), consensus, reduction="batchmean")
-            loss += functional.cross_entropy(own, labels) - self.diversity * temperatures.mean() ** 2 * divergence
-        is_right = means.argmax(2) == labels
-        for number in range(len(scores) - 1):
-            is_needed = ~is_right[number] & is_right[number + 1 :].any(0)
+        for output in logits:
+            divergence = functional.kl_div((output / temperatures).log_softmax(1), consensus, reduction="batchmean")
+            loss += functional.cross_entropy(output, labels) - self.diversity * temperatures.mean() ** 2 * divergence
+        is_correct = means.argmax(2) == labels
+        for index in range(len(logits) - 1):
+            is_needed = ~is_correct[index] & is_correct[index + 1 :].any(0)
             loss += functional.binary_cross_entropy_with_logits(
-                model.ask_router(number, features, means[number]),
-                is_needed.to(scores.dtype),
-                pos_weight=scores.new_tensor(self.need_weight),
+                model.compute_router_logit(index, features, means[index]),
+                is_needed.to(logits.dtype),
+                pos_weight=logits.new_tensor(self.need_weight),
             )
         return loss
 

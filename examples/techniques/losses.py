@@ -84,11 +84,11 @@ class AdversarialWeightPerturbation(AdversarialTraining):
         inputs, labels = self.perturb(model, *batch), batch[1]
         weights = {name: weight for name, weight in model.named_parameters() if weight.dim() > 1}
         gradients = torch.autograd.grad(cross_entropy(model(inputs), labels), [*weights.values()])
-        moved = {
+        perturbed = {
             name: weight + self.gamma * weight.detach().norm() * gradient / (gradient.norm() + 1e-20)
             for (name, weight), gradient in zip(weights.items(), gradients, strict=True)
         }
-        return cross_entropy(functional_call(model, moved, inputs), labels)
+        return cross_entropy(functional_call(model, perturbed, inputs), labels)
 
 
 class DoublyRobust(AdversarialTraining):
@@ -109,9 +109,9 @@ class DoublyRobust(AdversarialTraining):
 
     def loss(self, model, batch):
         inputs, labels = batch
-        slope = compute_input_gradient(model, self.perturb(model, inputs, labels), labels, create_graph=True)
+        gradient = compute_input_gradient(model, self.perturb(model, inputs, labels), labels, create_graph=True)
         # the maximum of slope·δ + barrier·log(radius² - δ²)
-        delta = slope * self.radius**2 / (self.barrier + (self.barrier**2 + (slope * self.radius) ** 2).sqrt())
+        delta = gradient * self.radius**2 / (self.barrier + (self.barrier**2 + (gradient * self.radius) ** 2).sqrt())
         mean = (cross_entropy(model(inputs + delta), labels, reduction="none") / self.temperature).exp().mean()
         running = mean.detach().lerp(model.normalizer, self.momentum * (model.normalizer > 0).to(mean.dtype))
         if model.training:
@@ -134,8 +134,8 @@ def solve_pareto_weights(gradients: Tensor, guide: Tensor | None) -> Tensor:
         if gain.max() > 0:
             floor = gain.where(gain <= 0, -torch.inf).index_fill(0, gain.argmax(), 0)
     rows, scale = floor.isfinite(), gram.max().clamp_min(1e-30)
-    found = linprog(*((-part / scale).numpy() for part in (gain, gram[rows], floor[rows])), [[1.0] * len(gram)], [1.0])
-    return torch.from_numpy(found.x).to(gradients)
+    result = linprog(*((-part / scale).numpy() for part in (gain, gram[rows], floor[rows])), [[1.0] * len(gram)], [1.0])
+    return torch.from_numpy(result.x).to(gradients)
 
 
 def shift_domain(images: Tensor) -> Tensor:
@@ -183,9 +183,9 @@ class ParetoAdaptation(Digits):
     def data(self, split: Split):
         """Pair each labeled source image with two unlabeled target images, of which the second is held out."""
         images, labels = load_digits(split)
-        numbers, cut = torch.arange(len(images)), len(images) * 9 // 10
+        indices, cut = torch.arange(len(images)), len(images) * 9 // 10
         target = shift_domain(images)
-        return TensorDataset(images, labels, target[(numbers + 1) % cut], target[cut + numbers % (len(images) - cut)])
+        return TensorDataset(images, labels, target[(indices + 1) % cut], target[cut + indices % (len(images) - cut)])
 
     @torch.enable_grad()
     def loss(self, model, batch):
@@ -204,5 +204,5 @@ class ParetoAdaptation(Digits):
         return sum(model.compute_head_losses(source, labels, target)) - by_class + surrogate - surrogate.detach()
 
     def metrics(self, model, batch):
-        scores, labels = model(shift_domain(batch[0])), batch[1]
-        return {"loss": cross_entropy(scores, labels).item(), "accuracy": (scores.argmax(1) == labels).float().mean()}
+        logits, labels = model(shift_domain(batch[0])), batch[1]
+        return {"loss": cross_entropy(logits, labels).item(), "accuracy": (logits.argmax(1) == labels).float().mean()}

@@ -25,15 +25,15 @@ class KalmanHead(nn.Module):
 
     def observe(self, features: Tensor, label: Tensor) -> Tensor:
         """Return the negative log predictive probability of one sample's label, and then learn from the sample."""
-        kept, identity = torch.sigmoid(-self.forgetting), torch.eye(len(features)).to(features)
-        mean = kept.sqrt() * self.mean
-        covariance = kept * self.covariance + (1 - kept) * self.prior_variance * identity
-        scores, spread = features @ mean, covariance @ features
-        draws = scores + (features @ spread).sqrt() * torch.randn(32, len(scores), device=scores.device)
-        loss = -(self.calibration * draws).softmax(dim=1)[:, label].mean().log()
+        gamma2, identity = torch.sigmoid(-self.forgetting), torch.eye(len(features)).to(features)
+        mean = gamma2.sqrt() * self.mean
+        covariance = gamma2 * self.covariance + (1 - gamma2) * self.prior_variance * identity
+        logits, spread = features @ mean, covariance @ features
+        samples = logits + (features @ spread).sqrt() * torch.randn(32, len(logits), device=logits.device)
+        loss = -(self.calibration * samples).softmax(dim=1)[:, label].mean().log()
         if self.training:
             gain = spread / (features @ spread + self.noise_variance)
-            self.mean = (mean + gain.outer(functional.one_hot(label, len(scores)) - scores)).detach()
+            self.mean = (mean + gain.outer(functional.one_hot(label, len(logits)) - logits)).detach()
             self.covariance = (covariance - gain.outer(spread)).detach()
         return loss
 
@@ -112,10 +112,10 @@ class OneNet(Task):
         return samples.sort().values
 
     def loss(self, model, batch):
-        forecasts, truth = model.forecast(batch[0]), batch[1]
-        errors = (forecasts - truth[:, :, None]).square().mean(dim=3)
-        correction = model.policy(torch.cat((model.weigh(forecasts.detach()).flatten(2), truth), dim=2))
-        policy_loss = functional.mse_loss(model.weigh(forecasts.detach(), correction).sum(dim=2), truth)
+        forecasts, targets = model.forecast(batch[0]), batch[1]
+        errors = (forecasts - targets[:, :, None]).square().mean(dim=3)
+        correction = model.policy(torch.cat((model.weigh(forecasts.detach()).flatten(2), targets), dim=2))
+        policy_loss = functional.mse_loss(model.weigh(forecasts.detach(), correction).sum(dim=2), targets)
         if model.training:
             model.total_losses = model.total_losses + errors.detach().sum(dim=0)
             model.correction = correction[-1].detach()

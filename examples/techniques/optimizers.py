@@ -89,9 +89,9 @@ class Gravity(pytorch_optimizer.Gravity):
     """
 
     def init_group(self, group, **options):
-        for number, weight in enumerate(group["params"]):
+        for index, weight in enumerate(group["params"]):
             if weight.grad is not None and not self.state[weight]:
-                noise = torch.randn(weight.shape, generator=torch.Generator().manual_seed(number))
+                noise = torch.randn(weight.shape, generator=torch.Generator().manual_seed(index))
                 self.state[weight]["v"] = noise.to(weight) * group["alpha"] / group["lr"]
         super().init_group(group, **options)
 

@@ -77,25 +77,25 @@ class Rent(NoisyDigits):
 
 def select_moderate_coreset(features, labels, fraction: float):
     """Return, for each class, the samples whose distance from its center is closest to the median distance."""
-    chosen = []
+    indices = []
     for label in labels.unique():
         members = (labels == label).nonzero()[:, 0]
         distances = (features[members] - features[members].median(0).values).norm(dim=1)
-        chosen.append(members[(distances - distances.median()).abs().argsort()[: round(fraction * len(members))]])
-    return torch.cat(chosen)
+        indices.append(members[(distances - distances.median()).abs().argsort()[: round(fraction * len(members))]])
+    return torch.cat(indices)
 
 
 @torch.enable_grad()
 def learn_meta_weights(features, labels, clean_features, clean_labels, steps: int = 150):
     """Meta-Weight-Net: learn loss → weight, so that a weighted step of a linear head lowers its loss on clean data."""
-    weigher = nn.Sequential(nn.Linear(1, 16), nn.ReLU(), nn.Linear(16, 1), nn.Sigmoid(), nn.Flatten(0))
-    optimizer, head = torch.optim.Adam(weigher.parameters(), 0.01), torch.zeros(features.shape[1], 10)
-    rate = 20 / features.square().sum(1).mean()
+    weight_net = nn.Sequential(nn.Linear(1, 16), nn.ReLU(), nn.Linear(16, 1), nn.Sigmoid(), nn.Flatten(0))
+    optimizer, head = torch.optim.Adam(weight_net.parameters(), 0.01), torch.zeros(features.shape[1], 10)
+    lr = 20 / features.square().sum(1).mean()
     for _ in range(steps):
         losses = functional.cross_entropy(features @ head.requires_grad_(), labels, reduction="none")
-        weights = weigher(losses.detach()[:, None])
+        weights = weight_net(losses.detach()[:, None])
         (gradient,) = torch.autograd.grad(weights @ losses / weights.sum(), head, create_graph=True)
-        stepped = head - rate * gradient
+        stepped = head - lr * gradient
         optimizer.zero_grad()
         functional.cross_entropy(clean_features @ stepped, clean_labels).backward()
         optimizer.step()
@@ -175,8 +175,8 @@ class Propensity(Drifting):
         return TensorDataset(inputs, periods[:, None].float())
 
     def compute_log_ratio(self, model, batch, periods):
-        inputs, own = batch
-        return (model(torch.cat([inputs, periods / PERIODS], 1)) - model(torch.cat([inputs, own / PERIODS], 1)))[:, 0]
+        inputs, t = batch
+        return (model(torch.cat([inputs, periods / PERIODS], 1)) - model(torch.cat([inputs, t / PERIODS], 1)))[:, 0]
 
     def loss(self, model, batch):
         return functional.softplus(self.compute_log_ratio(model, batch, torch.randint_like(batch[1], PERIODS))).mean()
@@ -259,7 +259,7 @@ class Retasa(Reweighted, TargetShift):
         old, targets = self.previous.column("prediction"), self.previous.column("target")
         new = call(self.previous.model, TargetShift().data(Split.VALIDATION).tensors[0])[:, 0]
         ratio = compute_kernel(old, new).mean(1) / compute_kernel(old, old).mean(1)
-        given_x, given_y = (functional.normalize(compute_kernel(it, it), p=1) for it in (old, targets))
+        given_x, given_y = (functional.normalize(compute_kernel(x, x), p=1) for x in (old, targets))
         return (1 + torch.linalg.solve(0.1 * torch.eye(len(old)) + given_y @ given_x, given_y @ (ratio - 1))).relu()
 
 
@@ -353,10 +353,10 @@ class AnchorAL(ActiveLearning):
             members = points[labeled & (labels == label)].numpy()
             centers, _ = kmeans_plusplus(members, min(anchors_per_class, len(members)), random_state=int(labeled.sum()))
             anchors.append(torch.from_numpy(centers))
-        similarity, found = (torch.cat(anchors) @ points.T).masked_fill(labeled, -1).topk(neighbors)
+        similarity, indices = (torch.cat(anchors) @ points.T).masked_fill(labeled, -1).topk(neighbors)
         mean = torch.full((len(points),), -1.0)
-        mean.scatter_reduce_(0, found.flatten(), similarity.flatten(), "mean", include_self=False)
-        return mean.topk(min(size, len(found.unique()))).indices
+        mean.scatter_reduce_(0, indices.flatten(), similarity.flatten(), "mean", include_self=False)
+        return mean.topk(min(size, len(indices.unique()))).indices
 
     def query(self, labeled, count: int):
         subpool = self.find_subpool(labeled)
@@ -375,7 +375,7 @@ class Residual(nn.Sequential):
 
 
 def stack(stages):
-    return nn.Sequential(nn.Flatten(), nn.Linear(64, 32), *(nn.Sequential(*it) for it in stages), nn.Linear(32, 10))
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 32), *(nn.Sequential(*x) for x in stages), nn.Linear(32, 10))
 
 
 class Learngene(Digits):
@@ -470,8 +470,8 @@ class FosterCompression(NewClasses):
     """Balanced distillation of the two modules into one backbone, which starts as the old model."""
 
     def initialise(self, model, batches):
-        for own, old in zip(model.parameters(), self.previous.model.old.parameters(), strict=True):
-            own[: len(old)] = old
+        for new, old in zip(model.parameters(), self.previous.model.old.parameters(), strict=True):
+            new[: len(old)] = old
 
     def loss(self, model, batch):
         logits = model(batch[0])

@@ -93,8 +93,8 @@ class SparseSubnetworks(Task):
 
     def data(self, split: Split):
         images, labels = load_digits(split)
-        chosen = labels // 2 == self.number
-        return TensorDataset(images[chosen].flatten(1), labels[chosen] % 2)
+        mask = labels // 2 == self.number
+        return TensorDataset(images[mask].flatten(1), labels[mask] % 2)
 
     def initialise(self, model, batches):
         shares = [sum(layer.weight.shape) if self.erk else layer.weight.numel() for layer in model]
@@ -274,11 +274,11 @@ class Aflora(Digits):
             mean.lerp_(matrix.grad.abs(), 1 - 0.85)
             uncertainty.lerp_((matrix.grad.abs() - mean).abs(), 1 - 0.95)
             scores[name] = (mean * uncertainty).mean()
-        left = min(1, max(0, (self.end - step.progress) / (self.end - self.begin)))
-        training = math.ceil(len(matrices) * left**3)
-        for name in sorted(scores, key=scores.get, reverse=True)[training:]:
+        remaining = min(1, max(0, (self.end - step.progress) / (self.end - self.begin)))
+        trainable = math.ceil(len(matrices) * remaining**3)
+        for name in sorted(scores, key=scores.get, reverse=True)[trainable:]:
             step.memory[f"frozen.{name}"] = matrices[name].clone()
-        return {"trainable_projections": training}
+        return {"trainable_projections": trainable}
 
 
 class StatisticalQuantizer(nn.Module):

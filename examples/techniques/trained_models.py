@@ -70,11 +70,11 @@ class QuantileAggregation(Task):
 def list_partitions(permutations: tuple[int, ...]) -> list[tuple[int, ...]]:
     """Return all ways to group axes with the same permutation. Each axis gets the position of its group's first."""
     partitions = [()]
-    for axis, own in enumerate(permutations):
+    for axis, permutation in enumerate(permutations):
         partitions = [
             (*firsts, first)
             for firsts in partitions
-            for first in (*sorted({first for first in firsts if permutations[first] == own}), axis)
+            for first in (*sorted({first for first in firsts if permutations[first] == permutation}), axis)
         ]
     return partitions
 
@@ -141,8 +141,8 @@ def train_model_zoo(count: int, seed: int) -> tuple[list[Tensor], Tensor]:
     weights = [0.2 * torch.randn(count, *shape, generator=generator) for shape in ((8, 16), (8,), (10, 8))]
     rates = 2 * torch.rand(count, generator=generator) ** 2
     for _ in range(10):
-        scores = run_mlps([weight.requires_grad_() for weight in weights], inputs)
-        losses = functional.cross_entropy(scores.mT, labels.expand(count, -1), reduction="none").mean(dim=1)
+        logits = run_mlps([weight.requires_grad_() for weight in weights], inputs)
+        losses = functional.cross_entropy(logits.mT, labels.expand(count, -1), reduction="none").mean(dim=1)
         gradients = torch.autograd.grad(rates @ losses, weights)
         weights = [weight.detach() - gradient for weight, gradient in zip(weights, gradients, strict=True)]
     return weights, (run_mlps(weights, inputs).argmax(dim=2) == labels).float().mean(dim=1)
@@ -179,9 +179,9 @@ def align_units(weights: list[Tensor], to: list[Tensor]) -> list[Tensor]:
     """Permute each MLP's hidden units to be as close as possible to those of its partner."""
     from scipy.optimize import linear_sum_assignment
 
-    own, other = (torch.cat((hidden, bias[..., None], output.mT), dim=2) for hidden, bias, output in (weights, to))
-    orders = np.stack([linear_sum_assignment(similarity, maximize=True)[1] for similarity in (other @ own.mT).cpu()])
-    return transform_units(weights, torch.from_numpy(orders).to(own.device), torch.ones_like(weights[1]))
+    a, b = (torch.cat((hidden, bias[..., None], output.mT), dim=2) for hidden, bias, output in (weights, to))
+    orders = np.stack([linear_sum_assignment(similarity, maximize=True)[1] for similarity in (b @ a.mT).cpu()])
+    return transform_units(weights, torch.from_numpy(orders).to(a.device), torch.ones_like(weights[1]))
 
 
 class WeightSpaceAugmentation(AccuracyFromWeights):
@@ -192,9 +192,9 @@ class WeightSpaceAugmentation(AccuracyFromWeights):
 
     def loss(self, model, batch):
         if model.training:
-            weights, partners, share = batch[:3], [part.roll(1, dims=0) for part in batch], torch.rand(()).item()
+            weights, partners, mix = batch[:3], [part.roll(1, dims=0) for part in batch], torch.rand(()).item()
             partners[:3] = align_units(partners[:3], to=weights)
-            *weights, targets = (own.lerp(partner, share) for own, partner in zip(batch, partners, strict=True))
+            *weights, targets = (x.lerp(partner, mix) for x, partner in zip(batch, partners, strict=True))
             orders, scales = torch.rand_like(weights[1]).argsort(), (0.1 * torch.randn_like(weights[1])).exp()
             batch = [part + 0.01 * torch.randn_like(part) for part in transform_units(weights, orders, scales)]
             batch.append(targets)
@@ -220,12 +220,12 @@ class SyntheticImages(nn.Module):
 
     def forward(self, shard: int, adjustment: Tensor):
         """Return the adjusted teacher's loss on a shard, and the inputs of its BatchNorm layer."""
-        own = dict(self.teacher.eval().named_parameters())
-        parts = dict(zip(own, adjustment.split([weight.numel() for weight in own.values()]), strict=True))
-        weights, seen = {name: weight + parts[name].view_as(weight) for name, weight in own.items()}, []
-        with self.teacher[2].register_forward_pre_hook(lambda _, inputs: seen.extend(inputs)):
-            scores = functional_call(self.teacher, weights, self.images[shard])
-        return functional.cross_entropy(scores, torch.arange(10, device=scores.device)), seen[0]
+        params = dict(self.teacher.eval().named_parameters())
+        parts = dict(zip(params, adjustment.split([weight.numel() for weight in params.values()]), strict=True))
+        weights, captured = {name: weight + parts[name].view_as(weight) for name, weight in params.items()}, []
+        with self.teacher[2].register_forward_pre_hook(lambda _, inputs: captured.extend(inputs)):
+            logits = functional_call(self.teacher, weights, self.images[shard])
+        return functional.cross_entropy(logits, torch.arange(10, device=logits.device)), captured[0]
 
 
 class DirectedWeightAdjustment(Task):

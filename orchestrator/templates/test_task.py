@@ -11,7 +11,7 @@ def test_the_model_overfits_one_batch() -> None:
     torch.manual_seed(0)
     task = MyTask()
     model, data = task.model(), task.data(Split.TRAIN)
-    batch = default_collate([data[number] for number in range(16)])
+    batch = default_collate([data[index] for index in range(16)])
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     losses = []
     for _ in range(50):

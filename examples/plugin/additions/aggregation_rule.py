@@ -21,11 +21,11 @@ class Halfway(Rule, frozen=True):
         import torch
 
         weights = {}
-        for name, before in cohort.weights.items():
-            theirs = torch.stack([update.weights[name] for update in cohort.updates])
+        for name, current in cohort.weights.items():
+            stacked = torch.stack([update.weights[name] for update in cohort.updates])
             weights[name] = (
-                before.lerp(theirs.median(dim=0).values, self.share)
-                if before.is_floating_point()
-                else theirs[0].clone()
+                current.lerp(stacked.median(dim=0).values, self.share)
+                if current.is_floating_point()
+                else stacked[0].clone()
             )
         return AggregationResult(weights, {}, {"share": self.share})
