@@ -26,21 +26,21 @@ def collect_sources(module: str) -> Mapping[str, bytes]:
     A package is included only if something is imported from its `__init__`.
     """
     found: dict[str, bytes] = {}
-    wanted = [module]
-    while wanted:
-        name = wanted.pop()
+    pending = [module]
+    while pending:
+        name = pending.pop()
         file = _find_file(name)
         if name in found or file is None:
             continue
         found[name] = file.read_bytes()
-        wanted.extend(_iter_imports(ast.parse(found[name])))
+        pending.extend(_iter_imports(ast.parse(found[name])))
     return found
 
 
 def _find_file(name: str) -> Path | None:
     """Return a module's file; None for other libraries, and for imported names that are not modules."""
-    place = ROOT / name.replace(".", "/")
-    files = (place.with_suffix(".py"), place / "__init__.py")
+    path = ROOT / name.replace(".", "/")
+    files = (path.with_suffix(".py"), path / "__init__.py")
     return next((file for file in files if file.is_file()), None)
 
 

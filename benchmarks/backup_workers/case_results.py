@@ -70,8 +70,8 @@ class CaseResult:
         seeds = range(len(dynamic))
         ratios = []
         for _ in range(RESAMPLES):
-            drawn = random.choices(seeds, k=len(seeds))
-            ratios.append(median(dynamic[seed] for seed in drawn) / median(static[seed] for seed in drawn))
+            resampled = random.choices(seeds, k=len(seeds))
+            ratios.append(median(dynamic[seed] for seed in resampled) / median(static[seed] for seed in resampled))
         ratios.sort()
         return ratios[RESAMPLES // 40], ratios[-RESAMPLES // 40]
 
@@ -117,13 +117,13 @@ def measure_case(
     if not file.exists():
         KEPT.mkdir(exist_ok=True)
         file.write_text(json.dumps(_measure(group, round_trips, ks, seeds, policies)), encoding="utf-8")
-    kept = json.loads(file.read_text(encoding="utf-8"))
+    cached = json.loads(file.read_text(encoding="utf-8"))
     return CaseResult(
         group,
         job.name if job else str(round_trips),
         job.spread if job else nan,
-        {int(k): times for k, times in kept["static"].items()},
-        {policy: [Run(*run) for run in runs] for policy, runs in kept["runs"].items()},
+        {int(k): times for k, times in cached["static"].items()},
+        {policy: [Run(*run) for run in runs] for policy, runs in cached["runs"].items()},
     )
 
 

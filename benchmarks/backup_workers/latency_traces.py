@@ -51,9 +51,9 @@ class ReplayedLatency(Latency):
     def seconds(self, kind: str, worker: int, now_s: float, uniform: float) -> float:
         if kind != "gradient":
             return 0.0
-        own = self.times[worker]
+        times = self.times[worker]
         self.done[worker] += 1
-        return own[(self.done[worker] - 1) % len(own)]
+        return times[(self.done[worker] - 1) % len(times)]
 
 
 @dataclass(frozen=True)

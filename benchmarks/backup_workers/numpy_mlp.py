@@ -47,8 +47,8 @@ class MLP:
         error = np.exp(log_probability)  # [batch, classes], then the derivative of the loss by the logits
         error[rows, digits] -= 1
         error /= len(digits)
-        back = (error @ self._second(weights)[:-1].T) * (active > 0)  # [batch, hidden]
-        return loss, np.concatenate([(images.T @ back).ravel(), (active.T @ error).ravel(), error.sum(axis=0)])
+        hidden_error = (error @ self._second(weights)[:-1].T) * (active > 0)  # [batch, hidden]
+        return loss, np.concatenate([(images.T @ hidden_error).ravel(), (active.T @ error).ravel(), error.sum(axis=0)])
 
     def _forward(self, weights: Array, images: Array) -> tuple[Array, Array]:
         """Return the hidden activations [samples, hidden] and log probabilities [samples, classes]."""

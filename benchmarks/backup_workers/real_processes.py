@@ -86,7 +86,7 @@ def measure_wall_clock(report: Report, *, quick: bool) -> None:
         report.rows.append(
             {
                 "processes": case,
-                **{f"{name}, s": median(each) for name, each in seconds.items()},
+                **{f"{name}, s": median(times) for name, times in seconds.items()},
                 "mean k": fmean(_mean_k(timings["dynamic"])),
                 "full / dynamic": median(ratios),
                 "range": f"{ratios[0]:.2f} to {ratios[-1]:.2f}",

@@ -66,8 +66,8 @@ def train(setting: Setting, latency: Latency, quorum: Quorum, seed: int, workers
     )
     trainer = Trainer(setting, seed)
     core = Core(strategy, quorum, seed=seed, workers=workers)
-    at_once = {"init": Constant(0.0), "aggregate": Constant(0.0)}
-    pool = VirtualPool(workers, trainer, seed=seed, latency=replace(latency, by_kind=at_once))
+    instant = {"init": Constant(0.0), "aggregate": Constant(0.0)}
+    pool = VirtualPool(workers, trainer, seed=seed, latency=replace(latency, by_kind=instant))
     ks: list[int] = []
     for _, actions in run_event_loop(core, pool):
         ks.extend(closed.arrived for closed in actions.closed)

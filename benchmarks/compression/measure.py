@@ -87,14 +87,14 @@ def measure(*, quick: bool) -> Report:
     for run_kind, settings in RUN_KINDS.items():
         plain = [_measure_accuracy(settings, "", seed, quick) for seed in seeds]
         for name in ("", *CODECS, *([REFUSED] if settings.otherwise else [])):
-            reached = [_measure_accuracy(settings, name, seed, quick) for seed in seeds] if name else plain
-            lost = [before - after for before, after in zip(plain, reached, strict=True)]
-            half = STUDENT[len(seeds)] * stdev(lost) / sqrt(len(seeds))
-            metrics = {"accuracy %": fmean(reached), "points lost": fmean(lost), "±": half}
+            scores = [_measure_accuracy(settings, name, seed, quick) for seed in seeds] if name else plain
+            drops = [before - after for before, after in zip(plain, scores, strict=True)]
+            half = STUDENT[len(seeds)] * stdev(drops) / sqrt(len(seeds))
+            metrics = {"accuracy %": fmean(scores), "points lost": fmean(drops), "±": half}
             _add(report, {"run": run_kind, "compression": name or "none", **metrics})
             if name in CODECS:
                 kind: Kind = "target" if name == "int8" else "research"
-                report.targets.append(Target(f"{run_kind}, {name}: points lost", fmean(lost), LOST, "lower", kind))
+                report.targets.append(Target(f"{run_kind}, {name}: points lost", fmean(drops), LOST, "lower", kind))
     return report
 
 
@@ -111,8 +111,8 @@ def _measure_cost(name: str) -> dict[str, Any]:
         key: torch.empty(template.shape, dtype=template.dtype)
         for key, template in describe_codes(codec, NUMBERS).items()
     }
-    lost = torch.empty(NUMBERS)
-    encoded_s = median(_time_calls(lambda: encode(codec, gradient, before, codes, lost)))
+    residual = torch.empty(NUMBERS)
+    encoded_s = median(_time_calls(lambda: encode(codec, gradient, before, codes, residual)))
     decoded_s = median(_time_calls(lambda: decode(codec, codes, gradient)))
     sent_bytes = sum(code.nbytes for code in codes.values())
     return {

@@ -50,7 +50,7 @@ def measure_load(clients: int, runs: int) -> Report:
         time.sleep(runs / clients / 2)
         leader.partition()
         cut_s = time.time()
-        led_s = float(_await_line(users, folder / f"{standby.name}.log", "listening").split()[0])
+        ready_s = float(_await_line(users, folder / f"{standby.name}.log", "listening").split()[0])
         if users.wait(PATIENCE_S):
             raise RuntimeError(log.read_text())
         done = set((folder / "done").read_text().split())
@@ -62,15 +62,15 @@ def measure_load(clients: int, runs: int) -> Report:
     p99_s, outage_s = {}, 0.0
     for kind, calls in results["calls"].items():
         began_s, took_s = np.array(calls).T
-        interrupted = (began_s < led_s) & (began_s + took_s > cut_s)
+        interrupted = (began_s < ready_s) & (began_s + took_s > cut_s)
         outage_s = max([outage_s, *(began_s + took_s - cut_s)[interrupted].tolist()])
         p50_s, p99_s[kind], max_s = np.percentile(took_s[~interrupted], [50, 99, 100]).tolist()
         report.rows.append({"call": kind, "count": len(calls), "p50_s": p50_s, "p99_s": p99_s[kind], "max_s": max_s})
-    report.rows.append({"queued_at_end": results["queued"], "takeover_s": led_s - cut_s, "client_outage_s": outage_s})
+    report.rows.append({"queued_at_end": results["queued"], "takeover_s": ready_s - cut_s, "client_outage_s": outage_s})
     report.targets += [
         Target("runs lost", len(submitted - (done & starts.keys())), 0, "lower"),
         Target("runs started twice", sum(count > 1 for count in starts.values()), 0, "lower"),
-        Target("seconds until the standby leads", led_s - cut_s, 30.0, "lower"),
+        Target("seconds until the standby leads", ready_s - cut_s, 30.0, "lower"),
         Target("seconds for `list`, p99", p99_s["list"], 1.0, "lower"),
         *(
             Target(f"seconds to refuse a {request_kind}", took_s, 0.5, "lower")

@@ -35,7 +35,7 @@ def main(grid: Any, context: Any) -> None:
     strategy = FedAvg(fraction_train=part, fraction_evaluate=0.0, min_available_nodes=model_and_data.CLIENTS)
     aggregate = strategy.aggregate_train
 
-    def saying(number: int, replies: Any) -> Any:
+    def aggregate_and_log(number: int, replies: Any) -> Any:
         replies = list(replies)
         if failed := [reply.error for reply in replies if reply.has_error()]:
             raise RuntimeError(f"{len(failed)} of {len(replies)} clients failed: {failed[0]}")
@@ -43,7 +43,7 @@ def main(grid: Any, context: Any) -> None:
         print(f'{{"round": {number}}}', flush=True)
         return result
 
-    strategy.aggregate_train = saying
+    strategy.aggregate_train = aggregate_and_log
     first = ArrayRecord(model_and_data.model(model_and_data.model_name()).state_dict())
     strategy.start(grid=grid, initial_arrays=first, num_rounds=model_and_data.rounds())
 

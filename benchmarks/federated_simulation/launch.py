@@ -55,9 +55,9 @@ def run(system: str, model: str, rounds: int, cores: int, folder: Path) -> Timin
         model_and_data.CORES: str(cores),
     }
     started_s = time.monotonic()
-    said_s = _time_rounds(_build_command(system, model, rounds, cores, folder), environment, folder)
+    logged_s = _time_rounds(_build_command(system, model, rounds, cores, folder), environment, folder)
     whole_s = time.monotonic() - started_s
-    return Timing((rounds - 2) * model_and_data.A_ROUND[model] / (said_s[rounds] - said_s[2]), whole_s)
+    return Timing((rounds - 2) * model_and_data.A_ROUND[model] / (logged_s[rounds] - logged_s[2]), whole_s)
 
 
 def _build_command(system: str, model: str, rounds: int, cores: int, folder: Path) -> Sequence[str]:
@@ -105,7 +105,7 @@ def _write_spec(model: str, rounds: int, cores: int, together: int, folder: Path
 
 def _time_rounds(command: Sequence[str], environment: Mapping[str, str], folder: Path) -> Mapping[int, float]:
     """Run the command and return the end time of each round. Raises NeverDone."""
-    said_s: dict[int, float] = {}
+    logged_s: dict[int, float] = {}
     log = folder / "log.txt"
     with log.open("w") as errors:
         process = subprocess.Popen(
@@ -114,10 +114,10 @@ def _time_rounds(command: Sequence[str], environment: Mapping[str, str], folder:
         assert process.stdout is not None
         for line in process.stdout:
             if line.startswith("{") and (number := _parse_round(json.loads(line))):
-                said_s[number] = time.monotonic()
-        if process.wait(WITHIN_S) or int(environment[model_and_data.ROUNDS]) not in said_s:
+                logged_s[number] = time.monotonic()
+        if process.wait(WITHIN_S) or int(environment[model_and_data.ROUNDS]) not in logged_s:
             raise SystemFailed(log.read_text(errors="replace")[-500:])
-    return said_s
+    return logged_s
 
 
 def _parse_round(line: Mapping[str, object]) -> int:

@@ -54,8 +54,8 @@ def measure(*, quick: bool, part: str = "") -> Report:
             report.targets.append(
                 Target(name, _ratio(timings[TOGETHER], timings[peer], "clients_per_s"), target, "higher")
             )
-        whole = _ratio(timings[TOGETHER], timings["pfl-research"], "whole_s")
-        report.targets.append(Target(f"{model}: whole run / pfl-research's", whole, 1.3, "lower"))
+        total_ratio = _ratio(timings[TOGETHER], timings["pfl-research"], "whole_s")
+        report.targets.append(Target(f"{model}: whole run / pfl-research's", total_ratio, 1.3, "lower"))
     return report
 
 
@@ -76,15 +76,15 @@ def _measure_systems(
                 continue
         timings[system].append(one)
         print(f"{time.strftime('%H:%M:%S')} {model}, {system}: {one}", file=sys.stderr, flush=True)
-    for system, all_took in timings.items():
+    for system, runs in timings.items():
         report.rows.append(
             {
                 "model": model,
                 "system": system,
                 "clients": rounds * model_and_data.A_ROUND[model],
-                **_spread("clients/s", [one.clients_per_s for one in all_took]),
-                **_spread("whole, s", [one.whole_s for one in all_took]),
-                "runs": len(all_took),
+                **_spread("clients/s", [one.clients_per_s for one in runs]),
+                **_spread("whole, s", [one.whole_s for one in runs]),
+                "runs": len(runs),
                 "failed": failed.get(system, "-"),
             }
         )
@@ -92,8 +92,8 @@ def _measure_systems(
 
 
 def _spread(name: str, values: Sequence[float]) -> dict[str, float]:
-    some = values or [float("nan")]
-    return {name: median(some), f"{name}: from": min(some), f"{name}: to": max(some)}
+    samples = values or [float("nan")]
+    return {name: median(samples), f"{name}: from": min(samples), f"{name}: to": max(samples)}
 
 
 def _ratio(ours: Sequence[Timing], baseline: Sequence[Timing], field: str) -> float:

@@ -113,8 +113,8 @@ class Fashion(MLP):
 def _images(split: Split, samples: int) -> Images:
     """Load the images, once per process."""
     images = MLP().data(split)
-    most = samples if split is Split.TRAIN else len(images)
-    return Images(images.pixels[:most], images.labels[:most], images.mean, images.deviation)
+    limit = samples if split is Split.TRAIN else len(images)
+    return Images(images.pixels[:limit], images.labels[:limit], images.mean, images.deviation)
 
 
 @dataclass(frozen=True)
@@ -129,12 +129,12 @@ class Setting:
     def accuracy(self) -> float:
         """Return the test accuracy in percent, averaged over the last rounds; NaN if a client diverged."""
         make_deterministic(1)
-        method, where, rounds = METHODS[self.method], self.where, self.size.rounds[self.where.epochs]
+        method, case, rounds = METHODS[self.method], self.where, self.size.rounds[self.where.epochs]
         federation = Federation(
             method.rule,
             clients=CLIENTS,
-            epochs=where.epochs,
-            alpha=where.alpha,
+            epochs=case.epochs,
+            alpha=case.alpha,
             proxy_samples=200,
             task=Fashion(self.size.samples),
             model={},
@@ -143,16 +143,16 @@ class Setting:
             partition_seed=self.seed,
         )
         federation.proximal = federation.proximal or method.proximal
-        reached, random = [], Random(self.seed)
+        scores, random = [], Random(self.seed)
         for number in range(rounds):
             federation.optimizer = {**OPTIMIZER, **method.sgd, "lr": LR * DECAY**number}
             try:
-                federation.round(sorted(random.sample(range(CLIENTS), where.taking_part)))
+                federation.round(sorted(random.sample(range(CLIENTS), case.taking_part)))
             except ClientDiverged:
                 return nan
             if number >= rounds - self.size.last:
-                reached.append(federation.accuracy())
-        return 100 * fmean(reached)
+                scores.append(federation.accuracy())
+        return 100 * fmean(scores)
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
@@ -162,20 +162,20 @@ def measure(*, quick: bool, part: str = "") -> Report:
         ValueError: The part is unknown.
     """
     size = QUICK if quick else WHOLE
-    parts = (pfllib_reproduction.PART, *(place.part for place in PLACES), *METHODS)
+    parts = (pfllib_reproduction.PART, *(case.part for case in PLACES), *METHODS)
     if part not in ("", *parts):
         raise ValueError(f"no part {part!r}: {'; '.join(parts)}")
-    cells = [(method, place) for place in PLACES for method in METHODS if part in ("", place.part, method)]
-    settings = [Setting(method, place, seed, size) for method, place in cells for seed in range(size.seeds)]
+    cells = [(method, case) for case in PLACES for method in METHODS if part in ("", case.part, method)]
+    settings = [Setting(method, case, seed, size) for method, case in cells for seed in range(size.seeds)]
     spawn = multiprocessing.get_context("spawn")
     report = Report("fedlaw", {"quick": quick, "part": part, "seeds": size.seeds, "rounds": dict(size.rounds)})
     with ProcessPoolExecutor(len(os.sched_getaffinity(0)), mp_context=spawn) as processes:
-        reached = list(processes.map(Setting.accuracy, settings))
+        scores = list(processes.map(Setting.accuracy, settings))
         found: dict[tuple[str, FederationSettings], float] = {}
-        for at, (method, where) in enumerate(cells):
-            of_seeds = [one for one in reached[at * size.seeds : (at + 1) * size.seeds] if not isnan(one)]
-            found[method, where] = fmean(of_seeds or [0])
-            report.rows.append({**_row(method, where, of_seeds), "seeds that diverged": size.seeds - len(of_seeds)})
+        for at, (method, case) in enumerate(cells):
+            by_seed = [one for one in scores[at * size.seeds : (at + 1) * size.seeds] if not isnan(one)]
+            found[method, case] = fmean(by_seed or [0])
+            report.rows.append({**_row(method, case, by_seed), "seeds that diverged": size.seeds - len(by_seed)})
         report.targets.extend(() if part in METHODS else _list_targets(found))
     if part in ("", pfllib_reproduction.PART):
         rows, target = pfllib_reproduction.compare(quick)
@@ -184,36 +184,32 @@ def measure(*, quick: bool, part: str = "") -> Report:
     return report
 
 
-def _row(method: str, where: FederationSettings, reached: Sequence[float]) -> dict[str, Any]:
+def _row(method: str, case: FederationSettings, scores: Sequence[float]) -> dict[str, Any]:
     return {
         "rule": method,
-        "α": where.alpha,
-        "clients a round": where.taking_part,
-        "local epochs": where.epochs,
-        "accuracy %": round(fmean(reached or [nan]), 1),
-        "sd": round(stdev(reached), 1) if len(reached) > 1 else nan,
+        "α": case.alpha,
+        "clients a round": case.taking_part,
+        "local epochs": case.epochs,
+        "accuracy %": round(fmean(scores or [nan]), 1),
+        "sd": round(stdev(scores), 1) if len(scores) > 1 else nan,
     }
 
 
 def _list_targets(found: Mapping[tuple[str, FederationSettings], float]) -> list[Target]:
     """Return the targets, in accuracy points, for the federations that were measured."""
-    places = list(dict.fromkeys(where for _, where in found))
+    cases = list(dict.fromkeys(case for _, case in found))
     targets = []
-    for where in places:
-        by_method = {method: found[method, where] for method in METHODS}
-        if where.taking_part == CLIENTS and where.epochs == 1:
+    for case in cases:
+        by_method = {method: found[method, case] for method in METHODS}
+        if case.taking_part == CLIENTS and case.epochs == 1:
             best = max(WITHOUT_PROXY, key=lambda method: by_method[method])
             above = by_method["fedlaw"] - by_method[best]
-            targets.append(Target(f"fedlaw over {best}, the best without a proxy set, {where}", above, 0.0, "higher"))
-        targets.append(
-            Target(f"fedlaw over fedavg, {where}", by_method["fedlaw"] - by_method["fedavg"], -1.0, "higher")
-        )
-        name = f"fedawa over fedavg, where its paper has 1 to 4, {where}"
+            targets.append(Target(f"fedlaw over {best}, the best without a proxy set, {case}", above, 0.0, "higher"))
+        targets.append(Target(f"fedlaw over fedavg, {case}", by_method["fedlaw"] - by_method["fedavg"], -1.0, "higher"))
+        name = f"fedawa over fedavg, where its paper has 1 to 4, {case}"
         targets.append(Target(name, by_method["fedawa"] - by_method["fedavg"], 0.0, "higher", "research"))
-    if places:
-        least = {
-            method: min(found[method, where] - found["fine_tuning", where] for where in places) for method in LEARNED
-        }
+    if cases:
+        least = {method: min(found[method, case] - found["fine_tuning", case] for case in cases) for method in LEARNED}
         best = max(least, key=lambda method: least[method])
         targets.append(Target(f"{best} over fine_tuning, where it is worst", least[best], 0.0, "higher"))
     return targets

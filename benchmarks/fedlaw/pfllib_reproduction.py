@@ -53,9 +53,9 @@ class Cnn(Task):
         parts = [fashion_mnist(part, FOLDER) for part in Split]
         pixels, labels = torch.cat([part.pixels for part in parts]), torch.cat([part.labels for part in parts])
         order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))[: self.images]
-        tested = int(TESTED * self.images)
-        own = order[tested:] if split is Split.TRAIN else order[:tested]
-        return Images(pixels[own], labels[own], 127.5, 127.5)
+        test_size = int(TESTED * self.images)
+        indices = order[test_size:] if split is Split.TRAIN else order[:test_size]
+        return Images(pixels[indices], labels[indices], 127.5, 127.5)
 
 
 def compare(quick: bool) -> tuple[list[dict[str, Any]], Target]:
@@ -81,9 +81,9 @@ def _resume_training(federation: Federation) -> list[float]:
     file.parent.mkdir(exist_ok=True)
     accuracies: list[float] = []
     if file.exists():
-        kept = decode(bytearray(file.read_bytes()))
-        accuracies, federation.work_id = kept.pop("accuracies").tolist(), int(kept.pop("work_id"))
-        federation.weights = kept
+        checkpoint = decode(bytearray(file.read_bytes()))
+        accuracies, federation.work_id = checkpoint.pop("accuracies").tolist(), int(checkpoint.pop("work_id"))
+        federation.weights = checkpoint
     end = monotonic() + SECONDS
     with suppress(KeyboardInterrupt):
         while TESTED_EVERY * len(accuracies) < ROUNDS and monotonic() < end:

@@ -28,7 +28,7 @@ ROLES = {"forkserver": "fork server", "raylet": "Ray", "gcs_server": "Ray", "ray
 def sample_memory(command: Sequence[str], environment: Mapping[str, str], shared: Path) -> Iterator[Counter[str]]:
     """Run a command, and yield its bytes by part until it exits. `shared` is its folder in shared memory."""
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)  # daemons remain descendants of this process
-    earlier, files_bytes, most = set(psutil.Process().children(recursive=True)), 0, 0
+    earlier, files_bytes, peak = set(psutil.Process().children(recursive=True)), 0, 0
     with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as main:
         while main.poll() is None:
             processes = [one for one in psutil.Process().children(recursive=True) if one not in earlier]
@@ -36,8 +36,8 @@ def sample_memory(command: Sequence[str], environment: Mapping[str, str], shared
             for process in processes:
                 with suppress(OSError, psutil.Error, TypeError):  # it has exited
                     parts["main process" if process.pid == main.pid else _name(process)] += _read_anonymous(process.pid)
-            if parts.total() > 0.97 * most:
-                most, files_bytes = max(most, parts.total()), _measure_files(processes, shared)
+            if parts.total() > 0.97 * peak:
+                peak, files_bytes = max(peak, parts.total()), _measure_files(processes, shared)
             yield parts + Counter({FILES: files_bytes})
             time.sleep(INTERVAL_S)
     if main.returncode:

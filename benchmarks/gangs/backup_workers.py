@@ -35,20 +35,20 @@ def measure(*, quick: bool) -> Report:
     names, repetitions = (["adamw"], 1) if quick else (list(OPTIMIZERS), 2)
     settings = {"quick": quick, "repetitions": repetitions, "workers": WORKERS, "processes": 2, "slower": SLOWER}
     report = Report("gangs", {**settings, "target_loss": TARGET_LOSS})
-    cells = [(name, answer, quorum) for name in names for answer in ANSWERS for quorum in (FULL, "")]
+    cells = [(name, mode, quorum) for name in names for mode in ANSWERS for quorum in (FULL, "")]
     order = cells * repetitions
     random.Random(0).shuffle(order)
     timings: dict[Any, list[float]] = {cell: [] for cell in cells}
     for cell in order:
         timings[cell].append(_measure_time_to_target(*cell))
         print(f"{' '.join(cell)}: {timings[cell][-1]:.1f} s", file=sys.stderr, flush=True)
-    for name, answer, _ in cells[::2]:
-        waiting, ours = timings[name, answer, FULL], timings[name, answer, ""]
+    for name, mode, _ in cells[::2]:
+        waiting, ours = timings[name, mode, FULL], timings[name, mode, ""]
         ratio = median(waiting) / median(ours)
         report.rows.append(
             {
                 "optimizer": name,
-                "exchange": answer,
+                "exchange": mode,
                 "waiting for all, s": median(waiting),
                 "from": min(waiting),
                 "to": max(waiting),
@@ -58,11 +58,11 @@ def measure(*, quick: bool) -> Report:
                 "times faster": ratio,
             }
         )
-        report.targets.append(Target(f"{name}, {answer}: times faster to the same loss", ratio, 2.0, "higher"))
+        report.targets.append(Target(f"{name}, {mode}: times faster to the same loss", ratio, 2.0, "higher"))
     return report
 
 
-def _measure_time_to_target(optimizer: str, answer: str, quorum: str) -> float:
+def _measure_time_to_target(optimizer: str, mode: str, quorum: str) -> float:
     """Return the seconds to the target loss; NaN if it is never reached."""
     with tempfile.TemporaryDirectory(prefix="gangs-", ignore_cleanup_errors=True) as folder:
         done = run(
@@ -72,7 +72,7 @@ def _measure_time_to_target(optimizer: str, answer: str, quorum: str) -> float:
                     "workers": WORKERS,
                     "trainer": "fsdp",
                     "batch_size": BATCH,
-                    "local_steps": ANSWERS[answer],
+                    "local_steps": ANSWERS[mode],
                     "optimizer": OPTIMIZERS[optimizer],
                     "clip_norm": CLIP_NORM,
                     "epochs": EPOCHS[optimizer],

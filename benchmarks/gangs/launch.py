@@ -49,10 +49,10 @@ def ray_train(engine: str, model: Mapping[str, int]) -> Timing:
 def _plain(command: Sequence[str], engine: str, model: Mapping[str, int]) -> Timing:
     with tempfile.TemporaryDirectory(prefix="gangs-") as folder:
         file = Path(folder) / "took.json"
-        whole = [sys.executable, *command, engine, str(STEPS), json.dumps(model), str(file)]
+        argv = [sys.executable, *command, engine, str(STEPS), json.dumps(model), str(file)]
         for _ in range(TRIES):
             started_s = time.time()
-            done = subprocess.run(whole, env=_environment(), check=False, capture_output=True, text=True)
+            done = subprocess.run(argv, env=_environment(), check=False, capture_output=True, text=True)
             if file.exists():
                 break
         else:
@@ -100,11 +100,11 @@ def _step_s(run: Path) -> float:
     _, journal, _, _ = read_run(run)
     batches = [record for record in journal.records() if isinstance(record, EventBatch)]
     results = [event for batch in batches for event in batch.events if isinstance(event, Result)]
-    answers = [result for result in results if "inner" in result.outputs]
-    return median(answer.computed_s for answer in answers[1:]) / LOCAL_STEPS
+    local_results = [result for result in results if "inner" in result.outputs]
+    return median(item.computed_s for item in local_results[1:]) / LOCAL_STEPS
 
 
 def _environment() -> dict[str, str]:
-    own = {"PYTHONPATH": f"{ROOT}", "OMP_NUM_THREADS": "1"}
-    kept = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
-    return {**kept, **own, "DS_ACCELERATOR": "cpu", "CUDA_VISIBLE_DEVICES": ""}
+    overrides = {"PYTHONPATH": f"{ROOT}", "OMP_NUM_THREADS": "1"}
+    inherited = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
+    return {**inherited, **overrides, "DS_ACCELERATOR": "cpu", "CUDA_VISIBLE_DEVICES": ""}

@@ -30,8 +30,8 @@ def plain(model: nn.Module) -> Step:
     parameters = list(model.parameters())
     optimizer = torch.optim.AdamW(parameters, lr=LEARNING_RATE)
 
-    def step(seen: Tensor, following: Tensor) -> None:
-        TASK.loss(model, (seen, following)).backward()
+    def step(inputs: Tensor, targets: Tensor) -> None:
+        TASK.loss(model, (inputs, targets)).backward()
         nn.utils.clip_grad_norm_(parameters, CLIP_NORM)
         optimizer.step()
         optimizer.zero_grad()
@@ -64,8 +64,8 @@ def deepspeed(model: Gpt) -> Step:
     }
     engine, *_ = deepspeed.initialize(model=model, model_parameters=model.parameters(), config=config)
 
-    def step(seen: Tensor, following: Tensor) -> None:
-        engine.backward(TASK.loss(engine, (seen, following)))
+    def step(inputs: Tensor, targets: Tensor) -> None:
+        engine.backward(TASK.loss(engine, (inputs, targets)))
         engine.step()
 
     return step
@@ -81,7 +81,7 @@ def train(engine: str, steps: int, arguments: dict[str, int], file: Path) -> Non
     for number in range(steps):
         started_s = time.perf_counter()
         samples = [data[number * BATCH + one] for one in range(rank, BATCH, ranks)]
-        step(torch.stack([seen for seen, _ in samples]), torch.stack([following for _, following in samples]))
+        step(torch.stack([inputs for inputs, _ in samples]), torch.stack([targets for _, targets in samples]))
         step_times.append(time.perf_counter() - started_s)
         if number + 1 == LOCAL_STEPS:
             first_s = time.time()

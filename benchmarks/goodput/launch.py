@@ -46,8 +46,8 @@ def run_ripieno(folder: Path, kills: Sequence[Kill], window_s: float) -> Measure
     }
     (folder / "spec.yaml").write_text(yaml.safe_dump(spec))
     command = [sys.executable, "-m", "ripieno", "run", str(folder / "spec.yaml"), "--name", "goodput"]
-    start_s, hits = run_with_kills(command, _environment(folder), folder, kills, window_s)
-    return Measured(start_s, _read_journal(folder / "runs" / "goodput", window_s, len(hits)))
+    start_s, kills_s = run_with_kills(command, _environment(folder), folder, kills, window_s)
+    return Measured(start_s, _read_journal(folder / "runs" / "goodput", window_s, len(kills_s)))
 
 
 def _read_journal(folder: Path, window_s: float, killed: int) -> History:
@@ -55,7 +55,7 @@ def _read_journal(folder: Path, window_s: float, killed: int) -> History:
     core = build_core(run.spec)
     losses: dict[int, float] = {}
     arrived: list[float] = []
-    kept: list[AppliedGradients] = []
+    applied: list[AppliedGradients] = []
     gradients = 0
     for record in run.journal.records():
         if not isinstance(record, EventBatch):
@@ -69,10 +69,10 @@ def _read_journal(folder: Path, window_s: float, killed: int) -> History:
             elif completed.work.kind == "aggregate":
                 used = [losses[work_id] for work_id in completed.work.params["gradients"]]  # type: ignore[union-attr, index]
                 gradients += len(used)
-                kept.append(AppliedGradients(completed.result.received_s, gradients, sum(used) / len(used)))
+                applied.append(AppliedGradients(completed.result.received_s, gradients, sum(used) / len(used)))
     first_s = min(arrived)
-    within = [entry._replace(at_s=entry.at_s - first_s) for entry in kept if entry.at_s - first_s <= window_s]
-    return History(within, sum(at_s - first_s <= window_s for at_s in arrived), window_s, killed)
+    in_window = [entry._replace(at_s=entry.at_s - first_s) for entry in applied if entry.at_s - first_s <= window_s]
+    return History(in_window, sum(at_s - first_s <= window_s for at_s in arrived), window_s, killed)
 
 
 def _computed(result: Result) -> bool:
@@ -83,28 +83,28 @@ def run_ray_train(folder: Path, kills: Sequence[Kill], window_s: float, checkpoi
     """Run Ray Train's TorchTrainer with unlimited restarts from its last checkpoint."""
     program = Path(__file__).with_name("ray_train_baseline.py")
     command = [str(ensure_ray_train_python()), str(program), str(folder), str(checkpoint_every_s)]
-    start_s, hits = run_with_kills(command, _environment(folder), folder, kills, window_s)
-    return Measured(start_s, _read_logs(folder, window_s, hits))
+    start_s, kills_s = run_with_kills(command, _environment(folder), folder, kills, window_s)
+    return Measured(start_s, _read_logs(folder, window_s, kills_s))
 
 
-def _read_logs(folder: Path, window_s: float, hits: Sequence[float]) -> History:
+def _read_logs(folder: Path, window_s: float, kills_s: Sequence[float]) -> History:
     ranks = [list(_lines(file)) for file in sorted(folder.glob("rank-*.log"))]
     steps = [at for rank in ranks for at, event, _ in rank if event not in ("start", "checkpoint")]
     first = min(steps)
-    events = sorted([*ranks[0], *((at, "killed", "") for at in hits)])
-    kept, checkpoint = [], 0
+    events = sorted([*ranks[0], *((at, "killed", "") for at in kills_s)])
+    applied, checkpoint = [], 0
     for at, event, value in events:
         match event:
             case "killed":
-                kept.append(AppliedGradients(at - first, checkpoint * model_and_data.WORKERS, None))
+                applied.append(AppliedGradients(at - first, checkpoint * model_and_data.WORKERS, None))
             case "checkpoint":
                 checkpoint = int(value)
             case "start":
-                kept.append(AppliedGradients(at - first, int(value) * model_and_data.WORKERS, None))
+                applied.append(AppliedGradients(at - first, int(value) * model_and_data.WORKERS, None))
             case step:
-                kept.append(AppliedGradients(at - first, int(step) * model_and_data.WORKERS, float(value)))
-    within = [entry for entry in kept if entry.at_s <= window_s]
-    return History(within, sum(at - first <= window_s for at in steps), window_s, len(hits))
+                applied.append(AppliedGradients(at - first, int(step) * model_and_data.WORKERS, float(value)))
+    in_window = [entry for entry in applied if entry.at_s <= window_s]
+    return History(in_window, sum(at - first <= window_s for at in steps), window_s, len(kills_s))
 
 
 def _lines(file: Path) -> Iterator[tuple[float, str, str]]:
@@ -114,5 +114,5 @@ def _lines(file: Path) -> Iterator[tuple[float, str, str]]:
 
 
 def _environment(folder: Path) -> dict[str, str]:
-    kept = {name: value for name, value in os.environ.items() if name not in ("RAY_ADDRESS", "PYTHONPATH")}
-    return {**kept, FOLDER: str(folder), "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
+    inherited = {name: value for name, value in os.environ.items() if name not in ("RAY_ADDRESS", "PYTHONPATH")}
+    return {**inherited, FOLDER: str(folder), "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}

@@ -86,13 +86,13 @@ def measure(*, quick: bool) -> Report:
     with _data() as data:
         done: Measurements = {}
         densest = [RunSettings(PEER, DENSEST, 0, checkpoint_s) for checkpoint_s in plan.checkpoints_s]
-        own = [RunSettings(OURS, DENSEST, seed, 0) for seed in range(plan.repetitions)]
+        our_runs = [RunSettings(OURS, DENSEST, seed, 0) for seed in range(plan.repetitions)]
         others = [RunSettings(OURS, every_s, 0, 0) for every_s in plan.windows_s if every_s != DENSEST]
-        _run_all([*densest, *own, *others], plan, data, done)
-        best_s = max(plan.checkpoints_s, key=lambda each: _useful_per_s(done[RunSettings(PEER, DENSEST, 0, each)]))
-        again = [RunSettings(PEER, DENSEST, seed, best_s) for seed in range(1, plan.repetitions)]
+        _run_all([*densest, *our_runs, *others], plan, data, done)
+        best_s = max(plan.checkpoints_s, key=lambda gap_s: _useful_per_s(done[RunSettings(PEER, DENSEST, 0, gap_s)]))
+        repeats = [RunSettings(PEER, DENSEST, seed, best_s) for seed in range(1, plan.repetitions)]
         others = [RunSettings(PEER, every_s, 0, best_s) for every_s in plan.windows_s if every_s != DENSEST]
-        _run_all([*again, *others], plan, data, done)
+        _run_all([*repeats, *others], plan, data, done)
     undisturbed = {
         system: _useful_per_s(done[RunSettings(system, UNDISTURBED, 0, checkpoint_s)])
         for system, checkpoint_s in ((OURS, 0.0), (PEER, best_s))
@@ -118,12 +118,12 @@ def _rows(every_s: float, cells: Measurements, undisturbed_per_s: float, best_s:
         if not measured and checkpoint_s not in (0.0, best_s):
             continue
         runs = [one for cell, one in cells.items() if (cell.every_s, cell.checkpoint_s) == (source_s, checkpoint_s)]
-        worked = [run for run in runs if isinstance(run, Measured)]
-        goodputs = [run.history.time_goodput(undisturbed_per_s) for run in worked if undisturbed_per_s]
+        passed = [run for run in runs if isinstance(run, Measured)]
+        goodputs = [run.history.time_goodput(undisturbed_per_s) for run in passed if undisturbed_per_s]
         if not measured:
             goodputs = [1 - (1 - goodput) * DENSEST / every_s for goodput in goodputs]
         goodputs = goodputs or [0.0]
-        reached = [run.history.reached_s(TARGET_LOSS) for run in worked] if measured else []
+        times_s = [run.history.reached_s(TARGET_LOSS) for run in passed] if measured else []
         yield {
             "failure every, s": every_s or "never",
             "system": next(iter(cells)).system,
@@ -132,20 +132,20 @@ def _rows(every_s: float, cells: Measurements, undisturbed_per_s: float, best_s:
             "goodput": median(goodputs),
             "from": min(goodputs),
             "to": max(goodputs),
-            "work goodput": median(run.history.work_goodput for run in worked) if worked else 0.0,
-            "samples/s": median(run.history.useful_per_s for run in worked) * model_and_data.BATCH if worked else 0.0,
-            "time to target, s": _median_reached(reached),
-            "runs": len(worked) if measured else "derived",
-            "kills that hit": sum(run.history.killed for run in worked) if measured else "-",
-            "start, s": median(run.start_s for run in worked) if worked else float("nan"),
+            "work goodput": median(run.history.work_goodput for run in passed) if passed else 0.0,
+            "samples/s": median(run.history.useful_per_s for run in passed) * model_and_data.BATCH if passed else 0.0,
+            "time to target, s": _median_reached(times_s),
+            "runs": len(passed) if measured else "derived",
+            "kills that hit": sum(run.history.killed for run in passed) if measured else "-",
+            "start, s": median(run.start_s for run in passed) if passed else float("nan"),
             "failed": "; ".join(str(run) for run in runs if not isinstance(run, Measured)) or "-",
         }
 
 
-def _median_reached(reached: Sequence[float]) -> float | str:
+def _median_reached(times_s: Sequence[float]) -> float | str:
     """Return the median time to the target, counting runs that never reached it as slowest."""
-    middle = sorted(at if at == at else float("inf") for at in reached)[len(reached) // 2] if reached else float("inf")
-    return middle if middle < float("inf") else "not reached" if reached else "-"
+    mid_s = sorted(at if at == at else float("inf") for at in times_s)[len(times_s) // 2] if times_s else float("inf")
+    return mid_s if mid_s < float("inf") else "not reached" if times_s else "-"
 
 
 def _useful_per_s(measured: Measured | NoFirstGradient) -> float:

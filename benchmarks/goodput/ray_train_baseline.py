@@ -37,8 +37,8 @@ def loop(settings: dict[str, Any]) -> None:
     optimizer = torch.optim.SGD(plain.parameters(), lr=LEARNING_RATE)
     step = 0
     if checkpoint := train.get_checkpoint():
-        with checkpoint.as_directory() as place:
-            state = torch.load(Path(place) / STATE, weights_only=True)
+        with checkpoint.as_directory() as directory:
+            state = torch.load(Path(directory) / STATE, weights_only=True)
         plain.load_state_dict(state["model"])
         optimizer.load_state_dict(state["optimizer"])
         step = state["step"]
@@ -75,10 +75,10 @@ def report(rank: int, step: int, plain: torch.nn.Module, optimizer: torch.optim.
     if rank != 0:
         train.report({"step": step})
         return
-    with tempfile.TemporaryDirectory() as place:
+    with tempfile.TemporaryDirectory() as directory:
         state = {"model": plain.state_dict(), "optimizer": optimizer.state_dict(), "step": step}
-        torch.save(state, Path(place) / STATE)
-        train.report({"step": step}, checkpoint=Checkpoint.from_directory(place))
+        torch.save(state, Path(directory) / STATE)
+        train.report({"step": step}, checkpoint=Checkpoint.from_directory(directory))
 
 
 if __name__ == "__main__":

@@ -49,11 +49,11 @@ def run_with_kills(
         )
         try:
             first_s = _wait_for_first_gradient(process, folder, started_s + START_S)
-            hits = [at for kill in kills if (at := _kill(kill, first_s, folder)) is not None]
+            kills_s = [at for kill in kills if (at := _kill(kill, first_s, folder)) is not None]
             time.sleep(max(0.0, first_s + window_s - time.monotonic()))
         finally:
             _end(process)
-    return first_s - started_s, hits
+    return first_s - started_s, kills_s
 
 
 def _wait_for_first_gradient(process: subprocess.Popen[bytes], folder: Path, last_s: float) -> float:

@@ -101,22 +101,22 @@ def _time_host_round_trip(size: int, device: torch.device) -> dict[str, float]:
         back.copy_(shared)
 
     def overlapped() -> None:
-        arriving: list[tuple[Tensor, Tensor, Any]] = []
+        in_flight: list[tuple[Tensor, Tensor, Any]] = []
         for number, (source, target) in enumerate(zip(on_device.split(PIECE), shared.split(PIECE), strict=True)):
-            piece = pinned[number % 2][: len(source)].copy_(source, non_blocking=True)
-            arriving.append((piece, target, torch.cuda.current_stream().record_event() if source.is_cuda else None))
+            chunk = pinned[number % 2][: len(source)].copy_(source, non_blocking=True)
+            in_flight.append((chunk, target, torch.cuda.current_stream().record_event() if source.is_cuda else None))
             if number:
-                _copy_on(*arriving.pop(0))
-        _copy_on(*arriving.pop())
+                _copy_on(*in_flight.pop(0))
+        _copy_on(*in_flight.pop())
         back.copy_(shared, non_blocking=True)
 
     return {"single copy, ms": _time_ms(single_copy, device), "overlapped, ms": _time_ms(overlapped, device)}
 
 
-def _copy_on(piece: Tensor, target: Tensor, arrived: Any) -> None:
+def _copy_on(chunk: Tensor, target: Tensor, arrived: Any) -> None:
     if arrived is not None:
         arrived.synchronize()
-    target.copy_(piece)
+    target.copy_(chunk)
 
 
 def _time_ms(copy: Callable[[], None], device: torch.device) -> float:

@@ -55,8 +55,8 @@ class Disturbances:
     @classmethod
     def draw(cls, seed: int, failure_s: float) -> Disturbances:
         random = Random(seed)
-        apart_s = SLOW_S * (1 - SLOW_SHARE) / SLOW_SHARE
-        slow = [_draw_intervals(random, apart_s, SLOW_S) for _ in range(WORKERS)]
+        gap_s = SLOW_S * (1 - SLOW_SHARE) / SLOW_SHARE
+        slow = [_draw_intervals(random, gap_s, SLOW_S) for _ in range(WORKERS)]
         return cls(
             slow, [_draw_intervals(random, failure_s, BACK_S) if failure_s < inf else () for _ in range(WORKERS)]
         )
@@ -69,8 +69,8 @@ class Disturbances:
             for begin_s, end_s in episodes
             for at_s, factor in ((begin_s, SLOW), (end_s, 1.0))
         ]
-        at_once = dict.fromkeys(("init", "aggregate", "evaluate"), Constant(0.001))
-        return Latency(Constant(step_s), changes=sorted(changes, key=lambda change: change.at_s), by_kind=at_once)
+        instant = dict.fromkeys(("init", "aggregate", "evaluate"), Constant(0.001))
+        return Latency(Constant(step_s), changes=sorted(changes, key=lambda change: change.at_s), by_kind=instant)
 
     def faults(self) -> Faults:
         absences = [(f"worker-{worker}", episode) for worker, outages in enumerate(self.outages) for episode in outages]
@@ -82,10 +82,10 @@ class Disturbances:
         """Count the steps that the workers complete by `until_s` if they never wait."""
         found = 0.0
         for slow, outages in zip(self.slow, self.outages, strict=True):
-            cuts = sorted(
+            boundaries = sorted(
                 {0.0, until_s, *(at_s for episode in (*slow, *outages) for at_s in episode if at_s < until_s)}
             )
-            for begin_s, end_s in pairwise(cuts):
+            for begin_s, end_s in pairwise(boundaries):
                 if not _within(begin_s, outages):
                     found += (end_s - begin_s) / (SLOW if _within(begin_s, slow) else 1.0)
         return found
@@ -102,14 +102,14 @@ def measure(*, quick: bool) -> Report:
     """Run the benchmark. `quick` uses two seeds and no static k."""
     seeds = range(2 if quick else 5)
     report = Report("local_sgd", {"quick": quick, "workers": WORKERS, "local_steps": STEPS, "seeds": len(seeds)})
-    quorums = {name: more for name, more in QUORUMS.items() if not (quick and name.startswith("static"))}
+    quorums = {name: extra for name, extra in QUORUMS.items() if not (quick and name.startswith("static"))}
     for failures, failure_s in FAILURES.items():
         found = {
-            name: [_row(more, failure_s, seed) for seed in seeds[: SEEDS.get(name)]] for name, more in quorums.items()
+            name: [_row(extra, failure_s, seed) for seed in seeds[: SEEDS.get(name)]] for name, extra in quorums.items()
         }
         full = found["full"]
         for name, rows in found.items():
-            speed_ups = [_speed_up(row.virtual_run, whole.virtual_run) for row, whole in zip(rows, full, strict=False)]
+            speed_ups = [_speed_up(row.virtual_run, base.virtual_run) for row, base in zip(rows, full, strict=False)]
             report.rows.append(
                 {
                     "failures": failures,
@@ -128,7 +128,7 @@ def measure(*, quick: bool) -> Report:
 
 
 def _add_targets(report: Report, failures: str, found: dict[str, list[Row]]) -> None:
-    bell, full, each = (found[name] for name in ("bell", "full", "full, each step"))
+    bell, full, each_step = (found[name] for name in ("bell", "full", "full, each step"))
     possible = fmean(row.relative_goodput for row in bell)
     report.targets.append(
         Target(
@@ -136,7 +136,7 @@ def _add_targets(report: Report, failures: str, found: dict[str, list[Row]]) -> 
         )
     )
     if failures == "1 h":
-        worst = fmean(row.relative_goodput for row in each)
+        worst = fmean(row.relative_goodput for row in each_step)
         report.targets.append(Target("failures 1 h: full at each step, relative goodput", worst, 0.45, "lower"))
     loss_gap = fmean(row.loss for row in bell) - fmean(row.loss for row in full)
     errors = sqrt(_error(bell) ** 2 + _error(full) ** 2)
@@ -145,8 +145,8 @@ def _add_targets(report: Report, failures: str, found: dict[str, list[Row]]) -> 
     )
 
 
-def _row(more: dict[str, Any], failure_s: float, seed: int) -> Row:
-    disturbances, spec = Disturbances.draw(seed, failure_s), _spec(more, seed)
+def _row(extra: dict[str, Any], failure_s: float, seed: int) -> Row:
+    disturbances, spec = Disturbances.draw(seed, failure_s), _spec(extra, seed)
     assert spec.train is not None
     virtual_run = run_virtually(
         spec,
@@ -165,7 +165,7 @@ def _row(more: dict[str, Any], failure_s: float, seed: int) -> Row:
     )
 
 
-def _spec(more: dict[str, Any], seed: int) -> Spec:
+def _spec(extra: dict[str, Any], seed: int) -> Spec:
     samples = ROUNDS * WORKERS * STEPS * BATCH
     return Spec.model_validate(
         {
@@ -179,7 +179,7 @@ def _spec(more: dict[str, Any], seed: int) -> Spec:
                 "optimizer": {"name": "adamw", "lr": 0.001},
                 "epochs": samples / LocalTask(Spec.model_validate(TASK)).samples(Split.TRAIN),
                 "evaluate_every": {"rounds": 10**9},
-                **more,
+                **extra,
             },
             "times": {"patience_s": 1e6},
         }
@@ -201,11 +201,11 @@ def _error(rows: Sequence[Row]) -> float:
     return stdev(row.loss for row in rows) / sqrt(len(rows))
 
 
-def _draw_intervals(random: Random, apart_s: float, last_s: float) -> Sequence[tuple[float, float]]:
-    found, at_s = [], random.expovariate(1 / apart_s)
+def _draw_intervals(random: Random, gap_s: float, last_s: float) -> Sequence[tuple[float, float]]:
+    found, at_s = [], random.expovariate(1 / gap_s)
     while at_s < END_S:
         found.append((at_s, at_s + last_s))
-        at_s += last_s + random.expovariate(1 / apart_s)
+        at_s += last_s + random.expovariate(1 / gap_s)
     return found
 
 

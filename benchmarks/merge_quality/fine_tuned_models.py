@@ -66,7 +66,7 @@ class FineTunes:
         """Merge these tasks' models with the worker operation that a run would use."""
         context = Context(make_task(self.network, [self.training[number] for number in tasks]), self.seed)
         layout = Layout.from_module(self.network(0))
-        models = {"base": self.base, **{f"source.{place}": self.tuned[task] for place, task in enumerate(tasks)}}
+        models = {"base": self.base, **{f"source.{index}": self.tuned[task] for index, task in enumerate(tasks)}}
         inputs = {name: layout.flatten_state(weights) for name, weights in models.items()}
         params: dict[str, Any] = {"method": recipe, "options": dict(options), "sources": len(tasks), "model": {}}
         outputs, _ = run_kind(recipe if RECIPES[recipe].learns else "merge", inputs, params, context.for_work(1))
@@ -79,8 +79,8 @@ def fine_tune_all(network: Network, seed: int) -> FineTunes:
     base = train(get_state(network(seed)), data, epochs=BASE_EPOCHS, lr=1e-3, seed=seed, network=network)
     training = [task(data, 100 * seed + number) for number, task in enumerate(TASKS)]
     tuned = [
-        train(base, own, **FINE_TUNES["A"], seed=seed + 10 + number, frozen_head=True, network=network)
-        for number, own in enumerate(training)
+        train(base, dataset, **FINE_TUNES["A"], seed=seed + 10 + number, frozen_head=True, network=network)
+        for number, dataset in enumerate(training)
     ]
     tests = [task(test, 1000 + number) for number, task in enumerate(TASKS)]
     validations = [task(validation, 2000 + number) for number, task in enumerate(TASKS)]

@@ -68,23 +68,23 @@ def measure(*, quick: bool) -> Report:
                 "alpha": ", ".join(f"{run[number]['alpha']:g}" for run in runs),
             }
         )
-    reached = {(row["tasks"], row["method"]): row["normalized accuracy"] for row in report.rows}
+    scores = {(row["tasks"], row["method"]): row["normalized accuracy"] for row in report.rows}
     for better, worse in PUBLISHED:
-        lead = reached["four", better] - reached["four", worse]
+        lead = scores["four", better] - scores["four", worse]
         report.targets.append(Target(f"{better} over {worse}, four tasks: lead", lead, 0.0, "higher", "research"))
     for name in ("trained apart", "trained apart, convolutions"):
-        lead = reached[name, "git_re_basin"] - reached[name, "uniform"]
+        lead = scores[name, "git_re_basin"] - scores[name, "uniform"]
         report.targets.append(Target(f"git_re_basin over the mean, {name}: lead", lead, 0.0, "higher"))
     return report
 
 
 def _merges(seed: int) -> Iterator[Mapping[str, Any]]:
     """Yield one row per method and set of tasks. The six pairs are averaged."""
-    whole = tuple(range(len(TASKS)))
+    all_tasks = tuple(range(len(TASKS)))
     mlps, convolutions = fine_tune_all(model, seed), fine_tune_all(build_cnn, seed)
-    yield from _merge_sets(mlps, "four", [whole], METHODS)
-    yield from _merge_sets(mlps, "two", list(combinations(whole, 2)), METHODS)
-    yield from _merge_sets(convolutions, "four, convolutions", [whole], METHODS)
+    yield from _merge_sets(mlps, "four", [all_tasks], METHODS)
+    yield from _merge_sets(mlps, "two", list(combinations(all_tasks, 2)), METHODS)
+    yield from _merge_sets(convolutions, "four, convolutions", [all_tasks], METHODS)
     yield from _merge_sets(train_unrelated(model, seed), "trained apart", [(0, 1)], APART)
     yield from _merge_sets(train_unrelated(build_cnn, seed), "trained apart, convolutions", [(0, 1)], APART)
 
@@ -92,7 +92,7 @@ def _merges(seed: int) -> Iterator[Mapping[str, Any]]:
 def _merge_sets(
     fine_tune_all: FineTunes, name: str, sets: Sequence[Sequence[int]], methods: Mapping[str, Any]
 ) -> Iterator[Mapping[str, Any]]:
-    validated, tested = (
+    validation_sets, test_sets = (
         [
             (part, accuracy(tuned, part, fine_tune_all.network))
             for tuned, part in zip(fine_tune_all.tuned, parts, strict=True)
@@ -102,22 +102,22 @@ def _merge_sets(
     for method, (options, grid) in methods.items():
         found: list[tuple[float, float, float]] = []
         for tasks in sets:
-            tried = [{**options, "alpha": alpha} for alpha in grid] or [options]
-            candidates = [fine_tune_all.merged(tasks, method, one) for one in tried]
+            configs = [{**options, "alpha": alpha} for alpha in grid] or [options]
+            candidates = [fine_tune_all.merged(tasks, method, one) for one in configs]
             values = [
-                _compute_accuracies(fine_tune_all.network, candidate, [validated[task] for task in tasks])[1]
+                _compute_accuracies(fine_tune_all.network, candidate, [validation_sets[task] for task in tasks])[1]
                 for candidate in candidates
             ]
             best = values.index(max(values))
-            reached = _compute_accuracies(fine_tune_all.network, candidates[best], [tested[task] for task in tasks])
-            found.append((float(tried[best].get("alpha", 1)), *reached))
-        alpha, exact, share = (fmean(one[place] for one in found) for place in range(3))
+            scores = _compute_accuracies(fine_tune_all.network, candidates[best], [test_sets[task] for task in tasks])
+            found.append((float(configs[best].get("alpha", 1)), *scores))
+        alpha, exact, share = (fmean(one[column] for one in found) for column in range(3))
         yield {"tasks": name, "method": method, "alpha": alpha, "accuracy": exact, "share": share}
 
 
 def _compute_accuracies(network: Network, weights: Weights, parts: Sequence[tuple[Data, float]]) -> tuple[float, float]:
     """Return the mean accuracy and the mean accuracy relative to the fine-tunes, whose accuracies are in `parts`."""
-    reached = [(accuracy(weights, part, network), own) for part, own in parts]
-    return fmean(merged_accuracy for merged_accuracy, _ in reached), fmean(
-        merged_accuracy / own for merged_accuracy, own in reached
+    scores = [(accuracy(weights, part, network), baseline) for part, baseline in parts]
+    return fmean(merged_accuracy for merged_accuracy, _ in scores), fmean(
+        merged_accuracy / baseline for merged_accuracy, baseline in scores
     )

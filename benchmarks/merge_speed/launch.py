@@ -88,12 +88,12 @@ def run_copy(models: Path, out: Path) -> Timing:
 
 
 def _run(command: Sequence[str], log: Path) -> Timing:
-    kept = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    inherited = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     ours_only = {"PYTHONPATH": f"{ROOT}"} if command[0] == sys.executable else {}
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     started_s, private = time.perf_counter(), 0
     with log.open("w") as stream:
-        process = subprocess.Popen(command, env={**kept, **ours_only}, stdout=stream, stderr=stream)
+        process = subprocess.Popen(command, env={**inherited, **ours_only}, stdout=stream, stderr=stream)
         while process.poll() is None:
             private = max(private, _private_bytes(process.pid))
             time.sleep(LOOK_EVERY_S)

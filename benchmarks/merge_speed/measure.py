@@ -77,11 +77,11 @@ def _compare_with_small(
 
 def _row(case: Case, folder: Path, repetitions: int) -> dict[str, Any]:
     timing: list[list[Timing]] = [[], []]
-    off: list[list[float]] = [[], []]
+    inexact: list[list[float]] = [[], []]
     for _ in range(repetitions):
         for number, merge in enumerate((launch.run_ripieno, launch.run_mergekit)):
             timing[number].append(merge(case, folder, folder / "merged"))
-            off[number] = [_measure_inexact_share(case, folder, folder / "merged", steps) for steps in (0, 0.99)]
+            inexact[number] = [_measure_inexact_share(case, folder, folder / "merged", steps) for steps in (0, 0.99)]
             shutil.rmtree(folder / "merged")  # otherwise its dirty pages would slow down the next case
         if timing[1][-1].wall_s > ONCE_S:
             break
@@ -97,10 +97,10 @@ def _row(case: Case, folder: Path, repetitions: int) -> dict[str, Any]:
         "private, MB": ours.private_bytes // 10**6,
         "mergekit private, MB": peer.private_bytes // 10**6,
         "memory / mergekit": ours.private_bytes / peer.private_bytes,
-        "misrounded, %": off[0][0],
-        "mergekit misrounded, %": off[1][0],
-        "off by one more ULP, %": off[0][1],
-        "mergekit off by one more ULP, %": off[1][1],
+        "misrounded, %": inexact[0][0],
+        "mergekit misrounded, %": inexact[1][0],
+        "off by one more ULP, %": inexact[0][1],
+        "mergekit off by one more ULP, %": inexact[1][1],
     }
 
 
@@ -112,12 +112,12 @@ def _measure_inexact_share(case: Case, folder: Path, merged: Path, steps: float)
         open_source(name, folder / name)
         for name in (random_checkpoints.BASE, random_checkpoints.ONE, random_checkpoints.OTHER)
     ]
-    result, off, count = open_source("merged", merged), 0, 0
+    result, inexact, count = open_source("merged", merged), 0, 0
     for name in LOOKED_AT:
         exact = EXACT[case.method](*(source.tensor(name).double() for source in sources))
-        off += int(find_inexact(result.tensor(name), exact, steps).sum())
+        inexact += int(find_inexact(result.tensor(name), exact, steps).sum())
         count += exact.numel()
-    return 100 * off / count
+    return 100 * inexact / count
 
 
 def _fastest(times: Iterable[Timing]) -> Timing:

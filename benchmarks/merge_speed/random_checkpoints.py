@@ -17,8 +17,8 @@ BASE, ONE, OTHER = "base", "one", "other"
 
 def write(folder: Path, size_bytes: float) -> None:
     """Write a base and two fine-tunes, each of about `size_bytes`. Their deltas are a tenth of the base's scale."""
-    a_layer = 2 * (4 * HIDDEN * HIDDEN + 3 * HIDDEN * INNER)
-    layers = max(1, round((size_bytes - 2 * 2 * WORDS * HIDDEN) / a_layer))
+    layer_bytes = 2 * (4 * HIDDEN * HIDDEN + 3 * HIDDEN * INNER)
+    layers = max(1, round((size_bytes - 2 * 2 * WORDS * HIDDEN) / layer_bytes))
     for number, name in enumerate((BASE, ONE, OTHER)):
         _write_model(folder / name, number, layers)
 
@@ -33,14 +33,14 @@ def _write_model(folder: Path, number: int, layers: int) -> None:
             shards.append({})
             filled = 2 * torch.Size(shape).numel()
         shards[-1][name] = shape
-    places = {}
-    for place, shard in enumerate(shards, start=1):
-        file = f"model-{place:05}-of-{len(shards):05}.safetensors"
+    weight_map = {}
+    for index, shard in enumerate(shards, start=1):
+        file = f"model-{index:05}-of-{len(shards):05}.safetensors"
         save_file(
             {name: _make_tensor(name, shape, number) for name, shape in shard.items()}, folder / file, {"format": "pt"}
         )
-        places.update(dict.fromkeys(shard, file))
-    (folder / "model.safetensors.index.json").write_text(json.dumps({"metadata": {}, "weight_map": places}))
+        weight_map.update(dict.fromkeys(shard, file))
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"metadata": {}, "weight_map": weight_map}))
     (folder / "config.json").write_text(json.dumps(_configuration(layers)))
 
 

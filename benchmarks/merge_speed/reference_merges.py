@@ -32,12 +32,12 @@ def _model_stock(base: Tensor, one: Tensor, other: Tensor) -> Tensor:
 
 def _ties(base: Tensor, one: Tensor, other: Tensor) -> Tensor:
     changes = torch.stack([one - base, other - base]).flatten(1)
-    least = changes.abs().topk(round(0.2 * base.numel())).values[:, -1:]
-    kept = torch.where(changes.abs() >= least, changes, 0)
-    elected = kept.sum(0).sign()
+    threshold = changes.abs().topk(round(0.2 * base.numel())).values[:, -1:]
+    trimmed = torch.where(changes.abs() >= threshold, changes, 0)
+    elected = trimmed.sum(0).sign()
     elected[elected == 0] = elected.sum().sign()  # the majority sign, as in the paper
-    agrees = kept * elected > 0
-    return base + ((kept * agrees).sum(0) / agrees.sum(0).clamp(min=1)).view(base.shape)
+    agrees = trimmed * elected > 0
+    return base + ((trimmed * agrees).sum(0) / agrees.sum(0).clamp(min=1)).view(base.shape)
 
 
 EXACT: Mapping[str, Callable[[Tensor, Tensor, Tensor], Tensor]] = {

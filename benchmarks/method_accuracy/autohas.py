@@ -73,11 +73,11 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     method_rows = [_row(name, found, table) for name, found in searches.items()]
     ours = method_rows[0]
     halving = next(row for row in method_rows if row["search"] == f"successive halving from {FIRST_RUNGS[1]} steps")
-    least = 0.9 * len(seeds)
+    required = 0.9 * len(seeds)
     return method_rows, [
-        Target(f"AutoHAS's picks among the true three best, of {len(seeds)}", ours["in top 3"], least, "higher"),
+        Target(f"AutoHAS's picks among the true three best, of {len(seeds)}", ours["in top 3"], required, "higher"),
         Target("AutoHAS's cost / the grid's", ours["cost"], 0.2, "lower"),
-        Target(f"successive halving's picks among them, of {len(seeds)}", halving["in top 3"], least, "higher"),
+        Target(f"successive halving's picks among them, of {len(seeds)}", halving["in top 3"], required, "higher"),
     ]
 
 
@@ -92,11 +92,11 @@ def _methods(quick: bool) -> Iterator[tuple[str, Callable[[int], Search]]]:
 
 def _row(name: str, searches: list[Search], table: Mapping[Cell, float]) -> dict[str, Any]:
     best = sorted(table, key=lambda cell: -table[cell])
-    favourites = [search.favourite for search in searches if search.favourite is not None]
+    modes = [search.favourite for search in searches if search.favourite is not None]
     return {
         "search": name,
         "in top 3": sum(search.picked in best[:3] for search in searches),
-        "before confirmation": sum(cell in best[:3] for cell in favourites) if favourites else "",
+        "before confirmation": sum(cell in best[:3] for cell in modes) if modes else "",
         "seeds": len(searches),
         "cost": fmean(search.cost for search in searches) / grid_cost(),
         "regret, points": fmean(100 * (table[best[0]] - table[search.picked]) for search in searches),

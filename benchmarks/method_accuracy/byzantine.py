@@ -47,13 +47,13 @@ class Flipped(Digits):
 
 def accuracy(rule: str, attack: str, seed: int, rounds: int = ROUNDS) -> float:
     """Return the test accuracy in percent after `rounds` rounds with all clients."""
-    honest, hostile = Context(Digits(), seed), Context(Flipped() if attack == "labels flipped" else Digits(), seed)
+    honest, byzantine = Context(Digits(), seed), Context(Flipped() if attack == "labels flipped" else Digits(), seed)
     weights = run_kind("init", {}, {"model": {}}, honest)[0]["weights"]
     for first in range(1, rounds * (CLIENTS + 1), CLIENTS + 1):
         inputs: dict[str, Tensors] = {"weights": weights}
         updates = []
         for client in range(CLIENTS):
-            work, context = first + client, hostile if client < HOSTILE else honest
+            work, context = first + client, byzantine if client < HOSTILE else honest
             outputs, metrics = run_kind(
                 "local_update", {"weights": weights}, _make_params(client, seed), context.for_work(work)
             )

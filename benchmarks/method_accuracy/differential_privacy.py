@@ -38,8 +38,8 @@ class Linear(Task):
 
     def data(self, split: Split) -> Images:
         found = fashion_mnist(split, FOLDER)
-        most = self.images if split is Split.TRAIN else len(found)
-        return Images(found.pixels[:most], found.labels[:most], 0.0, 255.0)
+        limit = self.images if split is Split.TRAIN else len(found)
+        return Images(found.pixels[:limit], found.labels[:limit], 0.0, 255.0)
 
 
 @dataclass(frozen=True)
@@ -119,12 +119,12 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
         futures = [
             [processes.submit(accuracy, *cell, seed, rounds[cell[0]]) for seed in range(seeds)] for cell in cells
         ]
-        for (level, epsilon), ends in zip(cells, futures, strict=True):
-            reached = [end.result() for end in ends]
-            spread = {"sd": round(stdev(reached), 1)} if seeds > 1 else {}
+        for (level, epsilon), pending in zip(cells, futures, strict=True):
+            scores = [future.result() for future in pending]
+            spread = {"sd": round(stdev(scores), 1)} if seeds > 1 else {}
             noise = {
                 "epsilon": "∞" if isinf(epsilon) else epsilon,
                 "noise_multiplier": POPULATIONS[level].noise(level, epsilon),
             }
-            found.append({"privacy of": level, **noise, "accuracy %": round(fmean(reached), 1), **spread})
+            found.append({"privacy of": level, **noise, "accuracy %": round(fmean(scores), 1), **spread})
     return found, []

@@ -31,8 +31,8 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     for optimizer in OPTIMIZERS:
         alone = 0.0
         for name, settings in RUNS.items():
-            ends = [_end(seed, optimizer, settings) for seed in range(QUICK_SEEDS if quick else SEEDS)]
-            steps, accuracy, loss = (fmean(column) for column in zip(*ends, strict=True))
+            finals = [_end(seed, optimizer, settings) for seed in range(QUICK_SEEDS if quick else SEEDS)]
+            steps, accuracy, loss = (fmean(column) for column in zip(*finals, strict=True))
             alone = alone or steps
             row = {"optimizer": optimizer["name"], "workers": name, "steps": round(steps), "sooner": alone / steps}
             found.append(row | {"accuracy %": 100 * accuracy, "test loss": loss})

@@ -40,7 +40,7 @@ def accuracy(parts: Sequence[Tensor], seed: int, rounds: int) -> float:
     """Return the test accuracy in percent, averaged over the last rounds. Cost: 5 s."""
     train, test = (_load_split(split) for split in (Split.TRAIN, Split.TEST))
     torch.manual_seed(seed)
-    model, reached = MLP().model(), []
+    model, scores = MLP().model(), []
     for number in range(rounds):
         start = nn.utils.parameters_to_vector(model.parameters()).detach().clone()
         mean = torch.zeros_like(start)
@@ -56,8 +56,8 @@ def accuracy(parts: Sequence[Tensor], seed: int, rounds: int) -> float:
         nn.utils.vector_to_parameters(mean, model.parameters())
         if number >= rounds - LAST:
             with torch.no_grad():
-                reached.append(float((model(test[0]).argmax(1) == test[1]).double().mean()))
-    return 100 * fmean(reached)
+                scores.append(float((model(test[0]).argmax(1) == test[1]).double().mean()))
+    return 100 * fmean(scores)
 
 
 def _load_split(split: Split) -> tuple[Tensor, Tensor]:
@@ -72,10 +72,10 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     data, seeds = MLP().data(Split.TRAIN), range(QUICK_SEEDS if quick else SEEDS)
     found, targets = [], []
     for name, make_partition in (("given samples", partition_once), ("resampled partition", partition_with_redraws)):
-        reached = [accuracy(make_partition(seed, data), seed, QUICK_ROUNDS if quick else ROUNDS) for seed in seeds]
-        metrics = {"accuracy %": round(fmean(reached), 1), "sd": round(stdev(reached), 1)}
-        by_seed = ", ".join(f"{value:.1f}" for value in reached)
+        scores = [accuracy(make_partition(seed, data), seed, QUICK_ROUNDS if quick else ROUNDS) for seed in seeds]
+        metrics = {"accuracy %": round(fmean(scores), 1), "sd": round(stdev(scores), 1)}
+        by_seed = ", ".join(f"{value:.1f}" for value in scores)
         found.append({"clients below ten samples": name, "α": ALPHA, **metrics, "by seed": by_seed})
         if not quick:
-            targets.append(make_agreement_target(f"FedAvg, {name}", reached, *REFERENCE["FedAvg", ALPHA], "research"))
+            targets.append(make_agreement_target(f"FedAvg, {name}", scores, *REFERENCE["FedAvg", ALPHA], "research"))
     return found, targets

@@ -60,8 +60,8 @@ class MLP(Task):
 
     def data(self, split: Split) -> Images:
         images = fashion_mnist(split, FOLDER) if FOLDER.is_dir() else digits(split)
-        most = SAMPLES if split is Split.TRAIN else len(images)
-        return Images(images.pixels[:most], images.labels[:most], 0.0, 255.0 if FOLDER.is_dir() else 16.0)
+        limit = SAMPLES if split is Split.TRAIN else len(images)
+        return Images(images.pixels[:limit], images.labels[:limit], 0.0, 255.0 if FOLDER.is_dir() else 16.0)
 
 
 @dataclass(frozen=True)
@@ -77,13 +77,13 @@ class Setting:
         """Return the test accuracy in percent, averaged over the last rounds, using the real worker operations."""
         make_deterministic(1)
         weights = self._run(0, "init", {}, {})[0]["weights"]
-        reached = []
+        scores = []
         for number in range(self.rounds):
             weights = self._round(number, weights)
             if number >= self.rounds - LAST:
                 part = {"split": "test", "start": 0, "count": self._context.samples(Split.TEST)}
-                reached.append(self._run(0, "evaluate", {"weights": weights}, part)[1]["accuracy"])
-        return 100 * fmean(reached)
+                scores.append(self._run(0, "evaluate", {"weights": weights}, part)[1]["accuracy"])
+        return 100 * fmean(scores)
 
     def _round(self, number: int, weights: Tensors) -> Tensors:
         partition = {"kind": "dirichlet", "clients": CLIENTS, "seed": self.seed, "alpha": self.alpha, "minimum": 10}
@@ -129,8 +129,8 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     settings = [Setting(method, alpha, seed, rounds) for method, alpha in cells for seed in range(seeds)]
     spawn = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(len(os.sched_getaffinity(0)), mp_context=spawn) as processes:
-        reached = list(processes.map(Setting.accuracy, settings))
-    found = {cell: reached[at * seeds : (at + 1) * seeds] for at, cell in enumerate(cells)}
+        scores = list(processes.map(Setting.accuracy, settings))
+    found = {cell: scores[at * seeds : (at + 1) * seeds] for at, cell in enumerate(cells)}
     targets = _gains({cell: fmean(values) for cell, values in found.items()})
     return [_row(cell, rounds, values) for cell, values in found.items()], targets if quick else [
         *targets,
@@ -141,11 +141,11 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     ]
 
 
-def _row(cell: tuple[str, float], rounds: int, reached: Sequence[float]) -> dict[str, Any]:
+def _row(cell: tuple[str, float], rounds: int, scores: Sequence[float]) -> dict[str, Any]:
     method, alpha = cell
     mean, deviation = REFERENCE[cell]
-    spread = {"sd": round(stdev(reached), 1)} if len(reached) > 1 else {}
-    accuracy = {"accuracy %": round(fmean(reached), 1), **spread}
+    spread = {"sd": round(stdev(scores), 1)} if len(scores) > 1 else {}
+    accuracy = {"accuracy %": round(fmean(scores), 1), **spread}
     return {"method": method, "α": alpha, "rounds": rounds, **accuracy, "reference %": mean, "reference sd": deviation}
 
 

@@ -50,8 +50,8 @@ class DigitCells(Task):
     """Digits with 64 pixels in [-0.5, 0.5], in stratified splits."""
 
     def model(self, width: int, activation: str) -> nn.Module:
-        between = {"relu": nn.ReLU, "tanh": nn.Tanh}[activation]
-        return nn.Sequential(nn.Linear(64, width), between(), nn.Linear(width, 10))
+        act = {"relu": nn.ReLU, "tanh": nn.Tanh}[activation]
+        return nn.Sequential(nn.Linear(64, width), act(), nn.Linear(width, 10))
 
     def data(self, split: Split) -> TensorDataset:
         return self._parts[split]
@@ -61,11 +61,11 @@ class DigitCells(Task):
         digits = load_digits()
         pixels = torch.from_numpy(digits.data / 16 - 0.5).float()
         labels = torch.from_numpy(digits.target)
-        left, parts = list(range(len(labels))), {}
+        rest, parts = list(range(len(labels))), {}
         for split in (Split.TEST, Split.VALIDATION):
-            left, part = train_test_split(left, test_size=SAMPLES[split], random_state=0, stratify=labels[left])
+            rest, part = train_test_split(rest, test_size=SAMPLES[split], random_state=0, stratify=labels[rest])
             parts[split] = TensorDataset(pixels[part], labels[part])
-        return {**parts, Split.TRAIN: TensorDataset(pixels[left], labels[left])}
+        return {**parts, Split.TRAIN: TensorDataset(pixels[rest], labels[rest])}
 
 
 def config_to_cell(config: Config) -> Cell:
@@ -88,16 +88,16 @@ def grid_cost() -> float:
 
 def load_accuracies() -> dict[Cell, float]:
     """Return each configuration's mean validation accuracy over ten runs, cached in FILE. Cost: 2 minutes uncached."""
-    described = {"steps": STEPS, "seeds": SEEDS, "batch": BATCH, "torch": torch.__version__.partition("+")[0]}
+    settings = {"steps": STEPS, "seeds": SEEDS, "batch": BATCH, "torch": torch.__version__.partition("+")[0]}
     if FILE.exists():
         found = json.loads(FILE.read_text(encoding="utf-8"))
-        if found["settings"] == described:
+        if found["settings"] == settings:
             return {(width, activation, rate): accuracy for width, activation, rate, accuracy in found["cells"]}
     context = Context(DigitCells(), seed=1_000)
     measured = {cell: fmean(_accuracy(cell, number, context) for number in range(SEEDS)) for cell in cells()}
     lines = ",\n    ".join(json.dumps([*cell, accuracy]) for cell, accuracy in measured.items())
     FILE.write_text(
-        f'{{\n  "settings": {json.dumps(described)},\n  "cells": [\n    {lines}\n  ]\n}}\n', encoding="utf-8"
+        f'{{\n  "settings": {json.dumps(settings)},\n  "cells": [\n    {lines}\n  ]\n}}\n', encoding="utf-8"
     )
     return measured
 

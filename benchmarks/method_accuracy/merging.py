@@ -115,8 +115,8 @@ def noisy(data: Data, seed: int, deviation: float = 0.5) -> Data:
 
 
 def half_of_the_classes(data: Data, seed: int) -> Data:
-    kept = data.labels < 5
-    return Data(data.images[kept], data.labels[kept])
+    mask = data.labels < 5
+    return Data(data.images[mask], data.labels[mask])
 
 
 TASKS: Sequence[Callable[[Data, int], Data]] = (rotated, inverted, noisy, half_of_the_classes)
@@ -168,12 +168,12 @@ def four_tasks(seed: int) -> Iterator[tuple[str, str, float, float]]:
 
 
 def compute_normalized_accuracy(
-    own: Sequence[Weights], models: Mapping[float, Weights], parts: Sequence[Data]
+    experts: Sequence[Weights], models: Mapping[float, Weights], parts: Sequence[Data]
 ) -> Mapping[float, float]:
     """Return each model's accuracy relative to each task's own fine-tune, averaged over tasks."""
-    reached = [accuracy(weights, part) for weights, part in zip(own, parts, strict=True)]
+    scores = [accuracy(weights, part) for weights, part in zip(experts, parts, strict=True)]
     return {
-        alpha: fmean(accuracy(weights, part) / best for part, best in zip(parts, reached, strict=True))
+        alpha: fmean(accuracy(weights, part) / best for part, best in zip(parts, scores, strict=True))
         for alpha, weights in models.items()
     }
 
@@ -188,10 +188,10 @@ def blurred(data: Data, seed: int) -> Data:
 def shifted(data: Data, seed: int) -> Data:
     """Shift each image by three pixels in a random one of four directions."""
     shifts = [(3, 0), (-3, 0), (0, 3), (0, -3)]
-    own = torch.randint(4, (len(data.labels),), generator=torch.Generator().manual_seed(seed))
+    choices = torch.randint(4, (len(data.labels),), generator=torch.Generator().manual_seed(seed))
     moved = data.images.clone()
     for number, shift in enumerate(shifts):
-        moved[own == number] = data.images[own == number].roll(shift, (2, 3))
+        moved[choices == number] = data.images[choices == number].roll(shift, (2, 3))
     return Data(moved, data.labels)
 
 
@@ -233,20 +233,18 @@ The reference's corruption strengths are unknown, so its corrupted values are no
 def corrupted(data: Data, seed: int) -> Data:
     """Apply a different corruption to each fifth of the samples."""
     parts = [Data(data.images[number::5], data.labels[number::5]) for number in range(len(CORRUPTIONS))]
-    worse = [
+    variants = [
         corrupt(part, seed + number) for number, (corrupt, part) in enumerate(zip(CORRUPTIONS, parts, strict=True))
     ]
-    return Data(torch.cat([part.images for part in worse]), torch.cat([part.labels for part in worse]))
+    return Data(torch.cat([part.images for part in variants]), torch.cat([part.labels for part in variants]))
 
 
 def one_task(seed: int, quick: bool) -> Mapping[str, tuple[float, float]]:
     """Return each method's accuracy on clean and on corrupted data."""
-    everything, test = load(Split.TRAIN), load(Split.TEST)
+    train_set, test = load(Split.TRAIN), load(Split.TEST)
     half = BASE_SAMPLES if quick else 2 * BASE_SAMPLES
-    base = train(
-        get_state(model(seed)), corrupted(everything.first(half), seed), epochs=BASE_EPOCHS, lr=1e-3, seed=seed
-    )
-    clean = Data(everything.images[-BASE_SAMPLES:], everything.labels[-BASE_SAMPLES:])
+    base = train(get_state(model(seed)), corrupted(train_set.first(half), seed), epochs=BASE_EPOCHS, lr=1e-3, seed=seed)
+    clean = Data(train_set.images[-BASE_SAMPLES:], train_set.labels[-BASE_SAMPLES:])
     tuned = [train(base, clean, epochs=6, lr=1e-3, seed=seed + 10 + number) for number in range(4)]
     models = {
         "one fine-tune": tuned[0],
@@ -256,9 +254,9 @@ def one_task(seed: int, quick: bool) -> Mapping[str, tuple[float, float]]:
         "stock of 4": merge_models("model_stock", base, tuned),
         "base": base,
     }
-    worse = [corrupt(test, 5000 + number) for number, corrupt in enumerate(CORRUPTIONS)]
+    corrupted_tests = [corrupt(test, 5000 + number) for number, corrupt in enumerate(CORRUPTIONS)]
     return {
-        name: (accuracy(weights, test), fmean(accuracy(weights, part) for part in worse))
+        name: (accuracy(weights, test), fmean(accuracy(weights, part) for part in corrupted_tests))
         for name, weights in models.items()
     }
 
@@ -290,10 +288,10 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
     for setting in FINE_TUNES:
         lead = means[setting, "Iso-C"] - means[setting, "task arithmetic"]
         targets.append(Target(f"Iso-C over task arithmetic, {setting}: lead", lead, 0.0, "higher"))
-        behind = means[setting, "task arithmetic"] - means[setting, "TIES, density .2"]
-        targets.append(Target(f"task arithmetic over TIES .2, {setting}: lead", behind, 0.0, "higher"))
+        gap = means[setting, "task arithmetic"] - means[setting, "TIES, density .2"]
+        targets.append(Target(f"task arithmetic over TIES .2, {setting}: lead", gap, 0.0, "higher"))
     stock = [one_task(seed, quick) for seed in seeds]
-    for name, (clean, worse) in STOCK.items():
+    for name, (clean, robust) in STOCK.items():
         found.append(
             {
                 "table": "Model Stock",
@@ -301,7 +299,7 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
                 "clean": fmean(run[name][0] for run in stock),
                 "corrupted": fmean(run[name][1] for run in stock),
                 "reference, clean": clean,
-                "reference, corrupted": worse,
+                "reference, corrupted": robust,
             }
         )
     for count in (2, 4):

@@ -12,9 +12,9 @@ SEEDS = 3  # behind each reference value
 
 
 def make_agreement_target(
-    label: str, reached: Sequence[float], mean: float, deviation: float, kind: Kind = "target"
+    label: str, scores: Sequence[float], mean: float, deviation: float, kind: Kind = "target"
 ) -> Target:
-    """Require the per-seed values `reached` to be within two standard errors of the reference `mean` ± `deviation`."""
-    error = hypot(deviation / sqrt(SEEDS), stdev(reached) / sqrt(len(reached)))
+    """Require the per-seed `scores` to be within two standard errors of the reference `mean` ± `deviation`."""
+    error = hypot(deviation / sqrt(SEEDS), stdev(scores) / sqrt(len(scores)))
     name = f"{label}: distance from the reference mean, in standard errors of the difference"
-    return Target(name, abs(fmean(reached) - mean) / error, 2.0, "lower", kind)
+    return Target(name, abs(fmean(scores) - mean) / error, 2.0, "lower", kind)

@@ -48,11 +48,11 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
         {
             "model": name,
             "clean": clean,
-            "noisy": worse,
+            "noisy": robust,
             "reference, clean": REFERENCE[name][0],
             "reference, noisy": REFERENCE[name][1],
         }
-        for name, (clean, worse) in means.items()
+        for name, (clean, robust) in means.items()
     ]
     gain, loss = means["patched"][1] - means["the model"][1], means["the model"][0] - means["patched"][0]
     targets = [
@@ -63,9 +63,9 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
 
 
 def _measure(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
-    everything, test = load(Split.TRAIN), load(Split.TEST)
-    images = everything.first(BASE_SAMPLES)
-    others = Data(everything.images[-BASE_SAMPLES:], everything.labels[-BASE_SAMPLES:])
+    train_set, test = load(Split.TRAIN), load(Split.TEST)
+    images = train_set.first(BASE_SAMPLES)
+    others = Data(train_set.images[-BASE_SAMPLES:], train_set.labels[-BASE_SAMPLES:])
     start = get_state(model(seed))
     clean = train(start, images, epochs=BASE_EPOCHS, lr=1e-3, seed=seed)
     robust = train(clean, noisy(images, seed, NOISE), epochs=3, lr=1e-3, seed=seed + 10)

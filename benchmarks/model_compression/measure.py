@@ -66,8 +66,8 @@ def _measure_chain(report: Report, name: str, spec: Mapping[str, Any], state: Pa
     ]
     report.targets.append(Target(f"{name}: times smaller", ratio, TARGETS[name][0], "higher"))
     for split in (Split.VALIDATION, Split.TEST):
-        lost = 100 * (source[f"{split}_accuracy"] - outcome.metrics[f"{split}_accuracy"])
-        report.targets.append(Target(f"{name}: points lost on {split} data", lost, TARGETS[name][1], "lower"))
+        drop = 100 * (source[f"{split}_accuracy"] - outcome.metrics[f"{split}_accuracy"])
+        report.targets.append(Target(f"{name}: points lost on {split} data", drop, TARGETS[name][1], "lower"))
     reloaded = _compute_test_accuracy(spec["task"], ripieno.load(outcome.run, state=state))
     difference = 100 * abs(reloaded - outcome.metrics["test_accuracy"])
     report.targets.append(Target(f"{name}: points between reported and reloaded", difference, 1e-4, "lower"))

@@ -62,11 +62,11 @@ def train_torchft(model: nn.Module, settings: dict[str, Any], rank: int) -> Iter
     import torchft
     from torchft.coordination import LighthouseServer
 
-    ranks, own = settings["ranks"], socket.gethostname()
+    ranks, hostname = settings["ranks"], socket.gethostname()
     if rank == 0:
         heartbeat_ms = round(TORCHFT_HEARTBEAT_TIMEOUT_S * 1000)
         _lighthouse = LighthouseServer(f"0.0.0.0:{PORT}", ranks - 1, 60_000, heartbeat_timeout_ms=heartbeat_ms)
-    store = TCPStore(own, 0, is_master=True, wait_for_workers=False)
+    store = TCPStore(hostname, 0, is_master=True, wait_for_workers=False)
     optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE)
 
     def load(state: dict[str, Any]) -> None:
@@ -80,7 +80,7 @@ def train_torchft(model: nn.Module, settings: dict[str, Any], rank: int) -> Iter
         min_replica_size=ranks - 1,
         rank=0,
         world_size=1,
-        store_addr=own,
+        store_addr=hostname,
         store_port=store.port,
         lighthouse_addr=f"http://{settings['first']}:{PORT}",
         replica_id=f"replica-{rank}",
@@ -95,12 +95,12 @@ def train_torchft(model: nn.Module, settings: dict[str, Any], rank: int) -> Iter
             done.set_result(bucket.buffer())
             return done
 
-    replica, guarded = Replica(manager, model), torchft.Optimizer(manager, optimizer)
+    replica, ft_optimizer = Replica(manager, model), torchft.Optimizer(manager, optimizer)
     for inputs, labels in _draw_batches(rank, ranks):
-        guarded.zero_grad()
+        ft_optimizer.zero_grad()
         nn.functional.cross_entropy(replica(inputs), labels).backward()
         before = manager.current_step()
-        guarded.step()
+        ft_optimizer.step()
         if manager.current_step() > before:
             yield manager.num_participants()
 

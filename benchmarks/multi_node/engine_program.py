@@ -42,14 +42,14 @@ class StepLog:
 
 
 def main(spec_file: str, steps_file: str, *overrides: str) -> int:
-    with Path(steps_file).open("a") as steps, Prestart(os.environ["RAY_ADDRESS"]) as ahead:
+    with Path(steps_file).open("a") as steps, Prestart(os.environ["RAY_ADDRESS"]) as prestart:
         log = StepLog(steps)
 
         def watch(spec: Spec, runner: Runner) -> Outcome:
             return run_in_foreground(spec, lambda observers, stop: runner([*observers, log], stop), show="people")
 
-        spec = check(Path(spec_file), overrides, make_capacity_check(ahead), ahead.begin)
-        return int(launch_run(spec, ahead, name=RUN, watch=watch).outcome != "done")
+        spec = check(Path(spec_file), overrides, make_capacity_check(prestart), prestart.begin)
+        return int(launch_run(spec, prestart, name=RUN, watch=watch).outcome != "done")
 
 
 if __name__ == "__main__":

@@ -110,8 +110,8 @@ class Cluster:
                             process.kill()
                 host.thaw()
                 slow_down(host, 1.0)
-                for left in host.locate("/dev/shm").glob("ripieno*"):
-                    shutil.rmtree(left, ignore_errors=True)
+                for stale in host.locate("/dev/shm").glob("ripieno*"):
+                    shutil.rmtree(stale, ignore_errors=True)
             shutil.rmtree(folder)
 
 

@@ -184,9 +184,9 @@ def _list_targets(rows: Mapping[str, Mapping[str, Any]], phases: Collection[str]
 
 def _measure_layouts(report: Report, cluster: Cluster, job: Job) -> None:
     for hosts, workers_per_host in LAYOUTS:
-        laid_out = replace(job, hosts=hosts, workers_per_host=workers_per_host)
-        starts = partial(cluster.run_ripieno, laid_out, FULL), partial(cluster.run_peer, laid_out, DDP)
-        trials = [run_trial(start, laid_out, ["step"], Lengths(1, 3)) for start in starts]
+        layout_job = replace(job, hosts=hosts, workers_per_host=workers_per_host)
+        starts = partial(cluster.run_ripieno, layout_job, FULL), partial(cluster.run_peer, layout_job, DDP)
+        trials = [run_trial(start, layout_job, ["step"], Lengths(1, 3)) for start in starts]
         print(f"{hosts} hosts of {workers_per_host}: {trials}", file=sys.stderr)
         ours, ddp = (_number(trial, LINK) for trial in trials)
         layout = {"hosts": hosts, "workers a host": workers_per_host, "parameters": job.parameters}

@@ -68,9 +68,9 @@ class Training:
             if condition():
                 return
             if ended or time.monotonic() > deadline_s:
-                why = f"exited with status {self.leader.returncode}" if ended else f"took over {timeout_s:g} s"
+                reason = f"exited with status {self.leader.returncode}" if ended else f"took over {timeout_s:g} s"
                 output = (self.folder / "log").read_text()[-4000:]
-                raise TrainingStalled(f"Waiting for {what}: the training {why}. Its output:\n{output}", ended=ended)
+                raise TrainingStalled(f"Waiting for {what}: the training {reason}. Its output:\n{output}", ended=ended)
             time.sleep(POLL_S)
 
     def record_steps(self, count: int) -> Sequence[Step]:

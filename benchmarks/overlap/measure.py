@@ -76,17 +76,17 @@ def _accuracies(epochs: int, seeds: int) -> Iterator[dict[str, Any]]:
     for name, optimizer in INNER.items():
         for steps in LOCAL_STEPS:
             train = {"workers": WORKERS, "epochs": epochs, "optimizer": optimizer, "local_steps": steps}
-            plain, ahead = (
+            plain, overlapped = (
                 [_accuracy({**train, "overlap": overlap}, seed) for seed in range(seeds)] for overlap in (False, True)
             )
-            lost = [one - other for one, other in zip(plain, ahead, strict=True)]
+            drops = [one - other for one, other in zip(plain, overlapped, strict=True)]
             yield {
                 "inner": name,
                 "local steps": steps,
                 "accuracy %": fmean(plain),
-                "with overlap": fmean(ahead),
-                "points lost": fmean(lost),
-                "± standard error": stdev(lost) / seeds**0.5,
+                "with overlap": fmean(overlapped),
+                "points lost": fmean(drops),
+                "± standard error": stdev(drops) / seeds**0.5,
             }
 
 
@@ -97,6 +97,6 @@ def _accuracy(train: dict[str, Any], seed: int) -> float:
     return 100 * virtual_run.metrics["test_accuracy"]
 
 
-def _spec(task: str, train: dict[str, Any], **more: Any) -> Spec:
+def _spec(task: str, train: dict[str, Any], **extra: Any) -> Spec:
     train = {**train, "evaluate_every": {"rounds": 10**9}}
-    return Spec.model_validate({"task": f"benchmarks.{task}", "train": train, "tracking": {"enabled": False}, **more})
+    return Spec.model_validate({"task": f"benchmarks.{task}", "train": train, "tracking": {"enabled": False}, **extra})

@@ -47,6 +47,6 @@ class SlowLinkLauncher(LocalProcesses):
     def _forward(self, source: socket.socket, sink: socket.socket) -> None:
         with suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
-            while piece := source.recv(PIECE_BYTES):
-                time.sleep(len(piece) / self._bytes_per_s)
-                sink.sendall(piece)
+            while chunk := source.recv(PIECE_BYTES):
+                time.sleep(len(chunk) / self._bytes_per_s)
+                sink.sendall(chunk)

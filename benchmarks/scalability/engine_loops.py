@@ -49,12 +49,12 @@ OUTPUTS: Mapping[str, Iterable[str]] = {
 
 def execute(work: Work, train_samples: int) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
     """Return a well-formed result for any work item, without computing anything."""
-    good = hash_to_uniform(7, work.id)
+    quality = hash_to_uniform(7, work.id)
     metrics = {
         "samples": 10.0,
-        "loss": good,
-        "accuracy": good,
-        "validation_accuracy": good,
+        "loss": quality,
+        "accuracy": quality,
+        "validation_accuracy": quality,
         "norm2": 1.0,
         "learning_rate": 0.1,
         "effective_learning_rate": 0.1,
@@ -123,10 +123,10 @@ def _workers(quorum: str, size: int, folder: Path) -> Run:
     return _training(quorum, 10, size)
 
 
-def _federation(rule: str, population: int, rounds: int, asked: int) -> Run:
+def _federation(rule: str, population: int, rounds: int, cohort: int) -> Run:
     settings = FederationSettings(
         seed=7,
-        rounds=Rounds(rounds, needed=asked, sampled=asked, evaluate_every=10),
+        rounds=Rounds(rounds, needed=cohort, sampled=cohort, evaluate_every=10),
         population=population,
         partition={"kind": "iid", "clients": population, "seed": 7},
         local={"epochs": 1, "batch_size": 5},
@@ -136,8 +136,8 @@ def _federation(rule: str, population: int, rounds: int, asked: int) -> Run:
         control="scaffold" if rule == "scaffold" else "",
     )
     if rule == "fedbuff":
-        return prepare_run(lambda: (BufferedFederation(settings), First()), rounds * asked)
-    return prepare_run(lambda: (Federation(settings), Full()), rounds * asked)
+        return prepare_run(lambda: (BufferedFederation(settings), First()), rounds * cohort)
+    return prepare_run(lambda: (Federation(settings), Full()), rounds * cohort)
 
 
 def _population(rule: str, size: int, folder: Path) -> Run:
@@ -171,15 +171,15 @@ def _search_workers(size: int, folder: Path) -> Run:
 
 
 def _merge(recipe: str, size: int, folder: Path) -> Run:
-    wanted = [MethodChoice(recipe)]
-    settings = MergeSettings(wanted, [(f"model {number}", {}) for number in range(size)])
+    methods = [MethodChoice(recipe)]
+    settings = MergeSettings(methods, [(f"model {number}", {}) for number in range(size)])
     return prepare_run(lambda: (MergeStrategy(settings), Full()), size)
 
 
 def _candidates(size: int, folder: Path) -> Run:
-    wanted = [MethodChoice("task_arithmetic", {"alpha": number / size}) for number in range(size)]
+    methods = [MethodChoice("task_arithmetic", {"alpha": number / size}) for number in range(size)]
     return prepare_run(
-        lambda: (MergeStrategy(MergeSettings(wanted, [("a", {}), ("b", {})], with_base=True)), Full()), size
+        lambda: (MergeStrategy(MergeSettings(methods, [("a", {}), ("b", {})], with_base=True)), Full()), size
     )
 
 

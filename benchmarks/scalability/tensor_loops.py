@@ -22,11 +22,11 @@ def _sharded(folder: Path, tensors: int, seed: int) -> Path:
     """Write a model of small tensors in a few shards."""
     folder.mkdir()
     numbers = torch.rand(tensors, NUMBERS, generator=torch.Generator().manual_seed(seed))
-    places = {f"layer.{number}": f"part-{number % SHARDS}.safetensors" for number in range(tensors)}
-    for file in set(places.values()):
-        part = {name: row for (name, place), row in zip(places.items(), numbers, strict=True) if place == file}
+    weight_map = {f"layer.{number}": f"part-{number % SHARDS}.safetensors" for number in range(tensors)}
+    for file in set(weight_map.values()):
+        part = {name: row for (name, shard), row in zip(weight_map.items(), numbers, strict=True) if shard == file}
         (folder / file).write_bytes(b"".join(encode(part)))
-    (folder / INDEX).write_text(json.dumps({"weight_map": places}))
+    (folder / INDEX).write_text(json.dumps({"weight_map": weight_map}))
     return folder
 
 

@@ -56,13 +56,13 @@ def measure(report: Report, *, quick: bool) -> None:
         for repetition in range(1 if quick else REPETITIONS):
             for name, workers in WORKERS.items():
                 timings[name].append(_time_runs(client, workers, f"{repetition}-{name.replace(' ', '-')}"))
-    for name, each in timings.items():
+    for name, runs in timings.items():
         row: dict[str, Any] = {"workers": name}
         for label, values in zip(
-            ("run, s", "second run waits, s", "second run, s"), zip(*each, strict=True), strict=True
+            ("run, s", "second run waits, s", "second run, s"), zip(*runs, strict=True), strict=True
         ):
             row |= {label: median(values), f"{label}: from": min(values), f"{label}: to": max(values)}
-        report.rows.append({**row, "repetitions": len(each)})
+        report.rows.append({**row, "repetitions": len(runs)})
     fixed, elastic = (median(one.whole for one in timings[name]) for name in WORKERS)
     waited_s = max(one.waited for one in timings["two to six"])
     report.targets += [
@@ -73,14 +73,14 @@ def measure(report: Report, *, quick: bool) -> None:
 
 def _time_runs(client: Client, workers: Any, name: str) -> Timing:
     run = client.submit(_spec(workers, EPOCHS), name=name)
-    most = workers if isinstance(workers, int) else workers["max"]
-    _wait_until(client, run, lambda status: status.done > 0 and status.workers == most)
-    beside = client.submit(_spec(2, SECOND_RUN_EPOCHS), name=f"{name}-beside")
-    started = _wait_until(client, beside, lambda status: status.status is not Status.WAITING)
-    ends = [client.wait(one) for one in (beside, run)]
+    max_workers = workers if isinstance(workers, int) else workers["max"]
+    _wait_until(client, run, lambda status: status.done > 0 and status.workers == max_workers)
+    second = client.submit(_spec(2, SECOND_RUN_EPOCHS), name=f"{name}-beside")
+    started = _wait_until(client, second, lambda status: status.status is not Status.WAITING)
+    ends = [client.wait(one) for one in (second, run)]
     assert all(end.status is Status.DONE for end in ends), ends
-    other, whole = (end.since_s - end.submitted_s for end in ends)
-    return Timing(whole, started.waited_s, other)
+    other, total = (end.since_s - end.submitted_s for end in ends)
+    return Timing(total, started.waited_s, other)
 
 
 def _wait_until(client: Client, run: str, condition: Callable[[SubmittedRun], bool]) -> SubmittedRun:

@@ -98,8 +98,8 @@ def _measure_workloads(report: Report, traces: Path, quick: bool) -> None:
             if name.endswith("rigid"):
                 report.targets.append(Target(f"load {load}: {name}, longest wait, h", longest_h, LONGEST_H, "lower"))
             if name in PROTOTYPE and not quick:
-                most = 1.03 * PROTOTYPE[name][load]
-                report.targets.append(Target(f"load {load}: {name}, s", mean(means.values()), most, "lower"))
+                limit = 1.03 * PROTOTYPE[name][load]
+                report.targets.append(Target(f"load {load}: {name}, s", mean(means.values()), limit, "lower"))
 
 
 def _measure_sampled_workloads(report: Report, traces: Path, quick: bool) -> None:

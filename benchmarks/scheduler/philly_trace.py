@@ -29,13 +29,13 @@ def measure(report: Report, traces: Path, quick: bool, load: str) -> None:
     if quick:
         arrivals, nodes = arrivals[::QUICK], NODES // QUICK
     for part in [float(load)] if load else LOADS[1:2] if quick else LOADS:
-        squeezed = _compress_arrivals(arrivals, part, nodes * GPUS)
-        most_gpu_s = _bound_gpu_s(squeezed, nodes * GPUS)
+        compressed = _compress_arrivals(arrivals, part, nodes * GPUS)
+        most_gpu_s = _bound_gpu_s(compressed, nodes * GPUS)
         shares = dict.fromkeys({arrival.user for arrival in arrivals}, 1.0)
         for name, policy in POLICIES.items():
             started_s = time.process_time()
-            simulated = simulate_trace(squeezed, policy(), nodes, GPUS, shares=shares, failure_h=FAILURE_H)
-            used = simulated.used * nodes * GPUS * squeezed[-1].arrived_s / most_gpu_s
+            simulated = simulate_trace(compressed, policy(), nodes, GPUS, shares=shares, failure_h=FAILURE_H)
+            used = simulated.used * nodes * GPUS * compressed[-1].arrived_s / most_gpu_s
             took_s = time.process_time() - started_s
             report.rows.append(
                 {
@@ -52,12 +52,12 @@ def measure(report: Report, traces: Path, quick: bool, load: str) -> None:
 
 def _compress_arrivals(arrivals: Sequence[Arrival], load: float, gpus: int) -> Sequence[Arrival]:
     """Compress the arrival times so that the work that fits before the last arrival is `load` of the capacity."""
-    lasts_s, wide = (np.array([getattr(arrival, name) for arrival in arrivals]) for name in ("duration_s", "gpus"))
+    run_s, widths = (np.array([getattr(arrival, name) for arrival in arrivals]) for name in ("duration_s", "gpus"))
     when = np.array([arrival.arrived_s for arrival in arrivals]) / arrivals[-1].arrived_s
     shortest_s, longest_s = 3600.0, 1e8
     for _ in range(60):
         window_s = (shortest_s + longest_s) / 2
-        if (np.minimum(lasts_s, window_s * (1 - when)) * wide).sum() > load * gpus * window_s:
+        if (np.minimum(run_s, window_s * (1 - when)) * widths).sum() > load * gpus * window_s:
             shortest_s = window_s
         else:
             longest_s = window_s
@@ -85,14 +85,14 @@ def _bound_gpu_s(arrivals: Sequence[Arrival], gpus: int) -> float:
     The job with the longest remaining time goes first, which leaves as many jobs as possible for the end.
     Source: the level algorithm, Muntz and Coffman 1970, JACM 17(2), in steps of CYCLE_S.
     """
-    arrived_s, lasts_s, wide = (np.array([float(arrival[field]) for arrival in arrivals]) for field in (2, 4, 3))
-    left_s, most_gpu_s = START_S + lasts_s, 0.0
+    arrived_s, durations_s, widths = (np.array([float(arrival[field]) for arrival in arrivals]) for field in (2, 4, 3))
+    left_s, most_gpu_s = START_S + durations_s, 0.0
     for now_s in np.arange(0.0, arrived_s[-1], CYCLE_S):
         active = np.flatnonzero((arrived_s < now_s + CYCLE_S) & (left_s > 0))
         active = active[np.argsort(-left_s[active])]
-        wanted = np.minimum(left_s[active], CYCLE_S) * wide[active]
-        before = np.cumsum(wanted) - wanted
-        granted = np.clip(gpus * CYCLE_S - before, 0.0, wanted)
-        left_s[active] -= granted / wide[active]
+        demand = np.minimum(left_s[active], CYCLE_S) * widths[active]
+        before = np.cumsum(demand) - demand
+        granted = np.clip(gpus * CYCLE_S - before, 0.0, demand)
+        left_s[active] -= granted / widths[active]
         most_gpu_s += granted.sum()
     return float(most_gpu_s)

@@ -68,8 +68,8 @@ class Simulator:
         key = row["application"], row["num_replicas"], row["batch_size"]
         if key not in self._alone_s:
             job = SimulatedJob(0, {**row, "time": "0"}, self.application(row["application"]), elastic=False)
-            whole, rest = divmod(job.size, GPUS_PER_NODE)
-            job.move(dict(enumerate([GPUS_PER_NODE] * whole + [rest] * bool(rest))), 0)
+            full_nodes, rest = divmod(job.size, GPUS_PER_NODE)
+            job.move(dict(enumerate([GPUS_PER_NODE] * full_nodes + [rest] * bool(rest))), 0)
             job.run(1e9, 0)
             assert job.done_s is not None
             self._alone_s[key] = job.done_s

@@ -115,10 +115,10 @@ class SimulatedJob:
         self._measured[key] = step_s, exchange_s
         self._most = max(self._most, gpus)
         if self._estimate is not None and not new:
-            thought = self._estimate.step_times(np.array(gpus), np.array(nodes > 1), np.array(self._atomic))
+            predicted = self._estimate.step_times(np.array(gpus), np.array(nodes > 1), np.array(self._atomic))
             if all(
                 abs(log(one / other)) < SURPRISE
-                for one, other in zip(thought, (step_s - exchange_s, step_s), strict=True)
+                for one, other in zip(predicted, (step_s - exchange_s, step_s), strict=True)
             ):
                 return
         seen = frozenset(self._measured)  # shared by all jobs of this application
@@ -140,9 +140,9 @@ class SimulatedJob:
 
     def _elastic_offers(self) -> tuple[tuple[int, ...], tuple[float, ...]]:
         """Return `_compute_offers`, recomputed only when its inputs have changed."""
-        known = self._noise, self._most, id(self._estimate)
-        if self._offers[0] != known:
-            self._offers = known, self._compute_offers()
+        cache_key = self._noise, self._most, id(self._estimate)
+        if self._offers[0] != cache_key:
+            self._offers = cache_key, self._compute_offers()
         return self._offers[1]
 
     def _compute_offers(self) -> tuple[tuple[int, ...], tuple[float, ...]]:

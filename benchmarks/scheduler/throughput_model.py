@@ -33,10 +33,10 @@ class Estimate(NamedTuple):
 
     def step_times(self, gpus: Floats, across: Flags, atomic: Floats) -> tuple[Floats, Floats]:
         """Return the seconds of a pass without and with the exchange. `across` marks multi-node placements."""
-        compute, of_sample, network, of_far, node, of_near = self.seconds
-        passes, more = compute + of_sample * atomic, np.maximum(gpus - 2, UNSEEN)
-        within = np.where(gpus > 1, node + of_near * more, 2 * UNSEEN)
-        exchange = np.where(across, network + of_far * more, within)
+        compute, per_sample, network, per_remote, node, per_local = self.seconds
+        passes, extra = compute + per_sample * atomic, np.maximum(gpus - 2, UNSEEN)
+        within = np.where(gpus > 1, node + per_local * extra, 2 * UNSEEN)
+        exchange = np.where(across, network + per_remote * extra, within)
         return passes, (passes**self.overlap + exchange**self.overlap) ** (1 / self.overlap)
 
 
@@ -49,13 +49,13 @@ def fit_estimate(measured: Measured) -> Estimate:
     for _ in range(ROUNDS):
         hessian, gradient = slopes.T @ slopes, slopes.T @ errors
         step = np.linalg.solve(hessian + damping * np.diag(np.diag(hessian) + 1e-9), -gradient)
-        tried = logs.copy()
-        tried[fit.free] = np.clip(tried[fit.free] + np.clip(step, -2, 2), LEAST[fit.free], MOST[fit.free])
-        new_errors, new_slopes = fit.errors(tried)
+        candidate = logs.copy()
+        candidate[fit.free] = np.clip(candidate[fit.free] + np.clip(step, -2, 2), LEAST[fit.free], MOST[fit.free])
+        new_errors, new_slopes = fit.errors(candidate)
         if (new_cost := new_errors @ new_errors) < cost:
-            enough = cost - new_cost < 1e-6 * cost + 1e-12
-            logs, errors, slopes, cost, damping = tried, new_errors, new_slopes, new_cost, damping / 5
-            if enough:
+            converged = cost - new_cost < 1e-6 * cost + 1e-12
+            logs, errors, slopes, cost, damping = candidate, new_errors, new_slopes, new_cost, damping / 5
+            if converged:
                 break
         elif (damping := 6 * damping) > 1e5:
             break
@@ -95,25 +95,25 @@ class _Fit:
     def errors(self, logs: Floats) -> tuple[Floats, Floats]:
         """Return the residuals of the measurements and the prior, and their Jacobian in the free parameters."""
         seconds, overlap = np.exp(logs[:6]), logs[6]
-        count, more = len(self.gpus), np.maximum(self.gpus - 2, UNSEEN)
+        count, extra = len(self.gpus), np.maximum(self.gpus - 2, UNSEEN)
         passes = seconds[0] + seconds[1] * self.samples
         first = np.where(self.across_nodes, seconds[2], np.where(self.within_node, seconds[4], UNSEEN))
-        per_gpu = np.where(self.across_nodes, seconds[3], np.where(self.within_node, seconds[5], UNSEEN)) * more
+        per_gpu = np.where(self.across_nodes, seconds[3], np.where(self.within_node, seconds[5], UNSEEN)) * extra
         exchange = first + per_gpu
-        of_passes, of_exchange = np.log(passes), np.log(exchange)
-        total = np.logaddexp(overlap * of_passes, overlap * of_exchange)
-        drawn = sqrt(count) * np.array(
+        log_passes, log_exchange = np.log(passes), np.log(exchange)
+        total = np.logaddexp(overlap * log_passes, overlap * log_exchange)
+        prior = sqrt(count) * np.array(
             [1e-2 * (overlap - 1), *(0.03 * seconds[at + 1] / seconds[at] * (at in self.free) for at in (2, 4))]
         )
         slopes = np.zeros((2 * count + 3, 7))
         slopes[:count, 0], slopes[:count, 1] = seconds[0] / passes, seconds[1] * self.samples / passes
-        part = np.exp(overlap * of_passes - total)
+        part = np.exp(overlap * log_passes - total)
         slopes[count:-3, :2] = slopes[:count, :2] * part[:, None]
         for at, mask in ((2, self.across_nodes), (4, self.within_node)):
             slopes[count:-3, at], slopes[count:-3, at + 1] = (
                 (1 - part) * mask * seconds_ / exchange for seconds_ in (first, per_gpu)
             )
-        slopes[count:-3, 6] = -total / overlap**2 + (part * of_passes + (1 - part) * of_exchange) / overlap
+        slopes[count:-3, 6] = -total / overlap**2 + (part * log_passes + (1 - part) * log_exchange) / overlap
         slopes[-3, 6] = 1e-2 * overlap
-        slopes[-2, 2:4], slopes[-1, 4:6] = (-drawn[1], drawn[1]), (-drawn[2], drawn[2])
-        return np.concatenate([of_passes - self.compute, total / overlap - self.step, drawn]), slopes[:, self.free]
+        slopes[-2, 2:4], slopes[-1, 4:6] = (-prior[1], prior[1]), (-prior[2], prior[2])
+        return np.concatenate([log_passes - self.compute, total / overlap - self.step, prior]), slopes[:, self.free]

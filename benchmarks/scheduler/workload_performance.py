@@ -76,8 +76,8 @@ class Application:
         """Return the seconds of a pass with its exchange, and of the exchange alone. `placement` is GPUs per node."""
         key = placement, atomic
         if key not in self._times:
-            turned = min(placement[start:] + placement[:start] for start in range(len(placement)))
-            table = self._tables.get("".join(map(str, turned)))
+            canonical = min(placement[start:] + placement[:start] for start in range(len(placement)))
+            table = self._tables.get("".join(map(str, canonical)))
             if table is not None:
                 sizes, *columns = table
                 step, sync = (float(np.interp(atomic, sizes, column)) for column in columns)
@@ -100,14 +100,14 @@ class Application:
         return self._batches[gpus]
 
     def _list_batches(self, gpus: int) -> Batches | None:
-        fewest = max(self.initial, self.least * gpus)
-        if fewest > self.largest:
+        smallest = max(self.initial, self.least * gpus)
+        if smallest > self.largest:
             return None
-        each = np.exp(np.linspace(log(fewest), log(self.largest), CANDIDATES)) / gpus
-        accumulations = np.ceil(each / self.most - FEW) - 1
+        per_gpu = np.exp(np.linspace(log(smallest), log(self.largest), CANDIDATES)) / gpus
+        accumulations = np.ceil(per_gpu / self.most - FEW) - 1
         if gpus == 1:  # a single pass shows no variance
-            accumulations = np.where(each > self.initial + FEW, np.maximum(accumulations, 1), accumulations)
-        atomic = np.ceil(each / (accumulations + 1) - FEW)
+            accumulations = np.where(per_gpu > self.initial + FEW, np.maximum(accumulations, 1), accumulations)
+        atomic = np.ceil(per_gpu / (accumulations + 1) - FEW)
         batch_options = sorted(
             {(int(a), int(f)) for a, f in zip(atomic, accumulations, strict=True) if self.least <= a <= self.most}
         )
@@ -116,11 +116,11 @@ class Application:
 
     def split(self, batch: int, gpus: int) -> tuple[int, int]:
         """Return the micro-batch size and accumulation steps for this batch on `gpus` GPUs."""
-        each = ceil(batch / gpus - FEW)
-        accumulations = ceil(each / self.most - FEW) - 1
+        per_gpu = ceil(batch / gpus - FEW)
+        accumulations = ceil(per_gpu / self.most - FEW) - 1
         if gpus == 1 and batch > self.initial:
             accumulations = max(1, accumulations)
-        return ceil(each / (accumulations + 1) - FEW), accumulations
+        return ceil(per_gpu / (accumulations + 1) - FEW), accumulations
 
     @cached_property
     def _tables(self) -> dict[str, NDArray[np.float64]]:

@@ -58,7 +58,7 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
     settings = [(problem, length) for length in EPOCHS for problem in PROBLEMS if part in f"{problem} {length}"]
     for problem, length in [(next(iter(PROBLEMS)), "short")] if quick else settings:
         methods = {**dict.fromkeys((SUPERNET, *ASHAS, SHORT_RUNS), seeds), BY_HAND: seeds[:3], RANDOM: pool}
-        results = {method: [_run_job(Job(problem, length, method, n)) for n in own] for method, own in methods.items()}
+        results = {method: [_run_job(Job(problem, length, method, n)) for n in ids] for method, ids in methods.items()}
         trained = results.pop(RANDOM)
         random = [_summarize_random(f"{problem} {length}", trained, min(n, len(pool) - 1)) for n in (BUDGET, MANY)]
         goal = random[-1]["accuracy %"]
@@ -77,7 +77,7 @@ def _summarize_random(setting: str, trained: Sequence[Row], trials: int) -> Row:
     tests = [row["test"] for row in sorted(trained, key=lambda row: row["validation"])]
 
     def expect(tests: Sequence[float]) -> float:
-        return sum(test * comb(worse, trials - 1) for worse, test in enumerate(tests)) / comb(len(tests), trials)
+        return sum(test * comb(rank, trials - 1) for rank, test in enumerate(tests)) / comb(len(tests), trials)
 
     variance = (len(tests) - 1) * pvariance([expect(tests[:n] + tests[n + 1 :]) for n in range(len(tests))])
     row = {"setting": setting, "method": f"{RANDOM}, {trials} trainings", "accuracy %": expect(tests)}
@@ -103,7 +103,7 @@ def _summarize(setting: str, method: str, rows: Sequence[Row], trained: Sequence
 
 
 def _score(policy: Mapping[str, Any], config: Mapping[str, Any]) -> float:
-    return sum(log(own[str(config[name])] + 1e-12) for name, own in policy.items() if name.startswith("model."))
+    return sum(log(probs[str(config[name])] + 1e-12) for name, probs in policy.items() if name.startswith("model."))
 
 
 def _compute_half_interval(values: Sequence[float]) -> float:

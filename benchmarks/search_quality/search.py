@@ -39,36 +39,36 @@ def search(problem: str, epochs: float, method: str, trainings: float, seed: int
     Every method pays for one full training of its choice. ASHA continues its leader from the checkpoint, so it searches
     until the rest of the budget is just enough for that.
     """
-    whole = count_training_steps(epochs)
+    total = count_training_steps(epochs)
     if method in ASHAS:
         return _search_with_asha(problem, epochs, method, trainings, seed)
     options = {"trainings": trainings}
     if method == SHORT_RUNS:
         sharing = 0 if "optimizer.lr" in PROBLEMS[problem].space else 1.25  # one step each, and the warm-up
         update = CANDIDATES * (SHORT_RUN_STEPS + SHORT_RUN_SAMPLES * FORWARD + sharing)
-        options = {"updates": max(1, int((trainings - 1) * whole / update))}
+        options = {"updates": max(1, int((trainings - 1) * total / update))}
     spec = _make_spec(problem, epochs, seed, method={"autohas": options}, confirm={"top": 1})
-    strategy, steps = next((own, steps) for own, steps in _run(spec) if own.final_selection.table.trials)
+    strategy, steps = next((run, steps) for run, steps in _run(spec) if run.final_selection.table.trials)
     policy = strategy.policy
-    chances = {
+    probs = {
         one.name: dict(zip(map(str, one.options), policy.probabilities(number), strict=True))
         for number, one in enumerate(policy.decisions)
     }
-    return {"config": strategy.final_selection.confirmation.configs[0], "cost": steps / whole + 1, "policy": chances}
+    return {"config": strategy.final_selection.confirmation.configs[0], "cost": steps / total + 1, "policy": probs}
 
 
 def _search_with_asha(problem: str, epochs: float, method: str, trainings: float, seed: int) -> Row:
-    whole, found = count_training_steps(epochs), Row()
+    total, found = count_training_steps(epochs), Row()
     keys: Row = {"method": "asha"}
     if method != "asha":
         options = {"propose": "tpe", "first": epochs * TUNED["first"], "eta": TUNED["eta"], "startup": TUNED["startup"]}
         keys = {"method": {"asha": options}, "validation_samples": TUNED["validation_samples"]}
     for strategy, steps in _run(_make_spec(problem, epochs, seed, trials=1000, confirm=None, **keys)):
-        if steps > trainings * whole:
+        if steps > trainings * total:
             break
         if strategy.table.best(1):
-            left = epochs - strategy.table.trials[strategy.chosen.trial].epochs
-            cost = (steps + (count_training_steps(left) if left > 1e-9 else 0.0)) / whole
+            remaining = epochs - strategy.table.trials[strategy.chosen.trial].epochs
+            cost = (steps + (count_training_steps(remaining) if remaining > 1e-9 else 0.0)) / total
             found = {"config": strategy.chosen.config, "cost": cost} if cost <= trainings else found
     return found
 

@@ -82,16 +82,16 @@ def main(folder: str, seeds: str, every: str, file: str, *selected: str) -> None
                 curves: Curves = {}
                 for name in [name for name in METHODS[kind] if f"{kind}: {name}" in selected]:
                     if (kind, name, seed) not in finished:
-                        worths = dict(run_search(name, METHODS[kind], suites[kind], task, seed, curves))
-                        row = {"world": kind, "method": name, "task": task, "seed": seed, "accuracies": worths}
+                        scores = dict(run_search(name, METHODS[kind], suites[kind], task, seed, curves))
+                        row = {"world": kind, "method": name, "task": task, "seed": seed, "accuracies": scores}
                         print(json.dumps({**row, "best": suites[kind].best(task)}), file=found, flush=True)
 
 
 def _tasks(suites: Mapping[str, Suite], number: int, every: int) -> Iterator[tuple[str, str, int]]:
     """Order the searches by seed first, so that an interrupted run covers all tasks."""
     for kind, suite in suites.items():
-        for place, task in list(enumerate(suite.tasks))[::every]:
-            yield kind, task, number * len(suite.tasks) + place
+        for index, task in list(enumerate(suite.tasks))[::every]:
+            yield kind, task, number * len(suite.tasks) + index
 
 
 if __name__ == "__main__":

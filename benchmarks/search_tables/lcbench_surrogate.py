@@ -76,9 +76,9 @@ class Surrogate:
     def _accuracies(self, task: str, rows: Sequence[Sequence[float]]) -> list[float]:
         import numpy
 
-        given = {
+        inputs = {
             "x_cat": numpy.full((len(rows), 1), self._tasks[task], numpy.int32),
             "x_cont": numpy.array(rows, numpy.float32),
         }
-        (found,) = self._session.run(None, given)
+        (found,) = self._session.run(None, inputs)
         return [float(value) for value in found[:, ACCURACY]]

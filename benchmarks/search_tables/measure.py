@@ -78,13 +78,13 @@ def measure(*, quick: bool, part: str = "", traces: Path = Path()) -> Report:
         for row in found:
             if row["world"] == suite and row["method"] in methods:
                 searches.setdefault(row["seed"], {})[row["method"]] = row
-        whole = [search for search in searches.values() if len(search) == len(methods)]
-        budgets = sorted({int(budget) for search in whole for row in search.values() for budget in row["accuracies"]})
+        done = [search for search in searches.values() if len(search) == len(methods)]
+        budgets = sorted({int(budget) for search in done for row in search.values() for budget in row["accuracies"]})
         for budget in budgets:
-            report.rows.extend(_rows(suite, budget, whole, methods))
+            report.rows.extend(_rows(suite, budget, done, methods))
         if budgets:
-            seeds[suite] = round(len(whole) / len({search[methods[0]]["task"] for search in whole}), 1)
-            report.targets.extend(_list_targets(suite, budgets[-1], whole))
+            seeds[suite] = round(len(done) / len({search[methods[0]]["task"] for search in done}), 1)
+            report.targets.extend(_list_targets(suite, budgets[-1], done))
     return report
 
 
@@ -92,13 +92,13 @@ def _run_searches(folder: Path, selected: Sequence[str], quick: bool) -> Sequenc
     python = ensure_environment("search-tables", *REQUIREMENTS) / "python"
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": f"{ROOT}"}
     file = python.parents[1] / f"found-{hash_sources(MEASURED)}.jsonl"
-    often = ("1", str(EVERY)) if quick else (str(SEEDS), "1")
+    sampling = ("1", str(EVERY)) if quick else (str(SEEDS), "1")
     command = [
         str(python),
         "-m",
         "benchmarks.search_tables.baseline_program",
         str(folder),
-        *often,
+        *sampling,
         str(file),
         *selected,
     ]
@@ -112,7 +112,7 @@ def _rows(suite: str, budget: int, searches: Sequence[Search], methods: Sequence
     best = [max(row["best"] for row in search.values()) for search in searches]
     for method in methods:
         regrets = [
-            max(most, *by_method.values()) - by_method[method] for by_method, most in zip(found, best, strict=True)
+            max(top, *by_method.values()) - by_method[method] for by_method, top in zip(found, best, strict=True)
         ]
         ranks = [_rank(by_method, method) for by_method in found]
         yield {
@@ -133,8 +133,8 @@ def _accuracies(search: Search, budget: int) -> Mapping[str, float]:
 
 def _rank(found: Mapping[str, float], method: str) -> float:
     """Return a method's rank, from 1. Ties get their mean rank."""
-    own = found[method]
-    better, equal = (sum(test(other) for other in found.values()) for test in (own.__lt__, own.__eq__))
+    score = found[method]
+    better, equal = (sum(test(other) for other in found.values()) for test in (score.__lt__, score.__eq__))
     return better + (equal + 1) / 2
 
 
@@ -147,8 +147,8 @@ def _list_targets(suite: str, budget: int, searches: Sequence[Search]) -> Iterat
     """Require each mean difference to be above minus half its interval, that is, not significantly worse."""
     found = [_accuracies(search, budget) for search in searches]
     after = f"points, after {budget} trainings"
-    for of_world, one, other in PAIRS:
-        if of_world == suite and (
+    for pair_suite, one, other in PAIRS:
+        if pair_suite == suite and (
             lead := [by_method[one] - by_method[other] for by_method in found if {one, other} <= by_method.keys()]
         ):
             yield Target(f"{suite}: {one} - {other}, {after}", fmean(lead), -_half_interval(lead), "higher")

@@ -58,13 +58,13 @@ def _run_program(system: str, method: str, trials: int) -> Mapping[str, Any]:
 def _list_targets(rows: Sequence[Mapping[str, Any]]) -> Iterator[Target]:
     for method in METHODS:
         ours = [row for row in rows if (row["system"], row["method"]) == (OURS, method)]
-        fewest, most = ours[0], ours[-1]
-        subject = f"{method}, {most['trials']:,} trials"
+        smallest, largest = ours[0], ours[-1]
+        subject = f"{method}, {largest['trials']:,} trials"
         for peer, factor in (("Ray Tune", 20), (OPTUNA, 10)):
             rates = [row["trials/s"] for row in rows if row["system"].startswith(peer) and row["method"] == method]
             fastest = nan if any(map(isnan, rates)) else max(rates)
-            yield Target(f"trials/s over {peer}, {subject}", most["trials/s"] / fastest, factor, "higher")
-        yield Target(f"cost per trial, last / first third, {subject}", most["last / first third"], 1.5, "lower")
-        if most is not fewest:
-            growth = fewest["trials/s"] / most["trials/s"]
-            yield Target(f"cost per trial, {subject} / {fewest['trials']:,}", growth, 1.5, "lower")
+            yield Target(f"trials/s over {peer}, {subject}", largest["trials/s"] / fastest, factor, "higher")
+        yield Target(f"cost per trial, last / first third, {subject}", largest["last / first third"], 1.5, "lower")
+        if largest is not smallest:
+            growth = smallest["trials/s"] / largest["trials/s"]
+            yield Target(f"cost per trial, {subject} / {smallest['trials']:,}", growth, 1.5, "lower")

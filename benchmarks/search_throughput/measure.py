@@ -84,9 +84,9 @@ def measure(*, quick: bool, part: str = "") -> Report:
     report = Report("search_throughput", {"quick": quick, "sizes": sizes, "workers": WORKERS})
     selected = [
         (key, size)
-        for key, (_, most) in SYSTEMS.items()
+        for key, (_, limit) in SYSTEMS.items()
         for size in sizes
-        if size <= most and part in f"{key[0]} {key[1]}"
+        if size <= limit and part in f"{key[0]} {key[1]}"
     ]
     found = {(key, size): SYSTEMS[key][0](size) for key, size in random.Random(0).sample(selected, len(selected))}
     for (system, method, slots), size in selected:
@@ -104,13 +104,13 @@ def measure(*, quick: bool, part: str = "") -> Report:
 def _list_targets(rows: Mapping[tuple[tuple[str, str, int], int], Row], sizes: tuple[int, ...]) -> Any:
     for method in ("random", "asha"):
         time_search = {size: rows.get((("Ripieno", method, SLOTS), size)) for size in sizes}
-        if (most := time_search[sizes[-1]]) and (fewest := time_search[sizes[0]]):
-            yield Target(f"trials/s, {method}, {SLOTS} slots per worker", most["trials/s"], 5_000, "higher")
+        if (large := time_search[sizes[-1]]) and (small := time_search[sizes[0]]):
+            yield Target(f"trials/s, {method}, {SLOTS} slots per worker", large["trials/s"], 5_000, "higher")
             cost = "engine, µs per trial"
             yield Target(
-                f"cost per trial, {method}, {sizes[-1]:,} / {sizes[0]}", most[cost] / fewest[cost], 1.5, "lower"
+                f"cost per trial, {method}, {sizes[-1]:,} / {sizes[0]}", large[cost] / small[cost], 1.5, "lower"
             )
-            yield Target(f"recorded after, s, {method}, {sizes[-1]:,} trials", most["recorded after, s"], 10, "lower")
+            yield Target(f"recorded after, s, {method}, {sizes[-1]:,} trials", large["recorded after, s"], 10, "lower")
     one, peer = rows.get((("Ripieno", "tpe", SLOTS), 1_000)), rows.get((("Optuna, in memory", "tpe", 1), 1_000))
     if one and peer:
         yield Target("trials/s, tpe, over Optuna's in memory", one["trials/s"] / peer["trials/s"], 0.8, "higher")

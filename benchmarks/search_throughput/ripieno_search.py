@@ -78,5 +78,5 @@ def time_search(folder: Path, method: str, trials: int, workers: int, prefetch: 
         outcome = start(spec, open_pool=opened, observers=[clock], fork_server=fork_server)
     ended_s = time.perf_counter()
     assert outcome.outcome == "done", outcome
-    (began_s, before_s), (over_s, after_s) = clock.read_s
-    return Timing(over_s - began_s, after_s - before_s, ended_s - over_s)
+    (began_s, before_s), (end_s, after_s) = clock.read_s
+    return Timing(end_s - began_s, after_s - before_s, ended_s - end_s)

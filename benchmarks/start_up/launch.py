@@ -49,7 +49,7 @@ def time_run(folder: Path, *, tracked: bool) -> Timing:
     """Time `ripieno run`. The first round ends when its metrics are printed."""
     command = [sys.executable, "-m", "ripieno", "run", str(_write_spec(folder, tracked)), "--json"]
     started_s = time.time()
-    firsts = [said_s for said_s, event in _record_events(command, folder) if event == "recorded"]
+    firsts = [logged_s for logged_s, event in _record_events(command, folder) if event == "recorded"]
     return Timing(firsts[0] - started_s, time.time() - started_s)
 
 
@@ -99,21 +99,21 @@ def time_ray_train(folder: Path, cluster: Cluster | None = None) -> Timing:
 
 
 def _environment() -> dict[str, str]:
-    kept = {name: value for name, value in os.environ.items() if name not in ("RAY_ADDRESS", "PYTHONPATH")}
-    return {**kept, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
+    inherited = {name: value for name, value in os.environ.items() if name not in ("RAY_ADDRESS", "PYTHONPATH")}
+    return {**inherited, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
 
 
-def _record_events(command: Sequence[str], folder: Path, more: Mapping[str, str] = {}) -> Sequence[tuple[float, str]]:
-    """Run a command with `more` environment variables, and return (time, event) pairs. Raises NeverDone."""
-    environment, events = {**_environment(), **more}, list[tuple[float, str]]()
+def _record_events(command: Sequence[str], folder: Path, env: Mapping[str, str] = {}) -> Sequence[tuple[float, str]]:
+    """Run a command with the extra environment variables `env`, and return (time, event) pairs. Raises NeverDone."""
+    environment, events = {**_environment(), **env}, list[tuple[float, str]]()
     with (folder / LOG).open("w") as log:
         process = subprocess.Popen(command, env=environment, cwd=folder, stdout=subprocess.PIPE, stderr=log, text=True)
         assert process.stdout is not None
         for line in process.stdout:
-            said_s = time.time()
+            logged_s = time.time()
             log.write(line)
             if line.startswith("{"):
-                events.append((said_s, str(json.loads(line).get("event"))))
+                events.append((logged_s, str(json.loads(line).get("event"))))
         try:
             status = process.wait(WITHIN_S)
         except subprocess.TimeoutExpired:

@@ -106,8 +106,8 @@ def _row(system: System, timings: Sequence[Timing], failed: str) -> dict[str, An
 
 
 def _spread(name: str, values: Sequence[float]) -> dict[str, float]:
-    some = values or [float("nan")]
-    return {name: median(some), f"{name}: from": min(some), f"{name}: to": max(some)}
+    samples = values or [float("nan")]
+    return {name: median(samples), f"{name}: from": min(samples), f"{name}: to": max(samples)}
 
 
 def _ratio(timings: Mapping[System, Sequence[Timing]], time_run: System, baseline: System, column: int) -> float:

@@ -41,9 +41,9 @@ def loop(settings: dict[str, Any]) -> None:
     if rank:
         train.report({})
         return
-    with tempfile.TemporaryDirectory() as place:
-        torch.save(plain.state_dict(), Path(place) / "model.pt")
-        train.report({}, checkpoint=Checkpoint.from_directory(place))
+    with tempfile.TemporaryDirectory() as directory:
+        torch.save(plain.state_dict(), Path(directory) / "model.pt")
+        train.report({}, checkpoint=Checkpoint.from_directory(directory))
 
 
 if __name__ == "__main__":

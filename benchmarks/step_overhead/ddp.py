@@ -36,12 +36,12 @@ class Ddp:
             os.close(stdin)
         os.close(stdout)
 
-    def window(self, what: str, steps: int) -> float:
-        """Return the mean seconds per step over `steps` steps. `what` is "ddp" or "compute"."""
-        return self._tell(f"{what} {steps}") / steps
+    def window(self, command: str, steps: int) -> float:
+        """Return the mean seconds per step over `steps` steps. `command` is "ddp" or "compute"."""
+        return self._send(f"{command} {steps}") / steps
 
     def save(self, file: Path) -> None:
-        self._tell(f"weights {file}")
+        self._send(f"weights {file}")
 
     def __enter__(self) -> Self:
         return self
@@ -49,7 +49,7 @@ class Ddp:
     def __exit__(self, *exc_info: object) -> None:
         self._stack.close()
 
-    def _tell(self, line: str) -> float:
+    def _send(self, line: str) -> float:
         for commands in self._commands:
             print(line, file=commands, flush=True)
         return float(self._answers.readline())

@@ -96,8 +96,8 @@ def _side_by_side(size: str, processes: int, steps: int, repetitions: int, serve
             ddp.save(folder / "ddp.safetensors")
             model_file = ours.finish().model_file
         assert model_file is not None, "the run did not finish"
-        theirs, mine = load_file(folder / "ddp.safetensors"), load_file(model_file)
-    return windows, max(float((mine[key] - theirs[key]).norm() / theirs[key].norm()) for key in theirs)
+        expected, actual = load_file(folder / "ddp.safetensors"), load_file(model_file)
+    return windows, max(float((actual[key] - expected[key]).norm() / expected[key].norm()) for key in expected)
 
 
 def _row(size: str, processes: int, windows: Windows, difference: float) -> dict[str, Any]:
@@ -125,8 +125,8 @@ def _row(size: str, processes: int, windows: Windows, difference: float) -> dict
     }
 
 
-def _range(figures: Sequence[float]) -> str:
-    return f"{min(figures):.2f} to {max(figures):.2f}"
+def _range(values: Sequence[float]) -> str:
+    return f"{min(values):.2f} to {max(values):.2f}"
 
 
 def _stages(size: str, processes: int, steps: int, fork_server: ForkServer) -> dict[str, Any]:

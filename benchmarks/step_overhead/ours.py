@@ -46,9 +46,9 @@ class Windows:
         """Wake any caller that waits for a window, because the run has ended."""
         self._taken_s.put(nan)
 
-    def observe(self, wake: EventBatch, actions: Actions) -> None:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
         if self._missing:
-            self._missing -= sum(type(event) is Joined for event in wake.events)
+            self._missing -= sum(type(event) is Joined for event in batch.events)
             if not self._missing:
                 self._taken_s.put(0.0)
                 self._next()

@@ -71,15 +71,15 @@ def serve(argument: str) -> None:
     windows = {"compute": peer.compute, "ddp": peer.ddp}
     taken_s = 0.0
     for line in sys.stdin:
-        what, argument = line.split()
-        if what == "weights":
+        command, argument = line.split()
+        if command == "weights":
             if rank == 0:
                 peer.save(argument)
         else:
-            windows[what](WARM_UP)
+            windows[command](WARM_UP)
             dist.barrier()
             started_s = time.perf_counter()
-            windows[what](int(argument))
+            windows[command](int(argument))
             dist.barrier()
             taken_s = time.perf_counter() - started_s
         if rank == 0:

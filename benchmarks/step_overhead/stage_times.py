@@ -65,9 +65,9 @@ def serve(argument: str) -> None:
 
         def timed(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
             stamps.clear()
-            begun = time.monotonic()
+            begun_s = time.monotonic()
             outputs, metrics = execute(work)
-            return outputs, {**metrics, "begun": begun, **stamps, "done": time.monotonic()}
+            return outputs, {**metrics, "begun": begun_s, **stamps, "done": time.monotonic()}
 
         return timed
 
@@ -86,7 +86,7 @@ class Trace:
     def around(self, pool: Pool) -> Pool:
         return _Stamping(pool, self)
 
-    def woke(self) -> None:
+    def mark_batch(self) -> None:
         self._woke_s = time.monotonic()
 
     def submitting(self, assignments: Sequence[Assignment]) -> None:
@@ -96,8 +96,8 @@ class Trace:
     def submitted(self) -> None:
         self._submitted_s = time.monotonic()
 
-    def observe(self, wake: EventBatch, actions: Actions) -> None:
-        for event in wake.events:
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
+        for event in batch.events:
             if type(event) is Result and "begun" in event.metrics:
                 self._result(event)
         self._last["sweep"] = self._last.get("sweep", 0.0) + time.monotonic() - self._submitted_s
@@ -137,9 +137,9 @@ class _Stamping:
         self._pool, self._trace = pool, trace
 
     def wait(self, deadline_s: float | None) -> EventBatch:
-        wake = self._pool.wait(deadline_s)
-        self._trace.woke()
-        return wake
+        batch = self._pool.wait(deadline_s)
+        self._trace.mark_batch()
+        return batch
 
     def submit(self, assignments: Sequence[Assignment]) -> None:
         self._trace.submitting(assignments)

@@ -162,10 +162,10 @@ class Host:
 
     def list_processes(self) -> list[psutil.Process]:
         """Return the host's live processes but its process 1, by the ids that they have on the machine."""
-        own, found = (self._proc / "ns/pid").readlink(), []
+        namespace, found = (self._proc / "ns/pid").readlink(), []
         for pid in psutil.pids():
             with suppress(OSError, psutil.NoSuchProcess):
-                if pid != self._namespaces.init.pid and Path(f"/proc/{pid}/ns/pid").readlink() == own:
+                if pid != self._namespaces.init.pid and Path(f"/proc/{pid}/ns/pid").readlink() == namespace:
                     process = psutil.Process(pid)
                     if process.status() != psutil.STATUS_ZOMBIE:
                         found.append(process)
