@@ -195,7 +195,7 @@ class DecisionMismatch(BadInput):
     def __str__(self) -> str:
         return (
             f"the run was written by {self.stored_version}, but the installed version is {self.current_version}, "
-            f"which does not reproduce the run's recorded history (from journal entry {self.batch:,} on). The run was "
+            f"which behaves differently at entry {self.batch:,} of the run's journal (its event log). The run was "
             "not modified. To resume or inspect it, install the version that wrote it. Otherwise start a new run "
             "from its last checkpoint or model."
         )
@@ -251,7 +251,7 @@ class ValueConflict(RipienoError):
     def __str__(self) -> str:
         return (
             f"the same computation (ID {self.ref}) ran twice and gave different results, so it is not deterministic. "
-            "Use only the random generators that Ripieno seeds, and do not depend on time, threads or global state."
+            "In your code, use only random generators that Ripieno seeds, and do not rely on time, threads or globals."
         )
 
 

@@ -97,7 +97,7 @@ def range_test(
     """
     if spec.searches_objective:
         raise RangeTestUnsupported(
-            "a learning rate range test needs a Task, but this spec searches a function or command."
+            "a learning rate range test needs a Task, but this search uses a function or command instead."
         )
     if spec.search is not None:
         spec = _build_trial_spec(spec, spec.search)

@@ -96,9 +96,9 @@ def _find_registered(graph: RunGraph, candidates: Collection[str]) -> Mapping[st
             versions = fetch(_complete_uri(uri, graph.runs[run]))
             if isinstance(versions, str):
                 found[run] = (
-                    f"may be the source of a registered model, but the MLflow registry at {uri} cannot be checked: "
-                    f"{versions}. If that MLflow no longer exists, pass --without-mlflow (on a controller, this needs "
-                    "the `operate` role)"
+                    f"may be needed by a registered model, and the MLflow registry at {uri} cannot be checked: "
+                    f"{versions}. If that registry no longer exists, pass --without-mlflow (on a controller, this "
+                    "needs the `operate` role)"
                 )
             elif run_id in versions:
                 found[run] = (

@@ -62,7 +62,7 @@ def require_capacity(needs: Sequence[ResourceRequest], nodes: Sequence[ResourceR
                     "workers (a worker cannot be split across GPUs)",
                 )
             if len(needs) == 1:
-                raise CannotFit(f"{need} on one node", f"no node of {where} has that many resources")
+                raise CannotFit(f"{need} on one node", f"no node of {where} is that large")
             raise CannotFit(
                 f"{len(needs)} processes of up to {need} each",
                 f"the nodes of {where} do not have enough resources for these processes, because each process must "

@@ -378,8 +378,8 @@ class RayLauncher:
                 log.warning(
                     "member_moved",
                     member=allocation.member.name,
-                    because="this process's Ray placement group does not fit on the current nodes, so Ripieno "
-                    "restarts the process in a new group; no action is needed",
+                    because="its Ray placement group does not fit on the current nodes, so Ripieno "
+                    "restarts it in a new group; no action is needed",
                 )
                 del self._running[call_ref]
                 self._awaited = [other for other in self._awaited if other is not launch]

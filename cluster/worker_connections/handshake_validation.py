@@ -24,7 +24,7 @@ def check_hello(hello: pb.Hello) -> str:
             "check that the client is a Ripieno worker"
         )
     if not (is_valid_name(hello.worker) and hello.worker.isprintable()):
-        return "the worker name must be 1 to 255 printable bytes, without '/' or a leading '.'"
+        return "the worker name must be printable and 1 to 255 bytes long, without '/' or a leading '.'"
     if not (len(hello.role) <= ROLE_CHARACTERS and hello.role.isprintable()):
         return f"the worker's role name must be at most {ROLE_CHARACTERS} printable characters"
     if len(hello.process) > PROCESS_BYTES:

@@ -193,7 +193,7 @@ def run(
         )
         checked = check_spec(source, overrides, make_capacity_check(prestart), begin, prestart)
         if derived is not None and show == "people":
-            print(f"# Default spec. Save it to edit it, then: ripieno run FILE\n{format_spec(checked)}", flush=True)
+            print(f"# Default spec. To edit it, save it and use: ripieno run FILE\n{format_spec(checked)}", flush=True)
         if check:
             _print_plan(checked, prestart, json)
             return

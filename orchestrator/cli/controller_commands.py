@@ -46,13 +46,14 @@ Shares = Annotated[
 Quotas = Annotated[
     list[str] | None,
     typer.Option(
-        metavar="NAME=NUMBER", help="Maximum CPUs and GPUs that a user or project may hold at once. Repeatable."
+        metavar="NAME=NUMBER", help="A user or project may use at most NUMBER CPUs and NUMBER GPUs at once. Repeatable."
     ),
 ]
 Hours = Annotated[
     list[str] | None,
     typer.Option(
-        metavar="NAME=NUMBER", help="Maximum CPU-hours and GPU-hours of a user or project in 30 days. Repeatable."
+        metavar="NAME=NUMBER",
+        help="A user or project may use at most NUMBER CPU-hours and NUMBER GPU-hours in 30 days. Repeatable.",
     ),
 ]
 GrowsTo = Annotated[

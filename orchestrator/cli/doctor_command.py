@@ -212,7 +212,8 @@ def _check_mlflow(environment: Mapping[str, str]) -> Finding:
     uri = environment.get("MLFLOW_TRACKING_URI", "")
     if not uri:
         return Finding(
-            "MLflow", "runs are logged to a SQLite database next to the state folder, unless the spec sets tracking.uri"
+            "MLflow",
+            "runs are logged to a SQLite database next to the folder of runs, unless the spec sets tracking.uri",
         )
     advice = (
         ""
@@ -277,7 +278,7 @@ def _check_environment(environment: Mapping[str, str]) -> Iterator[Finding]:
         yield Finding(
             "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER",
             "set",
-            "Unset this environment variable, because it can make Ray reject additional nodes.",
+            "Unset this environment variable, because it can keep other nodes from joining the Ray cluster.",
         )
     if len(folder := environment.get("RAY_TMPDIR", "")) > MAX_RAY_TMPDIR_LENGTH:
         yield Finding(

@@ -24,8 +24,8 @@ MALLOC_OPTIONS = {-1: 1 << 28, -3: 1 << 25}
 METHOD_HELP = (
     "The name of a merge method, such as uniform, slerp, task_arithmetic, ties, dare, della or sce. A mergekit YAML "
     "file is accepted too. `residual` stores one MODEL as its difference from --base. `signature` extracts a Robust "
-    "Weight Signature: MODEL is --base fine-tuned on corrupted inputs (such as noisy images), and the output can be "
-    "added to other models to make them robust to that corruption."
+    "Weight Signature from a MODEL that was fine-tuned from --base on corrupted inputs, such as noisy images. Adding "
+    "the signature to other models makes them robust to that corruption."
 )
 
 

@@ -15,17 +15,17 @@ WIDTH = 120
 ROW = "{:>9}  {:>8}  {:>7}  {:>7}  {:>6}  {:>7}  "
 HEADER = ROW.format("rounds", "eligible", "present", "arrived", "quorum", "time") + "why"
 COLUMNS = {
-    "eligible": "workers or clients that may be asked for a result; outside train and federate, the open work items",
-    "present": "those of the eligible that were available",
-    "arrived": "results that had arrived when the row's last round closed",
+    "eligible": "workers or clients that may take part (in a search or merge: units of work, such as trials)",
+    "present": "eligible workers or clients that were connected",
+    "arrived": "results received by the end of the row's last round",
     "quorum": "results that each round waited for",
     "time": "mean duration of the row's rounds",
-    "why": "the reason for the quorum in the row's last round",
+    "why": "why the row's last round waited for that many results",
 }
 FIGURES = {
-    "step": 'predicted time of a step with this quorum; "all" is the same when waiting for all workers',
+    "step": 'predicted time of a step with this quorum; "all" is the time if it waited for all workers',
     "loss gap": "the loss minus its estimated lower bound",
-    "noise": "the loss gap that gradient noise would leave with this quorum",
+    "noise": "the loss gap at which training would plateau with this quorum, because of gradient noise",
 }
 """Terms in the explanations of the built-in quorums."""
 

@@ -143,8 +143,8 @@ def render_replay(result: ReplayResult) -> RenderableType:
         rows.append(
             (
                 "compared",
-                "only the run's decisions (such as which gradients each step used) were compared, because its weights "
-                "are not reproducible bit for bit with its `deterministic` or `train.exchange_dtype` setting",
+                "only the run's decisions (such as which gradients each step used) were compared, because the spec's "
+                "`deterministic` or `train.exchange_dtype` setting makes the weights differ between runs",
             )
         )
     rows += [("written by" if result.same else "needs", sentence) for sentence in result.needs]

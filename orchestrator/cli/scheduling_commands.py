@@ -18,7 +18,9 @@ from ripieno.orchestrator.text_formatting import format_count
 Database = Annotated[
     str,
     typer.Option(
-        envvar="RIPIENO_DATABASE", metavar="URL", help="Database URL of the queue. Default: SQLite in the state folder."
+        envvar="RIPIENO_DATABASE",
+        metavar="URL",
+        help="Database URL of the queue. Default: SQLite in the --state folder.",
     ),
 ]
 MAX_DIFFERENCES_SHOWN = 10
@@ -29,7 +31,7 @@ def replay(
         str | None,
         typer.Option(
             metavar="NAME",
-            help="Scheduling policy with which to recompute the decisions. Default: the policy that made them.",
+            help="Policy with which to redo the controller's scheduling decisions. Default: the one that made them.",
         ),
     ] = None,
     database: Database = "",
@@ -70,7 +72,7 @@ def simulate(
     ] = None,
     failures: Annotated[
         float | None,
-        typer.Option(metavar="HOURS", help="Mean time between hardware failures in a cluster of 1,024 GPUs.", min=0.01),
+        typer.Option(metavar="HOURS", help="Mean time between hardware failures per 1,024 GPUs.", min=0.01),
     ] = None,
     plot: Annotated[Path, typer.Option("--plot", "--picture", metavar="FILE", help="Output plot, PNG or SVG.")] = Path(
         "cluster.png"

@@ -87,7 +87,7 @@ Target = Annotated[
     typer.Option(
         "--target",
         metavar="LOSS",
-        help="Training loss to reach. Default: the final loss when every step waits for all workers.",
+        help="Training loss to reach. Default: the final loss of a run that always waits for all workers.",
     ),
 ]
 Compute = Annotated[

@@ -123,7 +123,7 @@ class AdminService(GuardedService):
         if len(names) > MAX_DELETED:
             raise Refused(f"at most {MAX_DELETED:,} runs can be deleted in one request, got {len(names):,}")
         if request.without_mlflow and caller.role < Role.OPERATE:
-            raise Refused("only an operator may delete runs without checking for registered models")
+            raise Refused("only an operator may use --without-mlflow; omit it, or ask an operator")
         for name in names if caller.role < Role.OPERATE else ():
             try:
                 self._require_owner(self._get_entry(name), caller)

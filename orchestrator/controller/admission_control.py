@@ -174,7 +174,7 @@ def require_free_name(run: str, spec: Spec, queue: Queue) -> None:
         )
     for name in list_stage_names(spec, run) if spec.then else ():
         if queue.find(name) is not None:
-            raise Refused(f"a stage of {run} would get the same name as the existing run {name}; choose another name")
+            raise Refused(f"{run} would name one of its stages {name}, but that run exists; choose another name")
 
 
 def require_shared_storage(spec: Spec) -> None:
@@ -250,6 +250,6 @@ def _require_unambiguous(queue: Queue, user: str, name: str, subject: str) -> No
     entry = queue.find(match) or (queue.find(stage["chain"]) if stage else None)
     if entry is not None and entry.user != user:
         raise Refused(
-            f"{subject} is only an abbreviation of the run {match}, which belongs to another user ({entry.user}); "
-            "give the full name"
+            f"{subject} matches the run {match}, which belongs to another user ({entry.user}); "
+            "to use that run, give its full name"
         )

@@ -28,7 +28,7 @@ WAIT = Histogram("ripieno_wait_seconds", "Time from a run's submission to its fi
 DECISION = Histogram("ripieno_decision_seconds", "Duration of a scheduling decision")
 ENDED = Counter("ripieno_ended", "Finished runs", ["status"])
 ENGINE_DEATHS = Counter(
-    "ripieno_engine_deaths", "Engine processes (one per run) that died without recording how their run ended"
+    "ripieno_engine_deaths", "Times that a run's main process died without recording how the run ended"
 )
 PREEMPTIONS = Counter("ripieno_preemptions", "Preempted runs")
 DATABASE_ERRORS = Counter("ripieno_database_errors", "Scheduling passes that failed with a database error")

@@ -79,7 +79,7 @@ IDLE_STATUS = {
 
 INACTIVE_STATUSES = (*FINISHED_STATUSES, Status.PAUSED)
 
-NO_NODE = "the run is scheduled, but is waiting for nodes with enough free resources"
+NO_NODE = "the run has started, but its workers are waiting for nodes with enough free resources"
 """Explanation for a started run whose workers are not placed."""
 
 UNKNOWN_PID = 0

@@ -105,8 +105,8 @@ def apply_guarantees(entries: Sequence[Entry], limits: Limits) -> tuple[list[Ent
         else:
             del eligible[entry.run]
             why = (
-                f"needs {size} non-preemptible {kind}s, but the team's policy (guaranteed_{kind.lower()}s) lets "
-                f"{entry.account} hold only {guarantee} at a time"
+                f"needs {size} non-preemptible {kind}s, but {entry.account} may hold only {guarantee} at a time "
+                f"(guaranteed_{kind.lower()}s in the team's policy)"
             )
             if why != entry.why:
                 reasons[entry.run] = why

@@ -86,7 +86,7 @@ class FailureTracker(Struct, rename={"fingerprints": "likenesses", "quorum_met":
         """Describe the failures that left no usable worker, or return ""."""
         failed = ", ".join(f"{worker} ({cause})" for worker, (cause, _) in self.latest.items())
         return (
-            f"no usable worker is left; the last attempt failed on {failed}. Fix that cause, then run again"
+            f"no usable worker is left; the last attempt failed on {failed}. Fix the problem, then run again"
             if failed
             else ""
         )

@@ -137,7 +137,7 @@ def _install(requirements: Sequence[str], root: Path, cwd: Path) -> Path:
     for name in FIXED:
         if any(packages.glob(f"{name}-*.dist-info")):
             raise PackagesNotInstalled(
-                f"the listed packages would replace the installed {name}. Remove that requirement."
+                f"the listed packages would replace the installed {name}. Remove {name} or the package that needs it."
             )
     base.unlink()
     (packages / "bin").mkdir(exist_ok=True)

@@ -141,7 +141,7 @@ class JournalReader:
             if header.position < before.position or (header.fence, header.position) <= before[2:]:
                 raise _make_foreign_error(
                     file,
-                    "it is numbered after a file with newer records, so it was probably copied here by mistake",
+                    "its records are older than those of the previous file, so it was probably copied here by mistake",
                 )
         return headers[-1] if headers else None
 

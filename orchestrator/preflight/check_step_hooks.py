@@ -47,8 +47,8 @@ def _warn_of_stragglers(stage: Spec, method: str) -> None:
     if train.quorum.results == train.max_results or (path := choose_exchange(stage).path) == "central":
         return
     logging.getLogger("ripieno").warning(
-        "warning: %severy worker runs %s at each step, so train.quorum: %s cannot skip slow workers. Each step waits "
-        "until they finish their current micro-batch. To avoid the wait, set train.exchange: central, which steps the "
+        "warning: %severy worker runs %s at each step, so even with train.quorum: %s, each step waits for slow "
+        "workers to finish their current micro-batch. To avoid the wait, set train.exchange: central, which steps the "
         "optimizer in one process. To shorten the wait, set a small train.micro_batch_size.",
         "once a worker is on another host, " if path == "auto" else "in the collective exchange ",
         method,

@@ -59,7 +59,7 @@ class AdaSync:
         target = self.k0 * sqrt(first / smoothed)
         k = n if target >= n else max(ceil(target - 1e-9), 1)
         why = (
-            "the quorum grows as the loss falls, as initial quorum·√(first loss/current loss); "
+            "the quorum grows as the loss falls: initial quorum·√(first loss/current loss); "
             f"{self.k0}·√({first:.3g}/{smoothed:.3g}) = {target:.3g}"
         )
         return Decision(k, why, memory=memory)

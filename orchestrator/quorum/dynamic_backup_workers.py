@@ -119,8 +119,8 @@ class Dynamic:
         Literal["epochs", "loss"],
         Meta(
             description="what to optimize when choosing how many gradients to wait for. With `epochs`, an epoch takes "
-            "no longer than if every step waited for all workers. With `loss`, the loss falls fastest, even if an "
-            "epoch takes several times longer"
+            "no longer than if every step waited for all workers. With `loss`, the loss falls fastest per second, "
+            "but an epoch may take several times longer"
         ),
     ] = "epochs"
 
@@ -181,7 +181,7 @@ def _refresh_times(past: _Memory, evidence: Evidence, overdue: float) -> _Memory
 def _explain_choice(choice: Choice, progress: Progress, times: RoundTimes) -> str:
     k = choice.k
     if choice.no_progress:
-        reason = "no quorum is expected to lower the loss, and this one gives the most gradients per second"
+        reason = "the loss is not expected to fall with any quorum, and this one gives the most gradients per second"
     elif k > maximize_progress_rate(progress, times).k:
         reason = "a smaller quorum would lower the loss faster, but would make an epoch take too long"
     elif k == choice.limit < times.n:
@@ -221,7 +221,7 @@ class _Memory:
         minimum = min(max(-(-n // 2), 2), n)
         why = (
             "no statistics yet, so the step waits for all workers except those that take over twice as long as the "
-            f"fastest; at least {minimum} gradients"
+            f"fastest; needs at least {minimum} gradients"
         )
         return self.decided(n, why)._replace(deadline_s=deadline_s, at_least=minimum)
 

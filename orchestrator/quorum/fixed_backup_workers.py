@@ -24,7 +24,7 @@ class Static:
             ge=1,
             le=10_000,
             description="number of gradients that each optimizer step waits for, or of client updates that each "
-            "federated round waits for. It cannot exceed the number that the workers compute per step or round",
+            "federated round waits for. At most the number computed per step or round",
         ),
     ]
 

@@ -77,7 +77,7 @@ class Dbw:
         )
         best = maximize_decrease_rate(landscape, times)
         if best is None:
-            return now.decided(n, f"no quorum is expected to lower the loss; {numbers}")
+            return now.decided(n, f"the loss is not expected to fall with any quorum; {numbers}")
         at_least = min(now.last.step.k + 1, n) if now.loss_rose else 1
         k = max(best, at_least)
         reason = (

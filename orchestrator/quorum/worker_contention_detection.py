@@ -77,8 +77,8 @@ class Contention:
         if decision.wait_for < now.min_k:
             k = times.maximize_throughput(now.min_k)
             why = (
-                "a smaller quorum was predicted to be faster, but gave fewer results per second than all workers; "
-                f"instead of a quorum of {decision.wait_for}"
+                "a smaller quorum was predicted to be faster, but gave fewer results per second than waiting for all; "
+                f"a quorum of {decision.wait_for} was rejected"
             )
             limit_s = PATIENCE * now.rejected_s * k
             deadline_s = max(evidence.opened_s + limit_s, evidence.now_s)

@@ -104,9 +104,9 @@ def read_replayable(folder: Path) -> RecordedRun:
     if run.journal.is_first_release():
         raise UnsupportedRelease(
             run.files.run,
-            "the run was written by Ripieno's first release (commit 06598dc), and only that release can replay it. "
-            "Use that release for this command. The installed release can still list, show, report, export and resume "
-            "the run, and load its model with `start: run:NAME`",
+            "the run was written by Ripieno's first release (commit 06598dc); install that release for this command. "
+            "The current version can still list, show, report, export and resume the run, "
+            "and load its model with `start: run:NAME`",
         )
     return run
 

@@ -121,7 +121,7 @@ def _parse_domain(value: object, keys: Keys, faults: list[SpaceProblem]) -> Doma
         faults.append(
             SpaceProblem(
                 (*keys, "log"),
-                f"is {_format_value(value['log'])}. Use log: true with an int range, or log: [low, high] alone.",
+                f"is {_format_value(value['log'])}. Write {{int: [low, high], log: true}} or {{log: [low, high]}}.",
             )
         )
         return None
@@ -173,8 +173,8 @@ def _parse_choice(declared: object, keys: Keys, faults: list[SpaceProblem]) -> C
         faults.append(
             SpaceProblem(
                 keys,
-                f"is {_format_value(declared)}. Use choice: [a, b, …], or choice: {{a: {{…}}, b: {{…}}}} to give each "
-                "option its own parameters.",
+                f"is {_format_value(declared)}, but must list the options. Use choice: [a, b, …], or "
+                "choice: {a: {…}, b: {…}} to give each option its own parameters.",
             )
         )
         return None

@@ -148,7 +148,7 @@ FAULTS = {
     "a.log: *only*int": {"a": {"float": [0, 1], "log": True}},
     "a.choice: is []*one option": {"a": {"choice": []}},
     "a.choice: is {}*one option": {"a": {"choice": {}}},
-    "a.choice: is 3. Use choice: [a, b, …]": {"a": {"choice": 3}},
+    "a.choice: is 3*choice: [a, b, …]": {"a": {"choice": 3}},
     "a.choice.1: is 2*duplicate": {"a": {"choice": [2, 2]}},
     "a.choice.x: is 3*{}": {"a": {"choice": {"x": 3}}},
     "a.choice.1: is 3*{}": {"a": {"choice": [1, {"value": 2, "then": 3}]}},
