@@ -46,7 +46,7 @@ Shares = Annotated[
 Quotas = Annotated[
     list[str] | None,
     typer.Option(
-        metavar="NAME=NUMBER", help="A user or project may use at most NUMBER CPUs and NUMBER GPUs at once. Repeatable."
+        metavar="NAME=NUMBER", help="Cap a user or project: ben=4 allows 4 CPUs and 4 GPUs at once. Repeatable."
     ),
 ]
 Hours = Annotated[

@@ -25,7 +25,7 @@ COLUMNS = {
 FIGURES = {
     "step": 'predicted time of a step with this quorum; "all" is the time if it waited for all workers',
     "loss gap": "the loss minus its estimated lower bound",
-    "noise": "the loss gap at which training would plateau with this quorum, because of gradient noise",
+    "noise": "how far above its lower bound the loss would stall, because of gradient noise",
 }
 """Terms in the explanations of the built-in quorums."""
 

@@ -13,7 +13,7 @@ from rich.live import Live
 from ripieno.orchestrator.progress import terminal_display, text_and_json_output
 from ripieno.orchestrator.progress.live_view import ProgressUpdate, View
 from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker, WorkerStatus
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 
 __all__ = [
     "Frame",

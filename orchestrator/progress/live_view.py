@@ -14,7 +14,7 @@ import structlog
 
 from ripieno.orchestrator.core.event_and_action_types import Actions, DecisionRecord, EventBatch, Row
 from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 
 ProgressUpdate: TypeAlias = Row | DecisionRecord
 Draw: TypeAlias = Callable[[Frame, Sequence[ProgressUpdate]], None]

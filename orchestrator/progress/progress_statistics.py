@@ -19,7 +19,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Left,
     Row,
 )
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.summary.late_worker_results import Answer, ResultClassifier, Verdict, compute_quantiles
 from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN
 

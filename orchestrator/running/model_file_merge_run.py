@@ -13,7 +13,7 @@ from ripieno.orchestrator.running.final_status_reporting import RunEnd
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.running.stop_signal import Stop
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.verbs.merge.results.tables import find_source_lineage
 from ripieno.orchestrator.verbs.registry import Results, get_verb
 from ripieno.trainers.errors import TrainersError

@@ -78,8 +78,8 @@ class AutohasOptions(Section):
     )
     quorum: Quorum = Field(
         default=Quorum.model_validate("full"),
-        description="rule for how many configurations must be scored before AutoHAS updates its sampling distribution. "
-        "In a supernet search, the rule instead sets how many gradients each training step waits for",
+        description="how many workers' results each round of AutoHAS waits for, such as `full` (all) or "
+        "`{static: {k: 3}}` (the first three). A result is a configuration's score or, with a supernet, a gradient",
     )
     late: bool = Field(
         default=True,

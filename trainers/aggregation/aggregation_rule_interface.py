@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from ripieno.trainers.tensors.safetensors_encoding import Tensors
-    from ripieno.trainers.training.federated_proxy_dataset import ProxyScore
+    from ripieno.trainers.training.federated_server_data import ProxyScore
     from ripieno.trainers.training.local_training_epochs import TrainingPlan
 
 NOTHING: Tensors = {}

@@ -19,7 +19,7 @@ from ripieno.trainers.aggregation.fedavg import average_cohort
 from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
 
 if TYPE_CHECKING:
-    from ripieno.trainers.training.federated_proxy_dataset import ProxyScore
+    from ripieno.trainers.training.federated_server_data import ProxyScore
 
 Learn: TypeAlias = Literal["both", "lambda", "gamma"]
 """The scalars to learn. The others keep their FedAvg values."""

@@ -114,9 +114,9 @@ def record_inference_call(task: ModelCaller, model: nn.Module, batch: Any) -> Ca
         return Call((parts[0],), {})
     if problem and not calls:
         raise CallUnknown(
-            f"Task.metrics fails before it calls the model{problem}, so Ripieno cannot tell which inputs to predict "
-            "on. If the data has no labels, make Task.metrics call the model before it uses the targets, or define "
-            "Task.predict"
+            "Ripieno finds the model's inputs by running Task.metrics, which fails before it calls the "
+            f"model{problem}. If the data has no labels, make Task.metrics call the model before it uses the targets, "
+            "or define Task.predict"
         )
     return call
 

@@ -14,7 +14,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.external_program_section import Command
 from ripieno.orchestrator.storage.run_folder import locate_part
 from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.summary.run_outcome_types import EXIT_CODE
 from ripieno.orchestrator.verbs.command.gang_launch_and_restart import FINISHED, GangRestarts
 from ripieno.orchestrator.verbs.command.spec_validation import validate_command

@@ -14,7 +14,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
 from ripieno.orchestrator.spec.shared_sections import ByMetric
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:

@@ -39,7 +39,7 @@ def validate_compress(spec: Spec) -> Iterator[Violation]:
         why = "has no effect, because nothing is trained. To store parameters unchanged, use compress.skip."
         yield reject(("compress", "frozen"), why)
     if not compress.method or not all(compress.method):
-        yield reject(METHOD, "names no compression method. Name one, or remove compress.method to use the default.")
+        yield reject(METHOD, "names no compression method. Name one, such as `round`, or remove the key.")
     for name, options in (pair for entry in compress.method for pair in entry.items()):
         for option in (option for option, value in options.items() if value == []):
             yield reject(METHOD, f"has an empty list for {name}.{option}. Give at least one value.")

@@ -9,7 +9,7 @@ from ripieno.orchestrator.core.event_and_action_types import WORKER, Json
 from ripieno.orchestrator.quorum import Full
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.verbs.common.verb_interface import Verb, plan_evaluation
 from ripieno.orchestrator.verbs.compress.compressed_model_selection import Compression, CompressionSettings

@@ -12,7 +12,7 @@ from ripieno.orchestrator.quorum import Deadline, First, MinimumResults, Static
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Federate, Spec
 from ripieno.orchestrator.spec.federate_section import PriorSteps, SamplePrivacy
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_count
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.verbs.common.verb_interface import Verb

@@ -12,7 +12,7 @@ from ripieno.orchestrator.result_files.result_writer_interface import FinishedRu
 from ripieno.orchestrator.spec import Merge, Spec
 from ripieno.orchestrator.spec.merge_section import Parents as ParentsSection
 from ripieno.orchestrator.spec.merge_section import SourceFile
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_count
 from ripieno.orchestrator.verbs.common.verb_interface import Verb, plan_evaluation
 from ripieno.orchestrator.verbs.merge.preflight_checks import check_merge, plan_dry_run

@@ -11,7 +11,7 @@ from ripieno.orchestrator.quorum import First
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Predict, Spec
 from ripieno.orchestrator.spec.validation_errors import Violation, reject
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_count
 from ripieno.orchestrator.verbs.common.initial_weights import resolve_start
 from ripieno.orchestrator.verbs.common.verb_interface import Verb

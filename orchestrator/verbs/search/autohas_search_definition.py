@@ -14,7 +14,7 @@ from ripieno.orchestrator.searching.space_discretization import Category, discre
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.spec.autohas_options import AutohasOptions
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas, AutohasSettings, Weights
 from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import FinalSelectionSettings
 from ripieno.orchestrator.verbs.search.strategy.supernet_search import SupernetSearch

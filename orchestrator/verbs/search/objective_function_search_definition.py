@@ -21,7 +21,7 @@ from ripieno.orchestrator.searching.searchers.asha_and_hyperband import plan_bra
 from ripieno.orchestrator.searching.trial_resources import TrialResources
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_count, format_task
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.search.objective_function_search_results import (

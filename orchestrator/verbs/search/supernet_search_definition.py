@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.spec import Search, Spec, Train
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.verbs.search import autohas_search_definition
 from ripieno.orchestrator.verbs.search.strategy.supernet_search import (
     DEFAULT_STEPS,

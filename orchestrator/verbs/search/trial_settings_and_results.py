@@ -11,7 +11,7 @@ from ripieno.orchestrator.result_files.result_writer_interface import FinishedRu
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Search, Spec
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.verbs.search.preflight_checks import get_trial_defaults
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
     TRIALS,

@@ -20,7 +20,7 @@ from ripieno.orchestrator.searching.space_parsing import read_space, walk_parame
 from ripieno.orchestrator.searching.trial_score import to_score
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.search_section import Search
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_amount, format_count, format_progress
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.verbs.common.verb_interface import Verb

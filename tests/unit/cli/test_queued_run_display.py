@@ -23,7 +23,7 @@ from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.progress import ProgressTracker
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.cli.test_run_listing import make_outcome
 from tests.unit.cli.test_run_reports import printed

@@ -10,7 +10,7 @@ from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry
 from ripieno.orchestrator.core.event_and_action_types import HOST, Actions, EventBatch, Joined
 from ripieno.orchestrator.progress import ProgressTracker
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.protos import controller_pb2 as pb
 
 

@@ -100,7 +100,7 @@ def test_a_run_that_failed_midway_resumes_once_the_cause_is_fixed(tmp_path: Path
     failed = start(make_spec("train", tmp_path), open_pool=open_inline_pool)
     assert (failed.outcome, failed.model_file) == ("failed", None)
     assert 0 < failed.rounds < whole.rounds
-    for calls, where in ((0, "gradient"), (20, "recomputed")):
+    for calls, where in ((0, "gradient"), (20, "recomputing")):
         LateBugs.calls = calls
         again = resume(failed.folder, open_pool=open_inline_pool)
         assert again.outcome == "failed"

@@ -21,7 +21,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
 )
 from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker
 from ripieno.orchestrator.progress.text_and_json_output import format_state
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN
 from ripieno.orchestrator.summary.run_statistics import Summary
 from tests.support.recorded_events import SAMPLES, make_spec, record_event_batches

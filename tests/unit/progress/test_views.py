@@ -17,7 +17,7 @@ from ripieno.orchestrator.progress import (
     text_and_json_output,
 )
 from ripieno.orchestrator.progress.progress_statistics import Frame
-from ripieno.orchestrator.strategies.run_progress_target import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from tests.support.recorded_events import make_spec, record_event_batches
 
 MIDWAY = 121

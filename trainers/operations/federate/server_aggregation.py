@@ -17,7 +17,7 @@ from ripieno.trainers.optimizing.optimizer_state_serialization import STATE
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.deterministic_sums import squared_distance
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.federated_proxy_dataset import Proxy
+from ripieno.trainers.training.federated_server_data import Proxy
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, select_frozen
 

@@ -20,7 +20,7 @@ from ripieno.trainers.aggregation import AggregationResult, Cohort, Update
 from ripieno.trainers.aggregation.fedavg import average_cohort
 from ripieno.trainers.aggregation.fedlaw import FedLaw, Learn
 from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
-from ripieno.trainers.training.federated_proxy_dataset import Proxy, ProxyScore
+from ripieno.trainers.training.federated_server_data import Proxy, ProxyScore
 from ripieno.trainers.training.local_training_epochs import TrainingPlan
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.support.soak_marks import soak_only
