@@ -79,7 +79,7 @@ def select_headline_metrics(run: Run, history: History) -> Mapping[str, str]:
     elapsed_s = run.outcome.elapsed_s if run.outcome else history.elapsed_s
     saved = run.outcome.time_saved if run.outcome else None
     if saved is not None and saved.actual_s < saved.same_data_s:
-        values["time saved by not waiting for the slowest workers"] = f"{1 - saved.actual_s / saved.same_data_s:.0%}"
+        values["time saved by backup workers"] = f"{1 - saved.actual_s / saved.same_data_s:.0%}"
     count = history.newest.get("round", history.rounds.count)  # a federation counts model versions
     rounds = {"rounds": f"{count:,.0f}"} if count and run.verb in SINGLE_MODEL_VERBS else {}
     return {**values, **rounds, "time": format_duration(elapsed_s)}
