@@ -172,7 +172,7 @@ class HookOptions(Struct, frozen=True, kw_only=True):
 
 
 class ComputeOptions(Struct, frozen=True, kw_only=True):
-    """How a process loads data and runs training passes.
+    """A process's settings for data loading and training passes.
 
     Attributes:
         precision: Autocast precision of training passes. The verb `train` passes its own in each work item instead.

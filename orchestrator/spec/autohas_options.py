@@ -97,7 +97,7 @@ class AutohasOptions(Section):
         default=None,
         ge=1,
         le=1_000_000_000,
-        description="number of validation samples that configurations are scored on, drawn anew for each update of the "
+        description="number of validation samples that configurations are scored on, resampled for each update of the "
         "AutoHAS sampling distribution. Default: the batch size (at least 32) with `weights: supernet`, and 256 "
         "otherwise",
     )

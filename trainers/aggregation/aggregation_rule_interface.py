@@ -30,7 +30,7 @@ ProxyBatch: TypeAlias = Annotated[int, Meta(ge=1, le=1_000_000_000, description=
 
 
 Control: TypeAlias = Literal["", "scaffold", "feddyn", "custom"]
-"""What a rule does on the clients; see `Rule`."""
+"""The client-side part of a rule; see `Rule`."""
 
 
 class Update(NamedTuple):
@@ -94,7 +94,7 @@ Combined = AggregationResult  # the earlier name
 
 
 class ClientRound(NamedTuple):
-    """What a client knows at the start of its local training. Its tensors must not be modified.
+    """The inputs of a client's local training in one round. Its tensors must not be modified.
 
     Attributes:
         weights: The trainable parameters of the global model, flattened to [P].

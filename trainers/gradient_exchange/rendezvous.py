@@ -1,4 +1,4 @@
-"""How the members of a group find each other, through the engine, and check that they can reach each other."""
+"""Rendezvous of a process group through the engine, and a check that its members can reach each other."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ task vector could make a variance negative.
 
 
 class TensorOrigin(StrEnum):
-    """How a tensor of the merged model was computed.
+    """The operation that produced a tensor of the merged model.
 
     Attributes:
         COPIED: Integer or boolean; copied from the base, or else from the first source.

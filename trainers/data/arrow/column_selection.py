@@ -16,7 +16,7 @@ from ripieno.trainers.errors import DataInvalid, suggest_name
 from ripieno.trainers.tabular_files.column_types import conform_batch, get_column, select_schema
 
 Nulls: TypeAlias = Literal["error", "drop"] | Mapping[str, Any]
-"""What to do with missing values: raise an error, drop their rows, or fill them with a value per column."""
+"""Handling of missing values: raise an error, drop their rows, or fill them with a value per column."""
 
 
 @dataclass(frozen=True, slots=True)
