@@ -39,9 +39,8 @@ def main() -> None:
         return
     os.setsid()  # a signal to the outer process's group must not end both
     _become_subreaper()
-    defaults = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT, signal.SIGTERM)
     try:
-        command = os.posix_spawnp(arguments[0], arguments, os.environ, setsid=True, setsigmask=(), setsigdef=defaults)
+        command = _spawn(arguments)
     except OSError as error:
         os.write(status, b"%d\n" % (error.errno or 1))
         return
@@ -51,6 +50,28 @@ def main() -> None:
     finally:
         _kill_descendants()
     os.write(status, b"%d %d\n" % (-signal.SIGKILL if code is None else code, code is None))
+
+
+def _spawn(arguments: list[str]) -> int:
+    """Start a command in a new session, which `posix_spawn` cannot do on conda's Python. Raises OSError."""
+    reader, writer = os.pipe()  # exec closes both
+    if not (command := os.fork()):
+        try:
+            os.setsid()
+            for number in (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT, signal.SIGTERM):
+                signal.signal(number, signal.SIG_DFL)
+            signal.pthread_sigmask(signal.SIG_SETMASK, ())
+            os.execvp(arguments[0], arguments)
+        except OSError as error:
+            os.write(writer, b"%d" % (error.errno or 1))
+        finally:
+            os._exit(127)
+    os.close(writer)
+    failure = os.read(reader, 16)
+    os.close(reader)
+    if failure:
+        raise OSError(int(failure), os.strerror(int(failure)))
+    return command
 
 
 def _become_subreaper() -> None:

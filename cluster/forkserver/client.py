@@ -46,7 +46,7 @@ class ChildEnded(Exception):
 
     Attributes:
         status: Exit status as in `subprocess`, or None if the fork server died too.
-        error: The repr of its uncaught exception, or "".
+        error: The repr of its or the fork server's uncaught exception, or "".
     """
 
     def __init__(self, status: int | None, error: str = "") -> None:
@@ -55,7 +55,7 @@ class ChildEnded(Exception):
 
     def __str__(self) -> str:
         if self.status is None:
-            return "ended because its fork server died"
+            return "ended because its fork server died" + (f" with {self.error}" if self.error else "")
         return f"ended with {self.error or f'status {self.status}'}"
 
 
@@ -110,7 +110,7 @@ class Child:
         except ConnectionResetError:
             received = b""
         if not received:
-            raise ChildEnded(None)
+            raise ChildEnded(None, self._error)
         *lines, self._unread = (self._unread + received).split(b"\n")
         for text in map(json.loads, lines):
             self._pid = text.get("pid", self._pid)

@@ -46,5 +46,5 @@ class Request:
 
 
 def send_status(connection: socket.socket, **fields: int | str) -> None:
-    """Send one JSON line with `pid`, `told` (the child's exception) or `status` (its exit code)."""
+    """Send one JSON line with `pid`, `told` (an uncaught exception) or `status` (the child's exit code)."""
     connection.sendall(json.dumps(fields).encode() + b"\n")

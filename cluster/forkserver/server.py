@@ -12,7 +12,7 @@ import signal
 import socket
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -48,44 +48,60 @@ def serve(listener: socket.socket) -> None:
     An idle connection keeps the server alive. A requester is notified when its child exits. If the requester
     disconnects, the child and its process group are killed, and their scratch folders in shared memory are removed.
     """
+    connections: dict[int, socket.socket] = {}
+    try:
+        _serve(listener, connections)
+    except Exception as error:  # a daemon has no terminal, so its requesters report the error
+        for connection in connections.values():
+            with suppress(OSError):
+                send_status(connection, told=repr(error))
+        raise
+    reap_scratch(MEMORY)  # a child's own children may have held a folder's lock a little longer
+
+
+def _serve(listener: socket.socket, connections: dict[int, socket.socket]) -> None:
+    exits, wakeup = _watch_exits()
     poll = select.poll()
     poll.register(listener, select.POLLIN)
-    connections: dict[int, socket.socket] = {}
-    children: dict[int, Forked] = {}  # by pidfd
+    poll.register(exits, select.POLLIN)
+    children: dict[int, Forked] = {}  # by process ID
     while events := poll.poll(None if connections else LINGER_S * 1000):
         for number, event in events:
             if number == listener.fileno():
                 connection, _ = listener.accept()
                 connections[connection.fileno()] = connection
                 poll.register(connection, select.POLLIN | HANG_UP)
-            elif number in children:
-                child = children.pop(number)
-                poll.unregister(number)
-                os.close(number)
-                _report_exit(child)
+            elif number == exits.fileno():
+                exits.recv(1 << 16)
+                for child in _reap_children(children):
+                    if child.requester.fileno() in connections:
+                        _close(poll, connections, child.requester.fileno())
                 reap_scratch(MEMORY)
-                if child.requester.fileno() in connections:
-                    _close(poll, connections, child.requester.fileno())
             elif number in connections and event & HANG_UP:
                 for child in children.values():
                     if child.requester is connections[number] and not child.outlives:
                         os.kill(child.pid, signal.SIGKILL)
                 _close(poll, connections, number)
             elif number in connections:
-                forked = _fork(listener, connections, [*children], connections[number])
+                forked = _fork(connections[number], [listener, exits, wakeup, *connections.values()])
                 if forked is None:
                     _close(poll, connections, number)
                     continue
-                process = os.pidfd_open(forked.pid)
-                children[process] = forked
-                poll.register(process, select.POLLIN)
+                children[forked.pid] = forked
                 poll.modify(number, HANG_UP)  # the child reads the request body
-    reap_scratch(MEMORY)  # a child's own children may have held a folder's lock a little longer
 
 
-def _fork(
-    listener: socket.socket, connections: dict[int, socket.socket], processes: list[int], requester: socket.socket
-) -> Forked | None:
+def _watch_exits() -> tuple[socket.socket, socket.socket]:
+    """Return a socket that is readable after SIGCHLD, and its peer. Conda's Python and old kernels have no pidfd."""
+    exits, wakeup = socket.socketpair()
+    wakeup.setblocking(False)
+    signal.set_wakeup_fd(wakeup.fileno(), warn_on_full_buffer=False)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
+    return exits, wakeup
+
+
+def _fork(requester: socket.socket, sockets: Sequence[socket.socket]) -> Forked | None:
     """Fork a child, or return None if the request is malformed."""
     head, descriptors, _, _ = socket.recv_fds(requester, HEAD.size, STREAMS)
     if len(head) != HEAD.size or len(descriptors) != STREAMS:
@@ -95,12 +111,11 @@ def _fork(
     size, outlives = HEAD.unpack(head)
     pid = os.fork()
     if pid == 0:
-        listener.close()
-        for process in processes:
-            os.close(process)
-        for connection in connections.values():
-            if connection is not requester:
-                connection.close()
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        for inherited in sockets:
+            if inherited is not requester:
+                inherited.close()
         run_child(requester, size, descriptors, outlives=outlives)
     for descriptor in descriptors:
         os.close(descriptor)
@@ -109,12 +124,15 @@ def _fork(
     return Forked(pid, requester, outlives)
 
 
-def _report_exit(child: Forked) -> None:
-    _, status = os.waitpid(child.pid, 0)
-    with suppress(ProcessLookupError):
-        os.killpg(child.pid, signal.SIGKILL)  # kill the child's remaining descendants
-    with suppress(OSError):  # the requester is gone
-        send_status(child.requester, status=os.waitstatus_to_exitcode(status))
+def _reap_children(children: dict[int, Forked]) -> Iterator[Forked]:
+    """Remove and yield the children that have exited, after notifying their requesters."""
+    while children and (ended := os.waitpid(-1, os.WNOHANG))[0]:
+        if child := children.pop(ended[0], None):  # a preloaded module may have started a process too
+            with suppress(ProcessLookupError):
+                os.killpg(child.pid, signal.SIGKILL)  # kill the child's remaining descendants
+            with suppress(OSError):  # the requester is gone
+                send_status(child.requester, status=os.waitstatus_to_exitcode(ended[1]))
+            yield child
 
 
 def _close(poll: select.poll, connections: dict[int, socket.socket], number: int) -> None:

@@ -156,13 +156,13 @@ def _read_frames(stream: BufferedReader, max_bytes: int) -> Iterator[tuple[bytes
 
 
 def _make_tls_context() -> tuple[ssl.SSLContext, str]:
-    """Return a server context with a new certificate, and that certificate. The key never touches a disk."""
+    """Return a server context with a new certificate, and that certificate. The key's file has no name."""
     from ripieno.cluster.worker_connections.self_signed_certificate import make_certificate
 
     key, certificate = make_certificate(SERVER_NAME)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.num_tickets = 0  # unread tickets would make an exiting sender reset the connection and lose its last frames
-    with os.fdopen(os.memfd_create("certificate"), "wb", buffering=0) as file:
+    with TemporaryFile(buffering=0, dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None) as file:
         file.write(key + certificate)
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     return context, certificate.decode()
