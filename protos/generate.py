@@ -6,12 +6,21 @@ Needs the `dev` extra.
 """
 
 import argparse
+import re
 import sys
 import tempfile
 from importlib.resources import files
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
+
+VERSION_CHECKS = re.compile(
+    r"^from google.protobuf import runtime_version .*?\n"
+    r"|^_runtime_version.ValidateProtobufRuntimeVersion\(.*?^\)\n"
+    r"|^GRPC_GENERATED_VERSION = .*?^    \)\n",
+    re.MULTILINE | re.DOTALL,
+)
+"""Generated code that rejects any protobuf or grpcio older than the generator. CI tests our lower bounds instead."""
 
 
 def generate(out: Path) -> list[Path]:
@@ -23,7 +32,10 @@ def generate(out: Path) -> list[Path]:
     outputs = [f"--{kind}_out={out}" for kind in ("python", "grpc_python", "pyi")]
     if protoc.main(["protoc", f"-I{ROOT}", f"-I{well_known}", *outputs, *(str(ROOT / source) for source in sources)]):
         raise RuntimeError(f"protoc failed on {', '.join(sources)}; see its output above")
-    return sorted(path.relative_to(out) for path in (out / "ripieno" / "protos").glob("*_pb2*.py*"))
+    modules = sorted((out / "ripieno" / "protos").glob("*_pb2*.py*"))
+    for module in modules:
+        module.write_text(VERSION_CHECKS.sub("", module.read_text()))
+    return [module.relative_to(out) for module in modules]
 
 
 def find_outdated() -> list[Path]:
