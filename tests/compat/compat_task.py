@@ -23,3 +23,7 @@ class Tiny(Task):
         numbers = torch.tensor(SAMPLES[split])[:, None] * 6 + torch.arange(6)
         inputs = ((97 * numbers**3 + 7 * numbers) % 4099 - 2048) / 2048
         return TensorDataset(inputs, inputs[:, :3].argmax(dim=1))
+
+
+def bowl(config):
+    return {"loss": (config["x"] - 2) ** 2}

@@ -32,6 +32,8 @@ SEARCH = {"workers": 4, "space": SPACE, "trials": 6, "epochs": 3, "keep": 3}
 TUNE = {**SEARCH, "space": {"optimizer.lr": SPACE["optimizer.lr"]}, "method": "random", "trials": 3}
 AUTOHAS = {"autohas": {"updates": 4, "candidates": 4, "steps": 2, "validation_samples": 30}}
 MERGE = {"workers": 4, "parents": {"count": 3}, "method": ["uniform", "greedy_soup", "ties"]}
+TPE = {"workers": 2, "method": {"tpe": {"startup": 3}}, "trials": 16}
+COMPRESSION = [{"round": {"step": [0.1, 0.25, 0.5]}, "entropy": {}}, {"prune": {"density": [0.5, 0.8]}}]
 
 INTERRUPTED: dict[str, dict[str, Any]] = {
     "train": {"train": {**TRAIN, "optimizer": {"name": "adamw", "lr": 0.02}, "clip_norm": 1.0}},
@@ -44,6 +46,11 @@ INTERRUPTED: dict[str, dict[str, Any]] = {
     "overlap": {"train": {**LOCAL, "overlap": True}},
     "frozen": {"train": {**TRAIN, "frozen": ["0.*"], "start": "run:full"}},
     "together": {"federate": {**FEDERATE, "aggregation": "fedavg", "clients": 12, "together": 3}},
+    "all-reduce": {"train": {**TRAIN, "exchange": "collective", "optimizer": {"name": "adamw", "lr": 0.02}}},
+    "tpe": {"search": {**TPE, "space": {**SPACE, "optimizer.lr": {"log": [0.01, 0.3]}}, "epochs": 1, "keep": 1}},
+    "supernet": {"search": {"workers": 2, "space": SPACE, "method": "autohas", "epochs": 3}},
+    "compress": {"compress": {"workers": 2, "start": "run:wide", "max_loss": 0.2, "method": COMPRESSION}},
+    "predict": {"predict": {"workers": 2, "start": "run:full", "split": "train", "part_size": 20}},
 }
 FINISHED: dict[str, dict[str, Any]] = {
     **{name: {"train": {**TRAIN, "quorum": name}} for name in ("full", "dbw", "rate", "adasync")},
@@ -61,6 +68,7 @@ FINISHED: dict[str, dict[str, Any]] = {
     "pbt": {"search": {**TUNE, "method": "pbt", "trials": 4}},
     "bell": {"train": {**LOCAL, "quorum": "bell"}},
     "int8": {"train": {**TRAIN, "compression": "int8"}},
+    "wide": {"train": {**TRAIN, "quorum": "full", "model": {"width": 256}}},  # large enough to compress
     "fedavg": {"federate": {**FEDERATE, "aggregation": "fedavg"}},
 }
 CHAIN = {"train": TRAIN, "then": [{"search": TUNE}, {"merge": {"workers": 2}}, {"federate": FEDERATE}]}
@@ -127,6 +135,11 @@ def run_on_ray() -> None:
     spec = write_spec("ray-train", {"train": TRAIN, "inject": {"slow": {"worker": 3, "factor": 5}}}, tracked=True)
     ripieno("run", spec, "--name", "ray-train")
     ripieno("run", write_spec("ray-federate", {"federate": FEDERATE}), "--name", "ray-federate")
+    ripieno("run", write_spec("ray-all-reduce", INTERRUPTED["all-reduce"]), "--name", "ray-all-reduce")
+    search = {**TPE, "objective": "compat_task:bowl", "metric": "loss", "space": {"x": {"log": [0.1, 10]}}}
+    Path("function.json").write_text(json.dumps({"search": search, "tracking": {"enabled": False}}))
+    ripieno("run", "function.json", "--name", "ray-function")
+    ripieno("run", "--name", "ray-command", "--set", "tracking.enabled=false", "--", "echo", "hello")
 
 
 def fill_queue() -> None:

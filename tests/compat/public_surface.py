@@ -37,11 +37,15 @@ IMPORT = re.compile(rf"from ((?:{'|'.join(OURS)})[\w.]*) import ([\w, ]+)")
 
 
 def find_documented(root: Path) -> list[str]:
-    """Return `module:name` for all that the manual and the examples import, and that their modules export."""
+    """Return `module:name` for all that the manual and the examples import or name, and that their modules export."""
     files = [root / "README.md", *(root / "docs/pages").glob("*.md"), *(root / "examples").rglob("*.py")]
     text = "\n".join(file.read_text() for file in files)
     found = {f"{module}:{name.split()[0]}" for module, names in IMPORT.findall(text) for name in names.split(",")}
     found |= {":".join(name.rsplit(".", 1)) for name in re.findall(r"^::: (\S+)", text, re.MULTILINE)}
+    for mentioned in re.findall(rf"`((?:{'|'.join(OURS)})(?:\.\w+)+)[`(]", text):
+        with suppress(ImportError, AttributeError):  # MLflow tags and entry point groups are spelled alike
+            if inspect.ismodule(value := resolve_name(mentioned)):
+                found |= {f"{mentioned}:{name}" for name in vars(value) if f"`{name}`" in text}
     for module in {name.partition(":")[0] for name in found}:
         found |= {f"{module}:{name}" for name in getattr(import_module(module), "__all__", ())}
     return sorted(found)

@@ -1,7 +1,8 @@
 """Record what a release promised: `python -m tests.compat.record_release COMMIT` writes `releases/COMMIT/`.
 
 The release is unpacked from git into a temporary folder and run there, with this environment's libraries and none of
-the current code. Record each release once. If a test fails on a recording, fix the code, not the recording.
+the current product code. Record each release once, while this folder's scripts still fit its internal modules. If a
+test fails on a recording, fix the code, not the recording.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import sys
 import sysconfig
 import tarfile
 import time
+import tomllib
 import venv
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -53,6 +55,7 @@ def record(commit: str, folder: Path) -> None:
     (target / "cpu.txt").write_text(describe_cpu())
     archive = subprocess.run(["git", "archive", commit], cwd=HERE.parents[1], check=True, stdout=subprocess.PIPE)
     subprocess.run(["tar", "-x", "-C", release], input=archive.stdout, check=True)
+    (target / "version.txt").write_text(tomllib.loads((release / "pyproject.toml").read_text())["project"]["version"])
     python = make_environment(folder / "venv")
     environment = {
         "PATH": os.defpath,
@@ -67,7 +70,7 @@ def record(commit: str, folder: Path) -> None:
         project = folder / ("project" if program == "make_release_runs" else program)
         project.mkdir()
         for name in (f"{program}.py", "compat_task.py"):
-            shutil.copy(release / "tests/compat" / name, project)
+            shutil.copy(HERE / name, project)
         subprocess.run([python, f"{program}.py", *arguments], cwd=project, env=environment, check=True)
     for _ in range(60):  # Ray ends a moment after the controller, and imports from this folder while it does
         if not any(str(python) in (each.info["cmdline"] or ()) for each in psutil.process_iter(["cmdline"])):

@@ -14,7 +14,8 @@ import pytest
 from tests.compat.public_surface import invoke
 
 RELEASES = Path(__file__).parent / "releases"
-FIRST, SECOND = "06598dc", "f0f68e89"
+FIRST, SECOND, THIRD = ALL = "06598dc", "f0f68e89", "5b17cb43"
+WITHOUT_MODEL = ("predict", "ray-command", "ray-function")
 
 Unpack: TypeAlias = Callable[..., Path]
 

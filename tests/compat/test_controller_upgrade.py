@@ -1,4 +1,4 @@
-"""A queue and access files of release f0f68e89 work after the upgrade."""
+"""A queue and access files of a release work after the upgrade."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.usage_and_quotas import sum_usage_h
 from tests.compat.record_release import make_environment
-from tests.compat.stored_releases import SECOND
+from tests.compat.stored_releases import SECOND, THIRD
 from tests.support.ports import free_port
 from tests.support.postgresql import Server, find_programs
 from tests.support.remote_worker import wait_until
@@ -52,8 +52,9 @@ class Held(Task):
 """
 
 
-def test_a_recorded_queue_keeps_its_runs_and_their_usage(unpack):
-    queue = Queue(unpack(SECOND, state="queue"))
+@pytest.mark.parametrize("commit", [SECOND, THIRD])
+def test_a_recorded_queue_keeps_its_runs_and_their_usage(unpack, commit):
+    queue = Queue(unpack(commit, state="queue"))
     entries = queue.list_all()
     assert not any(entry.damage for entry in entries)
     served_s = sum(entry.served_s for entry in entries)
@@ -63,12 +64,13 @@ def test_a_recorded_queue_keeps_its_runs_and_their_usage(unpack):
 
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
-def test_a_run_in_flight_and_a_waiting_one_finish_under_the_new_controller(tmp_path):
+@pytest.mark.parametrize("commit", [SECOND, THIRD])
+def test_a_run_in_flight_and_a_waiting_one_finish_under_the_new_controller(tmp_path, commit):
     archive = shutil.which("git") and subprocess.run(
-        ["git", "archive", SECOND], cwd=ROOT, capture_output=True, check=False
+        ["git", "archive", commit], cwd=ROOT, capture_output=True, check=False
     )
     if not archive or archive.returncode:
-        pytest.skip(f"needs a clone with commit {SECOND}")
+        pytest.skip(f"needs a clone with commit {commit}")
     release, project, hold, state = (tmp_path / name for name in ("release", "project", "hold", "runs"))
     release.mkdir(), project.mkdir(), hold.touch()
     subprocess.run(["tar", "-x", "-C", release], input=archive.stdout, check=True)

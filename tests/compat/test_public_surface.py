@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import tomllib
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import sha256
 from pathlib import Path
@@ -11,15 +12,15 @@ from typing import Any
 
 import pytest
 import torch
+from packaging.version import Version
 
+from ripieno.orchestrator.journal.code_version import VERSION
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
 from tests.compat import public_surface
-from tests.compat.stored_releases import FIRST, RELEASES, SECOND
+from tests.compat.stored_releases import ALL, FIRST, RELEASES
 
-RECORDED: dict[str, Any] = {
-    name: json.loads((RELEASES / name / "surface.json").read_text()) for name in (FIRST, SECOND)
-}
+RECORDED: dict[str, Any] = {name: json.loads((RELEASES / name / "surface.json").read_text()) for name in ALL}
 LISTS = {
     "commands": public_surface.list_commands,
     "spec": public_surface.list_spec_keys,
@@ -95,6 +96,19 @@ def takes_null(name: str) -> bool:
     return not problems
 
 
+def test_the_version_is_newer_than_every_recorded_release() -> None:
+    assert tomllib.loads((RELEASES.parents[2] / "pyproject.toml").read_text())["project"]["version"] == VERSION
+    assert {folder.name for folder in RELEASES.iterdir()} == set(ALL)
+    assert all(Version((RELEASES / name / "version.txt").read_text()) < Version(VERSION) for name in ALL)
+
+
+def test_the_supernet_layers_keep_their_first_module() -> None:
+    from ripieno import layers
+    from trainers.supernet_layers import Choice, Skippable, SlicedConv2d, SlicedLinear
+
+    assert all(kind is getattr(layers, kind.__name__) for kind in (Choice, Skippable, SlicedConv2d, SlicedLinear))
+
+
 def test_a_program_of_the_first_release_runs(project: Path) -> None:
     from orchestrator import Spec, run, simulate
     from trainers import load_task
@@ -125,7 +139,7 @@ def test_a_program_of_the_first_release_runs(project: Path) -> None:
 @pytest.mark.usefixtures("forked_writers")
 def test_json_keys_and_metric_names_are_kept(project: Path) -> None:
     shutil.copy(RELEASES.parent / "compat_task.py", project)
-    assert RECORDED[FIRST]["specs"] == RECORDED[SECOND]["specs"]
+    assert all(recorded["specs"] == RECORDED[FIRST]["specs"] for recorded in RECORDED.values())
     now = set(public_surface.list_outputs(RECORDED[FIRST]["specs"]))
     missing = {release: sorted(set(recorded["outputs"]) - now) for release, recorded in RECORDED.items()}
-    assert missing == {FIRST: [], SECOND: []}
+    assert missing == {release: [] for release in ALL}

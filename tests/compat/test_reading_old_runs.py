@@ -11,9 +11,9 @@ from safetensors.torch import load_file
 
 import ripieno
 from tests.compat.public_surface import invoke
-from tests.compat.stored_releases import FIRST, SECOND, Unpack, list_runs, read_json
+from tests.compat.stored_releases import ALL, FIRST, SECOND, WITHOUT_MODEL, Unpack, list_runs, read_json
 
-pytestmark = pytest.mark.parametrize("release", [FIRST, SECOND])
+pytestmark = pytest.mark.parametrize("release", ALL)
 
 SHARED = {"task": "compat_task:Tiny", "tracking": {"enabled": False}, "resources": {"per_worker": {"cpu": 0.25}}}
 VERBS = ("train", "federate", "search", "merge")
@@ -45,7 +45,8 @@ def test_runs_are_reported_and_compared(unpack: Unpack, release: str) -> None:
 def test_a_loaded_model_scores_what_its_run_reported(unpack: Unpack, release: str) -> None:
     unpack(release)
     runs = [run for run in ripieno.runs() if run.status == "done" and not run.spec["then"]]
-    assert {run.verb for run in runs} == {*VERBS}
+    runs = [run for run in runs if not run.name.startswith(WITHOUT_MODEL)]
+    assert {run.verb for run in runs} == {*VERBS, *([] if release in (FIRST, SECOND) else ["compress"])}
     for run in runs:
         model = ripieno.load(run.name)
         inputs, labels = pytest.importorskip("compat_task").Tiny().data(ripieno.Split.TEST)[:]

@@ -1,4 +1,4 @@
-"""Runs and the queue of release f0f68e89 explain themselves, replay and resume.
+"""Runs and queues of the releases since f0f68e89 explain themselves, replay and resume.
 
 If one of these tests fails, a change altered what a strategy or quorum decides for stored runs. Apply the change only
 where `spec.behavior` is at least the current version.
@@ -23,70 +23,92 @@ from ripieno.orchestrator.running.run_folder_creation import describe_this_machi
 from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR
 from ripieno.trainers import make_deterministic
 from tests.compat.public_surface import invoke
-from tests.compat.stored_releases import RELEASES, SECOND, Unpack, describe_cpu, list_interrupted, list_runs, read_json
+from tests.compat.stored_releases import (
+    RELEASES,
+    SECOND,
+    THIRD,
+    WITHOUT_MODEL,
+    Unpack,
+    describe_cpu,
+    list_interrupted,
+    list_runs,
+    read_json,
+)
 from tests.support.fork_server import get_fork_server
 
+BEHAVIORS = {SECOND: 1, THIRD: 2}
+FINISHED = [(release, name) for release in BEHAVIORS for name in list_runs(release, finished=True)]
+INTERRUPTED = [
+    pytest.param(release, *case.values, marks=case.marks) for release in BEHAVIORS for case in list_interrupted(release)
+]
 
-def is_same_machine(folder: Path) -> bool:
-    same_cpu = describe_cpu() == (RELEASES / SECOND / "cpu.txt").read_text()
+
+@pytest.fixture(params=BEHAVIORS)
+def release(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+def is_same_machine(release: str, folder: Path) -> bool:
+    same_cpu = describe_cpu() == (RELEASES / release / "cpu.txt").read_text()
     return same_cpu and read_run(folder).started.fingerprint == describe_this_machine()
 
 
-def check_replay(folder: Path) -> None:
+def check_replay(release: str, folder: Path) -> None:
     """Decisions are the same everywhere, and weights on the kind of machine that stored the run."""
     for part in list_stage_folders(folder):
         replayed = replay(part)
-        assert (replayed.differing, replayed.unmade, replayed.ended) == ((), "", True)
+        assert (replayed.differing, replayed.ended) == ((), True)
+        assert not replayed.unmade or not read_run(part).spec.task
         assert replayed.decisions
-        assert replayed.weights_sha256
-        if is_same_machine(part):
+        assert replayed.weights_sha256 or folder.name.startswith(WITHOUT_MODEL)
+        if is_same_machine(release, part):
             assert replayed.weights_sha256 == replayed.journalled_sha256
 
 
-@pytest.mark.parametrize("name", list_runs(SECOND, finished=True))
-def test_a_finished_run_shows_its_decisions_and_replays(unpack: Unpack, name: str) -> None:
-    folder = unpack(SECOND, name) / name
-    assert read_run(folder).spec.behavior == 1
+@pytest.mark.parametrize(("release", "name"), FINISHED)
+def test_a_finished_run_shows_its_decisions_and_replays(unpack: Unpack, release: str, name: str) -> None:
+    folder = unpack(release, name) / name
+    assert read_run(folder).spec.behavior == BEHAVIORS[release]
     assert all(span["why"] for span in read_json("show", name, "--why"))
-    check_replay(folder)
+    check_replay(release, folder)
 
 
-@pytest.mark.parametrize("name", list_interrupted(SECOND))
-def test_an_interrupted_run_resumes(unpack: Unpack, name: str) -> None:
-    folder = unpack(SECOND, name) / name
+@pytest.mark.parametrize(("release", "name"), INTERRUPTED)
+def test_an_interrupted_run_resumes(unpack: Unpack, release: str, name: str) -> None:
+    folder = unpack(release, name) / name
     assert read_json("show", name, "--why")
     if name.startswith("frozen"):
         make_deterministic(1)  # the thread count is part of the machine
-        if not is_same_machine(folder):
+        if not is_same_machine(release, folder):
             pytest.skip("a snapshot holds a hash of the frozen parameters' initial bits, which differ between CPUs")
     assert read_json("resume", name)[-1]["outcome"] == "done"
-    assert {read_run(part).spec.behavior for part in list_stage_folders(folder)} == {1}
-    check_replay(folder)
+    assert {read_run(part).spec.behavior for part in list_stage_folders(folder)} == {BEHAVIORS[release]}
+    check_replay(release, folder)
 
 
-def test_warnings_about_a_moved_run_stay_out_of_the_json(unpack: Unpack) -> None:
-    unpack(SECOND, "merge-stopped")
+def test_warnings_about_a_moved_run_stay_out_of_the_json(unpack: Unpack, release: str) -> None:
+    unpack(release, "merge-stopped")
     (replayed,) = read_json("replay", "merge-stopped")
     assert replayed["differing"] == []
 
 
-def test_the_command_that_began_a_run_resumes_it(unpack: Unpack) -> None:
-    folder = unpack(SECOND, "train-stopped") / "train-stopped"
+def test_the_command_that_began_a_run_resumes_it(unpack: Unpack, release: str) -> None:
+    folder = unpack(release, "train-stopped") / "train-stopped"
     shutil.copy(folder / "spec.json", "spec.json")
     assert read_json("run", "spec.json", "--name", folder.name, "--resume")[-1]["outcome"] == "done"
-    assert read_run(folder).spec.behavior == 1
+    assert read_run(folder).spec.behavior == BEHAVIORS[release]
 
 
-def test_a_finished_run_is_continued_with_its_optimizer_state(unpack: Unpack) -> None:
-    spec = json.loads((unpack(SECOND, "train") / "train/spec.json").read_text())
+def test_a_finished_run_is_continued_with_its_optimizer_state(unpack: Unpack, release: str) -> None:
+    spec = json.loads((unpack(release, "train") / "train/spec.json").read_text())
     Path("spec.json").write_text(json.dumps(spec))
     lines = read_json("run", "spec.json", "--set", "train.continues=train", "--set", "train.epochs=5")
     assert (lines[-1]["outcome"], lines[-1]["done"]) == ("done", pytest.approx(5, abs=0.2))
     assert read_run(Path(lines[-1]["folder"])).spec.behavior == BEHAVIOR
 
 
-def test_a_queue_keeps_its_runs_and_their_behavior(unpack: Unpack, project: Path) -> None:
-    queue = Queue(unpack(SECOND, state="queue"))
+def test_a_queue_keeps_its_runs_and_their_behavior(unpack: Unpack, release: str, project: Path) -> None:
+    queue = Queue(unpack(release, state="queue"))
     entries = {name: queue.get(name) for name in ("done", "paused", "waiting")}
     assert {name: entry.status for name, entry in entries.items()} == {name: Status(name) for name in entries}
 
@@ -97,6 +119,6 @@ def test_a_queue_keeps_its_runs_and_their_behavior(unpack: Unpack, project: Path
     here: dict[str, Any] = {"spec": {**waiting.spec, "state": str(queue.state)}, "cwd": str(project)}
     words, _ = LocalEngines(queue.folder, get_fork_server())._build_command(structs.replace(waiting, **here))
     invoke(*words)
-    assert read_run(queue.state / "waiting").spec.behavior == 1
-    check_replay(queue.state / "waiting")
-    check_replay(queue.state / "done")
+    assert read_run(queue.state / "waiting").spec.behavior == BEHAVIORS[release]
+    check_replay(release, queue.state / "waiting")
+    check_replay(release, queue.state / "done")
