@@ -85,7 +85,7 @@ def set_determinism(mode: Determinism) -> None:
 
     If the compiler is not imported yet, it gets the setting from an environment variable when it is.
     """
-    if "torch._inductor.config" in sys.modules:
+    if "torch._inductor.config" in sys.modules or not hasattr(torch._C, "_set_deterministic_algorithms"):
         torch.use_deterministic_algorithms(mode != "off", warn_only=mode == "warn")
     else:
         os.environ["TORCHINDUCTOR_DETERMINISTIC"] = str(int(mode != "off"))

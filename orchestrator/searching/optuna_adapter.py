@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from threading import Lock
@@ -10,7 +11,6 @@ from typing import Any
 import optuna
 from optuna.distributions import BaseDistribution, CategoricalDistribution, FloatDistribution, IntDistribution
 from optuna.samplers import BaseSampler
-from optuna.samplers._tpe import _truncnorm
 from optuna.storages import InMemoryStorage
 from optuna.trial import FrozenTrial, Trial, TrialState
 from scipy.special import log_ndtr, ndtr
@@ -42,13 +42,14 @@ def use_scipy_cdfs() -> Iterator[None]:
 
     The results differ from Optuna's own in the last digits, so stored searches need these to replay.
     """
+    functions = getattr(sys.modules.get("optuna.samplers._tpe._truncnorm"), "__dict__", {})  # private, so optional
     with _CDF_LOCK:
-        original = {name: value for name, value in vars(_truncnorm).items() if name in _SCIPY_CDFS}
-        vars(_truncnorm).update({name: _SCIPY_CDFS[name] for name in original})
+        original = {name: value for name, value in functions.items() if name in _SCIPY_CDFS}
+        functions.update({name: _SCIPY_CDFS[name] for name in original})
         try:
             yield
         finally:
-            vars(_truncnorm).update(original)
+            functions.update(original)
 
 
 @silence_optuna()

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from threading import Lock
 from typing import Any
 
-from torch._C._distributed_c10d import TCPStore  # as in torch.distributed, which hides it from mypy
+from torch.distributed import TCPStore
 
 from ripieno.orchestrator.core.event_and_action_types import RESIDENT, Cause, Failure, Json, Work
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed

@@ -18,7 +18,7 @@ from zlib import crc32
 import msgspec
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore, TCPStore  # as in torch.distributed, which hides them from mypy
+from torch.distributed import PrefixStore, TCPStore
 
 from ripieno.trainers.distributed.distributed_model import Gang
 from ripieno.trainers.distributed.multi_rank_operations import GANG_OPERATIONS

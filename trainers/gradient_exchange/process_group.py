@@ -13,7 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import PrefixStore, Store  # as in torch.distributed, which hides them from mypy
+from torch.distributed import PrefixStore, Store
 
 from ripieno.trainers.errors import ExchangeAborted
 from ripieno.trainers.tensors.safetensors_encoding import Tensors

@@ -12,7 +12,7 @@ from zlib import crc32
 
 import psutil
 import torch
-from torch._C._distributed_c10d import Store  # as in torch.distributed, which hides it from mypy
+from torch.distributed import Store
 
 from ripieno.trainers.determinism import machine
 from ripieno.trainers.errors import ExchangeAborted

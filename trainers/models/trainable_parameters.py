@@ -147,4 +147,7 @@ def _copy_at(tensor: Tensor, offset_bytes: int) -> Tensor:
 def is_sole_user(parameter: nn.Parameter) -> bool:
     """Return False if another tensor uses the parameter's memory, and would go stale if the parameter moved."""
     storage = parameter.untyped_storage()
-    return bool(torch._C._storage_Use_Count(storage._cdata) <= 2)  # 2 = the parameter and `storage`
+    try:
+        return bool(torch._C._storage_Use_Count(storage._cdata) <= 2)  # 2 = the parameter and `storage`
+    except (AttributeError, TypeError):  # private API; callers then leave the parameter where it is
+        return False

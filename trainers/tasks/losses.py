@@ -107,10 +107,10 @@ def run_backward(loss: Tensor) -> None:
 
     The fast path skips argument checks and device thread setup, which take 50 µs of a small model's 800 µs step.
     """
-    if type(loss) is not Tensor or loss.dim() or loss.device.type != "cpu":
+    engine = getattr(torch.autograd.Variable, "_execution_engine", None)
+    if engine is None or type(loss) is not Tensor or loss.dim() or loss.device.type != "cpu":
         torch.autograd.backward(loss)
         return
-    engine = torch.autograd.Variable._execution_engine
     engine.run_backward(
         (loss,), (torch.ones_like(loss),), False, False, (), allow_unreachable=True, accumulate_grad=True
     )
