@@ -25,13 +25,13 @@ RUN if [ "${TORCH_INDEX##*/}" != cpu ]; then \
     fi
 
 # Dependencies get their own layer, so that code changes do not rebuild it. psycopg connects the queue and MLflow to
-# PostgreSQL, and boto3 stores MLflow's artifacts on S3.
+# PostgreSQL.
 RUN --mount=type=bind,source=pyproject.toml,target=/tmp/pyproject.toml \
     --mount=type=bind,source=constraints.txt,target=/tmp/constraints.txt \
     python -c "import tomllib; print(*tomllib.load(open(0, 'rb'))['project']['dependencies'], sep='\n')" \
         < /tmp/pyproject.toml > /tmp/requirements.txt \
     && pip install --no-cache-dir --constraint /tmp/constraints.txt --extra-index-url "$TORCH_INDEX" \
-        --requirement /tmp/requirements.txt 'psycopg[binary]' boto3 \
+        --requirement /tmp/requirements.txt 'psycopg[binary]' \
     && rm /tmp/requirements.txt
 
 RUN --mount=type=bind,target=/tmp/ripieno,rw pip install --no-cache-dir --no-deps /tmp/ripieno

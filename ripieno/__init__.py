@@ -21,12 +21,8 @@ if TYPE_CHECKING:
     from ripieno.searching import SearchResult, search
     from ripieno.trainers import Each, Split, Step, Task, Total, Weighted
 
-if not sys.platform.startswith("linux"):
-    _systems = {"darwin": "macOS", "win32": "Windows"}
-    _problem = (
-        f"Ripieno runs only on Linux, not on {_systems.get(sys.platform, sys.platform)}: "
-        "use a Linux machine, WSL 2 on Windows, or the container that deploy/Dockerfile builds."
-    )
+if sys.platform == "win32":
+    _problem = "Ripieno does not run on Windows. Use Linux, WSL 2, or the container that deploy/Dockerfile builds."
     _program = Path(sys.argv[0]).name if sys.argv else ""  # "-m" while `python -m ripieno` imports the package
     raise SystemExit(_problem) if _program in ("ripieno", "ripieno.exe", "-m") else ImportError(_problem)
 

@@ -35,6 +35,9 @@ def _preserve_process_state() -> Iterator[None]:
     from ripieno.orchestrator.cli.log_config import log_unless_configured
     from ripieno.orchestrator.environment.environment_activation import deactivate_afterwards
     from ripieno.orchestrator.errors import NotGuarded
+    from ripieno.orchestrator.supported_platforms import require_linux
+
+    require_linux("executing a run")
     from ripieno.trainers import get_importing_module
 
     spawned = getattr(multiprocessing.current_process(), "_inheriting", False)

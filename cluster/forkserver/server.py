@@ -27,7 +27,7 @@ LINGER_S = 5.0
 
 MEMORY = Path("/dev/shm")
 
-HANG_UP = select.POLLRDHUP | select.POLLHUP | select.POLLERR
+HANG_UP = getattr(select, "POLLRDHUP", 0) | select.POLLHUP | select.POLLERR  # clients on macOS import this module
 
 PR_SET_PDEATHSIG, PR_SET_NAME = 1, 15
 LINE_BUFFERED = 1

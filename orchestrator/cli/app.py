@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from importlib.metadata import PackageNotFoundError, version
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn, TypeAlias
 
@@ -55,6 +56,7 @@ from ripieno.orchestrator.cli.shared_options import (
 )
 from ripieno.orchestrator.cli.simulate_command import simulate
 from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError
+from ripieno.orchestrator.supported_platforms import CLIENT_ADVICE, CLUSTER_PACKAGES, is_linux, require_linux
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
@@ -70,6 +72,7 @@ if TYPE_CHECKING:
 
 EXIT_CODES = {"done": 0, "failed": 1, "interrupted": 130}
 QUEUE_PANEL, SITES_PANEL = "Controller and job queue", "Federated sites"
+LINUX_COMMANDS = ("run", "predict", "merge", "range-test", "simulate", "restore", "site")
 OVERRIDE_WITHOUT_SET = re.compile(r"extra argument.*?\(([\w.]+=\S*?)[ )]")
 Template = Literal["train", "federate", "search", "merge", "gpt"]
 
@@ -98,6 +101,11 @@ class Commands(PlainSwitchGroup):
             for note in getattr(error, "__notes__", [])[-1:]:
                 console.print(Text(note), soft_wrap=True)
             raise typer.Exit(1) from None
+        except ModuleNotFoundError as error:
+            if (package := (error.name or "").partition(".")[0]) not in CLUSTER_PACKAGES or find_spec(package):
+                raise
+            console.print(f"this command needs {package}, which is not installed. {CLIENT_ADVICE}.", soft_wrap=True)
+            raise typer.Exit(BadInput.exit_code) from None
         except Exception as error:  # typer's usage errors have `message`, but their class is private
             if found := OVERRIDE_WITHOUT_SET.search(str(getattr(error, "message", ""))):
                 error.message += f". To override a spec key, use --set {found[1]}"  # type: ignore[attr-defined]
@@ -139,12 +147,14 @@ def _print_version(requested: bool) -> None:
 
 @app.callback()
 def _ripieno(
+    context: typer.Context,
     _: Annotated[
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version.")
     ] = False,
     refusal_file: Annotated[str | None, typer.Option(hidden=True)] = None,  # for the controller
 ) -> None:
-    pass
+    if context.invoked_subcommand in LINUX_COMMANDS:
+        require_linux(f"`ripieno {context.invoked_subcommand}`")
 
 
 @app.command(cls=TrailingCommand)
@@ -333,6 +343,7 @@ def resume(
     """Resume a run that was paused, interrupted or failed."""
     if queue_commands.resume_via_controller(run, state, resources or ()):
         return
+    require_linux("resuming a run without a controller")
     from ripieno.orchestrator.preflight.resume_overrides import override_resources
     from ripieno.orchestrator.replay.stored_run_reader import read_run
     from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
@@ -407,13 +418,21 @@ def schema() -> None:
 
 
 @app.command()
-def doctor(json: Json = False) -> None:
-    """Check the installation, this machine and the cluster."""
+def doctor(
+    json: Json = False,
+    no_runs: Annotated[bool, typer.Option("--no-runs", help="Skip the test runs, which may start a node.")] = False,
+) -> None:
+    """Check the installation, this machine and the cluster with test runs. Exits with 1 if one fails."""
     from ripieno.orchestrator.cli.doctor_command import run_checks
+    from ripieno.orchestrator.cli.doctor_test_runs import check_runs
     from ripieno.orchestrator.cli.run_output_formatting import render_finding
 
     for finding in run_checks():
         print_text_or_json(finding._asdict(), render_finding(finding), json)
+    for finding in check_runs() if is_linux() and not no_runs else ():
+        print_text_or_json(finding._asdict(), render_finding(finding), json)
+        if not finding.passed:
+            raise typer.Exit(1)
 
 
 app.command(context_settings={"help_option_names": ["-h", "--help"]})(merge)

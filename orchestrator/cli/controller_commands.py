@@ -16,6 +16,7 @@ from ripieno.orchestrator.cli import admin_commands, scheduling_commands
 from ripieno.orchestrator.cli.interrupt_handling import end_command
 from ripieno.orchestrator.cli.scheduling_commands import Database, require_policy
 from ripieno.orchestrator.cli.shared_options import RUNS, State, parse_address
+from ripieno.orchestrator.supported_platforms import require_linux
 from ripieno.orchestrator.text_formatting import format_count
 
 if TYPE_CHECKING:
@@ -118,6 +119,7 @@ def controller(
     """
     if context.invoked_subcommand is not None:
         return
+    require_linux("the controller")
     from ripieno.orchestrator.controller.database import take_database_password
     from ripieno.orchestrator.controller.startup import ControllerOptions
     from ripieno.orchestrator.controller.usage_and_quotas import Limits

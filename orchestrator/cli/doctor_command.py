@@ -7,7 +7,7 @@ import platform
 import resource
 import shutil
 import socket
-import subprocess
+import sys
 import urllib.request
 from collections.abc import Iterator, Mapping
 from http.client import HTTPException
@@ -22,6 +22,7 @@ from ripieno.orchestrator.cli.controller_commands import LOOPBACK
 from ripieno.orchestrator.cli.shared_options import RUNS
 from ripieno.orchestrator.client.credentials_file import Access, ControllerUnreachable, find_access_file
 from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.supported_platforms import CLIENT_ADVICE, is_linux
 from ripieno.plugins import KINDS, plugins
 
 GIB = 1 << 30
@@ -52,6 +53,10 @@ def run_checks(environment: Mapping[str, str] = os.environ) -> Iterator[Finding]
     yield _check_python()
     yield from _check_packages()
     yield from _check_plugins()
+    if not is_linux():
+        yield Finding("system", f"a client only, because runs need Linux. {CLIENT_ADVICE}")
+        yield _check_controller(find_access_file(RUNS))
+        return
     yield _check_cores()
     yield _check_memory()
     yield _check_shared_memory()
@@ -66,18 +71,9 @@ def run_checks(environment: Mapping[str, str] = os.environ) -> Iterator[Finding]
 
 
 def _check_python() -> Finding:
-    installed = [name for name in TESTED_PYTHONS if _can_run(f"python{name}")]
-    found = f"{platform.python_version()}; on the PATH: {', '.join(installed) or 'no other version'}"
+    found = f"{platform.python_version()}, {sys.executable}"
     known = platform.python_version().startswith(TESTED_PYTHONS)
     return Finding("python", found, "" if known else f"Use a tested version: {', '.join(TESTED_PYTHONS)}.")
-
-
-def _can_run(program: str) -> bool:
-    """Return True if the program runs. A version manager's shim can be on the PATH without working."""
-    try:
-        return subprocess.run([program, "--version"], capture_output=True, timeout=10).returncode == 0
-    except (OSError, subprocess.TimeoutExpired):
-        return False
 
 
 def _check_packages() -> Iterator[Finding]:
@@ -94,7 +90,7 @@ def _check_packages() -> Iterator[Finding]:
         except PackageNotFoundError:
             yield Finding(requirement.name, "not installed", f"Install {requirement}.")
             continue
-        if installed in requirement.specifier:
+        if requirement.specifier.contains(installed, prereleases=True):
             right.append(f"{requirement.name} {installed}")
         else:
             yield Finding(requirement.name, installed, f"Ripieno needs {requirement}.")
@@ -126,6 +122,8 @@ def _check_memory() -> Finding:
 
 
 def _check_shared_memory() -> Finding:
+    if not os.access("/dev/shm", os.W_OK):
+        return Finding("/dev/shm", "missing or read-only", "Mount a tmpfs there; workers share weights through it.")
     space = shutil.disk_usage("/dev/shm")
     advice = (
         "Workers share weights through /dev/shm. In a container, enlarge /dev/shm with --shm-size=2g."
@@ -136,7 +134,10 @@ def _check_shared_memory() -> Finding:
 
 
 def _check_disk(state: Path) -> Finding:
-    space = shutil.disk_usage(state if state.is_dir() else Path.cwd())
+    folder = state if state.is_dir() else Path.cwd()
+    if not os.access(folder, os.W_OK):
+        return Finding("disk", f"{folder} is read-only", "Set the spec's `state` key to a writable folder.")
+    space = shutil.disk_usage(folder)
     advice = (
         (
             "A run stops when its disk is full. Free some space, or set the spec's `state` key to a folder on another "
@@ -159,7 +160,10 @@ def _check_open_files() -> Finding:
 
 
 def _check_gpus() -> Finding:
-    import torch
+    try:
+        import torch
+    except (ImportError, OSError) as error:
+        return Finding("GPUs", f"unknown, because torch cannot be imported ({error})", "Install torch.")
 
     from ripieno.trainers.devices import find_accelerator, get_device_name
 

@@ -16,6 +16,7 @@ from ripieno.orchestrator.preflight.validate_spec import check, check_statically
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.environment_section import Environment
 from ripieno.orchestrator.storage.user_code_archive import has_untracked_files, pack_folder
+from ripieno.orchestrator.supported_platforms import is_linux
 from ripieno.orchestrator.tracking.git_commit import get_git_commit
 from ripieno.protos import controller_pb2 as pb
 
@@ -60,7 +61,7 @@ def _can_check_here(spec: Spec) -> bool:
     uses_mlflow = spec.tracking.uri is None and any(
         f'"{kind}' in spec.canonical_json for kind in ("models:/", "mlflow:")
     )
-    return spec.environment == Environment() and not uses_mlflow and find_spec("torch") is not None
+    return is_linux() and spec.environment == Environment() and not uses_mlflow and find_spec("torch") is not None
 
 
 def _list_required_files(spec: Spec, folder: Path) -> Sequence[str]:

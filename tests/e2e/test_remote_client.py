@@ -1,4 +1,4 @@
-"""The whole workflow from a client that has no torch, no data, and none of the cluster's files."""
+"""The whole workflow from a simulated Mac that has no torch, no data, and none of the cluster's files."""
 
 import json
 import os
@@ -78,7 +78,7 @@ if __name__ == "__main__":
     for metrics in objective(vars(parser.parse_args())):
         print("RIPIENO_METRICS", json.dumps(metrics))
 """
-NO_TORCH = "import sys; sys.modules.update(torch=None, ray=None, mlflow=None)"
+MACOS = Path(__file__).parents[1] / "support" / "macos"
 
 
 class Laptop:
@@ -89,8 +89,6 @@ class Laptop:
         hide = ["unshare", "-Urm", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', str(cluster)]
         allowed = shutil.which("unshare") and not subprocess.run([*hide, "true"], capture_output=True).returncode
         self._prefix = hide if allowed else []
-        (folder.parent / "site").mkdir()
-        (folder.parent / "site" / "sitecustomize.py").write_text(NO_TORCH)
 
     def run(self, *words, user="ann", code=0):
         home = self.folder.parent
@@ -98,7 +96,7 @@ class Laptop:
         done = subprocess.run(
             [*self._prefix, sys.executable, "-m", "ripieno", *words],
             cwd=self.folder,
-            env={**os.environ, **environment, "PYTHONPATH": f"{home}/site"},
+            env={**os.environ, **environment, "PYTHONPATH": str(MACOS)},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -142,6 +140,17 @@ def laptop(tmp_path):
 def find_secret(folder):
     files = (file for file in folder.rglob("*") if file.is_file())
     return [str(file.relative_to(folder)) for file in files if SECRET.encode() in file.read_bytes()]
+
+
+def test_the_client_commands_work(laptop):
+    laptop.run("submit", "train.json", "--name", "a", "--detach", "--set", "tracking.enabled=false")
+    laptop.run("watch", "a")
+    laptop.run("submit", "--name", "b", "--set", "tracking.enabled=false", "--", "expr", "1200", "+", "34")
+    assert "1234" in laptop.run("logs", "b")
+    listed = map(json.loads, laptop.run("list", "--json").splitlines())
+    assert {run["run"]: run["status"] for run in listed} == {"a": "done", "b": "done"}
+    laptop.run("download", "a", "a")
+    torch.testing.assert_close(*(load_file(top / "a" / "model.safetensors") for top in (laptop.folder, laptop.state)))
 
 
 needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")

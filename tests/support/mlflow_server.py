@@ -15,7 +15,6 @@ import requests
 from tests.support.forked_command import Command
 from tests.support.tracked_runs import sqlite_uri
 
-
 ADMIN, PASSWORD = "admin", "a-password-for-tests"
 AUTH_CONFIG = f"""[mlflow]
 default_permission = READ

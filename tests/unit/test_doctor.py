@@ -3,20 +3,11 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterator, Mapping
-from functools import cache
+from collections.abc import Mapping
 
 import pytest
 
-from ripieno.orchestrator.cli import doctor_command
 from ripieno.orchestrator.cli.doctor_command import Finding, run_checks
-
-
-@pytest.fixture(autouse=True, scope="module")
-def _probe_each_python_once() -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(doctor_command, "_can_run", cache(doctor_command._can_run))
-        yield
 
 
 def found(environment: Mapping[str, str]) -> dict[str, Finding]:

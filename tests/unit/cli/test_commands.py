@@ -187,7 +187,7 @@ def test_the_schema_is_json() -> None:
 
 
 def test_doctor_reports_on_every_check() -> None:
-    code, out, _ = ripieno("doctor")
+    code, out, _ = ripieno("doctor", "--no-runs")
     assert code == 0
     for word in ("python", "packages", "cores", "memory", "/dev/shm", "disk", "GPUs", "Ray", "MLflow", "data sets"):
         assert f"  {word}" in out
