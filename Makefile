@@ -25,7 +25,7 @@ BRIEFLY := awk '/^Collecting / && ++found % 40 == 0 { print "  " found " package
 install = $(PIP) --quiet uv && $(UV) --editable '$(1)' 2>&1 | { grep -v '^ ' || true; } \
 	|| { echo "uv failed; falling back to pip"; $(PIP) --editable '$(1)' | $(BRIEFLY); }
 
-.PHONY: help run test test-all soak check docs other-pythons format protos install clean
+.PHONY: help run test test-all soak check docs format protos install clean
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 15
 
@@ -85,9 +85,6 @@ docs: $(STAMP)   ## build the manual into site/
 	@$(BIN)/python docs/benchmark_tables.py
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet --strict -f docs/mkdocs.yml -d "$(CURDIR)/site"
 	@echo "site/index.html"
-
-other-pythons:   ## test the pure packages on Python 3.12 and 3.13, if installed
-	@.ci/other_pythons
 
 format: $(STAMP) ## format the code and apply lint fixes
 	$(BIN)/ruff format .

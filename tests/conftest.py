@@ -14,6 +14,8 @@ from hypothesis.internal.conjecture import providers
 
 from tests.support.fixed_costs import patch_imported_modules
 
+pytest_plugins = ["tests.support.ci_accounting"]
+
 gc.set_threshold(50_000)  # at the default of 700, collections take a fifth of the time of imports
 
 if os.environ.get("SOAK"):
@@ -71,14 +73,6 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
     run_test_in_child(pyfuncitem, marker)
     return True
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """List what was skipped for `.ci/run`, which runs it again once the optional programs are installed."""
-    if (file := os.environ.get("RIPIENO_TEST_SKIPPED")) and not hasattr(terminalreporter.config, "workerinput"):
-        skipped = {report.nodeid for report in terminalreporter.stats.get("skipped", ())}
-        with Path(file).open("a") as listed:
-            listed.writelines(f"{test}\n" for test in sorted(skipped))
 
 
 def pytest_collection_finish() -> None:

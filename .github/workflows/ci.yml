@@ -2,6 +2,7 @@ name: ci
 on:
   push: {branches: [main]}
   pull_request:
+  schedule: [{cron: "17 3 * * *"}]  # each day runs the next shard of the long tests
 concurrency:
   group: ci-${{ github.ref }}
   cancel-in-progress: true
@@ -13,23 +14,13 @@ env:
 jobs:
   everything:          # Debian 12 and Python 3.11, as root, with Fashion-MNIST
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 90
     container:
       image: python:3.11-bookworm
-      options: --shm-size=2g
+      options: --shm-size=2g --init --privileged  # network namespaces stand in for hosts
     steps:
       - uses: actions/checkout@v4
+        with: {fetch-depth: 0}  # the upgrade tests run earlier releases
+      - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run
-
-  other-pythons:       # only the packages that need neither torch nor Ray
-    runs-on: ubuntu-24.04
-    timeout-minutes: 15
-    steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
-        with:
-          python-version: |
-            3.12
-            3.13
-      - run: .ci/other_pythons

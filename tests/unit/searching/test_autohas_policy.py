@@ -242,7 +242,7 @@ def test_an_average_is_within_the_range_of_its_inputs(rewards: list[float], mome
 
 
 def test_adam_follows_torch() -> None:
-    torch = pytest.importorskip("torch")  # the policy needs none, and .ci/other_pythons has none
+    torch = pytest.importorskip("torch")  # the policy needs none
     vector, ours = [0.0, 1.0], Adam(0.1, 0.9, 0.999)
     theirs = torch.nn.Parameter(torch.tensor(vector, dtype=torch.float64))
     optimizer = torch.optim.Adam([theirs], lr=0.1, maximize=True)

@@ -125,7 +125,7 @@ def test_the_best_trial_is_tested_once_and_becomes_the_model(method: str) -> Non
 @pytest.mark.slow
 def test_skipping_unneeded_weight_outputs_does_not_change_the_search(method: str) -> None:
     if method == "gp":
-        pytest.importorskip("torch")  # Optuna's GP needs it; .ci/other_pythons lacks it
+        pytest.importorskip("torch")  # Optuna's GP needs it
     settings = replace(SETTINGS, trials=25 if method == "gp" else 60)  # each suggestion fits a Gaussian process
     thrifty, lavish = (Run(method, settings, thrifty=thrifty).go() for thrifty in (True, False))
     assert method not in ("asha", "random") or any("beaten" in completed.result.metrics for completed in thrifty.told)

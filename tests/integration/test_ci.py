@@ -1,0 +1,63 @@
+"""`.ci/run` succeeds only if every step ran to its end, and its shards cover every long test."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+SAMPLE = """
+import pytest
+
+def test_quick(): pass
+def test_skipped(): pytest.skip("needs a program")
+
+@pytest.mark.soak
+@pytest.mark.parametrize("number", range(20))
+def test_long(number): pass
+"""
+
+
+@pytest.mark.parametrize(
+    ("slow_tests", "limit_s", "results"),
+    [("true", 100, {"passed"}), ("exit 1", 100, {"FAILED"}), ("exec sleep 100", 3, {"TIMED OUT", "NOT RUN"})],
+)
+def test_only_a_complete_run_succeeds(tmp_path, slow_tests, limit_s, results):
+    """The programs that the steps call are stubs, since the real ones would run this test again."""
+    stubs = dict.fromkeys((".ci/wheel", ".venv/bin/python", "apt-get", "micromamba"), "true")
+    stubs[".ci/newcomer"] = 'exec "$@"'
+    stubs[".ci/environment"] = 'cp -r .venv "$2"'
+    stubs["make"] = f'touch "$RIPIENO_TEST_OUTCOMES"; case "$*" in *test-all) {slow_tests};; esac'
+    for name, text in stubs.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "LIMIT_S": str(limit_s)}
+    script = shutil.copy(ROOT / ".ci/run", tmp_path / ".ci")
+    done = subprocess.run([script], env=environment, capture_output=True, text=True)
+    assert {*re.findall(r"^(\w[\w ]+?) +\d+ s  ", done.stdout, re.MULTILINE), "passed"} == {*results, "passed"}
+    assert done.returncode == (results != {"passed"})
+
+
+def test_the_shards_cover_every_test_and_the_count_notices_a_gap(tmp_path):
+    (tmp_path / "test_sample.py").write_text(SAMPLE)
+    (tmp_path / "conftest.py").write_text("pytest_plugins = ['tests.support.ci_accounting']")
+    outcomes = tmp_path / "outcomes"
+    environment = {
+        "PYTHONPATH": str(ROOT),
+        "RIPIENO_TEST_OUTCOMES": str(outcomes),
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+    }
+
+    def run(*words):
+        return subprocess.run([sys.executable, "-m", *words], cwd=tmp_path, env=environment).returncode
+
+    assert run("pytest", "--shard", "1/2") == 0
+    assert [run("tests.support.ci_accounting", shard) for shard in ("1/2", "2/2")] == [0, 1]
+    assert run("pytest", "--shard", "2/2", "--no-skips") == 1
+    assert run("tests.support.ci_accounting", "1/1") == 0
+    assert outcomes.read_text().count("test_long") == 20
