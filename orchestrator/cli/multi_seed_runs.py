@@ -46,7 +46,7 @@ def run_with_seeds(spec: Spec, count: int, run_one: Callable[[Spec], Outcome]) -
         outcomes.append(run_one(spec.model_copy(update={"seed": (spec.seed + number) % 2**63})))
         if outcomes[-1].outcome == "interrupted":
             break
-    done = [outcome.metrics for outcome in outcomes if outcome.outcome == "done"]
+    done = [outcome.metrics for outcome in outcomes if outcome.is_trained]
     common = set.intersection(*map(set, done)) if done else set()
     values = {name: [metrics[name] for metrics in done] for name in sorted(common)}
     return SeedSummary(

@@ -121,7 +121,8 @@ def render_plan(plan: Plan) -> RenderableType:
         ("state", _shorten_path(plan.state)),
         ("tracking", plan.tracking_uri or "off"),
     ]
-    return Group(render_pairs(rows), "", Text("all checks passed; nothing was started", style="dim"))
+    verdict = "the run can start, but see the warning above" if plan.warnings else "all checks passed"
+    return Group(render_pairs(rows), "", Text(f"{verdict}; nothing was started", style="dim"))
 
 
 def render_replay(result: ReplayResult) -> RenderableType:
@@ -364,6 +365,8 @@ def _suggest_commands(outcome: Outcome) -> Sequence[tuple[str, str]]:
         commands.append((f"mlflow ui --backend-store-uri {shlex.quote(outcome.tracking_uri)}", "curves"))
     elif outcome.mlflow_run_id:
         commands.append((outcome.tracking_uri, "curves"))
+    if outcome.unregistered:
+        return [*commands, *build_commands(outcome.folder, [("track sync {}", "register")])]
     verbs = [("show {} --why", "decisions")]
     if EXIT_CODE in outcome.tags:  # a command has no rounds to explain and no weights to reproduce
         verbs = [*([("resume {}", "after a fix")] if outcome.exit_code else []), ("logs {}", "output")]

@@ -296,6 +296,10 @@ class Queue:
         """Return up to `limit` finished runs, newest first."""
         return self._select_cached(_LAST_FINISHED, most=limit)
 
+    def list_failed(self, reason: str) -> Sequence[Entry]:
+        """Return the failed runs whose reason starts with this text."""
+        return self._select(_OLDEST.where(_TABLE.c.status == Status.FAILED, _TABLE.c.why.startswith(reason)))
+
     def set_desired_state(self, run: str, desired: DesiredState, now_s: float) -> None:
         """Set a run's requested state. Requesting RUN requeues a failed or cancelled run."""
         with self.transaction() as connection:

@@ -51,6 +51,7 @@ from ripieno.orchestrator.controller.usage_and_quotas import (
 from ripieno.orchestrator.controller.waiting_reasons import explain_wait
 from ripieno.orchestrator.controller.webhooks import build_notifications
 from ripieno.orchestrator.scheduling import LONG_GPU_S, Gpus, Policy, State, apply_quotas, sort_by_precedence
+from ripieno.orchestrator.summary.registration_outcome import NOT_REGISTERED
 
 RESTART_DELAY_S = 5.0
 """Delay before restarting a run whose engine died. It doubles with each consecutive death."""
@@ -58,6 +59,7 @@ RESTART_DELAY_S = 5.0
 HEALTHY_S = 600.0
 """Engine lifetime after which the count of consecutive deaths resets."""
 
+REGISTRATIONS_S = 5.0  # between checks of the runs that could not register their model
 UNCHECKED_S = 60.0
 """Time after which a started run fails if every check of its engine raises an error."""
 
@@ -140,6 +142,7 @@ class Controller:
         self._decided: dict[str, PoolDecision] = {}
         self._jobs = defaultdict[str, JobFactory](lambda: JobFactory(heartbeats))  # by node pool
         self._decisions = DecisionLog(queue)
+        self._registrations_s = 0.0
         self._unchecked_s: dict[str, float] = {}  # by run: time of the first of consecutive errors
 
     def reconcile(self, now_s: float) -> None:
@@ -151,6 +154,7 @@ class Controller:
         self._capacity, self._unavailable = dict(self._get_capacity), self._engines.explain_unavailable()
         if (policy := load_setting(self._queue, TeamPolicy)) != self._limits.policy:
             self._limits, self._decided = replace(self._limits, policy=policy), {}
+        self._finish_registered(now_s)
         entries = [self._refresh_isolated(entry, now_s) for entry in self._queue.open()]
         prometheus_metrics.update_gauges(
             entries, dict.fromkeys(self._capacity, 0) if self._unavailable else self._capacity, now_s
@@ -189,6 +193,14 @@ class Controller:
             if self._heartbeats.get_state(entry.run).has_progressed
         }
         self._growth.serve(allowed, self._capacity, running)
+
+    def _finish_registered(self, now_s: float) -> None:
+        """Mark the failed runs as done whose model `ripieno track sync` has registered since."""
+        if abs(now_s - self._registrations_s) >= REGISTRATIONS_S:
+            self._registrations_s = now_s
+            for entry in self._queue.list_failed(NOT_REGISTERED):
+                if not entry.damage and self._engines.end(entry).outcome == "done":
+                    self._set_status(entry, now_s, Status.DONE)
 
     def _hold(self, entries: Sequence[Entry], maintenance: Maintenance, now_s: float) -> None:
         """Start nothing, during maintenance or while the cluster is unreachable."""

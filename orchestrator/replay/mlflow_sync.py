@@ -7,14 +7,18 @@ from dataclasses import replace
 from pathlib import Path
 
 from ripieno.orchestrator.environment.environment_activation import activate_for_reading
-from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.errors import BadInput, JournalDamaged
 from ripieno.orchestrator.journal.records import Record
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck
-from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_run
+from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, list_stage_folders, read_run
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.safe_file_writes import private_files
+from ripieno.orchestrator.summary.registration_outcome import apply_stage_registrations
+from ripieno.orchestrator.summary.run_outcome_file import load_outcome, save_outcome
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport, load_final
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
+from ripieno.orchestrator.tracking.tracking_outcome import apply_report
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
@@ -45,7 +49,7 @@ def sync_tracking(folder: Path) -> TrackingReport:
 
     Raises:
         NotTracked: Tracking is disabled for the run.
-        JournalDamaged: The journal is truncated or damaged.
+        JournalDamaged: The journal is damaged.
 
     Cost: two replays of the decisions, plus MLflow's logging time.
     """
@@ -57,20 +61,61 @@ def sync_tracking(folder: Path) -> TrackingReport:
         return _send_missing(run)
 
 
+def retry_registration(outcome: Outcome) -> Outcome:
+    """Register what a trained run or chain could not, and return its new outcome."""
+    if not outcome.unregistered:
+        return outcome
+    for folder in dict.fromkeys([outcome.folder, *list_stage_folders(outcome.folder)]):
+        run = read_run(folder.absolute())
+        with use_original_directory(run.started):
+            _send_missing(run)
+    return load_outcome(outcome.folder) or outcome
+
+
 def _send_missing(run: RecordedRun) -> TrackingReport:
     files, journal, started, spec = run
-    replayable = not journal.is_first_release() and _replays_identically(spec, journal.records())
+    left_out = _explain_unreplayable(run)
     tracker = Tracker.catch_up(started, files.path, get_destination(spec, files, started), WRITER_TIMEOUT_S)
-    if replayable:
+    if not left_out:
         ReplayCheck(build_core(spec), [tracker]).run(journal.records())
-    report = tracker.finish(load_final(files.path) or FinalRecord("interrupted"), TIMEOUT_S)
-    if replayable:
+    final = load_final(files.path) or FinalRecord("interrupted")
+    report = tracker.finish(final, TIMEOUT_S)
+    _update_outcomes(run, report)
+    if final.registered and final.model:
+        message = (
+            f"The model is {'' if report.registered else 'not '}registered as {final.registered}. {report.message}"
+        )
+        report = replace(report, complete=report.complete and report.registered, message=message)
+    if not left_out:
         return report
-    left_out = (
-        f"The training metrics of run {files.run} were not sent to MLflow, because this Ripieno version cannot replay "
-        f"the run. Run `ripieno track sync` with the version that wrote the run, {started.code}."
+    left_out = f"The training metrics of run {files.run} were not sent to MLflow, because {left_out}."
+    rest = f"The model is registered as {final.registered}." if report.registered else ""
+    return replace(report, complete=False, message=f"{rest if report.complete else report.message} {left_out}".lstrip())
+
+
+def _update_outcomes(run: RecordedRun, report: TrackingReport) -> None:
+    """Save the result of a registration that had failed, in the run's outcome and in its chain's."""
+    if (outcome := load_outcome(run.files.path)) and outcome.unregistered:
+        save_outcome(apply_report(outcome, report, None if run.spec.then else run.spec.section.registered_as))
+    parent = run.files.state / run.started.parent
+    if run.started.parent and parent.exists() and (chain := load_outcome(parent)) and chain.unregistered:
+        stages = [stage for stage in map(load_outcome, list_stage_folders(parent)) if stage]
+        save_outcome(apply_stage_registrations(chain, stages))
+
+
+def _explain_unreplayable(run: RecordedRun) -> str:
+    """Return why the training metrics cannot be derived from the journal, or ""."""
+    try:
+        if not run.journal.is_first_release() and _replays_identically(run.spec, run.journal.records()):
+            return ""
+    except JournalDamaged:
+        if run.spec.keep_journal == "all":
+            raise
+        return "`keep_journal: since_snapshot` deleted their records"
+    return (
+        "this Ripieno version cannot replay the run. Run `ripieno track sync` with the version that wrote the run, "
+        f"{run.started.code}"
     )
-    return replace(report, complete=False, message=left_out if report.complete else f"{report.message} {left_out}")
 
 
 def _replays_identically(spec: Spec, records: Iterable[Record]) -> bool:

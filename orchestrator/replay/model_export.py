@@ -46,7 +46,7 @@ def load(run: str, state: Path) -> nn.Module:
 def _load_with_task(run: str, state: Path, checkpoint: Path | None = None) -> tuple[Task, nn.Module]:
     folder = find_run_anywhere(run, state)
     outcome = load_outcome(folder)
-    if outcome and outcome.outcome == "done" and len(stages := list_stage_folders(folder)) > 1:
+    if outcome and outcome.is_trained and len(stages := list_stage_folders(folder)) > 1:
         folder = find_model_folder(stages)
     found = find_models(str(checkpoint or f"run:{folder.name}"), folder.parent, with_base=False)[0]
     return load_trained_model(found.task, found.arguments or {}, found.path, read_run(folder).started.paths)

@@ -39,7 +39,7 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.user_logged_data import UserLog
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
-from ripieno.orchestrator.tracking.mlflow_preflight import require_experiment
+from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
 from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
@@ -151,9 +151,8 @@ def debug_run(
         return outcome
 
     existing = find_existing_run(spec, name) if resume and name else None
-    if existing is None:
-        require_experiment(spec)
-    elif spec.then:
+    check_tracking(spec, "start" if existing is None else "resume")
+    if existing is not None and spec.then:
         return resume_chain(existing, spec.resources, do=run_stage)
     return run_chain(spec, do=run_stage, name=name) if spec.then else run_stage(spec, name)
 

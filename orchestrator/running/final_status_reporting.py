@@ -19,6 +19,7 @@ from ripieno.orchestrator.summary.run_outcome_file import save_outcome
 from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN, Outcome
 from ripieno.orchestrator.summary.run_statistics import Summary, select_latest_metrics
 from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport
+from ripieno.orchestrator.tracking.tracking_outcome import apply_report
 from ripieno.orchestrator.verbs.registry import Results, list_used_splits
 
 TRACKER_TIMEOUT_S = 60.0  # time allowed for logging the model and final metrics
@@ -36,9 +37,10 @@ def report_outcome(
         recorded = tracker.finish(_build_final(run, ending, summary, peak_memory_bytes), TRACKER_TIMEOUT_S)
         if not recorded.complete:
             _log.warning("tracking_incomplete", message=recorded.message)
-            ending.missing.append(("not recorded", recorded.message))
     outcome = _build_outcome(run, ending, summary, peak_memory_bytes, recorded)
     outcome = replace(outcome, total_memory_bytes=total_memory_bytes)
+    if recorded is not None:
+        outcome = apply_report(outcome, recorded, run.spec.section.registered_as)
     save_outcome(outcome)
     return outcome
 
@@ -67,12 +69,6 @@ def _build_outcome(
     goal = run.verb.goal(run.spec)
     done = summary.metrics.get(goal.metric, 0.0)
     losses = [("training loss", f"{loss:.4g} in the last round") for loss in ending.training_loss(summary).values()]
-    description = (
-        *ending.results.rows,
-        *_describe_registration(run, ending, recorded),
-        *ending.missing,
-        *_describe_tracking_remark(recorded),
-    )
     return Outcome(
         run=run.files.run,
         folder=run.files.path,
@@ -94,22 +90,9 @@ def _build_outcome(
         weights_sha256=ending.weights_sha256,
         model_file=(run.files.merged if run.spec.of_files else run.files.model) if ending.weights_sha256 else None,
         tracking_uri=redact_credentials(run.spec.tracking_uri(run.files.state)) if recorded else "",
-        mlflow_run_id=(recorded.mlflow_run_id or "") if recorded else "",
         tags=ending.results.tags,
-        rows=(*losses, *description),
+        rows=(*losses, *ending.results.rows, *ending.missing),
     )
-
-
-def _describe_registration(run: OpenRun, ending: RunEnd, recorded: TrackingReport | None) -> Iterator[tuple[str, str]]:
-    name = run.spec.section.registered_as
-    if name is not None and recorded is not None and ending.weights_sha256:
-        uri = f"models:/{name}" if "@" in name else f"models:/{name}/latest"
-        yield ("registered", uri) if recorded.registered else ("not registered", f"{name}; the reason follows")
-
-
-def _describe_tracking_remark(recorded: TrackingReport | None) -> Iterator[tuple[str, str]]:
-    if recorded is not None and recorded.remark:
-        yield "in MLflow", recorded.remark
 
 
 def compute_run_metrics(summary: Summary, peak_memory_bytes: int) -> dict[str, float]:

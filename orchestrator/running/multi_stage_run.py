@@ -11,6 +11,7 @@ from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.models.previous_stage_artifacts import resolve_previous
+from ripieno.orchestrator.replay.mlflow_sync import retry_registration
 from ripieno.orchestrator.replay.stored_run_reader import read_replayable
 from ripieno.orchestrator.running.existing_run_detection import clean_up_failed_start
 from ripieno.orchestrator.running.final_status_reporting import TRACKER_TIMEOUT_S
@@ -29,6 +30,7 @@ from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.safe_file_writes import private_files
 from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.summary.registration_outcome import apply_registration, apply_stage_registrations
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome, save_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.text_formatting import format_metric
@@ -87,7 +89,7 @@ def resume_chain(
     with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal:
         *_, last = journal.records()
         if (outcome := get_done_outcome(last, files)) is not None:
-            return outcome
+            return retry_registration(outcome)
         with use_original_directory(started):
             spec = parse_stored(started.spec)
             # the state folder may have moved
@@ -109,12 +111,14 @@ def _run_stages(
         if spec.tracking.enabled:
             tracker = Tracker.start(started, files.path, get_destination(spec, files, started), fork_server)
         outcomes: list[Outcome] = []
+        reported: list[Outcome] = []
         stages: list[Spec] = []
         used: set[str] = set()  # data splits used by earlier stages
         for number, run in enumerate(list_stage_names(spec, files.run)):
             stage = _build_stage_spec(spec, number, outcomes)
             stages.append(stage)
-            outcomes.append(do(stage, run, files.run))
+            reported.append(do(stage, run, files.run))
+            outcomes.append(apply_registration(reported[-1], ()))  # the next stage does not wait for the registry
             used.update(list_used_splits(stage, outcomes[-1].metrics))
             if outcomes[-1].outcome != "done":
                 break
@@ -151,6 +155,7 @@ def _run_stages(
             mlflow_run_id=(report.mlflow_run_id or "") if report else "",
             rows=tuple((f"stage {number}", _summarize_stage(stage)) for number, stage in enumerate(outcomes, start=1)),
         )
+        outcome = apply_stage_registrations(outcome, reported)
         save_outcome(outcome)
         return outcome
 

@@ -23,7 +23,7 @@ from ripieno.orchestrator.storage.uris import join_uri, redact_credentials
 from ripieno.orchestrator.summary.model_hash_verification import are_models_unchanged
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.tracking import ModelFiles
+from ripieno.orchestrator.tracking import ModelFiles, load_final
 from ripieno.orchestrator.tracking.git_commit import get_code_commit
 from ripieno.orchestrator.user_code.import_path import list_user_folders
 from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
@@ -77,7 +77,9 @@ def get_done_outcome(last: Record, files: RunFolder) -> Outcome | None:
         JournalDamaged: The run had ended, but the journal lost its end record.
     """
     outcome = load_outcome(files.path)
-    if outcome is None or not isinstance(last, Ended) or (outcome.outcome, last.outcome) != ("done", "done"):
+    if outcome is None or not isinstance(last, Ended) or not outcome.is_trained or last.outcome != "done":
+        return None
+    if outcome.unregistered and load_final(files.path) is None:  # registering needs it, so it is written again
         return None
     return outcome if are_models_unchanged(files, last) else None
 

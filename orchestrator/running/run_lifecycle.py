@@ -21,6 +21,7 @@ from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed
 from ripieno.orchestrator.models.previous_stage_artifacts import resolve_previous
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck
+from ripieno.orchestrator.replay.mlflow_sync import retry_registration
 from ripieno.orchestrator.replay.stored_run_reader import read_replayable, require_folders, require_records
 from ripieno.orchestrator.replay.time_saved_by_backup_workers import estimate_time_saved
 from ripieno.orchestrator.running.callback_runner import CallbackRunner
@@ -70,7 +71,6 @@ from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs, find_root_refs
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
-from ripieno.orchestrator.tracking.mlflow_preflight import warn_of_deleted_experiment
 from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import Verb, get_verb
@@ -167,16 +167,15 @@ def resume(
     recorded = read_replayable(folder)
     files = RunFolder(recorded.files.path.absolute())
     require_folders(files)  # report damage before writing anything
-    if (before := load_outcome(files.path)) is None or before.outcome != "done":
+    if (before := load_outcome(files.path)) is None or not before.is_trained:
         require_records(recorded)
     with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal:
         started = recorded.started
         (last,) = journal.records(since=journal.position - 1)
         if (outcome := get_done_outcome(last, files)) is not None:
-            return outcome
+            return retry_registration(outcome)
         with use_original_directory(started):
             spec = parse_stored(started.spec)
-            warn_of_deleted_experiment(spec)
             spec = spec.resume_with(resources or spec.resources).model_copy(update={"state": str(files.state)})
             make_deterministic(spec.threads, spec.deterministic)
             with open_run(files, spec, started, journal) as run:

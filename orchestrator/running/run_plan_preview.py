@@ -6,9 +6,11 @@ import os
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from math import prod
 from pathlib import Path
 
+from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.errors import NoPlace, RunFailed
@@ -20,7 +22,7 @@ from ripieno.orchestrator.spec.multi_stage_specs import resolve_stage
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.summary.run_outcome_types import Plan
-from ripieno.orchestrator.tracking.mlflow_preflight import require_experiment
+from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.external_program_environment import build_search_path
@@ -41,7 +43,11 @@ def plan_run(spec: Spec, address: str | None, cluster: Prestart | None = None) -
     Raises:
         NoPlace: The cluster is unreachable or too small for the run.
     """
-    require_experiment(spec)
+    warning = check_tracking(spec, "check", ForkServer.get_inherited())
+    return replace(_make_plan(spec, address, cluster), warnings=(warning,) if warning else ())
+
+
+def _make_plan(spec: Spec, address: str | None, cluster: Prestart | None) -> Plan:
     if spec.of_files:
         return _plan_file_merge(spec)
     if spec.command and address is None and not shutil.which(program := spec.command.args[0], path=build_search_path()):

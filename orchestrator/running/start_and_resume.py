@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import chdir
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -24,7 +25,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.tracking.mlflow_preflight import require_experiment
+from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
 from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.workers.python_hash_seed import ensure_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import Prestart
@@ -55,7 +56,7 @@ def launch_run(
 ) -> Outcome:
     """Start a run or chain from a validated spec. `name` defaults to a new ID. Raises as `run_lifecycle.start`."""
     prestart.begin(spec)
-    require_experiment(spec)
+    check_tracking(spec, "start", prestart.fork_server)
     engine = _Launcher(prestart, watch, callbacks)
     if spec.then:
         return run_chain(spec, do=engine.run_stage, name=name, fork_server=prestart.fork_server)
@@ -76,8 +77,11 @@ def resume_run(run: RecordedRun, prestart: Prestart, *, watch: RunWrapper = run_
     ensure_hash_seed(run.started.hash_seed)
     folder, before = run.files.path, load_outcome(run.files.path)
     if before is None or before.outcome != "done":
+        state = run.files.state.absolute()
         activate_environment(run.spec, run.files.state, Path(run.started.folder))
         prestart.begin(run.spec)
+        with chdir(run.started.folder if Path(run.started.folder).is_dir() else "."):  # tracking.uri may be relative
+            check_tracking(run.spec.model_copy(update={"state": str(state)}), "resume", prestart.fork_server)
     require_capacity(run.spec, prestart)
     engine = _Launcher(prestart, watch)
     if run.spec.then:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -105,6 +106,13 @@ def find_run_anywhere(run: str, state: Path) -> Path:
             with suppress(NoSuchRun):
                 return find_run(other, run)
         raise
+
+
+def format_sync_command(folder: Path) -> str:
+    """Return the `ripieno track sync` command for the run in this folder."""
+    state = folder.absolute().parent
+    option = [] if state == DEFAULT_STATE.absolute() else ["--state", str(state)]
+    return shlex.join(["ripieno", "track", "sync", folder.name, *option])
 
 
 def remember_state_folder(state: Path) -> None:

@@ -130,6 +130,8 @@ class Outcome:
         total: Requested amount in `unit`, or 0 if unknown.
         tags: Verb-specific results, as logged in MLflow tags.
         speed: `samples_per_s` and, if known, `tokens_per_s` and `mfu`.
+        unregistered: The values of `registered_as` that MLflow lacks, if the run failed only for that reason. The model
+            is saved, and `resume` or `ripieno track sync` registers it without training again.
     """
 
     run: str
@@ -156,6 +158,12 @@ class Outcome:
     tags: Mapping[str, str] = field(default_factory=dict)
     speed: Mapping[str, float] = field(default_factory=dict)
     total_memory_bytes: int = 0
+    unregistered: tuple[str, ...] = ()
+
+    @property
+    def is_trained(self) -> bool:
+        """True if the run is done, or only the registration of its model is missing."""
+        return self.outcome == "done" or bool(self.unregistered)
 
     @property
     def exit_code(self) -> int:
@@ -211,6 +219,7 @@ class Plan:
         cluster: Cluster address, "this machine", or "" if no cluster is needed.
         needs: Required resources by name.
         has: Available resources by name.
+        warnings: Problems that would not stop the run.
     """
 
     task: str
@@ -221,3 +230,4 @@ class Plan:
     has: Mapping[str, float]
     state: Path
     tracking_uri: str
+    warnings: Sequence[str] = ()

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import shutil
 import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import mlflow
 import torch
@@ -32,6 +34,9 @@ NAME = "model"
 EXPORT_ERROR = "ripieno.export_error"
 """The tag of a logged model that MLflow cannot load, with the reason."""
 
+DIGEST = "ripieno.file_sha256"
+"""The tag with the hash of the safetensors file. A run that lost its disk may train its last steps again."""
+
 EXPORT_COPIES = 3  # the model, its serialized form, and the copy that is loaded to check it
 PROBES = 8  # batches that are searched for other input shapes
 _log = logging.getLogger("ripieno.tracking")
@@ -41,44 +46,57 @@ RUN, ALIAS = "ripieno.run", "ripieno.alias"
 """Tags of a model version."""
 
 
+class Export(NamedTuple):
+    """A model in MLflow's format on the local disk, or with a `remark`, the reason why there is none."""
+
+    folder: tempfile.TemporaryDirectory[str]
+    remark: str
+
+
 def log_model(
-    run: MlflowRun, files: ModelFiles, paths: Sequence[str], final: Sequence[Point], exported: str | None = None
+    run: MlflowRun, files: ModelFiles, paths: Sequence[str], final: Sequence[Point], exported: Export | None = None
 ) -> str:
     """Log a run's model once, linked to the run and to its `final` metrics. Safe to retry.
 
     `paths` are searched first for the task. `exported` is the result of an earlier `export_model`, if any. Returns a
-    warning if only the safetensors file could be logged, else "".
+    warning if only the safetensors file could be logged, else "". The next call then tries the export again.
 
     Cost: 1 to 3 s for a small model, mostly in torch.export.
     """
     logged = _get_or_create_model(run)
-    if logged.status == LoggedModelStatus.READY:
-        return str(logged.tags.get(EXPORT_ERROR, ""))
-    remark = export_model(run, files, paths) if exported is None else exported
+    with files.weights.open("rb") as file:
+        digest = hashlib.file_digest(file, "sha256").hexdigest()
+    has_weights = logged.status == LoggedModelStatus.READY and logged.tags.get(DIGEST, digest) == digest
+    if has_weights and EXPORT_ERROR not in logged.tags:
+        return ""
+    folder, remark = exported or export_model(run, files, paths)
     if remark:
         run.client.set_logged_model_tags(logged.model_id, {EXPORT_ERROR: remark})
-    run.client.log_model_artifact(logged.model_id, str(files.weights))
-    run.log(final, model_id=logged.model_id)
-    run.client.finalize_logged_model(logged.model_id, LoggedModelStatus.READY)
+    else:
+        run.client.log_model_artifacts(logged.model_id, str(Path(folder.name, NAME)))
+        if EXPORT_ERROR in logged.tags:
+            run.client.delete_logged_model_tag(logged.model_id, EXPORT_ERROR)
+    if not has_weights:
+        run.client.log_model_artifact(logged.model_id, str(files.weights))
+        run.log(final, model_id=logged.model_id)
+        run.client.set_logged_model_tags(logged.model_id, {DIGEST: digest})
+        run.client.finalize_logged_model(logged.model_id, LoggedModelStatus.READY)
+    folder.cleanup()
     return remark
 
 
-def export_model(run: MlflowRun, files: ModelFiles, paths: Sequence[str]) -> str:
-    """Do the slow part of `log_model`. Safe to retry, and to call before the final metrics are known."""
-    logged = _get_or_create_model(run)
-    if logged.status == LoggedModelStatus.READY:
-        return ""
-    with tempfile.TemporaryDirectory() as folder:
-        try:
-            with mute_logging():
-                if not export_on_worker(_write_flavor, files, Path(folder) / NAME, logged):
-                    _write_flavor(files, paths, Path(folder) / NAME, logged)
-        except Exception as error:  # from the user's code, torch.export or transformers
-            _log.warning("export_failed", exc_info=True)
-            reason = " ".join(str(error).split())[:300] or type(error).__name__
-            return f"The model could not be exported, so MLflow has only its safetensors file ({reason})."
-        run.client.log_model_artifacts(logged.model_id, str(Path(folder) / NAME))
-    return ""
+def export_model(run: MlflowRun, files: ModelFiles, paths: Sequence[str]) -> Export:
+    """Do the slow part of `log_model`, which needs neither the final metrics nor the artifact store."""
+    logged, folder = _get_or_create_model(run), tempfile.TemporaryDirectory()
+    try:
+        with mute_logging():
+            if not export_on_worker(_write_flavor, files, Path(folder.name, NAME), logged):
+                _write_flavor(files, paths, Path(folder.name, NAME), logged)
+    except Exception as error:  # from the user's code, torch.export or transformers
+        _log.warning("export_failed", exc_info=True)
+        reason = " ".join(str(error).split())[:300] or type(error).__name__
+        return Export(folder, f"The model could not be exported, so MLflow has only its safetensors file ({reason}).")
+    return Export(folder, "")
 
 
 def _write_flavor(files: ModelFiles, paths: Sequence[str], folder: Path, logged: LoggedModel) -> None:

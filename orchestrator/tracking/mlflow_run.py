@@ -19,9 +19,10 @@ from mlflow.utils.mlflow_tags import MLFLOW_PARENT_RUN_ID
 
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.uris import redact_spec
+from ripieno.orchestrator.tracking.access_problems import ExperimentDeleted
 from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
 from ripieno.orchestrator.tracking.metrics_from_events import Point
-from ripieno.orchestrator.tracking.mlflow_preflight import SQLITE, ExperimentDeleted
+from ripieno.orchestrator.tracking.mlflow_preflight import SQLITE
 from ripieno.orchestrator.tracking.mlflow_writer_connection import Hello
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 from ripieno.orchestrator.tracking.params_and_tags import (
@@ -86,6 +87,11 @@ class MlflowRun:
             raise FileNotFoundError(f"{folder} is not a folder")
         self.client.log_artifacts(self.run_id, str(folder), RESULTS)
 
+    def upload_spec(self, started: Started) -> None:
+        """Upload the spec without its credentials."""
+        text = json.dumps(redact_spec(started.spec), indent=2, ensure_ascii=False)
+        self.client.log_text(self.run_id, text, "spec.json")
+
     def end(self, outcome: str, ended_ms: int | None, tags: Mapping[str, str]) -> None:
         run_tags = [RunTag(sanitize_name(name), text[:VALUE_LENGTH]) for name, text in tags.items()]
         self.client.log_batch(self.run_id, tags=[*run_tags, RunTag("ripieno.outcome", outcome)], synchronous=True)
@@ -101,15 +107,12 @@ def open_run(hello: Hello, started: Started) -> MlflowRun:
         ExperimentDeleted: The experiment must be restored first.
         ParentMissing: The parent run is not in MLflow yet.
     """
-    with _lock_database(hello.uri):
-        client = _Client(hello.uri, registry_uri=hello.uri)
-        experiment_id = _get_or_create_experiment(client, hello)
+    client, experiment_id = open_experiment(hello.uri, hello.experiment)
     run_id = load_identity(hello.folder, hello.uri)
     if not run_id or not _is_active(client, run_id):
         run_id = _find_run_by_tags(client, experiment_id, started) or _create_run(client, experiment_id, started, hello)
         spec = redact_spec(started.spec)
         client.log_batch(run_id, params=[Param(*pair) for pair in make_params(spec).items()], synchronous=True)
-        client.log_text(run_id, json.dumps(spec, indent=2, ensure_ascii=False), "spec.json")
         save_identity(hello.folder, hello.uri, run_id)
     if COMMIT_ENV in os.environ and (
         tags := make_commit_tags(client.get_run(run_id).data.tags, os.environ[COMMIT_ENV])
@@ -117,6 +120,13 @@ def open_run(hello: Hello, started: Started) -> MlflowRun:
         client.log_batch(run_id, tags=[RunTag(*pair) for pair in tags.items()], synchronous=True)
     client.update_run(run_id, status=RunStatus.to_string(RunStatus.RUNNING))
     return MlflowRun(client, run_id)
+
+
+def open_experiment(uri: str, name: str) -> tuple[MlflowClient, str]:
+    """Return a client and the ID of the experiment, which is created if necessary. Raises ExperimentDeleted."""
+    with _lock_database(uri):
+        client = _Client(uri, registry_uri=uri)
+        return client, _get_or_create_experiment(client, uri, name)
 
 
 def _create_run(client: MlflowClient, experiment_id: str, started: Started, hello: Hello) -> str:
@@ -149,25 +159,25 @@ def _is_active(client: MlflowClient, run_id: str) -> bool:
         raise
 
 
-def _get_or_create_experiment(client: MlflowClient, hello: Hello) -> str:
-    found = client.get_experiment_by_name(hello.experiment)
+def _get_or_create_experiment(client: MlflowClient, uri: str, name: str) -> str:
+    found = client.get_experiment_by_name(name)
     if found is not None:
         if found.lifecycle_stage != "active":
-            raise ExperimentDeleted(hello.uri, hello.experiment, str(found.experiment_id))
+            raise ExperimentDeleted(uri, name, str(found.experiment_id))
         return str(found.experiment_id)
     try:
-        return str(client.create_experiment(hello.experiment, _get_artifact_location(hello), TRAINING))
+        return str(client.create_experiment(name, _get_artifact_location(uri), TRAINING))
     except MlflowException as error:
         if error.error_code != "RESOURCE_ALREADY_EXISTS":
             raise
-        return str(client.get_experiment_by_name(hello.experiment).experiment_id)
+        return str(client.get_experiment_by_name(name).experiment_id)
 
 
-def _get_artifact_location(hello: Hello) -> str | None:
+def _get_artifact_location(uri: str) -> str | None:
     """Return a new experiment's artifact location: next to a SQLite database, or None for the server's default."""
-    if not hello.uri.startswith(SQLITE):
+    if not uri.startswith(SQLITE):
         return None
-    return (Path(hello.uri.removeprefix(SQLITE)).resolve().parent / "mlartifacts").as_uri()
+    return (Path(uri.removeprefix(SQLITE)).resolve().parent / "mlartifacts").as_uri()
 
 
 @contextlib.contextmanager

@@ -13,12 +13,14 @@ from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.journal import record_serialization
 from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.storage.run_lookup import format_sync_command
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS
 from ripieno.orchestrator.tracking.final_results_payload import FinalRecord, ModelFiles, save_final
 from ripieno.orchestrator.tracking.metrics_from_events import Entry, EntrySampler
 from ripieno.orchestrator.tracking.mlflow_destination import Destination
 from ripieno.orchestrator.tracking.mlflow_writer_connection import (
+    LOG,
     Entries,
     Goodbye,
     Hello,
@@ -30,7 +32,6 @@ from ripieno.orchestrator.tracking.mlflow_writer_connection import (
 from ripieno.orchestrator.tracking.params_and_tags import read_queue_tags
 from ripieno.orchestrator.tracking.run_id_file import load_identity, load_recorded_s
 
-LOG = "tracking.log"
 MODEL_S = 10.0  # time allowed per model; 1 to 3 s on an idle machine
 EXPORT_S = 300.0  # for writing, checking and uploading a large model; never spent on retries
 UPLOAD_BYTES_PER_S = 1e6  # the slowest upload that is waited for
@@ -48,6 +49,7 @@ class TrackingReport:
         message: A summary for the user. If data is missing, it gives the reason and the command that sends it.
         remark: A warning, such as why a model could not be exported, or "".
         registered: The model is in the registry. A model is registered only after it has been loaded and run.
+        cause: What is missing and why, with the remark, or "".
     """
 
     mlflow_run_id: str | None
@@ -55,6 +57,7 @@ class TrackingReport:
     message: str
     remark: str = ""
     registered: bool = False
+    cause: str = ""
 
 
 class Tracker:
@@ -146,12 +149,13 @@ class Tracker:
             message = f"{server} has the complete record of run {self._run}, in experiment {self._hello.experiment!r}."
         else:
             message = (
-                f"{server} is missing data of run {self._run}: {'; '.join(missing)}. The run itself is not "
-                f"affected. Send the missing data from its journal with: ripieno track sync {self._run}"
+                f"{server} is missing data of run {self._run}: {'; '.join(missing)}. "
+                f"Send the missing data with: {format_sync_command(self._hello.folder.with_name(self._run))}"
             )
         remark = answer.remark if isinstance(answer, Report) else ""
         registered = isinstance(answer, Report) and answer.registered
-        return TrackingReport(identity or None, not missing, f"{message} {remark}".rstrip(), remark, registered)
+        cause = f"MLflow lacks {'; '.join(missing)}. {remark}".rstrip() if missing else remark
+        return TrackingReport(identity or None, not missing, f"{message} {remark}".rstrip(), remark, registered, cause)
 
     def _hand_over(self) -> None:
         if self._entries and not self._offer(Entries(self._entries, whole=not self._lost)):

@@ -23,10 +23,12 @@ import msgspec
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer
+from ripieno.orchestrator.tracking.access_problems import Problem
 from ripieno.orchestrator.tracking.final_results_payload import FinalRecord, ModelFiles, from_wire, to_wire
 from ripieno.orchestrator.tracking.metrics_from_events import Entry, Point
 
 ENTRY = "ripieno.orchestrator.tracking.mlflow_writer_process:serve"
+LOG = "tracking.log"
 OUTBOX_BYTES = 4 << 20  # buffered for a writer that is not reading
 KILLED_S = 5.0  # time to wait for a killed process to exit
 
@@ -175,7 +177,22 @@ class Report(msgspec.Struct, frozen=True, tag=True):
     registered: bool = False
 
 
-Message = Hello | Entries | SystemMetrics | ModelReady | Goodbye | Report
+class CheckAccess(msgspec.Struct, frozen=True, tag=True):
+    """The only message to a writer that logs nothing. The reply is a Problem, or an empty Report.
+
+    Attributes:
+        models: The registered models that get a new version.
+        creates: Create the experiment if it is missing, which decides its artifact location.
+    """
+
+    uri: str
+    experiment: str
+    models: list[str]
+    creates: bool
+    timeout_s: float
+
+
+Message = Hello | Entries | SystemMetrics | ModelReady | Goodbye | Report | CheckAccess | Problem
 
 
 _encoder = msgspec.msgpack.Encoder(enc_hook=to_wire)
@@ -275,7 +292,7 @@ class Inbox:
                 self._size_bytes += len(frame)
                 self._changed.notify_all()
         goodbye = parse(last) if last else None
-        left_s = goodbye.timeout_s if isinstance(goodbye, Goodbye) else LINGER_S
+        left_s = goodbye.timeout_s if isinstance(goodbye, Goodbye | CheckAccess) else LINGER_S
         with self._changed:
             self._deadline_s = time.monotonic() + 0.8 * left_s  # leaves time to send the report
             self._overdue_s = time.monotonic() + left_s + getattr(goodbye, "export_s", 0.0) + OVERDUE_S

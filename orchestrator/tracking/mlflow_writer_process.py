@@ -8,6 +8,7 @@ slow import or an unresponsive server never delays the engine.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import gc
 import logging
 import os
@@ -17,7 +18,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
 from itertools import islice
 from math import inf
 from pathlib import Path
@@ -27,11 +27,13 @@ from ripieno.cluster.log_streaming import redact_own_output
 from ripieno.orchestrator.journal import record_serialization
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.tracking.access_problems import Problem, find_refusal, summarize_error
 from ripieno.orchestrator.tracking.final_results_payload import ChildRun, FinalRecord, ModelFiles, ParentRun
 from ripieno.orchestrator.tracking.lazy_mlflow_import import import_for_metrics, import_for_models
 from ripieno.orchestrator.tracking.metrics_from_events import Point, make_points
-from ripieno.orchestrator.tracking.mlflow_preflight import ExperimentDeleted
 from ripieno.orchestrator.tracking.mlflow_writer_connection import (
+    LOG,
+    CheckAccess,
     Entries,
     Goodbye,
     Hello,
@@ -43,7 +45,13 @@ from ripieno.orchestrator.tracking.mlflow_writer_connection import (
 )
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM, sanitize_name
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, is_command
-from ripieno.orchestrator.tracking.request_timeouts import CATCHING_UP_TIMEOUT_S, adapt_timeout, raise_timeout
+from ripieno.orchestrator.tracking.request_timeouts import (
+    CATCHING_UP_TIMEOUT_S,
+    LONGEST_TIMEOUT_S,
+    adapt_timeout,
+    extend_timeout,
+    raise_timeout,
+)
 from ripieno.orchestrator.tracking.run_id_file import ParentMissing, load_identity, load_recorded_s, save_identity
 
 
@@ -61,6 +69,7 @@ def make_stderr_handler() -> logging.Handler:
 
 
 if TYPE_CHECKING:
+    from ripieno.orchestrator.tracking.mlflow_logged_model import Export
     from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
     from ripieno.orchestrator.tracking.opentelemetry_trace import RunTrace
     from ripieno.orchestrator.tracking.user_log_upload import UserRecords
@@ -103,19 +112,23 @@ class Writer:
         self._last_error = ""  # the last error, which is logged once
         self._timed_out = False  # the deadline has passed
         self._remarks: list[str] = []
-        self._exported: str | None = None  # the result of an early model export
+        self._exported: Export | None = None  # the result of an early model export
         self._missing: dict[str, list[str]] = {}  # missing items by reason
         self._spans: RunTrace | None = None
         self._outcome = ABANDONED
-        self._registered = False
+        self._registered = self._has_spec = False
+        self._uri = self._artifact_uri = ""
 
-    def record(self) -> Report:
+    def record(self) -> Report | Problem:
         """Log all messages until the connection closes, and report what is missing."""
         subject = "the whole run"
         try:
             messages = self._inbox.take()
             hello = messages[0]
+            if isinstance(hello, CheckAccess):
+                return _check_access(hello) or Report([], "")
             assert isinstance(hello, Hello)
+            self._uri = hello.uri
             started = record_serialization.decode(hello.started)
             assert isinstance(started, Started)
             self._catching_up, self._zero_ms = hello.catching_up, get_start_ms(started)
@@ -126,6 +139,10 @@ class Writer:
             subject = "the latest metrics and the outcome"
             if not self._catching_up:
                 threading.Thread(target=_sample_system_metrics, args=(self._inbox, self._zero_ms), daemon=True).start()
+            with contextlib.suppress(Exception):  # metrics must not wait for the artifact store; see `_conclude`
+                self._artifact_uri = run.client.get_run(run.run_id).info.artifact_uri
+                run.upload_spec(started)
+                self._has_spec = True
             records = _open_user_records(run, hello)
             goodbye = self._log_all(run, messages, hello, started.paths, records)
         except LoggingAbandoned as error:
@@ -137,7 +154,9 @@ class Writer:
         return self._conclude(run, started, hello.folder, final, records)
 
     def close(self) -> None:
-        """Flush the trace. Called after the report, so that the engine does not wait for the collector."""
+        """Clean up and flush the trace. Called after the report, so that the engine waits for neither."""
+        if self._exported is not None:
+            self._exported.folder.cleanup()
         if self._spans is not None:
             self._spans.end(self._outcome, finished=self._outcome in ("done", "failed"))
 
@@ -170,7 +189,9 @@ class Writer:
         if model := final.model:
             logged = self._try("the model", lambda: _log_model(run, model, started.paths, model_points, self._exported))
             if logged and (name := final.registered):
-                self._try("the registry entry", lambda: self._register(run, name, started.run))
+                self._try("the registry entry", lambda: self._register(run, name, started.run, folder))
+        if not self._has_spec:
+            self._try("spec.json", lambda: run.upload_spec(started))
         self._try("what the task logged", lambda: _send_user_records(records, inf))
         if children := final.children:
             self._try("the nested runs", lambda: _log_children(run, children, started.paths, self._zero_ms))
@@ -180,10 +201,13 @@ class Writer:
         missing = [f"{', '.join(items)} ({reason})" for reason, items in self._missing.items()]
         return Report(missing, " ".join(dict.fromkeys(self._remarks)), self._registered)
 
-    def _register(self, run: MlflowRun, name: str, run_name: str) -> None:
+    def _register(self, run: MlflowRun, name: str, run_name: str, folder: Path) -> None:
         from ripieno.orchestrator.tracking.mlflow_logged_model import register
 
-        self._registered = register(run, name, run_name)
+        # A second `track sync`, or a request that is repeated after a timeout, would add a second version.
+        with (folder / LOG).open("ab") as lock, extend_timeout(LONGEST_TIMEOUT_S):
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            self._registered = register(run, name, run_name)
 
     def _log_all(
         self, run: MlflowRun, messages: Sequence[object], hello: Hello, paths: Sequence[str], records: UserRecords
@@ -203,7 +227,8 @@ class Writer:
                 elif isinstance(message, SystemMetrics):
                     pending.extend(message.points)
                 elif isinstance(message, ModelReady):
-                    self._exported = self._retry_with_backoff(partial(_export_model, run, message.model, paths))
+                    with contextlib.suppress(Exception):  # tried again after the run has been ended
+                        self._exported = _export_model(run, message.model, paths)
                 elif isinstance(message, Goodbye):
                     goodbye = message
             while pending:
@@ -266,20 +291,21 @@ class Writer:
                 return attempt()
             except Exception as error:
                 adapt_timeout(error)
-                reason = _summarize_error(error)
+                refusal = find_refusal(error, self._uri, artifacts=self._artifact_uri)
+                reason = refusal.message if refusal else summarize_error(error)
                 if reason != self._last_error:
                     _log.warning("attempt_failed", exc_info=True)
                 self._last_error = reason
-                if self._is_permanent_error(error):
+                if self._is_permanent_error(error, refusal):
                     raise LoggingAbandoned(reason) from error
                 if not self._inbox.pause(pause_s):
                     self._timed_out = True
                     raise LoggingAbandoned(reason) from error
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
-    def _is_permanent_error(self, error: Exception) -> bool:
+    def _is_permanent_error(self, error: Exception, refusal: Problem | None) -> bool:
         """Return whether retrying cannot help. While catching up, no other process will create a parent run."""
-        if isinstance(error, ExperimentDeleted):  # it may be restored while the run is in progress
+        if refusal is not None:  # it may be fixed while the run is in progress
             return self._catching_up or self._inbox.ends_within(0.0)
         refused = getattr(error, "error_code", "") in REFUSALS
         return refused or isinstance(error, FileNotFoundError) or (self._catching_up and type(error) is ParentMissing)
@@ -321,6 +347,16 @@ def _sample_system_metrics(inbox: Inbox, zero_ms: int) -> None:
         _log.warning("machine_not_watched", exc_info=True)
 
 
+def _check_access(request: CheckAccess) -> Problem | None:
+    try:
+        with _pause_gc():
+            import_for_metrics()
+            from ripieno.orchestrator.tracking.access_check import find_problem
+    except ImportError as error:
+        return find_refusal(error, request.uri)
+    return find_problem(request)
+
+
 def _open(hello: Hello, started: Started) -> MlflowRun:
     # catching up reads long metric histories, and no training is waiting
     raise_timeout(CATCHING_UP_TIMEOUT_S if hello.catching_up else 0)
@@ -345,7 +381,7 @@ def _send_user_records(records: UserRecords, budget_s: float) -> str:
     return records.describe_rejected()
 
 
-def _export_model(run: MlflowRun, files: ModelFiles, paths: Sequence[str]) -> str:
+def _export_model(run: MlflowRun, files: ModelFiles, paths: Sequence[str]) -> Export:
     import_for_models()
     from ripieno.orchestrator.tracking.mlflow_logged_model import export_model
 
@@ -364,7 +400,7 @@ def _pause_gc() -> Iterator[None]:
 
 
 def _log_model(
-    run: MlflowRun, files: ModelFiles, paths: Sequence[str], final: Sequence[Point], exported: str | None
+    run: MlflowRun, files: ModelFiles, paths: Sequence[str], final: Sequence[Point], exported: Export | None
 ) -> str:
     import_for_models()
     from ripieno.orchestrator.tracking.mlflow_logged_model import log_model
@@ -386,13 +422,6 @@ def _log_children(run: MlflowRun, children: Sequence[ChildRun], paths: Sequence[
     from ripieno.orchestrator.tracking.nested_mlflow_runs import log_children
 
     return log_children(run, children, paths, zero_ms)
-
-
-def _summarize_error(error: Exception) -> str:
-    if isinstance(error, ExperimentDeleted):
-        return str(error)
-    first, *_ = str(error).splitlines() or [""]
-    return redact_credentials(f"{type(error).__name__}: {first}")[:500]
 
 
 if __name__ == "__main__":

@@ -8,9 +8,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from mlflow import MlflowClient
 
+from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.user_logged_data import UserLog
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
-from ripieno.orchestrator.tracking.mlflow_preflight import find_deleted_experiment
+from ripieno.orchestrator.tracking.access_problems import ExperimentDeleted
+from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
 from tests.support.mlflow_server import MlflowServer
 from tests.support.tracked_runs import only_run, plain_rounds, sqlite_uri, started, track, until
 
@@ -66,10 +68,18 @@ def test_slow_uploads_are_not_retried_and_slow_requests_eventually_succeed(serve
 def test_a_deleted_experiment_is_detected_on_a_server(server):
     client = MlflowClient(server.uri)
     id_ = client.create_experiment("a b&c")
-    assert find_deleted_experiment(server.uri, "a b&c") is None
+
+    def find_deleted(name):
+        spec = Spec.model_validate({"task": "a:B", "train": {}, "tracking": {"uri": server.uri, "experiment": name}})
+        try:
+            check_tracking(spec, "check")
+        except ExperimentDeleted as deleted:
+            return deleted
+
+    assert find_deleted("a b&c") is None
     client.delete_experiment(id_)
-    assert until(lambda: find_deleted_experiment(server.uri, "a b&c"), 30).id == id_
-    assert find_deleted_experiment(server.uri, "unknown") is None
+    assert until(lambda: find_deleted("a b&c"), 30).id == id_
+    assert find_deleted("unknown") is None
 
 
 def test_the_record_is_sent_once_a_deleted_experiment_is_restored(tmp_path, folder):

@@ -1,0 +1,23 @@
+"""What a run's outcome says about MLflow."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from ripieno.orchestrator.summary.registration_outcome import apply_registration
+from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.tracking.mlflow_tracker import TrackingReport
+
+LABELS = ("registered", "not registered", "not recorded", "in MLflow")
+
+
+def apply_report(outcome: Outcome, report: TrackingReport, registered_as: str | None) -> Outcome:
+    """Return the outcome with this report in place of any earlier one."""
+    rows = [row for row in outcome.rows if row[0] not in LABELS]
+    if (name := registered_as) and outcome.weights_sha256:
+        uri = f"models:/{name}" if "@" in name else f"models:/{name}/latest"
+        rows.append(("registered", uri) if report.registered else ("not registered", name))
+        outcome = apply_registration(outcome, [] if report.registered else [name], report.cause)
+    rows += [] if report.complete else [("not recorded", report.message)]
+    rows += [("in MLflow", report.remark)] if report.remark else []
+    return replace(outcome, rows=tuple(rows), mlflow_run_id=report.mlflow_run_id or "")
