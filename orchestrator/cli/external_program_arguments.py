@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from math import isfinite
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -90,6 +91,8 @@ def make_command_overrides(
         raise typer.BadParameter(
             "--gpus and --cpus are totals over all nodes, so they need --nodes when a SPEC is given. Add --nodes N."
         )
+    if not isfinite(gpus or 0):
+        raise typer.BadParameter(f"--gpus takes a number of GPUs, not {gpus}.")
     node_gpus = None if gpus is None else gpus / (nodes or 1)
     if node_gpus is not None and node_gpus % 1 and (gpus or 0) >= 1:
         raise typer.BadParameter(

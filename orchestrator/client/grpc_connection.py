@@ -92,7 +92,8 @@ class Connection:
         except grpc.RpcError as error:
             if error.code() is grpc.StatusCode.NOT_FOUND:
                 raise NotSubmitted(error.details() or "") from None
-            if error.code() is grpc.StatusCode.UNAVAILABLE and "certificate" in (error.details() or "").lower():
+            is_foreign = re.search("certificate|bad_signature", error.details() or "", re.IGNORECASE)
+            if error.code() is grpc.StatusCode.UNAVAILABLE and is_foreign:
                 raise AccessFileInvalid(str(self._file), "has the certificate of another controller") from None
             if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
                 raise ControllerUnreachable(str(self._file)) from None

@@ -64,6 +64,8 @@ class RankProcess(NamedTuple):
 
 def enable_dumps(stacks: Path) -> None:
     """In a rank: answer `DUMP_SIGNAL` with the main thread's stack, followed by `PENDING` if that is true."""
+    # Older versions of torch turn gloo's flight recorder off by default.
+    os.environ.setdefault("TORCH_FR_BUFFER_SIZE", os.environ.get("TORCH_NCCL_TRACE_BUFFER_SIZE", "2000"))
     file = stacks.open("a", buffering=1)
     faulthandler.register(DUMP_SIGNAL, file=file, all_threads=False)
 

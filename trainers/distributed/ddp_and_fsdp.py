@@ -6,9 +6,12 @@ from contextlib import AbstractContextManager
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import register_multi_grad_hook
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_leaves
 
 from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.backend_interface import Backend
@@ -70,7 +73,12 @@ def build_fsdp_backend(module: LossModule, layout: Layout, training: TrainerSett
         module.load(block.parameters())
         fully_shard(block, mesh=mesh)
     module.load(module.parameters())
-    fully_shard(module, mesh=mesh).set_reduce_scatter_unused_params(True)
+    root = fully_shard(module, mesh=mesh)
+    if hasattr(root, "set_reduce_scatter_unused_params"):
+        root.set_reduce_scatter_unused_params(True)
+    else:  # older versions of torch
+        for unit in (child for child in module.modules() if isinstance(child, FSDPModule)):
+            unit.register_forward_hook(_zero_unused_gradients, prepend=True)
     trained = module.list_trainable()
     owners = (
         Owner(parameter, (_get_shard_range(piece, start, ranks),))
@@ -86,6 +94,22 @@ def build_fsdp_backend(module: LossModule, layout: Layout, training: TrainerSett
     optimizer = build_gang_optimizer(training, layout, trained)
     shards = Shards(optimizer, VectorTransfer(ranks, owners), layout.size, publish=publish)
     return TorchBackend(module, shards, training, ranks.device)
+
+
+def _zero_unused_gradients(unit: nn.Module, inputs: object, output: object) -> None:
+    """Give an FSDP unit's gathered parameters zero gradients when its backward pass begins.
+
+    FSDP reduces only the parameters that have a gradient, and these must be the same on all ranks.
+    """
+    gathered = [each for each in unit.parameters() if each.requires_grad and not isinstance(each, DTensor)]
+
+    def fill(_: Tensor) -> None:
+        for parameter in gathered:
+            if parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+
+    outputs = [leaf for leaf in tree_leaves(output) if isinstance(leaf, Tensor) and leaf.requires_grad]
+    register_multi_grad_hook(outputs, fill, mode="any")
 
 
 def _get_shard_range(piece: ParameterSlice, start: int, ranks: Ranks) -> Range:

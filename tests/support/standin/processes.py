@@ -14,6 +14,8 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
+from torch.utils import backend_registration
+
 from tests.support.standin.device_state import CPU_RNG, MEMORY_BYTES, MODEL_NAME
 
 if TYPE_CHECKING:
@@ -35,6 +37,10 @@ def make_environment(
         memory_bytes: Memory per process, beyond which allocations raise `torch.OutOfMemoryError`.
         model_name: The result of `get_device_name`.
     """
+    if not hasattr(backend_registration, "_setup_privateuseone_for_python_backend"):
+        import pytest
+
+        pytest.skip("the stand-in GPU needs a newer torch")
     options = {CPU_RNG: int(cpu_rng), MEMORY_BYTES: memory_bytes, MODEL_NAME: model_name}
     return {
         "PYTHONPATH": os.pathsep.join(filter(None, [*PATHS, os.environ.get("PYTHONPATH")])),
