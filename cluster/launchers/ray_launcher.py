@@ -109,7 +109,8 @@ class RayLauncher:
         if self._thread is None:
             cpus = sum(member.needs.cpu for member in members)
             self._stack.enter_context(connect_to_ray(self._address, cpus=math.ceil(cpus)))
-            self._code_refs = {folder: ray.put(files) for folder, files in self._code.items()}
+            self._code_refs = {**self._code_refs, **{folder: ray.put(files) for folder, files in self._code.items()}}
+            self._code = {}  # up to 100 MB, which Ray can spill to disk
         self._remove_members(self._allocations.keys() - {member.name for member in members})
         new = [member for member in members if member.name not in self._allocations]
         allocations = self._reserve_gang([member for member in new if member.needed])

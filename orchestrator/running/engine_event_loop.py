@@ -42,6 +42,7 @@ from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
 from ripieno.trainers.weights.worker_local_tensor_placeholder import is_remote_ref
 
 SNAPSHOTS_KEPT = 3
+MAX_IMMORTAL_OBJECTS = 10_000  # Python 3.12 counts a few hundred as frozen
 GC_THRESHOLD = 100_000  # net allocations between garbage collections
 SWEEP_SLACK = 8  # sweep once live values have grown by 1/8, for amortized O(1) cost per value
 
@@ -288,13 +289,18 @@ def reconcile(core: Core, pool: Pool) -> None:
 
 @contextmanager
 def freeze_gc() -> Iterator[None]:
-    """Exclude existing objects from garbage collection and collect rarely; the loop creates few cycles."""
-    thresholds = gc.get_threshold()
+    """Exclude existing objects from garbage collection and collect rarely; the loop creates few cycles.
+
+    Objects that are frozen already stay so. They are shared with a fork server, and a collection would copy them all.
+    """
+    thresholds, is_shared = gc.get_threshold(), gc.get_freeze_count() > MAX_IMMORTAL_OBJECTS
     gc.collect()
-    gc.freeze()
+    if not is_shared:
+        gc.freeze()
     gc.set_threshold(GC_THRESHOLD, *thresholds[1:])
     try:
         yield
     finally:
         gc.set_threshold(*thresholds)
-        gc.unfreeze()
+        if not is_shared:
+            gc.unfreeze()

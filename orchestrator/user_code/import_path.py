@@ -40,9 +40,10 @@ def add_package_path(packages: str) -> None:
 
 
 def list_user_folders() -> tuple[str, ...]:
-    """Return the entries of sys.path that are neither the standard library nor installed packages."""
+    """Return the entries of sys.path that are not the standard library, installed packages or installed programs."""
+    programs = sysconfig.get_path("scripts")  # on the path of a process that was started as `ripieno`
     folders = (folder for folder in sys.path if folder and not _is_installed(folder) and not _is_stdlib(folder))
-    return tuple(folder for folder in folders if Path(folder).is_dir())
+    return tuple(folder for folder in folders if folder != programs and Path(folder).is_dir())
 
 
 def _is_another_ripieno(folder: str) -> bool:
