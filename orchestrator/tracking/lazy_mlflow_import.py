@@ -10,12 +10,16 @@ _incomplete: list[str] = []
 
 
 def import_for_metrics() -> None:
-    """Import MLflow as if pandas were not installed, unless either is already imported. Raises ImportError."""
+    """Import MLflow as if pandas were not installed, unless either is already imported."""
     if sys.modules.keys().isdisjoint(("mlflow", "pandas")):
         sys.modules["pandas"] = None  # type: ignore[assignment]  # makes importing it fail
         _incomplete[:] = NEED_PANDAS
         try:
             importlib.import_module("mlflow")
+        except ImportError:  # this version needs pandas, so the caller's import starts again
+            for name in [name for name in sys.modules if name.partition(".")[0] == "mlflow"]:
+                del sys.modules[name]
+            _incomplete.clear()
         finally:
             del sys.modules["pandas"]
 
@@ -23,4 +27,5 @@ def import_for_metrics() -> None:
 def import_for_models() -> None:
     """Add what `import_for_metrics` left out. Call this before importing `mlflow_logged_model`."""
     while _incomplete:
-        importlib.reload(importlib.import_module(_incomplete.pop(0)))
+        if module := sys.modules.get(_incomplete.pop(0)):
+            importlib.reload(module)

@@ -9,15 +9,13 @@ from __future__ import annotations
 import io
 import json
 import posixpath
-import sys
 from collections.abc import Callable, Sequence
-from functools import cached_property, partial, wraps
+from functools import cached_property, partial
 from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-import mlflow
-from mlflow.entities import Experiment, FileInfo, LoggedModel, Run, RunData, RunInfo, RunInputs, RunTag
+from mlflow.entities import Experiment, FileInfo, LoggedModel, Run, RunTag
 from mlflow.store.artifact.artifact_repo import ArtifactRepository
 from mlflow.store.artifact.artifact_repository_registry import _artifact_repository_registry
 from mlflow.store.entities.paged_list import PagedList
@@ -27,56 +25,39 @@ from mlflow.utils.async_logging.run_operations import RunOperations
 from mlflow.utils.validation import _validate_metric
 
 from ripieno.run_logging.log_functions import log_file, log_text, write_file, write_metrics, write_strings
+from ripieno.run_logging.mlflow_function_redirection import (
+    EXPERIMENT,
+    EXPERIMENT_ID,
+    ROOT,
+    RUN_ID,
+    call_by_scope,
+    get_run,
+    run_tags,
+    start_run,
+)
 from ripieno.run_logging.scope import get_scope
 
-RUN_ID, EXPERIMENT_ID, MODEL_PREFIX = "0" * 32, "ripieno-run", "m-ripieno-"
-ROOT = "ripieno-run:/"
+MODEL_PREFIX = "m-ripieno-"
 ID_KEYWORDS = ("run_id", "model_id", "experiment_id", "experiment_ids")
 TABLE_SUFFIXES, MAX_TABLE_BYTES = (".json", ".parquet"), 16 << 20
 
-_EXPERIMENT = Experiment(EXPERIMENT_ID, "ripieno", ROOT, "active")
-_tags: dict[str, str] = {}
 _tables: dict[str, bytes] = {}  # by qualified name; `log_table` reads a table back in order to append to it
 _models: dict[str, LoggedModel] = {}
 
 
 def install() -> None:
-    """Patch MLflow. Outside of a scope it behaves as before."""
-    get_store = _tracking_store_registry.get_store
-    _tracking_store_registry.get_store = _within_scope(get_store, lambda *a, **k: _Store(partial(get_store, *a, **k)))
+    """Patch MLflow. Outside of a scope it behaves as before. Raises AttributeError if its internals have changed."""
+    get_store, get_stack = _tracking_store_registry.get_store, fluent._active_run_stack.get
     _artifact_repository_registry.register(ROOT.partition(":")[0], _Artifacts)
-    fluent._active_run_stack.get = _within_scope(fluent._active_run_stack.get, lambda: [_start_run()])
-    for name, inside in (("start_run", _start_run), ("set_experiment", lambda *_, **__: _EXPERIMENT)):
-        original = getattr(fluent, name)
-        patched = _within_scope(original, inside)
-        for module in [mlflow, *sys.modules.values()]:  # includes modules that have imported it by name
-            if getattr(module, "__dict__", {}).get(name) is original:
-                setattr(module, name, patched)
-
-
-def _within_scope(outside: Callable[..., Any], inside: Callable[..., Any]) -> Any:
-    @wraps(outside)
-    def call(*arguments: Any, **keywords: Any) -> Any:
-        return (outside if get_scope() is None else inside)(*arguments, **keywords)
-
-    return call
-
-
-def _start_run(*_: Any, tags: dict[str, Any] | None = None, **__: Any) -> fluent.ActiveRun:
-    write_strings("tags", tags or {})
-    return fluent.ActiveRun(_get_run())
-
-
-def _get_run() -> Run:
-    info = RunInfo(RUN_ID, EXPERIMENT_ID, "", "RUNNING", 0, None, "active", ROOT, "ripieno")
-    return Run(info, RunData(tags=[RunTag(*tag) for tag in _tags.items()]), RunInputs([]))
+    _tracking_store_registry.get_store = call_by_scope(get_store, lambda *a, **k: _Store(partial(get_store, *a, **k)))
+    fluent._active_run_stack.get = call_by_scope(get_stack, lambda: [start_run()])
 
 
 class _RunCalls:
     """The store's methods for the stand-in run, its experiment and its models. Each takes their ID first."""
 
     def get_run(self, run_id: str) -> Run:
-        return _get_run()
+        return get_run()
 
     def log_batch(
         self, run_id: str, metrics: Sequence[Any] = (), params: Sequence[Any] = (), tags: Sequence[Any] = ()
@@ -88,7 +69,7 @@ class _RunCalls:
         write_strings("params", {param.key: param.value for param in params})
         write_strings("tags", {tag.key: tag.value for tag in tags})
         if not _is_muted():
-            _tags.update((tag.key, tag.value) for tag in tags)
+            run_tags.update((tag.key, tag.value) for tag in tags)
         return RunOperations([])
 
     def log_metric(self, run_id: str, metric: Any) -> RunOperations:
@@ -113,7 +94,7 @@ class _RunCalls:
         return _models[model_id]
 
     def get_experiment(self, experiment_id: str) -> Experiment:
-        return _EXPERIMENT
+        return EXPERIMENT
 
     def search_logged_models(self, *_: object, **__: object) -> PagedList:
         return PagedList([], None)
@@ -134,7 +115,7 @@ class _Store:
         self._open_real = open_real
 
     def create_run(self, *_: object, **__: object) -> Run:
-        return _get_run()
+        return get_run()
 
     def create_logged_model(self, experiment_id: str, name: str | None = None, **_: object) -> LoggedModel:
         name = name or "model"

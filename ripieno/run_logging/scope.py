@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -83,7 +84,17 @@ def _redirect_mlflow() -> None:
 
 def _install_redirection() -> None:
     if hasattr(sys.modules["mlflow"], "MlflowClient"):  # otherwise it is another package of that name
-        import_module("ripieno.run_logging.mlflow_redirection").install()
+        functions = import_module("ripieno.run_logging.mlflow_function_redirection")
+        functions.redirect_runs()
+        try:
+            import_module("ripieno.run_logging.mlflow_redirection").install()
+        except (ImportError, AttributeError) as error:
+            functions.redirect_logging()
+            warnings.warn(
+                f"with this MLflow version, a task cannot log tables or models, or log through MlflowClient ({error}). "
+                "Use mlflow.log_metric, mlflow.log_artifact and the like, or upgrade Ripieno.",
+                stacklevel=1,
+            )
 
 
 class _MlflowFinder:

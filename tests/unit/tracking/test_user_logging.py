@@ -115,6 +115,20 @@ def test_mlflow_is_redirected_when_it_is_imported_later(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
+def test_logging_works_without_the_internals_of_mlflow(tmp_path):
+    program = (
+        "import mlflow.utils.validation; from ripieno.run_logging import log_to\n"
+        "del mlflow.utils.validation._validate_metric\n"
+        "with log_to(lambda record, file: print(record)), mlflow.start_run():\n"
+        "    mlflow.log_metric('a', 1, 7); mlflow.log_params({'p': 2}); mlflow.log_dict({}, 'd.json')\n"
+        "    mlflow.log_artifact(mlflow.__file__, 'code')"
+    )
+    printed = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert all(part in printed.stdout for part in ("{'a': 1.0}", "'step': 7", "{'p': '2'}", "d.json", "code/__init__"))
+    assert not list(tmp_path.iterdir())
+
+
 def test_a_scope_gives_the_prefix_and_the_default_step(folder):
     with log_scope("trial-2", step=5):
         log_metrics({"a": torch.tensor([0.5], requires_grad=True), "b": np.float32("nan")})
