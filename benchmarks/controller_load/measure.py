@@ -17,6 +17,7 @@ from subprocess import Popen
 import numpy as np
 
 from benchmarks.controller_load.controller_program import PORT
+from benchmarks.controller_load.memory import measure_memory
 from benchmarks.harness import Report, Target
 from benchmarks.testbed.namespace_hosts import Host, Hosts, find_missing_requirement
 from tests.support.postgresql import find_programs
@@ -27,8 +28,12 @@ AS_NOBODY = ("setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups")
 ROOT = Path(__file__).parents[2]
 
 
-def measure(quick: bool) -> Report:
-    """Run the benchmark with 10,000 runs, or 1,500 if `quick`."""
+def measure(quick: bool, part: str = "") -> Report:
+    """Run the benchmark with 10,000 runs, or 1,500 if `quick`. The part "memory" has 100 real runs, or 10."""
+    if part == "memory":
+        return measure_memory(*((5, 5) if quick else (90, 10)))
+    if part:
+        sys.exit(f"unknown part {part!r}; the only part is memory")
     return measure_load(CLIENTS, 1500 if quick else 10_000)
 
 

@@ -38,7 +38,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Engines are crashing repeatedly
-          description: The usual cause is too little memory in the controller's container. Allow 1 GiB per run.
+          description: The usual cause is too little memory in the controller's container. See "Sizing" in the manual.
 
       - alert: RipienoRunWaitsLong
         expr: max(ripieno_oldest_wait_seconds) > 6 * 3600

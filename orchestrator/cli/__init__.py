@@ -5,6 +5,10 @@ import faulthandler
 import os
 import signal
 import sys
+from collections.abc import Callable
+from functools import cache
+
+from typer.main import get_command
 
 from ripieno.orchestrator.cli.app import app
 from ripieno.orchestrator.cli.interrupt_handling import end_command
@@ -24,9 +28,15 @@ def main() -> None:
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, end_command)
     try:
-        app(prog_name="ripieno")
+        build_command()(prog_name="ripieno")
     except SystemExit as ended:
         _exit_now(ended.code if isinstance(ended.code, int) else 0)
+
+
+@cache
+def build_command() -> Callable[..., object]:
+    """Build the parser of all commands. The controller's fork server does so once for all engines."""
+    return get_command(app)
 
 
 def _exit_now(status: int) -> None:

@@ -33,6 +33,7 @@ from ripieno.orchestrator.storage.safe_file_writes import private_files, write_d
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.tracking.params_and_tags import encode_queue_tags
+from ripieno.orchestrator.workers.controller_fork_server import NAME_VARIABLE
 from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES as WORKERS
 from ripieno.orchestrator.workers.ray_prestart import build_base_environment
@@ -48,10 +49,9 @@ MODULES = (
     "ripieno.orchestrator.preflight.dry_run",
     "ripieno.orchestrator.running.start_and_resume",
     "ripieno.orchestrator.tracking.mlflow_logged_model",
-    "mlflow.store.tracking.sqlalchemy_store",
-    "matplotlib.figure",
+    "ripieno.orchestrator.cli.engine_preload",
 )
-"""Modules that an engine, its workers and its MLflow writer import."""
+"""Modules that an engine, its workers and its MLflow writer import. All runs share their memory."""
 
 
 TAIL_BYTES = 1 << 18
@@ -161,8 +161,9 @@ class LocalEngines:
                 with self._fork_server.fork(
                     ENTRY,
                     json.dumps(words),
+                    name="ripieno engine",
                     path=environment["PYTHONPATH"].split(os.pathsep),
-                    environment=environment,
+                    environment={**environment, NAME_VARIABLE: self._fork_server.name},
                     folder=entry.cwd,
                     streams=(devnull.fileno(), output.fileno(), output.fileno()),
                     outlives=True,

@@ -21,7 +21,11 @@ from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.environment_section import Environment
 from ripieno.orchestrator.user_code.import_path import add_package_path
+from ripieno.orchestrator.workers.controller_fork_server import get_controller_fork_server
 from ripieno.orchestrator.workers.python_hash_seed import restart_command
+
+READ_AT_START = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "TMPDIR", "RAY_", "GRPC_", "RIPIENO_", "ATEN_", "MKL_")
+"""Prefixes of the variables that an engine needs before its imports. Workers get all variables before theirs."""
 
 
 def activate_environment(
@@ -50,6 +54,9 @@ def activate_environment(
         os.environ.update(variables)  # pip may need them
         packages = str(install_packages(environment.packages, state, folder)) if environment.packages else ""
         RunEnvironment(variables, packages, environment.image or "", key).activate()
+        affects_engine = packages or any(name.startswith(READ_AT_START) for name in (*environment.variables, *names))
+        if get_controller_fork_server() and not affects_engine:
+            return  # a restarted engine shares no memory with the others
         os.environ.pop(FORK_SERVER_ENV, None)  # it has imported its modules without this environment
         if restart:
             restart_command()

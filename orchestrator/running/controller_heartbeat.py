@@ -25,6 +25,7 @@ from ripieno.orchestrator.tracking.run_id_file import load_recorded_s
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.workers.worker_launch import Resize, Scaling, request_all_workers
 from ripieno.protos import controller_pb2 as pb
+from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 
 HEARTBEAT_INTERVAL_S = 0.5
 
@@ -51,6 +52,7 @@ class _Heartbeat:
         self._stopped, self._callbacks = False, list[Callable[[], None]]()
         self._run, self._workers = "", 0  # empty until workers are launched
         self._resize: Resize = lambda workers: None
+        self._has_started = False
         self._metrics_s = 0.0  # run clock at the last metric update
         self._recorded_s: Callable[[], float] = lambda: inf  # run clock up to which MLflow has the metrics
 
@@ -64,6 +66,9 @@ class _Heartbeat:
             callback()
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
+        if not self._has_started:
+            self._has_started = True
+            release_freed_memory()  # such as the packed code; many engines share the controller's host
         if actions.rows or actions.closed:
             self._metrics_s = batch.now_s
 

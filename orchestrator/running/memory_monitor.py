@@ -14,6 +14,7 @@ import psutil
 
 from ripieno.orchestrator.storage.run_folder import SHARED_PREFIX
 
+ENGINE, WRITER = b"ripieno engine\n", b"mlflow writer\n"  # the names of a submitted run's processes
 INTERVAL_S = 0.5
 CPU_SHARE = 0.01  # fraction of a core spent sampling processes; shared memory is cheap and is sampled more often
 
@@ -31,6 +32,7 @@ class MemoryMonitor:
     def __init__(self, fork_server: str | None, shared: Path) -> None:
         self.peak_bytes = 0
         self._fork_server, self._shared, self._stopped = fork_server, shared, Event()
+        self._runs = 1  # that use the fork server; they share `CPU_SHARE`
 
     def __enter__(self) -> MemoryMonitor:
         if self._fork_server is not None:
@@ -50,7 +52,7 @@ class MemoryMonitor:
             if monotonic() >= due_s:
                 start_s = thread_time()
                 processes_bytes = self._measure_processes()
-                due_s = monotonic() + (thread_time() - start_s) / CPU_SHARE
+                due_s = monotonic() + (thread_time() - start_s) / CPU_SHARE * self._runs
             self.peak_bytes = max(self.peak_bytes, processes_bytes + self._measure_shared())
             if self._stopped.wait(INTERVAL_S):
                 return
@@ -62,12 +64,14 @@ class MemoryMonitor:
     def _find_forked(self) -> Collection[int]:
         """Return the fork server's processes. If other runs use it too, only those that map this run's values."""
         marker, folders = f"{self._fork_server}\0".encode(), re.compile(rf"/{SHARED_PREFIX}[^/\n]*".encode())
-        mapped = {
-            pid: set(folders.findall(_read(pid, "maps"))) for pid in psutil.pids() if marker in _read(pid, "cmdline")
-        }
+        names = {pid: _read(pid, "comm") for pid in psutil.pids() if marker in _read(pid, "cmdline")}
+        self._runs = 1 + sum(name == ENGINE for pid, name in names.items() if pid != os.getpid())
+        pids = [pid for pid, name in names.items() if self._runs == 1 or name not in (ENGINE, WRITER)]
+        mapped = {pid: set(folders.findall(_read(pid, "maps"))) for pid in pids}
         folder_name = f"/{self._shared.name}".encode()
         forked = [pid for pid, names in mapped.items() if any(name.startswith(folder_name) for name in names)]
-        return forked if any(names and pid not in forked for pid, names in mapped.items()) else mapped.keys()
+        is_shared = self._runs > 1 or any(names and pid not in forked for pid, names in mapped.items())
+        return forked if is_shared else mapped.keys()
 
     def _measure_shared(self) -> int:
         blocks = {}

@@ -314,7 +314,7 @@ class Writer:
 def serve(_: str = "") -> None:
     """Run the writer process."""
     redact_own_output()  # the task runs here too, and may print a secret
-    logging.basicConfig(level=logging.WARNING, handlers=[make_stderr_handler()], force=True)
+    logging.basicConfig(handlers=[make_stderr_handler()], force=True)
     os.nice(5)  # the engine has priority
     # `ray job stop` signals all processes; this one exits when its socket closes
     signal.signal(signal.SIGTERM, signal.SIG_IGN)

@@ -19,6 +19,7 @@ from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
 from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
+from ripieno.orchestrator.workers.controller_fork_server import get_controller_fork_server
 from ripieno.orchestrator.workers.python_hash_seed import HASH_SEED, forget_command, get_hash_seed, is_command
 
 WORKER_MODULES = (
@@ -62,12 +63,15 @@ class Prestart:
 
         A CLI command first imports torch, which it needs anyway; see `_fork_from_command`.
         """
+        shared = get_controller_fork_server()
         if self._thread is None and not spec.of_files:
             inherited = ForkServer.get_inherited()
-            self.fork_server = server = select_fork_server(inherited, spec, get_hash_seed())
-            held = None if server is inherited else _fork_from_command(server, spec.threads)
+            self.fork_server = server = shared or select_fork_server(inherited, spec, get_hash_seed())
+            held = None if server == inherited else _fork_from_command(server, spec.threads)
             self._thread = Thread(target=self._hold, args=(spec, server, held), name="prestart", daemon=True)
             self._thread.start()
+        if shared is not None and self.fork_server is not None:  # starts on this host only if the dry run is here
+            return select_fork_server(shared, spec, get_hash_seed())
         return self.fork_server
 
     def wait(self) -> None:
@@ -144,6 +148,8 @@ def _restore_sigterm_handler() -> None:
 
 def select_fork_server(existing: ForkServer | None, spec: Spec, hashed_by: str) -> ForkServer:
     """Return the given fork server if it suits this run's workers, or else a new, unstarted one."""
+    if ENVIRONMENT_ENV in os.environ and existing == get_controller_fork_server():
+        existing = None  # it has imported its modules without the run's environment
     if spec.command is not None or spec.searches_objective:  # their workers need no torch
         return existing or ForkServer.new()
     modules = (*WORKER_MODULES, *(TRAINER_MODULES[spec.trainer.name] if spec.trainer else ()))

@@ -1,10 +1,40 @@
-"""Clients keep submitting while the leader's host is cut off."""
+"""Clients keep submitting while the leader's host is cut off, and runs take little memory on the controller's host."""
 
+import psutil
 import pytest
 
 from benchmarks.controller_load.measure import measure_load
+from benchmarks.controller_load.memory import measure_memory
 from benchmarks.testbed.namespace_hosts import find_missing_requirement
+from ripieno import Client
+from ripieno.orchestrator.controller.run_queue import Queue
+from tests.support.forked_command import Command
 from tests.support.postgresql import find_programs
+from tests.support.remote_worker import wait_until
+
+
+@pytest.mark.slow
+def test_an_engine_shares_most_of_its_memory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    spec = {"command": {"args": ["sh", "-c", "touch up; sleep 300"]}, "tracking": {"enabled": False}}
+    with Command("tests.support.forked_controller:main", '["--local"]', output=tmp_path / "log", folder=tmp_path):
+        wait_until((tmp_path / "runs/controller/access.json").exists, 200)
+        run = Client().submit(spec)
+        try:
+            wait_until((tmp_path / "up").exists, 200)
+            engine = psutil.Process(Queue(tmp_path / "runs").get(run).pid)
+            assert sum(area.private_dirty for area in engine.memory_maps()) < 60 << 20
+        finally:
+            Client().cancel(run)
+            Client().wait(run)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_a_hundred_runs_fit_the_memory_of_the_helm_chart():
+    if missing := find_missing_requirement():
+        pytest.skip(missing)
+    assert [target for target in measure_memory(commands=4, tasks=4).targets if not target.met] == []
 
 
 @pytest.mark.soak

@@ -19,8 +19,9 @@ controller:
   replicas: 1              # 2 adds a standby, which needs the Secret's `database`. The standby is never Ready, so
                            # do not pass --wait to Helm.
   options: []              # options of `ripieno controller`, such as [--share, ann=3]
-  resources:               # each active run's main process (engine) needs half a CPU and 1 GiB here, unless
-                           # --engines-on-ray moves these processes to Ray's workers
+  resources:               # holds 100 running runs: 1 GiB, plus about 60 MiB for each run's main process (engine).
+                           # Large models and environment.packages need more; see "Sizing" on the manual's
+                           # controller page. --engines-on-ray moves the engines to Ray's workers.
     requests: {cpu: 2, memory: 8Gi}
     limits: {memory: 8Gi}
   stopSeconds: 120         # time for runs to save their state when the Pod is replaced

@@ -1,0 +1,101 @@
+"""The memory and CPU time that running runs take on the controller's host.
+
+As in the Helm chart, that host has a Ray node without CPUs. Ray's head, the workers and an MLflow server are on another
+host. The commands sleep, and each Task run takes a step every five seconds. Some runs have an `environment`.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from benchmarks.harness import Report, Target
+from benchmarks.testbed.namespace_hosts import Host, Hosts, find_missing_requirement
+from benchmarks.testbed.ray_cluster import RayCluster
+
+RUNS, LIMIT_GIB = 100, 8.0  # the chart's default
+RAY_MIB = 500  # allowed for Ray's object store and spill workers, and its agents, which the testbed does not start
+DATA_BYTES = 5 << 20  # in the project's folder, which each run sends to its workers
+PATIENCE_S, SETTLE_S, SAMPLE_S = 1200.0, 12.0, 10.0
+
+
+def measure_memory(commands: int, tasks: int) -> Report:
+    """Start one run of each kind, and measure what the other commands and then the other Task runs add."""
+    if missing := find_missing_requirement():
+        sys.exit(missing)
+    report = Report("controller_load", {"commands": commands, "tasks": tasks, "engines": "real"})
+    with Hosts(2) as hosts:
+        project = _start_services(hosts, commands + 3 * tasks)
+        _add_runs(hosts[1], project, "command", range(1))
+        _add_runs(hosts[1], project, "Task", range(1))
+        first = before = _sample(hosts[1])
+        for kind, count in (("command", commands), ("Task", tasks)):
+            _add_runs(hosts[1], project, kind, range(1, count))
+            after = _sample(hosts[1])
+            added = {name: (after[name] - before[name]) / (count - 1) for name in after}
+            report.rows.append({"runs": f"each further {kind} run", **added})
+            total_gib = (RAY_MIB + first["pss_mib"] + (RUNS - 2) * added["pss_mib"]) / 1024
+            report.targets.append(Target(f"GiB for {RUNS} {kind} runs, extrapolated", total_gib, LIMIT_GIB, "lower"))
+            before = after
+    report.rows.append({"runs": f"the host with {commands} command and {tasks} Task runs", **before})
+    return report
+
+
+def _start_services(hosts: Hosts, cpus: int) -> Path:
+    """Start Ray, MLflow and the controller, and return the project's folder."""
+    (cluster, host), folder = hosts, hosts.folder
+    RayCluster(hosts, [cpus, 0])
+    (project := folder / "project").mkdir()
+    (project / "data.bin").write_bytes(os.urandom(DATA_BYTES))
+    shutil.copy(Path(__file__).with_name("idle_runs.py"), project)
+    server = ["mlflow", "server", f"--host={cluster.address}", "--workers=1", "--allowed-hosts=*"]
+    log, no_jobs = folder / "mlflow.log", {"MLFLOW_SERVER_ENABLE_JOB_EXECUTION": "false"}
+    cluster.start([*server, "--backend-store-uri=sqlite:///mlflow.db"], log=log, cwd=folder, environment=no_jobs)
+    controller = ["ripieno", "controller", f"--state={folder / 'runs'}", f"--tracking=http://{cluster.address}:5000"]
+    host.start(controller, log=folder / "controller.log", cwd=project)
+    _wait(lambda: "startup complete" in log.read_text() and (folder / "runs/controller/access.json").exists(), folder)
+    return project
+
+
+def _add_runs(host: Host, project: Path, kind: str, numbers: range) -> None:
+    """Submit runs, and wait until each is working and has its MLflow run."""
+    names, folder = [f"{kind}-{number}" for number in numbers], project.parent
+    if host.start([sys.executable, "idle_runs.py", *names], log=folder / "submit.log", cwd=project).wait():
+        raise RuntimeError((folder / "submit.log").read_text())
+    _wait(lambda: all((folder / "runs" / name / "mlflow.json").exists() for name in names), folder)
+
+
+def _wait(condition: Callable[[], bool], folder: Path) -> None:
+    last_s = time.monotonic() + PATIENCE_S
+    while not condition():
+        if time.monotonic() > last_s:
+            raise TimeoutError("\n".join(log.read_text()[-2000:] for log in folder.glob("*.log")))
+        time.sleep(0.5)
+
+
+def _read_pss_mib(process: psutil.Process) -> float:
+    """Return the proportional set size without Ray's object store, which has a fixed size."""
+    return float(sum(area.pss for area in process.memory_maps() if "/plasma" not in area.path)) / 2**20
+
+
+def _sample(host: Host) -> dict[str, float]:
+    """Return the totals of the host's processes."""
+    time.sleep(SETTLE_S)
+    processes, totals = host.list_processes(), Counter[str]()
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            process.cpu_percent()  # starts the interval
+    time.sleep(SAMPLE_S)
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            totals.update({"pss_mib": _read_pss_mib(process), "cpu_percent": process.cpu_percent()})
+            totals.update({"threads": process.num_threads(), "files": process.num_fds()})
+    return dict(totals)

@@ -1,0 +1,53 @@
+"""The last import of the controller's fork server: what every engine or MLflow writer would otherwise do for itself.
+
+Memory that is written here is shared by all runs. Every step only saves memory, so any of them may fail.
+"""
+
+import mimetypes
+import warnings
+from contextlib import suppress
+from importlib import import_module
+
+from ripieno.cluster.forkserver.heap_padding import fill_free_blocks
+from ripieno.orchestrator.cli import build_command
+from ripieno.orchestrator.journal.code_version import get_code_version
+from ripieno.run_logging import mute_logging
+
+LAZY_IMPORTS = (
+    "ripieno.orchestrator.cli.forkserver_entry_point",
+    "ripieno.orchestrator.cli.spec_from_task_file",
+    "ripieno.orchestrator.tracking.mlflow_writer_process",
+    "ripieno.orchestrator.tracking.system_metrics",
+    "ripieno.orchestrator.tracking.user_log_upload",
+    "ripieno.orchestrator.workers.temporary_worker",
+    "boto3",
+    "cryptography.hazmat.backends.openssl",
+    "grpc._channel",
+    "grpc._interceptor",
+    "matplotlib.figure",
+    "mlflow.store.tracking.sqlalchemy_store",
+    "mlflow.store.tracking.sqlalchemy_workspace_store",
+    "netrc",
+    "pyarrow.json",
+    "pydantic.deprecated.class_validators",
+    "pydantic.deprecated.config",
+    "pydantic.v1",
+    "ray._common.pydantic_compat",
+    "ray._private.arrow_serialization",
+    "ray._private.runtime_env.uv_runtime_env_hook",
+    "ray._common.usage.usage_lib",
+    "sqlalchemy.dialects.sqlite",
+)
+
+for module in LAZY_IMPORTS:
+    with suppress(Exception):
+        import_module(module)
+with suppress(Exception), warnings.catch_warnings(action="ignore"):
+    import_module("sqlalchemy.orm").configure_mappers()
+with suppress(Exception):
+    import_module("mlflow.tracking.request_header.registry").resolve_request_headers()
+mimetypes.init()
+with mute_logging():  # patches MLflow, which touches every module
+    get_code_version()
+build_command()
+fill_free_blocks()
