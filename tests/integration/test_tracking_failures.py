@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import socket
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.util import find_spec
@@ -12,7 +13,9 @@ from threading import Thread
 
 import mlflow
 import pytest
+import torch
 from mlflow import MlflowClient
+from safetensors.torch import load_file
 from typer.testing import CliRunner
 
 import ripieno
@@ -24,7 +27,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import mlflow_writer_connection
 from ripieno.orchestrator.tracking.access_problems import TrackingRefused
 from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
-from tests.support.digits_runs import StopAfter, open_inline_pool
+from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool
 from tests.support.forked_command import Command, start_command
 from tests.support.mlflow_server import ADMIN, PASSWORD, MlflowServer
 from tests.support.tracked_runs import only_run, sqlite_uri, until
@@ -194,6 +197,22 @@ def test_an_unregistered_run_has_failed_until_the_printed_command_registers_it(s
     assert (after.status, after.outcome.mlflow_run_id) == ("done", version.run_id)
     monkeypatch.setenv("MLFLOW_TRACKING_URI", server.uri)
     mlflow.pytorch.load_model("models:/late@best")
+
+
+def test_a_run_that_lost_its_disk_continues_its_mlflow_run_and_has_one_version(tmp_path, monkeypatch):
+    """The backup is older than the registration, and the last steps give other weights the second time."""
+    uri, stop = sqlite_uri(tmp_path), StopAfter(12)
+    spec = make_spec(uri, train={"workers": 4, "epochs": 1, "quorum": {"static": {"k": 2}}, "registered_as": "m@best"})
+    folder = run_lifecycle.start(spec, open_pool=make_virtual_opener(), observers=[stop], stop=stop).folder
+    backup = shutil.copytree(folder, tmp_path / "new" / folder.name, ignore=shutil.ignore_patterns("mlflow*"))
+    first = run_lifecycle.resume(folder, open_pool=make_virtual_opener())
+    shutil.rmtree(folder)
+    second = run_lifecycle.resume(backup, open_pool=open_inline_pool)
+    assert (second.outcome, first.weights_sha256 != second.weights_sha256) == ("done", True)
+    assert [version.run_id for version in list_versions(uri, "m")] == [first.mlflow_run_id] == [second.mlflow_run_id]
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", uri)
+    served, saved = mlflow.pytorch.load_model("models:/m@best").state_dict(), load_file(second.model_file)
+    assert all(any(torch.equal(tensor, other) for other in served.values()) for tensor in saved.values())
 
 
 def block_artifacts(folder):

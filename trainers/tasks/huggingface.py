@@ -70,12 +70,13 @@ def silence_transformers(*, warnings: bool = True) -> Iterator[None]:
     logging = import_module("transformers").logging
     level = logging.get_verbosity()
     logging.set_verbosity(logging.ERROR if warnings else level)
-    previous = logging.set_tqdm_hook(lambda make, args, kwargs: make(*args, **{**kwargs, "disable": True}))
+    set_hook = getattr(logging, "set_tqdm_hook", lambda hook: None)  # early 5.x versions show their bars
+    previous = set_hook(lambda make, args, kwargs: make(*args, **{**kwargs, "disable": True}))
     try:
         yield
     finally:
         logging.set_verbosity(level)
-        logging.set_tqdm_hook(previous)
+        set_hook(previous)
 
 
 class HuggingFaceTask(Task):
