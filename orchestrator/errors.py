@@ -10,7 +10,8 @@ RipienoError
 │   ├── RunExistsInStorage        the storage has a run with that name
 │   ├── SpecMismatch        a run with that name exists and has another spec
 │   ├── FolderOccupied      the run's folder holds something else
-│   ├── JournalHeld      another engine holds the journal's lock
+│   ├── JournalHeld      another engine holds the journal's lock, or the lease in storage (RunHeldInStorage)
+│   ├── StorageUnavailable   the storage is unreachable or denies access
 │   ├── UnsupportedRelease     the journal is from an incompatible release
 │   ├── DecisionMismatch this code's decisions differ from the journal's
 │   ├── StorageInvalid   invalid storage URI
@@ -18,11 +19,14 @@ RipienoError
 ├── RunFailed            exit 1: the run failed after work had started
 ├── ValueStoreFull               exit 1: shared memory is full; the run can be resumed
 ├── JournalLost          exit 1: another engine took over the journal
+├── BackupIncomplete     exit 1: the run ended, but its last upload failed
 ├── CopyConflict         exit 1: the storage has a different journal under this name
 ├── DeviceUnavailable          a replay lacks the type of device that computed the run
 ├── ValueConflict        exit 1: one reference has two different values
 └── ValueMissing         exit 1: a reference has no value
 """
+
+from shlex import quote
 
 
 class RipienoError(Exception):
@@ -98,8 +102,8 @@ class RunExistsInStorage(BadInput):
 
     def __str__(self) -> str:
         return (
-            f"run {self.run!r} already exists in the storage {self.storage}. Restore it with "
-            f"`ripieno restore {self.run} --storage {self.storage}` and resume it, or choose another name."
+            f"run {self.run!r} already exists in the storage {self.storage}. Add --resume to continue it, download it "
+            f"with `ripieno restore {self.run} --storage {quote(self.storage)}`, or choose another name."
         )
 
 
@@ -151,6 +155,39 @@ class JournalHeld(BadInput):
         return (
             f"the journal {self.folder} is being written by process {self.pid} on {self.host}. Wait for that run to "
             "end, or stop it with SIGTERM. You can still use `ripieno show`, `list` and `replay` on the run."
+        )
+
+
+class RunHeldInStorage(JournalHeld):
+    """Another engine holds the run's lease in its storage. `folder` is the run's name."""
+
+    def __str__(self) -> str:
+        return (
+            f"run {self.folder!r} is active in another job: process {self.pid} on {self.host} is writing it to the "
+            "same storage. This job stops and leaves the run to that one. Wait for it to end, or choose another name."
+        )
+
+
+class StorageUnavailable(BadInput):
+    """The storage failed before the run began. The arguments are its printable URI and its error."""
+
+    def __str__(self) -> str:
+        return (
+            f"storage: {self.args[0]} cannot be used: {self.args[1].rstrip('. ')}. Check that it exists and is "
+            "reachable, and that this machine's credentials (for S3: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a "
+            "role) may list, read, write and delete there."
+        )
+
+
+class BackupIncomplete(RipienoError):
+    """A run ended before its last upload. The arguments are its folder, the storage's printable URI and the error."""
+
+    def __str__(self) -> str:
+        folder, storage, reason = self.args
+        state, _, run = folder.rpartition("/")
+        return (
+            f"run {run!r} could not be uploaded to {storage}: {reason.rstrip('. ')}. All its files are in {folder}. "
+            f"Once the storage works, run: ripieno resume {run} --state {quote(state)}"
         )
 
 
@@ -235,9 +272,9 @@ class CopyConflict(RipienoError):
 
     def __str__(self) -> str:
         return (
-            f"the backup file {self.file} does not match this run's local files, so nothing was overwritten. If local "
-            "files were lost, run `ripieno restore` before resuming. If two runs with this name are running, stop "
-            "one of them."
+            f"the backup file {self.file} does not match this run's local files, so nothing was overwritten. Another "
+            "job has probably continued the run. To continue from the backup, use `ripieno run … --name RUN --resume`, "
+            "or move the run's folder away and use `ripieno restore`."
         )
 
 

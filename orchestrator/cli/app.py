@@ -55,7 +55,7 @@ from ripieno.orchestrator.cli.shared_options import (
     StateOfRun,
 )
 from ripieno.orchestrator.cli.simulate_command import simulate
-from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError
+from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError, StorageUnavailable
 from ripieno.orchestrator.supported_platforms import CLIENT_ADVICE, CLUSTER_PACKAGES, is_linux, require_linux
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 
@@ -117,7 +117,7 @@ def _save_refusal(file: str | None, error: RipienoError) -> None:
     from ripieno.orchestrator.spec import SpecInvalid
     from ripieno.orchestrator.storage.uris import redact_credentials
 
-    if file and isinstance(error, BadInput) and not isinstance(error, JournalHeld | NoPlace):
+    if file and isinstance(error, BadInput) and not isinstance(error, JournalHeld | NoPlace | StorageUnavailable):
         first, *messages = (
             [problem.message for problem in error.problems] if isinstance(error, SpecInvalid) else [str(error)]
         )
@@ -182,6 +182,7 @@ def run(
     if resume and name is None:
         raise typer.BadParameter("--resume needs --name to identify the run to resume.")
     from ripieno.orchestrator.cli.log_config import log_to_stderr
+    from ripieno.orchestrator.cli.resume_from_storage import restore_for_resume
     from ripieno.orchestrator.cli.spec_from_task_file import build_default_spec, format_spec
     from ripieno.orchestrator.preflight import check as check_spec
     from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
@@ -192,6 +193,7 @@ def run(
     add_import_paths(*([derived.folder] if derived else []), Path.cwd(), *([spec.absolute().parent] if spec else []))
     source = derived.spec if derived else spec or {}
     overrides = [*([] if spec else make_tracking_overrides()), *overrides, *_make_flag_overrides(serve, state)]
+    restored = restore_for_resume(source, overrides, name, seeds) if resume and name and not check else None
     if debug:
         if check or seeds > 1:
             raise typer.BadParameter("--debug starts a single run, so it cannot be used with --check or --seeds.")
@@ -201,7 +203,7 @@ def run(
         begin = (
             partial(_prestart_for_check, prestart) if check else partial(_prestart, prestart, name if resume else None)
         )
-        checked = check_spec(source, overrides, make_capacity_check(prestart), begin, prestart)
+        checked = restored or check_spec(source, overrides, make_capacity_check(prestart), begin, prestart)
         if derived is not None and show == "people":
             print(f"# Default spec. To edit it, save it and use: ripieno run FILE\n{format_spec(checked)}", flush=True)
         if check:

@@ -41,7 +41,7 @@ class JournalBackup:
     def __init__(self, storage: Storage, segments: Path, snapshots: Path) -> None:
         self._storage = storage
         self._folders = {"segment": segments, "snapshot": snapshots}
-        self._cached: dict[str, _ManifestEntry] = {}  # cached entries of local files
+        self._cached: dict[str, _ManifestEntry] = {}  # of local segments
 
     def copy(self) -> None:
         """Upload new closed files, and delete backed-up files that were discarded locally.
@@ -65,6 +65,14 @@ class JournalBackup:
             self._write_manifest(now)
         for name in manifest.keys() - now.keys():
             self._storage.remove(name)
+
+    def exists(self) -> bool:
+        """Return whether the storage has a backup. Raises OSError."""
+        return _MANIFEST in self._storage.names()
+
+    def require_current(self) -> None:
+        """Raise CopyConflict if the backup has other or later records than the local journal. Raises OSError."""
+        self._require_same_segments(self._list_local_files(), self._read_manifest_or_empty())
 
     def restore(self) -> tuple[str, ...]:
         """Download the backup into the run's folders, which should be empty or missing.
@@ -102,22 +110,20 @@ class JournalBackup:
         return {
             path.name: path
             for kind, folder in self._folders.items()
-            for path in sorted(folder.iterdir())
+            for path in sorted(folder.glob("*"))
             if (match := _FILE.fullmatch(path.name)) and match[1] == kind
         }
 
     def _require_same_segments(self, local: Mapping[str, Path], manifest: Mapping[str, _ManifestEntry]) -> None:
-        """Raise CopyConflict if a segment differs. Snapshots may differ: a new engine can rewrite one."""
-        for name, path in local.items():
-            if (
-                name in manifest
-                and _parse_name(name)[0] == "segment"
-                and self._describe_cached(name, path) != manifest[name]
-            ):
+        """Raise CopyConflict if a segment differs or is ahead. Snapshots may differ: a new engine can rewrite one."""
+        for name in (name for name in manifest if _parse_name(name)[0] == "segment"):
+            if name not in local and not _was_discarded(name, local):
+                raise CopyConflict(name)
+            if name in local and self._describe_cached(name, local[name]) != manifest[name]:
                 raise CopyConflict(name)
 
     def _describe_cached(self, name: str, path: Path) -> _ManifestEntry:
-        if name not in self._cached:
+        if name not in self._cached or name.startswith("snapshot"):
             self._cached[name] = _describe(path.read_bytes())
         return self._cached[name]
 
@@ -146,7 +152,8 @@ class JournalBackup:
         try:
             return self._read_manifest()
         except JournalDamaged as damaged:
-            _log.info("journal_copied_whole", reason=damaged.reason)
+            if self.exists():
+                _log.info("journal_copied_whole", reason=damaged.reason)
             return {}
 
 

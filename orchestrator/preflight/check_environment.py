@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 from pydantic import ValidationError
 
-from ripieno.orchestrator.errors import BadInput, StorageInvalid
+from ripieno.orchestrator.errors import BadInput, StorageInvalid, StorageUnavailable
 from ripieno.orchestrator.preflight.exception_conversion import run_guarded
 from ripieno.orchestrator.spec.multi_stage_specs import UNFINISHED, extract_stage, preview_stage, resolve_stage
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.orchestrator.storage.run_folder import MAX_SHARED_ROOT_BYTES, SHARED_ROOT_VARIABLE
-from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.storage.uris import is_object_store, join_uri, redact_credentials
 from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.orchestrator.tracking.mlflow_preflight import describe_file_store
 from ripieno.orchestrator.user_code.callback_loading import check_callbacks
@@ -189,11 +189,8 @@ def _check_scheme(keys: Keys, uri: str, known: tuple[str, ...]) -> Iterator[Viol
 
 
 def _check_storage(uri: str) -> Iterator[Violation]:
-    """Check that the storage URI can be opened. An unreachable storage passes, as it may be back in time.
-
-    Cost: one request to S3 if no region is given.
-    """
-    from ripieno.orchestrator.storage.file_store import Storage
+    """Check that the storage can be written and read with this machine's credentials."""
+    from ripieno.orchestrator.storage.file_store import Storage, retry_storage
 
     if unknown := list(_check_scheme(("storage",), uri, STORAGE_SCHEMES)):
         yield from unknown
@@ -202,11 +199,9 @@ def _check_storage(uri: str) -> Iterator[Violation]:
         yield Violation((("storage",),), f"storage: {uri} {why}")
         return
     try:
-        Storage(uri)
-    except StorageInvalid as error:
+        retry_storage(uri, lambda: Storage(join_uri(uri, ".probe")).probe() if is_object_store(uri) else Storage(uri))
+    except (StorageInvalid, StorageUnavailable) as error:
         yield Violation((("storage",),), str(error))
-    except OSError:
-        return
 
 
 def _check_shared_root() -> Iterator[Violation]:
@@ -244,14 +239,15 @@ def _exists(path: Path) -> bool:
 
 
 def check_job_state(spec: Spec) -> Iterator[Violation]:
-    """Reject a state folder inside a Ray job's copy of the working directory."""
+    """Reject a run whose only copy would be inside a Ray job's copy of the working directory."""
     state = Path(os.path.realpath(spec.state))  # unlike Path.resolve, this tolerates symlink loops
-    if WORKING_DIR_COPIES in pairwise(state.parts):
+    has_backup = spec.storage is not None and ("://" in spec.storage or Path(spec.storage).is_absolute())
+    if WORKING_DIR_COPIES in pairwise(state.parts) and not has_backup:
         yield Violation(
             (("state",),),
             f"state: {spec.state} is inside this Ray job's copy of the working directory ({state}), which Ray deletes "
-            "with the job, so the run could not be resumed. Use a persistent folder that every node can reach: "
-            "--set state=/shared/runs.",
+            "with the job, so the run could not be resumed. Use a bucket, --set storage=s3://BUCKET/runs, or a "
+            "persistent folder, --set state=/shared/runs.",
         )
 
 

@@ -3,18 +3,31 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 
-from ripieno.orchestrator.errors import BadInput, RunExists
+import msgspec
+import structlog
+
+from ripieno.orchestrator.errors import BadInput, CopyConflict, JournalDamaged, RunExists
 from ripieno.orchestrator.journal.backup import JournalBackup
-from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.storage.file_store import Storage
-from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.journal.lock import JournalLock
+from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, Resubmission, read_run
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
+from ripieno.orchestrator.storage.file_store import Storage, retry_storage
+from ripieno.orchestrator.storage.folder_mirror import FolderMirror
+from ripieno.orchestrator.storage.run_folder import LEASES, PARTS, RunFolder
 from ripieno.orchestrator.storage.safe_file_writes import private_files, sync_folder, write_durably
-from ripieno.orchestrator.storage.uris import join_uri
+from ripieno.orchestrator.storage.storage_lease import StorageLease
+from ripieno.orchestrator.storage.uris import is_object_store, join_uri, redact_credentials
 
 RUN_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
+
+_log = structlog.get_logger()
 
 
 class NameInvalid(BadInput):
@@ -31,13 +44,14 @@ class NameInvalid(BadInput):
 
 
 @private_files()
-def fetch_run(storage: str, run: str, state: Path) -> tuple[str, ...]:
+def fetch_run(storage: str, run: str, state: Path, *, with_stages: bool = True) -> tuple[str, ...]:
     """Recreate a run folder from its newest backup, so that it can be resumed or replayed.
 
     Work done after the backup is lost and will be recomputed. The folder appears atomically.
 
     Args:
         storage: The `storage` URI of the run's spec.
+        with_stages: Also restore the missing stages of a chain.
 
     Returns:
         One sentence for each backup file that could not be recovered.
@@ -53,13 +67,81 @@ def fetch_run(storage: str, run: str, state: Path) -> tuple[str, ...]:
     folder = state.resolve() / run
     if folder.exists():
         raise RunExists(run, str(folder))
-    source = Storage(join_uri(storage, run, "journal"))
     folder.parent.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix=".restoring-", dir=folder.parent) as temporary:
         files = RunFolder(Path(temporary) / run)
-        lost = JournalBackup(source, files.journal, files.snapshots).restore()
+        journal, source = _open_journal_backup(storage, files), Storage(join_uri(storage, run))
+        skipped = {"journal", LEASES, *(() if is_object_store(storage) else PARTS)}
+        names = source.list_sizes()  # before the journal, which must not be older than the outcome
+        if lost := journal.restore():
+            skipped.add(files.outcome.name)
         spec = read_run(files.path).spec
+        FolderMirror(files.path, source).download(name for name in names if name.partition("/")[0] not in skipped)
         write_durably(files.spec, [spec.model_dump_json(indent=2).encode(), b"\n"])
+        write_durably(files.backup, [b"{}"])
+        for stage in _list_stages(spec, run) if with_stages else ():
+            if not (state / stage).exists() and has_backup(storage, stage):
+                lost += fetch_run(storage, stage, state)
         files.path.rename(folder)
     sync_folder(folder.parent)
     return lost
+
+
+def has_backup(storage: str, run: str) -> bool:
+    """Return whether the storage has a run of this name. Raises StorageUnavailable."""
+    return retry_storage(storage, lambda: _open_journal_backup(storage, RunFolder(Path(run))).exists())
+
+
+@private_files()
+def restore_if_newer(spec: Spec, run: str, spec_folder: Path) -> None:
+    """Restore a run or chain from the spec's storage, unless the state folder has all that the backup has.
+
+    If the run's working directory is not on this machine, the current one and `spec_folder` take its place.
+
+    Raises:
+        JournalHeld: Another job is executing the run.
+        StorageUnavailable: The storage failed.
+    """
+    assert spec.storage is not None
+    state = Path(spec.state).resolve()
+    for name in (run, *_list_stages(spec, run)):
+        retry_storage(spec.storage, partial(_restore_folder, spec.storage, RunFolder(state / name)))
+    files = RunFolder(state / run)
+    if (stored := _read_if_started(files)) and not Path(stored.started.folder).is_dir():
+        moved = Resubmission(str(Path.cwd()), str(spec_folder), spec.environment.model_dump(mode="json"))
+        write_durably(files.resubmission, [msgspec.json.encode(moved)])
+
+
+def _restore_folder(storage: str, files: RunFolder) -> None:
+    backup = _open_journal_backup(storage, files)
+    if files.path.exists():
+        if (stored := _read_if_started(files)) is None or stored.spec.storage != storage:
+            return  # not a copy of that run; starting or resuming it reports this
+        with suppress(CopyConflict):
+            backup.require_current()
+            return
+    elif not backup.exists():
+        return
+    with ExitStack() as held:
+        held.callback(StorageLease(Storage(join_uri(storage, files.run, LEASES)), files.run).release)
+        if files.path.exists():
+            held.callback(JournalLock(files.journal).release)
+            moved = files.path.rename(Path(mkdtemp(prefix=".superseded-", dir=files.state), files.run))
+            _log.warning("run_superseded", run=files.run, folder=str(moved))
+        for sentence in fetch_run(storage, files.run, files.state, with_stages=False):
+            _log.warning("backup_damaged", run=files.run, reason=sentence)
+    _log.info("run_restored", run=files.run, storage=redact_credentials(storage))
+
+
+def _read_if_started(files: RunFolder) -> RecordedRun | None:
+    with suppress(JournalDamaged):
+        return read_run(files.path)
+    return None
+
+
+def _list_stages(spec: Spec, run: str) -> Sequence[str]:
+    return list_stage_names(spec, run) if spec.then else ()
+
+
+def _open_journal_backup(storage: str, files: RunFolder) -> JournalBackup:
+    return JournalBackup(Storage(join_uri(storage, files.run, "journal")), files.journal, files.snapshots)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -29,7 +30,15 @@ The state folder, resources and environment may change. A resumed run keeps its 
 bit-exact results, and its behavior version.
 """
 
-STARTUP_FILES = frozenset({"spec.json", "spec.json.tmp", "journal", "kept", "snapshots", "values", "resubmission.json"})
+RESOLVED_KEYS = re.compile(
+    r"(keep_journal|(compress|merge|predict)\.model|predict\.labels|merge\.(base|sources)|search\.(known|start_from)"
+    r"|federate\.local\.privacy\.before)\b"
+)
+"""Spec keys that `Verb.resolved` fills in from other runs."""
+
+STARTUP_FILES = frozenset(
+    {"spec.json", "spec.json.tmp", "journal", "kept", "snapshots", "values", "resubmission.json", "backup.json"}
+)
 """Files that a run folder may contain before the first journal record is written."""
 
 
@@ -72,10 +81,19 @@ def find_existing_run(spec: Spec, name: str) -> Path | None:
     if not has_started(files):
         return None
     stored, requested = (resolve_last(item, before=name) for item in (read_run(files.path).spec, spec))
-    requested = requested if requested.previous == stored.previous else resolve_previous(requested)
-    requested = requested if spec.then else get_verb(spec).resolved(requested)
+    has_inputs = True
+    try:
+        requested = requested if requested.previous == stored.previous else resolve_previous(requested)
+        requested = requested if spec.then else get_verb(spec).resolved(requested)
+    except BadInput:  # the runs that it started from may be on another machine, but it keeps copies of its inputs
+        has_inputs = False
     found = diff_json(stored.model_dump(mode="json"), requested.model_dump(mode="json"))
-    keys = tuple(difference.name for difference in found if difference.name.partition(".")[0] not in MUTABLE_KEYS)
+    keys = tuple(
+        difference.name
+        for difference in found
+        if difference.name.partition(".")[0] not in MUTABLE_KEYS
+        and (has_inputs or not RESOLVED_KEYS.match(difference.name))
+    )
     if keys:
         raise SpecMismatch(name, str(files.path), keys)
     return files.path

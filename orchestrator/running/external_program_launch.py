@@ -15,7 +15,7 @@ from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.core.event_and_action_types import WORKER
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
+from ripieno.orchestrator.storage.run_folder import RunFolder, locate_command_checkpoints
 from ripieno.orchestrator.tracking.run_id_file import load_identity
 from ripieno.orchestrator.workers.external_program_environment import SQLITE, CommandSettings
 from ripieno.orchestrator.workers.external_program_worker import ENTRY
@@ -33,7 +33,7 @@ def describe_command_members(
     """Describe the workers of a command, once its MLflow run exists or `stopped` is set."""
     command, files = spec.command, RunFolder(Path(spec.state).resolve() / started.run)
     assert command is not None
-    checkpoints = locate_part("checkpoints", spec.storage, files).removeprefix("file://")
+    checkpoints = locate_command_checkpoints(spec.storage, files).removeprefix("file://")
     if "://" not in checkpoints:
         checkpoints = str(Path(checkpoints).absolute())
         with suppress(OSError):  # the workers report this error

@@ -11,11 +11,11 @@ from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.models.previous_stage_artifacts import resolve_previous
-from ripieno.orchestrator.replay.mlflow_sync import retry_registration
 from ripieno.orchestrator.replay.stored_run_reader import read_replayable
 from ripieno.orchestrator.running.existing_run_detection import clean_up_failed_start
 from ripieno.orchestrator.running.final_status_reporting import TRACKER_TIMEOUT_S
 from ripieno.orchestrator.running.last_run_lookup import resolve_last
+from ripieno.orchestrator.running.run_backup import back_up_run
 from ripieno.orchestrator.running.run_folder_creation import (
     build_start_record,
     create_run_folder,
@@ -23,6 +23,7 @@ from ripieno.orchestrator.running.run_folder_creation import (
     get_done_outcome,
     get_model_files,
 )
+from ripieno.orchestrator.running.run_lifecycle import complete_done_run
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import find_model_stage, list_stage_names, resolve_stage
 from ripieno.orchestrator.spec.shared_sections import Resources
@@ -67,9 +68,11 @@ def run_chain(
     files = create_run_folder(spec, name)
     with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal:
         started = build_start_record(spec, files.run)
-        journal.append(started)
-        journal.sync()
-        return _run_stages(spec, files, started, journal, do, fork_server)
+        with back_up_run(spec, files, journal) as backup:
+            journal.append(started)
+            journal.sync()
+            backup.request()
+            return _run_stages(spec, files, started, journal, do, fork_server)
 
 
 @private_files()
@@ -84,18 +87,20 @@ def resume_chain(
     Raises:
         JournalHeld: Another engine is running the chain.
     """
-    files, _, started, _ = read_replayable(folder)
+    files, _, started, _ = recorded = read_replayable(folder)
     load_outcome(files.path)  # report damage before writing anything
     with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal:
         *_, last = journal.records()
         if (outcome := get_done_outcome(last, files)) is not None:
-            return retry_registration(outcome)
+            return complete_done_run(recorded, journal, outcome)
         with use_original_directory(started):
             spec = parse_stored(started.spec)
             # the state folder may have moved
             overrides = {"state": str(files.state), "resources": resources or spec.resources}
             spec = spec.model_copy(update=overrides)
-            return _run_stages(spec, files, started, journal, do, fork_server)
+            with back_up_run(spec, files, journal) as backup:
+                backup.request()
+                return _run_stages(spec, files, started, journal, do, fork_server)
 
 
 def _run_stages(

@@ -14,12 +14,12 @@ from ripieno.orchestrator.errors import RunExists, RunExistsInStorage
 from ripieno.orchestrator.journal.code_version import get_code_version
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Started
+from ripieno.orchestrator.replay.restore_backup import has_backup
 from ripieno.orchestrator.running.existing_run_detection import clean_up_failed_start, has_started
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
-from ripieno.orchestrator.storage.uris import join_uri, redact_credentials
+from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.summary.model_hash_verification import are_models_unchanged
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
@@ -32,10 +32,10 @@ from ripieno.orchestrator.workers.worker_process_setup import GPU
 from ripieno.trainers import hash_sources, machine
 
 
-def create_run_folder(spec: Spec, name: str | None) -> RunFolder:
+def create_run_folder(spec: Spec, name: str | None, *, is_stage: bool = False) -> RunFolder:
     """Create a new run's folder and write its spec. Raises RunExists or RunExistsInStorage."""
     files = RunFolder(Path(spec.state).resolve() / (name or f"r-{secrets.token_hex(3)}"))
-    if spec.storage and any(Storage(join_uri(spec.storage, files.run, part)).names() for part in ("journal", "values")):
+    if spec.storage and name and not is_stage and has_backup(spec.storage, name):
         raise RunExistsInStorage(files.run, redact_credentials(spec.storage))
     files.state.mkdir(parents=True, exist_ok=True)
     if has_started(files):

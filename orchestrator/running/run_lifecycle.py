@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
@@ -22,7 +22,7 @@ from ripieno.orchestrator.journal.records import Ended, Record, Resumed
 from ripieno.orchestrator.models.previous_stage_artifacts import resolve_previous
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck
 from ripieno.orchestrator.replay.mlflow_sync import retry_registration
-from ripieno.orchestrator.replay.stored_run_reader import read_replayable, require_folders, require_records
+from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_replayable, require_folders, require_records
 from ripieno.orchestrator.replay.time_saved_by_backup_workers import estimate_time_saved
 from ripieno.orchestrator.running.callback_runner import CallbackRunner
 from ripieno.orchestrator.running.checkpoint_writing import CheckpointFiles, ModelWriter
@@ -36,7 +36,6 @@ from ripieno.orchestrator.running.final_artifacts import (
     write_timing_results,
 )
 from ripieno.orchestrator.running.final_status_reporting import RunEnd, report_outcome
-from ripieno.orchestrator.running.journal_retention import JournalRetention
 from ripieno.orchestrator.running.memory_monitor import MemoryMonitor
 from ripieno.orchestrator.running.model_file_merge_run import merge_files
 from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
@@ -46,6 +45,7 @@ from ripieno.orchestrator.running.restore_from_journal import (
     recover_optimizer_state,
     restore_core,
 )
+from ripieno.orchestrator.running.run_backup import back_up_run, read_backup_record
 from ripieno.orchestrator.running.run_folder_creation import (
     build_start_record,
     create_run_folder,
@@ -128,10 +128,13 @@ def start(
     """
     make_deterministic(spec.threads, spec.deterministic)
     spec = get_verb(spec).resolved(resolve_previous(spec))
-    files = create_run_folder(spec, name)
+    files = create_run_folder(spec, name, is_stage=bool(parent))
     with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal:
         started = build_start_record(spec, files.run, parent, gpu)
-        with open_run(files, spec, started, journal) as run:
+        with (
+            back_up_run(spec, files, journal, is_stage=bool(started.parent), stopped=stop or bool) as backup,
+            open_run(files, spec, started, journal, backup) as run,
+        ):
             checksums = run.store_inputs()
             journal.append(started._replace(given=run.values.checksums(checksums)))
             journal.sync()
@@ -173,15 +176,28 @@ def resume(
         started = recorded.started
         (last,) = journal.records(since=journal.position - 1)
         if (outcome := get_done_outcome(last, files)) is not None:
-            return retry_registration(outcome)
+            return complete_done_run(recorded, journal, outcome, stop or bool)
         with use_original_directory(started):
             spec = parse_stored(started.spec)
             spec = spec.resume_with(resources or spec.resources).model_copy(update={"state": str(files.state)})
             make_deterministic(spec.threads, spec.deterministic)
-            with open_run(files, spec, started, journal) as run:
+            with (
+                back_up_run(spec, files, journal, is_stage=bool(started.parent), stopped=stop or bool) as backup,
+                open_run(files, spec, started, journal, backup) as run,
+            ):
                 return _run_to_outcome(
                     run, None, RunHooks(open_pool, observers, stop or NeverStop(), fork_server, callbacks)
                 )
+
+
+def complete_done_run(
+    run: RecordedRun, journal: FileJournal, outcome: Outcome, stopped: Callable[[], bool] = bool
+) -> Outcome:
+    """Repeat the registration and the upload of a finished run or chain, if they failed."""
+    if not run.spec.storage or (read_backup_record(run.files).complete and not outcome.unregistered):
+        return retry_registration(outcome)
+    with use_original_directory(run.started), back_up_run(run.spec, run.files, journal, stopped=stopped):
+        return retry_registration(outcome)
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +213,7 @@ class RunHooks:
 
 def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome:
     """Run until the end, a failure or a stop. If `core` is None, restore it from the journal."""
+    run.backup.request()
     if run.spec.of_files:
         return _run_file_merge(run, hooks)
     ending, resumed, session_summary = RunEnd("interrupted"), core is None, Summary()
@@ -233,6 +250,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 write_table(run, core.strategy)
                 write_results(run, ending, core.strategy, writer)
                 end_journal(run.journal, _build_end_record(run, ending, core))
+                run.backup.request()
                 # a later run may continue from these
                 run.values.retain({*core.strategy.list_live_refs()} if run.spec.train else ())
         except RunFailed as failed:
@@ -265,6 +283,7 @@ def _open_pool(run: OpenRun, hooks: RunHooks, executor: DirectExecutor, workers:
     """Start the run's workers, which `executor` uses too. They stop when the `workers` stack exits."""
     pool = workers.enter_context(closing(hooks.open_pool(run.started, run.spec, run.shared)))
     hooks.stop.notify(pool.interrupt)
+    run.backup.notify(pool.interrupt)
     if isinstance(pool, RemotePool):
         pool.persist, pool.recover = run.values.persist, partial(recover_optimizer_state, run, executor)
         executor.pool = pool
@@ -303,14 +322,13 @@ def _drive_core(
         )
         reconcile(core, pool)
     interval = SnapshotInterval(run.spec.times.snapshot_s)
-    with (
-        JournalRetention(run.spec, run.files, run.journal, run.snapshots) as retention,
-        ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer,
-    ):
+    with ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer:
 
         def on_snapshot(now_s: float, duration_s: float) -> None:
             interval.restart(now_s, duration_s)
-            retention.snapshot_taken()
+            if run.spec.keep_journal == "since_snapshot":
+                run.journal.forget(run.snapshots.find_oldest_needed())
+            run.backup.request()
 
         background = writer.submit if isinstance(pool, RemotePool) else run_now  # other pools' clocks are virtual
         engine = Engine(
@@ -320,6 +338,7 @@ def _drive_core(
         can_end_early = hasattr(core.strategy, "stop")
 
         def is_stopped() -> bool:
+            run.backup.check()
             return stop() or (not can_end_early and bool(callbacks.stop_request and core.state.stopped_by))
 
         with freeze_gc():

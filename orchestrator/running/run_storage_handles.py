@@ -15,6 +15,7 @@ from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.journal.snapshots import Snapshots
 from ripieno.orchestrator.models.previous_stage_artifacts import map_previous_files
+from ripieno.orchestrator.running.run_backup import Backup
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import (
@@ -49,6 +50,7 @@ class OpenRun:
     shared: SharedFolder
     values: SharedValues
     snapshots: Snapshots
+    backup: Backup
 
     @property
     def verb(self) -> Verb:
@@ -80,7 +82,13 @@ class OpenRun:
 
 
 @contextmanager
-def open_run(files: RunFolder, spec: Spec, started: Started, journal: FileJournal) -> Iterator[OpenRun]:
+def open_run(
+    files: RunFolder,
+    spec: Spec,
+    started: Started,
+    journal: FileJournal,
+    backup: Backup | None = None,
+) -> Iterator[OpenRun]:
     """Open a run with its own shared memory, which is freed on exit. Values left by a killed engine are reused."""
     memory = get_shared_memory_path(files.path)
     continues = journal.position > 0 and memory.parent == SHM_ROOT  # on a disk, a power loss may have corrupted them
@@ -92,6 +100,6 @@ def open_run(files: RunFolder, spec: Spec, started: Started, journal: FileJourna
                 PersistedValues(Storage(locate_part(part, spec.storage, files))) for part in ("values", "kept")
             )
             values = SharedValues(shared, persisted, kept)
-            yield OpenRun(files, spec, started, journal, shared, values, Snapshots(files.snapshots))
+            yield OpenRun(files, spec, started, journal, shared, values, Snapshots(files.snapshots), backup or Backup())
     finally:
         reap(memory.parent, f"{memory.name}-")  # folders of workers that had to be killed

@@ -10,7 +10,7 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import Literal
 
-from ripieno.orchestrator.storage.uris import join_uri
+from ripieno.orchestrator.storage.uris import is_object_store, join_uri
 
 RUN_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 """Pattern of valid run names."""
@@ -20,6 +20,12 @@ STAGE_NAME_PATTERN = re.compile(r"(?P<chain>.+)\.[0-9]+-[a-z]+")
 
 RESERVED_NAMES = ("last", "controller")
 """The alias of the newest run, and the controller's folder."""
+
+PARTS = ("values", "kept", "checkpoints")
+"""The subfolders that may be in the run's storage only; see `locate_part`."""
+
+LEASES = "leases"
+"""The subfolder, in the storage, of the engines' claims to the run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +108,11 @@ class RunFolder:
         return self.path / "turned_away.json"
 
     @property
+    def backup(self) -> Path:
+        """The state of the upload to the run's storage."""
+        return self.path / "backup.json"
+
+    @property
     def outcome(self) -> Path:
         return self.path / "outcome.json"
 
@@ -128,6 +139,17 @@ def get_shared_memory_path(folder: Path) -> Path:
     return Path(root) / f"{SHARED_PREFIX}{folder.name[:_NAME_CHARACTERS]}-{digest}"
 
 
+def locate_command_checkpoints(storage: str | None, files: RunFolder) -> str:
+    """Return the path or URI of a command's checkpoints, which its nodes write without the engine."""
+    return join_uri(storage, files.run, "checkpoints") if storage else str(files.checkpoints)
+
+
 def locate_part(part: Literal["values", "kept", "checkpoints"], storage: str | None, files: RunFolder) -> str:
-    """Return the path or URI of one part of a run; see `RunFolder`."""
-    return join_uri(storage, files.run, part) if storage else str(files.path / part)
+    """Return the path or URI of one part of a run; see `RunFolder`.
+
+    A folder as `storage` is used directly. An object store gets copies of local files, except from release 0.1.0, which
+    wrote to it directly and left no `files.backup`.
+    """
+    if storage and not (is_object_store(storage) and files.backup.exists()):
+        return join_uri(storage, files.run, part)
+    return str(files.path / part)

@@ -37,7 +37,7 @@ def write_durably(path: Path, parts: Iterable[bytes | bytearray | memoryview]) -
     except OSError as error:
         with suppress(OSError):
             temporary.unlink()
-        raise OSError(error.errno, error.strerror, str(path)) from None
+        raise OSError(error.errno, error.strerror or str(error), str(path)) from None
     sync_folder(path.parent)
 
 

@@ -20,9 +20,14 @@ def redact_spec(value: Json) -> Json:
     return redact_credentials(value) if isinstance(value, str) else value
 
 
+def is_object_store(uri: str) -> bool:
+    """Return whether a path or URI is outside this machine's file system."""
+    return "://" in uri and not uri.startswith("file://")
+
+
 def join_uri(uri: str, *names: str) -> str:
     """Append names to a path or URI, keeping a URI's query at the end."""
     if "://" not in uri:
         return "/".join((uri, *names))
     base, mark, options = uri.partition("?")
-    return "/".join((base, *names)) + mark + options
+    return "/".join((base.removesuffix("/"), *names)) + mark + options

@@ -40,6 +40,7 @@ class CommandSettings(msgspec.Struct, frozen=True):
         folder: The working directory, if it exists on the node.
         checkpoints: Path or URI of the checkpoint folder.
         tracking: MLflow's variables; empty if tracking is off.
+        checkpoint_uri: The object store's folder, if `checkpoints` is a local copy of it.
     """
 
     endpoint: SessionCredentials
@@ -54,6 +55,7 @@ class CommandSettings(msgspec.Struct, frozen=True):
     folder: str
     checkpoints: str
     tracking: Mapping[str, str]
+    checkpoint_uri: str = ""
 
 
 def prepare_node(settings: CommandSettings) -> CommandSettings:
@@ -104,6 +106,7 @@ def build_environments(settings: CommandSettings, start: Mapping[str, Any], addr
         "RIPIENO_RUN": settings.endpoint.run,
         "RIPIENO_SEED": settings.seed,
         "RIPIENO_CHECKPOINT_DIR": settings.checkpoints,
+        "RIPIENO_CHECKPOINT_URI": settings.checkpoint_uri or settings.checkpoints,
         "MASTER_ADDR": start["address"],
         "MASTER_PORT": start["port"],
         "NODE_RANK": node,

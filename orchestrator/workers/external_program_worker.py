@@ -10,6 +10,8 @@ import time
 from collections.abc import Mapping
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
+from tempfile import mkdtemp
 from threading import Event, Lock
 from typing import Any, TypeAlias
 
@@ -20,6 +22,7 @@ from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.cluster.worker_connections import WorkerSession
 from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
 from ripieno.orchestrator.core.event_and_action_types import ADDRESS, FIND_PORT, GRACE, HOST, Cause, Failure, Result
+from ripieno.orchestrator.errors import StorageUnavailable
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
 from ripieno.orchestrator.workers.external_program_environment import (
     CommandSettings,
@@ -72,7 +75,7 @@ class _Node:
         while (received := self._session.take()) is not None:
             work = assignment_from_proto(received.assignment, self._session.worker).work
             started_s = time.monotonic()
-            end = self._find_port() if work.kind == FIND_PORT else self._run_command(work.params)
+            end = self._find_port() if work.kind == FIND_PORT else self._run_with_checkpoints(work.params)
             self._answer(received, end, time.monotonic() - started_s)
 
     def _note_termination(self, received: ReceivedWork) -> None:
@@ -89,12 +92,24 @@ class _Node:
         with socket.create_server(("", 0)) as listener:
             return {"port": listener.getsockname()[1]}, None
 
-    def _run_command(self, start: Mapping[str, Any]) -> End:
+    def _run_with_checkpoints(self, start: Mapping[str, Any]) -> End:
+        """Run the command, with a local copy of its checkpoints if they are in an object store."""
+        if "://" not in (uri := self._settings.checkpoints):
+            return self._run_command(self._settings, start)
+        from ripieno.orchestrator.workers.external_program_checkpoints import mirror_checkpoints
+
+        folder = mkdtemp(prefix="ripieno-checkpoints-")
+        settings = msgspec.structs.replace(self._settings, checkpoints=folder, checkpoint_uri=uri)
+        try:
+            with mirror_checkpoints(uri, Path(folder)):
+                return self._run_command(settings, start)
+        except StorageUnavailable as error:
+            message = f"{error} The node's checkpoints are in {folder} on {socket.gethostname()}"
+            return {"exit_code": 1}, Failure(Cause.UNFIT, message)
+
+    def _run_command(self, settings: CommandSettings, start: Mapping[str, Any]) -> End:
         """Run this node's processes. The first reason to stop terminates all of them, and is the result."""
-        arguments, environments = (
-            expand_arguments(self._settings),
-            build_environments(self._settings, start, self._address),
-        )
+        arguments, environments = expand_arguments(settings), build_environments(settings, start, self._address)
         with ExitStack() as stack:
             self._evicted.clear()
             stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, lambda *_: self._evicted.set()))

@@ -70,7 +70,9 @@ def test_a_deleted_experiment_is_detected_on_a_server(server):
     id_ = client.create_experiment("a b&c")
 
     def find_deleted(name):
-        spec = Spec.model_validate({"task": "a:B", "train": {"workers": 1}, "tracking": {"uri": server.uri, "experiment": name}})
+        spec = Spec.model_validate(
+            {"task": "a:B", "train": {"workers": 1}, "tracking": {"uri": server.uri, "experiment": name}}
+        )
         try:
             check_tracking(spec, "check")
         except ExperimentDeleted as deleted:

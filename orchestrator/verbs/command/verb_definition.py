@@ -12,7 +12,7 @@ from ripieno.orchestrator.quorum import Full
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.external_program_section import Command
-from ripieno.orchestrator.storage.run_folder import locate_part
+from ripieno.orchestrator.storage.run_folder import locate_command_checkpoints
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.summary.run_outcome_types import EXIT_CODE
@@ -51,7 +51,7 @@ def _summarize(finished: FinishedRun) -> Results:
     rows = [
         *(("exit code", code) for code in tags.values()),
         *([("restarts", str(state.starts - 1))] if state.starts > 1 else []),
-        ("checkpoints", redact_credentials(locate_part("checkpoints", finished.spec.storage, finished.files))),
+        ("checkpoints", redact_credentials(locate_command_checkpoints(finished.spec.storage, finished.files))),
     ]
     return Results(tags=tags, rows=rows)
 

@@ -1,0 +1,38 @@
+"""The first step of `ripieno run --resume`, which may be on a machine that has never seen the run."""
+
+from contextlib import suppress
+from pathlib import Path
+
+from ripieno.orchestrator.cli.log_config import log_to_stderr
+from ripieno.orchestrator.environment.environment_activation import activate_environment
+from ripieno.orchestrator.preflight.validate_spec import SpecInput, check_statically
+from ripieno.orchestrator.spec import Spec, SpecInvalid
+
+
+def restore_for_resume(source: SpecInput, overrides: list[str], name: str, seeds: int) -> Spec | None:
+    """Restore the runs to resume from the spec's storage.
+
+    Returns:
+        The spec if it is that of a stored run. It then gets no preflight checks, since the run's inputs may be gone.
+    """
+    if isinstance(source, Path) and not source.is_file():  # a pipe is read once
+        return None
+    try:
+        spec = check_statically(source, overrides)
+    except SpecInvalid:  # reported with the other problems
+        return None
+    if spec.storage is None:
+        return None
+    log_to_stderr("info")
+    activate_environment(spec, Path(spec.state))  # it may have the credentials
+    from ripieno.orchestrator.replay.restore_backup import restore_if_newer
+
+    for each in [name] if seeds == 1 else [f"{name}-{spec.seed + number}" for number in range(seeds)]:
+        restore_if_newer(spec, each, source.absolute().parent if isinstance(source, Path) else Path.cwd())
+    if seeds > 1 or not Path(spec.state, name).exists():
+        return None
+    from ripieno.orchestrator.running.existing_run_detection import SpecMismatch, find_existing_run
+
+    with suppress(SpecMismatch):  # the preflight checks may replace a value
+        return spec if find_existing_run(spec, name) else None
+    return None

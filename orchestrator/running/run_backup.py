@@ -1,0 +1,234 @@
+"""The background upload of a run's folder to its `storage`.
+
+The order of an upload keeps the backup resumable at every moment: tensors, models and results; the journal that refers
+to them; the outcome; and only then the deletion of older tensors.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import chain
+from shutil import rmtree
+from threading import Condition, Thread
+
+import msgspec
+import structlog
+
+from ripieno.orchestrator.errors import BackupIncomplete
+from ripieno.orchestrator.journal.backup import JournalBackup
+from ripieno.orchestrator.journal.file_journal import FileJournal
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.storage.file_store import OUTAGE_S, RETRY_S, Storage, retry_storage
+from ripieno.orchestrator.storage.folder_mirror import FolderMirror, list_files
+from ripieno.orchestrator.storage.run_folder import LEASES, PARTS, RunFolder
+from ripieno.orchestrator.storage.safe_file_writes import write_durably
+from ripieno.orchestrator.storage.storage_lease import StorageLease
+from ripieno.orchestrator.storage.uris import is_object_store, join_uri, redact_credentials
+from ripieno.orchestrator.tracking import run_id_file
+
+STOPPED_S = 20.0
+"""Time for which a run that was asked to stop waits for the storage, instead of `OUTAGE_S`."""
+
+PINNED = ".uploading"
+"""Folder of hard links that keep the files of one upload, while the engine replaces and deletes the originals."""
+
+_log = structlog.get_logger()
+
+
+class BackupRecord(msgspec.Struct, frozen=True):
+    """The contents of `RunFolder.backup`: the last engine's lease and location, and whether it uploaded everything."""
+
+    lease: str = ""
+    location: str = ""
+    complete: bool = True
+
+
+def read_backup_record(files: RunFolder) -> BackupRecord:
+    """Return a run's record, or the default if it has none."""
+    try:
+        return msgspec.json.decode(files.backup.read_bytes(), type=BackupRecord)
+    except (OSError, msgspec.DecodeError):
+        return BackupRecord()
+
+
+class Backup:
+    """An engine's handle of its backup. This base class serves runs without `storage`."""
+
+    def request(self) -> None:
+        """Ask for an upload of all that the run has written, without waiting. Raises as `check`."""
+
+    def check(self) -> None:
+        """Raise RunHeldInStorage or CopyConflict if another job has taken over the run."""
+
+    def notify(self, callback: Callable[[], None]) -> None:
+        """Set the function that is called, on another thread, when the lease is lost."""
+
+
+@contextmanager
+def back_up_run(
+    spec: Spec, files: RunFolder, journal: FileJournal, *, is_stage: bool = False, stopped: Callable[[], bool] = bool
+) -> Iterator[Backup]:
+    """Hold the run's lease in its storage, and upload on request. Exiting waits for a last upload.
+
+    Raises:
+        RunHeldInStorage: Another engine has the run.
+        CopyConflict: The storage has journal records that this folder lacks.
+        StorageUnavailable: The storage failed at the start.
+        BackupIncomplete: The storage failed at the end.
+    """
+    if not (uri := spec.storage):
+        yield Backup()
+        return
+    record, location = read_backup_record(files), f"{socket.gethostname()}:{files.path}"
+    ended = record.lease if record.location == location else ""  # its holder had the journal lock that we now have
+    wait_s = OUTAGE_S if is_stage else 0.0
+    lease = retry_storage(
+        uri, lambda: StorageLease(Storage(join_uri(uri, files.run, LEASES)), files.run, ended), wait_s
+    )
+    try:
+        journal.close_segment()
+        uploader = retry_storage(
+            uri, lambda: _Uploader(uri, files, journal, lease, has_command=bool(spec.command)), wait_s
+        )
+        write_durably(files.backup, [msgspec.json.encode(BackupRecord(lease.name, location, complete=False))])
+        try:
+            yield uploader
+        except BaseException:
+            with suppress(Exception):  # the first error is the one to report
+                uploader.request()
+                uploader.wait(lambda: STOPPED_S)
+            raise
+        else:
+            journal.close_segment()
+            uploader.has_ended = True
+            uploader.request()
+            uploader.wait(lambda: STOPPED_S if stopped() else OUTAGE_S)
+            write_durably(files.backup, [msgspec.json.encode(BackupRecord())])
+        finally:
+            uploader.close()
+    finally:
+        lease.release()
+
+
+class _Uploader(Backup):
+    """A thread that uploads the newest state of the run's folder. Nothing accumulates during an outage."""
+
+    def __init__(
+        self, uri: str, files: RunFolder, writer: FileJournal, lease: StorageLease, *, has_command: bool
+    ) -> None:
+        self._writer = writer
+        self._uri, self._files, self._lease, self._pinned = uri, files, lease, RunFolder(files.path / PINNED)
+        storage, journal = (Storage(join_uri(uri, files.run, *part), lease.check) for part in ((), ("journal",)))
+        JournalBackup(journal, files.journal, files.snapshots).require_current()
+        self._journal = JournalBackup(journal, self._pinned.journal, self._pinned.snapshots)
+        self._storage, self._mirror = storage, FolderMirror(self._pinned.path, storage)
+        # A shared folder is written directly, and a command's nodes upload their own checkpoints.
+        self._direct = PARTS if has_command or not is_object_store(uri) else ()
+        self._adopt_stored_parts(storage)
+        self._changed, self._requested, self._uploaded, self._closed = Condition(), 0, 0, False
+        self._error: Exception | None = None
+        self._problem, self.has_ended = "", False
+        Thread(target=self._upload_on_request, name="backup", daemon=True).start()
+
+    def request(self) -> None:
+        self.check()
+        if not self._writer.position:
+            return
+        self._writer.close_segment()
+        with self._changed:
+            self._requested += 1
+            self._changed.notify_all()
+
+    def wait(self, get_patience_s: Callable[[], float]) -> None:
+        """Wait for the requested uploads, for as long as they make progress."""
+        began_s = time.monotonic()
+        with self._changed:
+            while self._uploaded < self._requested:
+                self.check()
+                if time.monotonic() - max(began_s, self._storage.progress_s) > get_patience_s():
+                    reason = self._problem or "the storage does not respond"
+                    raise BackupIncomplete(str(self._files.path), redact_credentials(self._uri), reason)
+                self._changed.wait(0.2)
+
+    def close(self) -> None:
+        with self._changed:
+            self._closed = True
+            self._changed.notify_all()
+
+    def check(self) -> None:
+        if error := self._error or self._lease.lost:
+            raise error
+
+    def notify(self, callback: Callable[[], None]) -> None:
+        self._lease.on_lost = callback
+
+    def _adopt_stored_parts(self, storage: Storage) -> None:
+        """Download the tensors and checkpoints that only the storage has, and note which need no upload."""
+        sizes = {} if self._direct else storage.list_sizes()
+        stored = [name for name in sizes if name.partition("/")[0] in PARTS]
+        local = FolderMirror(self._files.path, storage)
+        local.download(name for name in stored if not (self._files.path / name).exists())
+        for name in stored:
+            version = local.read_version(name)
+            is_same = version[0] == sizes[name] and not name.startswith("checkpoints/")  # the others' names are hashes
+            self._mirror.copied[name] = version if is_same else (-1, -1)
+
+    def _upload_on_request(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._closed or self._uploaded < self._requested)
+                if self._closed:
+                    return
+                requested = self._requested
+            try:
+                self._upload()
+            except OSError as error:
+                if not self._problem:
+                    so = "the run keeps its files on this machine, and retries the upload"
+                    _log.warning("copy_failed", storage=redact_credentials(self._uri), error=str(error), so=so)
+                self._problem = str(error)
+                time.sleep(RETRY_S)
+                continue
+            except Exception as error:  # raised in the engine's thread
+                self._error = error
+                return
+            if self._problem:
+                _log.info("backup_caught_up", storage=redact_credentials(self._uri))
+            with self._changed:
+                self._uploaded, self._problem = requested, ""
+                self._changed.notify_all()
+
+    def _upload(self) -> None:
+        last = (run_id_file.FILE, self._files.outcome.name)  # they must not be ahead of the journal
+        has_ended = self.has_ended
+        with self._pin_files() as names:
+            self._mirror.upload(name for name in names if name not in last)
+            self._journal.copy()
+            self._mirror.upload(name for name in names if name in last and has_ended)
+            self._mirror.remove(self._mirror.copied.keys() - names)
+
+    @contextmanager
+    def _pin_files(self) -> Iterator[Sequence[str]]:
+        """Link the journal, and then the files that it may refer to. Yield the names of the latter."""
+        root, pinned = self._files.path, self._pinned.path
+        rmtree(pinned, ignore_errors=True)
+        own = (PINNED, "journal", self._files.backup.name, self._files.resubmission.name, *self._direct)
+        segments = sorted(f"journal/{file.name}" for file in self._files.journal.glob("*.gz"))
+        names = []
+        try:
+            for name in chain(segments, (name for name in list_files(root) if name.partition("/")[0] not in own)):
+                (pinned / name).parent.mkdir(parents=True, exist_ok=True)
+                try:
+                    os.link(root / name, pinned / name)
+                except FileNotFoundError:
+                    continue
+                except OSError:  # no hard links here: the upload fails and starts over if the file is deleted
+                    (pinned / name).symlink_to(root / name)
+                names.append(name)
+            yield [name for name in names if not name.startswith(("journal/", "snapshots/"))]
+        finally:
+            rmtree(pinned, ignore_errors=True)

@@ -1,0 +1,71 @@
+"""The checkpoint folder of a command whose `storage` is an object store: a folder on the node that mirrors it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from shutil import rmtree
+from threading import Event, Thread
+
+from ripieno.orchestrator.storage.file_store import OUTAGE_S, Storage, retry_storage
+from ripieno.orchestrator.storage.folder_mirror import FolderMirror, list_files
+from ripieno.orchestrator.storage.run_folder import LEASES
+from ripieno.orchestrator.storage.storage_lease import read_fence
+
+QUIET_S = 5.0
+"""Interval between uploads. A file that changed within it is still being written, and waits for the next."""
+
+
+@contextmanager
+def mirror_checkpoints(uri: str, folder: Path) -> Iterator[None]:
+    """Download the checkpoints into `folder`, upload its changes until the block ends, and then delete it.
+
+    Raises:
+        StorageUnavailable: The first download or the last upload kept failing. The folder is kept.
+    """
+    path, mark, options = uri.partition("?")
+    leases = retry_storage(uri, lambda: Storage(f"{path.rpartition('/')[0]}/{LEASES}{mark}{options}"), OUTAGE_S)
+    fence = retry_storage(uri, lambda: read_fence(leases), OUTAGE_S)
+
+    def require_lease() -> None:
+        if read_fence(leases) > fence:
+            raise OSError("another job has taken over the run")
+
+    storage = retry_storage(uri, lambda: Storage(uri, require_lease), OUTAGE_S)
+    mirror, ended = FolderMirror(folder, storage), Event()
+    retry_storage(uri, lambda: mirror.download(storage.list_sizes().keys() - mirror.copied.keys()), OUTAGE_S)
+
+    def read_versions() -> dict[str, tuple[int, int]]:
+        return {name: mirror.read_version(name) for name in list_files(folder)}
+
+    def upload(before: dict[str, tuple[int, int]]) -> None:
+        now = read_versions()
+        mirror.upload(name for name in now if now[name] == before.get(name))
+        if now.keys() <= before.keys():  # otherwise the successor of a deleted checkpoint is not uploaded yet
+            mirror.remove(mirror.copied.keys() - now.keys())
+
+    def upload_regularly() -> None:
+        is_failing = False
+        while not ended.is_set():
+            try:
+                with suppress(FileNotFoundError):  # the command deleted a file meanwhile
+                    before = read_versions()
+                    if not ended.wait(QUIET_S):
+                        upload(before)
+                is_failing = False
+            except OSError as error:
+                if not is_failing:
+                    print(f"warning: could not upload the checkpoints, and will retry: {error}", file=sys.stderr)
+                is_failing = True
+                ended.wait(QUIET_S)
+
+    (thread := Thread(target=upload_regularly, name="checkpoints", daemon=True)).start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+    retry_storage(uri, lambda: upload(read_versions()), OUTAGE_S)
+    rmtree(folder, ignore_errors=True)
