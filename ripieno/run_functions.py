@@ -137,9 +137,10 @@ def resume(
     from ripieno.orchestrator.replay.stored_run_reader import read_run
     from ripieno.orchestrator.running.start_and_resume import resume_run
     from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
+    from ripieno.orchestrator.storage.uris import require_path
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
-    before = read_run(find_run_anywhere(run, Path(state)))
+    before = read_run(find_run_anywhere(run, require_path("state", state)))
     resumed_spec = override_resources(
         before.spec, () if resources is None else [f"resources={json.dumps(dict(resources))}"]
     )
@@ -166,8 +167,9 @@ def replay(run: str, *, state: Path | str = STATE) -> ReplayResult:
     """
     from ripieno.orchestrator.replay.weight_verification import replay_all
     from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
+    from ripieno.orchestrator.storage.uris import require_path
 
-    return replay_all(find_run_anywhere(run, Path(state)))
+    return replay_all(find_run_anywhere(run, require_path("state", state)))
 
 
 @_preserve_process_state()
@@ -186,8 +188,9 @@ def load(run: str, *, state: Path | str = STATE) -> nn.Module:
         SourceMissing: The run has no model.
     """
     from ripieno.orchestrator.replay.model_export import load as built
+    from ripieno.orchestrator.storage.uris import require_path
 
-    return built(run, Path(state))
+    return built(run, require_path("state", state))
 
 
 def runs(*, state: Path | str = STATE) -> list[Run]:
@@ -200,8 +203,9 @@ def runs(*, state: Path | str = STATE) -> list[Run]:
         The runs, newest first, each with its name, verb, status, metrics, folder and outcome.
     """
     from ripieno.orchestrator.replay.run_status import list_all_runs
+    from ripieno.orchestrator.storage.uris import require_path
 
-    return list_all_runs(Path(state))
+    return list_all_runs(require_path("state", state))
 
 
 @_preserve_process_state()

@@ -8,6 +8,8 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
+from ripieno.orchestrator.cli.path_parameters import check_path_parameters
+
 EXAMPLES: Mapping[str, str] = {
     "run": "train.yaml --set train.workers=8",
     "predict": "last new.csv --to predictions.parquet",
@@ -56,10 +58,14 @@ EXAMPLES: Mapping[str, str] = {
 
 
 class PlainSwitchCommand(TyperCommand):
-    """A command whose help shows no value after a switch. Typer would print `<bool>`."""
+    """A command that checks its paths, and whose help shows no value after a switch. Typer would print `<bool>`."""
 
     def get_params(self, ctx: Any) -> list[Any]:
         return _hide_switch_types(super().get_params(ctx))
+
+    def invoke(self, ctx: Any) -> Any:
+        check_path_parameters(ctx)
+        return super().invoke(ctx)
 
 
 class PlainSwitchGroup(TyperGroup):
@@ -67,6 +73,10 @@ class PlainSwitchGroup(TyperGroup):
 
     def get_params(self, ctx: Any) -> list[Any]:
         return _hide_switch_types(super().get_params(ctx))
+
+    def invoke(self, ctx: Any) -> Any:
+        check_path_parameters(ctx)
+        return super().invoke(ctx)
 
 
 def _hide_switch_types(parameters: list[Any]) -> list[Any]:

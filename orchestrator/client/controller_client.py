@@ -25,6 +25,7 @@ from ripieno.orchestrator.client.errors import Refused, TooManyRequests
 from ripieno.orchestrator.client.response_types import Cluster, Holder, SubmittedRun, parse_run_info
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState
 from ripieno.orchestrator.errors import RipienoError
+from ripieno.orchestrator.storage.uris import require_path
 from ripieno.protos import controller_pb2 as pb
 
 UPLOAD_CHUNK_BYTES = 1 << 20
@@ -47,8 +48,9 @@ class Client(AdminCalls):
     def __init__(
         self, state: Path | str = "runs", *, access: Path | str | None = None, token: str | None = None
     ) -> None:
-        super().__init__(Path(access) if access is not None else find_access_file(Path(state)), token)
-        self._is_remote = self._file != get_local_access_file(Path(state))
+        state = require_path("state", state)
+        super().__init__(require_path("access", access) if access is not None else find_access_file(state), token)
+        self._is_remote = self._file != get_local_access_file(state)
 
     def submit(
         self,
@@ -181,10 +183,11 @@ class Client(AdminCalls):
             Refused: The folder exists, or the controller has no such run or model.
             TransferFailed: The download ended early. Nothing was written.
         """
+        folder = require_path("folder", folder)
         output: list[bytes] = []
-        if self.execute("download", [name], (), Path(folder), lambda *streams: output.extend(streams)):
+        if self.execute("download", [name], (), folder, lambda *streams: output.extend(streams)):
             raise Refused(b"".join(output).decode(errors="replace").strip())
-        return Path(folder)
+        return folder
 
     def execute(
         self,
@@ -209,6 +212,7 @@ class Client(AdminCalls):
             Refused: The target exists.
             TransferFailed: The response ended early.
         """
+        target = target and require_path("target", target)
         if command in ("download", "export") and target is not None and os.path.lexists(target):
             raise Refused(f"{target} already exists; choose a new folder")
         request = pb.ExecuteRequest(command=command, runs=runs, options=options, target=str(target or ""))

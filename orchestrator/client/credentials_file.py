@@ -12,6 +12,7 @@ import msgspec
 
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.storage.safe_file_writes import private_files, read_file, write_durably
+from ripieno.orchestrator.storage.uris import require_path
 from ripieno.trainers.yaml_reader import MAX_BYTES
 
 FOLDER = "controller"
@@ -81,7 +82,7 @@ class Access(msgspec.Struct, frozen=True):
             ControllerUnreachable: The path is in a state folder that has no controller.
         """
         try:
-            content = read_file(file, MAX_BYTES + 1)  # unlike a spec, never from a pipe, which could block
+            content = read_file(require_path("file", file), MAX_BYTES + 1)  # never from a pipe, which could block
             if len(content) > MAX_BYTES:
                 raise AccessFileInvalid(str(file), f"is larger than the maximum of {MAX_BYTES:,} bytes")
             access = msgspec.json.decode(content.decode("utf-8-sig"), type=cls)
@@ -119,7 +120,7 @@ class Access(msgspec.Struct, frozen=True):
             OSError: The file cannot be written.
         """
         with private_files():
-            write_durably(file, [msgspec.json.encode(self)])
+            write_durably(require_path("file", file), [msgspec.json.encode(self)])
 
 
 def get_local_access_file(state: Path) -> Path:
@@ -135,4 +136,4 @@ def is_remote(state: Path) -> bool:
 def find_access_file(state: Path) -> Path:
     """Return the access file in RIPIENO_ACCESS, or else the state folder's."""
     named = os.environ.get(VARIABLE)
-    return Path(named) if named else get_local_access_file(state)
+    return require_path(VARIABLE, named) if named else get_local_access_file(state)

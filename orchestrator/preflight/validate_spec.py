@@ -16,6 +16,7 @@ from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.preflight.user_code_checks import check_in_child, check_on_worker
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.top_level_schema import Spec
+from ripieno.orchestrator.spec.validation.path_rules import validate_paths
 from ripieno.orchestrator.spec.validation_errors import Keys, Problem, SpecInvalid, Violation, collapse_lines
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides, read_file
 
@@ -59,6 +60,8 @@ def check(
     problems = source.problems or broken
     verb = spec.given[:1]
     contradictory = [*run_guarded(verb, validate_spec, spec)]
+    if uris := [*validate_paths(spec)]:  # the other checks would take them for paths
+        return _report(source, spec, broken, [*contradictory, *uris])
     if not problems and not contradictory:
         can_reread = not isinstance(spec_input, Path | str) or Path(spec_input).is_file()  # a pipe is read once
         activate_environment(spec, Path(spec.state), restart=can_reread)
@@ -78,7 +81,7 @@ def check_statically(spec_input: SpecInput, overrides: Sequence[str] = ()) -> Sp
     """Validate a spec like `check`, but without its task, data, environment or torch. Raises SpecInvalid."""
     source = apply_overrides(read_source(spec_input), overrides)
     spec, broken = validate_fields(source)
-    return _report(source, spec, broken, run_guarded(spec.given[:1], validate_spec, spec))
+    return _report(source, spec, broken, [*run_guarded(spec.given[:1], validate_spec, spec), *validate_paths(spec)])
 
 
 def _report(source: Source, spec: Spec, broken: Sequence[Problem], violations: Iterable[Violation]) -> Spec:

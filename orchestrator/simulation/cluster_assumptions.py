@@ -17,6 +17,7 @@ from ripieno.orchestrator.worker_pools.latency_models import (
     ShiftedExponential,
     Uniform,
 )
+from ripieno.uri_detection import describe_uri
 
 
 class CannotSimulate(BadInput):
@@ -68,6 +69,8 @@ class Assumptions:
 
     def __post_init__(self) -> None:
         """Validate the assumptions. Raises CannotSimulate."""
+        if why := describe_uri(self.trace or ""):
+            raise CannotSimulate(f"trace {why}.")
         if bool(self.latency) == (self.trace is not None):
             raise CannotSimulate(
                 "give exactly one of --latency and --trace: "

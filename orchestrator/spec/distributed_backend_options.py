@@ -11,6 +11,7 @@ from pydantic import BeforeValidator, Field, JsonValue, model_validator
 from ripieno.orchestrator.spec.shared_sections import OneOf, PerWorker, Section
 from ripieno.trainers.distributed.backend_config import list_offloads
 from ripieno.trainers.yaml_reader import UnreadableYaml, load_yaml
+from ripieno.uri_detection import describe_uri
 
 
 class DdpOptions(Section):
@@ -23,6 +24,8 @@ class FsdpOptions(Section):
 
 def _load_if_path(config: Any) -> Any:
     """Replace a file's name by its content, so that a stored spec does not depend on the file."""
+    if isinstance(config, str) and (why := describe_uri(config)):
+        raise ValueError(f"the file {why}")
     try:
         return load_yaml(Path(config)) if isinstance(config, str) else config
     except UnreadableYaml as error:

@@ -214,6 +214,8 @@ def _describe_error(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, s
             f"{format_keys(keys[:2])}: "
             f"{format_value(data[keys[0]]['evaluate_every'])} is not {INTERVAL_FORMS[str(keys[0])]}.",
         )
+    if kind == "value_error" and keys[-2:] == ("deepspeed", "config") and isinstance(error["input"], str):
+        return keys, f"{format_keys(keys)}: {error['ctx']['error']}."
     if kind == "value_error" and isinstance(error["input"], dict) and error["input"]:
         return keys, (
             f"{format_keys(keys)}: {value} has {len(error['input'])} keys, but only one is allowed. Remove the others."

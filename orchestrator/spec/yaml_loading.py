@@ -20,6 +20,7 @@ from ripieno.orchestrator.spec.validation_errors import (
 )
 from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.trainers.yaml_reader import UnreadableYaml, parse_yaml, read_text
+from ripieno.uri_detection import describe_uri
 
 MAX_DEPTH = 50
 """Maximum nesting depth of a spec."""
@@ -66,6 +67,8 @@ def read_file(file: Path) -> Source:
     Raises:
         SpecInvalid: The file cannot be read or parsed.
     """
+    if why := describe_uri(file):
+        raise _make_read_error("spec:", f"{why}.")
     try:
         text = read_text(file)
     except UnreadableYaml as error:

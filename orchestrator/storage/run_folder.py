@@ -10,7 +10,7 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import Literal
 
-from ripieno.orchestrator.storage.uris import is_object_store, join_uri
+from ripieno.orchestrator.storage.uris import is_object_store, join_uri, require_path
 
 RUN_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 """Pattern of valid run names."""
@@ -136,7 +136,7 @@ def get_shared_memory_path(folder: Path) -> Path:
     """
     digest = sha256(str(folder.resolve()).encode()).hexdigest()[:8]
     root = os.environ.get(SHARED_ROOT_VARIABLE) or (SHM_ROOT if SHM_ROOT.is_dir() else gettempdir())
-    return Path(root) / f"{SHARED_PREFIX}{folder.name[:_NAME_CHARACTERS]}-{digest}"
+    return require_path(SHARED_ROOT_VARIABLE, root) / f"{SHARED_PREFIX}{folder.name[:_NAME_CHARACTERS]}-{digest}"
 
 
 def locate_command_checkpoints(storage: str | None, files: RunFolder) -> str:

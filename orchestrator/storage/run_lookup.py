@@ -12,6 +12,7 @@ from pathlib import Path
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.safe_file_writes import private_files, write_durably
+from ripieno.orchestrator.storage.uris import require_path
 from ripieno.orchestrator.text_formatting import did_you_mean
 
 LAST = "last"
@@ -135,4 +136,4 @@ def list_state_folders() -> Sequence[Path]:
 
 def _get_list_path() -> Path:
     base = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
-    return Path(base) / "ripieno" / "states"
+    return require_path("XDG_STATE_HOME", base) / "ripieno" / "states"

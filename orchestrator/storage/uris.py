@@ -1,9 +1,12 @@
-"""URI helpers: credential redaction and path joining."""
+"""URI helpers: credential redaction, path joining and rejection where a path is needed."""
 
 from collections.abc import Mapping
+from pathlib import Path
 
 from ripieno.cluster.text_sanitizing import redact
 from ripieno.orchestrator.core.event_and_action_types import Json
+from ripieno.orchestrator.errors import BadInput
+from ripieno.uri_detection import COPY_FIX, STATE_FIX, describe_uri
 
 
 def redact_credentials(text: str) -> str:
@@ -23,6 +26,13 @@ def redact_spec(value: Json) -> Json:
 def is_object_store(uri: str) -> bool:
     """Return whether a path or URI is outside this machine's file system."""
     return "://" in uri and not uri.startswith("file://")
+
+
+def require_path(name: str, path: Path | str) -> Path:
+    """Return the argument or variable `name` as a path. Raises BadInput if it is a URI."""
+    if why := describe_uri(path, STATE_FIX if name == "state" else COPY_FIX):
+        raise BadInput(f"{name} {why}.")
+    return Path(path)
 
 
 def join_uri(uri: str, *names: str) -> str:

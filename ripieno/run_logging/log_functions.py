@@ -10,6 +10,7 @@ from pathlib import Path, PurePosixPath
 from typing import IO, Any, SupportsFloat
 
 from ripieno.run_logging.scope import Scope, get_scope
+from ripieno.uri_detection import describe_uri
 
 MAX_VALUE_CHARS = 6000
 """Parameters and tags are cut to MLflow's limit."""
@@ -98,6 +99,8 @@ def log_file(path: str | os.PathLike[str], name: str | None = None) -> None:
     """
     if _get_live_scope() is None:
         return
+    if why := describe_uri(path):
+        raise FileNotFoundError(f"log_file: the file {why}")
     source = Path(path)
     name = source.resolve().name if name is None else name
     for file in sorted(filter(Path.is_file, source.rglob("*"))) if source.is_dir() else [source]:

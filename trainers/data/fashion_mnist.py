@@ -14,6 +14,7 @@ from torch import Tensor
 from ripieno.trainers.data.image_dataset import Images
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.uri_detection import describe_uri
 
 _UNSIGNED_BYTE = 0x08
 _PIECE_BYTES = 1 << 20
@@ -41,6 +42,8 @@ def fashion_mnist(split: Split, folder: Path) -> Images:
 
     Source: Xiao, Rasul, Vollgraf 2017, arXiv:1708.07747; MIT license.
     """
+    if why := describe_uri(folder):
+        raise DataInvalid("folder", why)
     prefix = "t10k" if split is Split.TEST else "train"
     images_file, labels_file = folder / f"{prefix}-images-idx3-ubyte.gz", folder / f"{prefix}-labels-idx1-ubyte.gz"
     pixels, labels = read_idx(images_file, dimensions=3), read_idx(labels_file, dimensions=1)

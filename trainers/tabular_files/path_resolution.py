@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypeAlias
 from urllib.parse import unquote
 
 from ripieno.trainers.errors import DataInvalid
+from ripieno.uri_detection import describe_uri
 
 Paths: TypeAlias = str | Path | Sequence[str | Path]
 """A file, a glob or a folder, or a list of these."""
@@ -54,6 +55,8 @@ def resolve_data_files(path: Paths) -> list[DataFile]:
         if not path:
             raise DataInvalid("[]", "the list of data files is empty; give at least one path")
         return [file for item in path for file in resolve_data_files(item)]
+    if why := describe_uri(path):
+        raise DataInvalid("path", why)
     root = Path(path).expanduser()
     if has_magic(str(root)) and not root.exists():
         files = [Path(name) for name in sorted(iglob(str(root), recursive=True))]  # noqa: PTH207  may be absolute

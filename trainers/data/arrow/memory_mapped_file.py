@@ -19,6 +19,7 @@ from ripieno.trainers.tabular_files.data_file_reader import (
     translate_arrow_errors,
 )
 from ripieno.trainers.tabular_files.path_resolution import DataFile
+from ripieno.uri_detection import describe_uri
 
 READER_VERSION = 4
 """Increase this when a reader returns something else for the same file, to invalidate the cache."""
@@ -106,6 +107,8 @@ def convert_cached(file: Path, cache: Path, recipe: str, read: Callable[[], tupl
     """
     status = file.stat()
     name = _hash(f"{file.resolve()} {file.name} {recipe}")
+    if why := describe_uri(cache):
+        raise DataInvalid("cache", why)
     target = cache / f"{name}-{_hash(f'{READER_VERSION} {status.st_ino} {status.st_size} {status.st_mtime_ns}')}.arrow"
     try:
         cache.mkdir(parents=True, exist_ok=True)

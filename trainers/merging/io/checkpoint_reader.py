@@ -31,6 +31,7 @@ from ripieno.trainers.merging.source_model_interface import Header, Source, get_
 from ripieno.trainers.tensors.file_sha256 import read_file_identity
 from ripieno.trainers.tensors.safetensors_encoding import decode
 from ripieno.trainers.weights.compressed_model_file import COMPRESSED, DTYPES, CompressedModel
+from ripieno.uri_detection import describe_uri
 
 INDEX = "model.safetensors.index.json"
 SINGLE = "model.safetensors"
@@ -194,6 +195,8 @@ def open_source(name: str, path: Path, base: Source | None = None) -> Source:
 
     Cost: 10 µs per tensor.
     """
+    if why := describe_uri(path):
+        raise SourceInvalid(name, why)
     try:
         if (path / RESIDUAL).is_file():
             settings = _read_settings(name, path / RESIDUAL, Settings)

@@ -33,6 +33,7 @@ from ripieno.trainers.merging.streaming_merge import MergedTensor, merge
 from ripieno.trainers.tensors.file_sha256 import FileDigest
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header, view_bytes
 from ripieno.trainers.weights.privacy_loss_metadata import PrivacyRecord, read_privacy_record
+from ripieno.uri_detection import describe_uri
 
 MANIFEST = "merge.json"
 UNFINISHED = ".unfinished"
@@ -176,7 +177,10 @@ def merge_to_folder(
         SourceNonFinite: A source contains NaN or Inf; `find_unusable_values` lists all such tensors.
         SourceInvalid: A source file changed during the merge.
         ResultNonFinite: The result overflows its dtype.
+        ValueError: `folder` is a URI.
     """
+    if why := describe_uri(folder):
+        raise ValueError(f"folder {why}")
     existed, staging = folder.exists(), folder / UNFINISHED
     try:
         shard_log = ShardLog(staging, plan)
