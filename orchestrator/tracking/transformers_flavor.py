@@ -84,6 +84,8 @@ def _save_pipeline(model: Any, tokenizer: Any, objective: str, folder: Path, mlm
     options: dict[str, Any] = {"truncation": True} if objective == "classification" else {}
     if objective == "classification" and model.config.problem_type == "multi_label_classification":
         options["top_k"] = None
+    if objective == "tagging":  # by default "O" is left out, and MLflow fails on a text that has no other tag
+        options["ignore_labels"] = []
     local_base = is_adapter(model) and Path(model.name_or_path).is_dir()
     import_module("mlflow.transformers").save_model(
         {"model": model, "tokenizer": tokenizer},
