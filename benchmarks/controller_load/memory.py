@@ -24,6 +24,7 @@ from benchmarks.testbed.ray_cluster import RayCluster
 RUNS, LIMIT_GIB = 100, 8.0  # the chart's default
 RAY_MIB = 500  # allowed for Ray's object store and spill workers, and its agents, which the testbed does not start
 DATA_BYTES = 5 << 20  # in the project's folder, which each run sends to its workers
+BATCH = 15  # runs that start together, since their workers and MLflow share this machine's cores
 PATIENCE_S, SETTLE_S, SAMPLE_S = 1200.0, 12.0, 10.0
 
 
@@ -38,7 +39,8 @@ def measure_memory(commands: int, tasks: int) -> Report:
         _add_runs(hosts[1], project, "Task", range(1))
         first = before = _sample(hosts[1])
         for kind, count in (("command", commands), ("Task", tasks)):
-            _add_runs(hosts[1], project, kind, range(1, count))
+            for start in range(1, count, BATCH):
+                _add_runs(hosts[1], project, kind, range(start, min(start + BATCH, count)))
             after = _sample(hosts[1])
             added = {name: (after[name] - before[name]) / (count - 1) for name in after}
             report.rows.append({"runs": f"each further {kind} run", **added})

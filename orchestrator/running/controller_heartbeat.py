@@ -28,6 +28,7 @@ from ripieno.protos import controller_pb2 as pb
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 
 HEARTBEAT_INTERVAL_S = 0.5
+COMMAND_INTERVAL_S = 2.0  # a command has no progress to show and is never resized
 
 
 @contextmanager
@@ -40,7 +41,8 @@ def send_heartbeats(spec: Spec, stop: Stop) -> Iterator[tuple[Scaling, Sequence[
         yield request_all_workers, (), stop
         return
     heartbeat = _Heartbeat(Client(access=access), stop)
-    with View(get_verb(spec).goal(spec), heartbeat.beat, HEARTBEAT_INTERVAL_S) as view:
+    interval_s = COMMAND_INTERVAL_S if spec.command else HEARTBEAT_INTERVAL_S
+    with View(get_verb(spec).goal(spec), heartbeat.beat, interval_s) as view:
         yield heartbeat.scaling, (view, heartbeat), heartbeat
 
 

@@ -33,7 +33,7 @@ from ripieno.orchestrator.tracking.params_and_tags import (
     make_tags,
     read_queue_tags,
 )
-from ripieno.orchestrator.tracking.request_timeouts import UPLOAD_TIMEOUT_S, extend_timeout
+from ripieno.orchestrator.tracking.request_timeouts import LONGEST_TIMEOUT_S, UPLOAD_TIMEOUT_S, extend_timeout
 from ripieno.orchestrator.tracking.run_id_file import ParentMissing, load_identity, save_identity
 
 # selects the experiment's default page in the MLflow UI
@@ -138,7 +138,8 @@ def _create_run(client: MlflowClient, experiment_id: str, started: Started, hell
     with contextlib.suppress(KeyError, OSError):  # the uid has no passwd entry in this container
         tags["mlflow.user"] = getpass.getuser()
     tags |= read_queue_tags()
-    run = client.create_run(experiment_id, get_start_ms(started), tags, run_name=started.run)
+    with extend_timeout(LONGEST_TIMEOUT_S):  # a request that is repeated after a timeout creates a second run
+        run = client.create_run(experiment_id, get_start_ms(started), tags, run_name=started.run)
     return str(run.info.run_id)
 
 

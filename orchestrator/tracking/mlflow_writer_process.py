@@ -44,10 +44,11 @@ from ripieno.orchestrator.tracking.mlflow_writer_connection import (
     encode_frame,
 )
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM, sanitize_name
-from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, is_command
+from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, is_command, read_queue_tags
 from ripieno.orchestrator.tracking.request_timeouts import (
     CATCHING_UP_TIMEOUT_S,
     LONGEST_TIMEOUT_S,
+    SUBMITTED_TIMEOUT_S,
     adapt_timeout,
     extend_timeout,
     raise_timeout,
@@ -85,6 +86,7 @@ ENVIRONMENT = {
 LONGEST_PAUSE_S = 30.0
 USER_RECORDS_S = 2.0  # maximum time spent on the task's records before logging the run's own metrics again
 SYSTEM_METRICS_INTERVAL_S = 5.0  # interval of the system metrics
+SUBMITTED_METRICS_INTERVAL_S = 30.0  # a controller's runs all describe one host to one server
 IMPORT_DELAY_S = 10.0  # longest delay of the MLflow import, which would compete with worker startup for the CPU
 REFUSALS = ("INVALID_PARAMETER_VALUE", "RESOURCE_DOES_NOT_EXIST", "INVALID_STATE")
 BATCH, SMALLEST_BATCH = 1000, 50  # metrics per request; reduced for a server that times out
@@ -341,8 +343,10 @@ def _sample_system_metrics(inbox: Inbox, zero_ms: int) -> None:
         from ripieno.orchestrator.tracking.system_metrics import SystemMonitor
 
         system = SystemMonitor(zero_ms)
-        while not inbox.ends_within(SYSTEM_METRICS_INTERVAL_S):
+        interval_s = SYSTEM_METRICS_INTERVAL_S
+        while not inbox.ends_within(interval_s):
             inbox.put(SystemMetrics(list(system.points())))
+            interval_s = SUBMITTED_METRICS_INTERVAL_S if read_queue_tags() else interval_s
     except Exception:
         _log.warning("machine_not_watched", exc_info=True)
 
@@ -359,7 +363,7 @@ def _check_access(request: CheckAccess) -> Problem | None:
 
 def _open(hello: Hello, started: Started) -> MlflowRun:
     # catching up reads long metric histories, and no training is waiting
-    raise_timeout(CATCHING_UP_TIMEOUT_S if hello.catching_up else 0)
+    raise_timeout(CATCHING_UP_TIMEOUT_S if hello.catching_up else SUBMITTED_TIMEOUT_S if read_queue_tags() else 0)
     with _pause_gc():
         import_for_metrics()  # only now, so that a missing MLflow is an ordinary tracking failure
         from ripieno.orchestrator.tracking.mlflow_run import open_run

@@ -12,6 +12,7 @@ FIRST_TIMEOUT_S = 3
 
 LONGEST_TIMEOUT_S = 120
 CATCHING_UP_TIMEOUT_S = 60
+SUBMITTED_TIMEOUT_S = 20  # many runs start at once, and their early retries would keep a busy server from recovering
 UPLOAD_TIMEOUT_S = 3600
 
 
