@@ -382,6 +382,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Call": "call", "Count": "count", "Median, s": "p50_s", "p99, s": "p99_s", "Maximum, s": "max_s"},
         having="call",
     ),
+    "controller_memory": Table(
+        "controller_load --part memory --quick", "controller_memory",
+        {"Runs": "runs", "PSS, MiB": "pss_mib", "% of a core": "cpu_percent", "Threads": "threads", "Files": "files"},
+    ),
     "merge_quality": Table(
         "merge_quality", "merge_quality", {"Method": "method"},
         where=lambda row: "apart" not in row["tasks"], pivot=MERGED,

@@ -54,6 +54,7 @@ def measure_memory(commands: int, tasks: int) -> Report:
 def _start_services(hosts: Hosts, cpus: int) -> Path:
     """Start Ray, MLflow and the controller, and return the project's folder."""
     (cluster, host), folder = hosts, hosts.folder
+    cluster.environment["RAY_worker_niceness"] = "0"  # or the engines, which share its cores, starve the workers
     RayCluster(hosts, [cpus, 0])
     (project := folder / "project").mkdir()
     (project / "data.bin").write_bytes(os.urandom(DATA_BYTES))
