@@ -29,7 +29,7 @@ def main() -> None:
 
     from ripieno.cluster.launchers import connect_to_ray
     from ripieno.cluster.launchers.node_liveness import get_current_node, is_node_reachable
-    from ripieno.cluster.launchers.ray_private_api import count_drivers
+    from ripieno.cluster.launchers.ray_queries import has_other_drivers
 
     kept, used = int(sys.argv[1]), Path(sys.argv[2])
     os.set_inheritable(kept, False)
@@ -40,7 +40,7 @@ def main() -> None:
             time.sleep(POLL_S)
             if not is_node_reachable(node):
                 os._exit(1)  # the remaining Ray processes exit too, and the next user starts a new instance
-            if count_drivers() > 1 or not _is_unlocked(lock.fileno()):
+            if has_other_drivers() or not _is_unlocked(lock.fileno()):
                 last_used_s = time.monotonic()
         fcntl.flock(lock, fcntl.LOCK_EX)  # new users now wait until shutdown is complete
         os.ftruncate(kept, 0)

@@ -10,18 +10,19 @@ from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.launchers.errors import CannotFit
 from ripieno.cluster.launchers.launcher_interface import GB, ResourceRequest
 from ripieno.cluster.launchers.node_labels import format_labels, matches_labels
-from ripieno.cluster.launchers.ray_private_api import list_nodes
+from ripieno.cluster.launchers.ray_queries import read_cluster
 
 UNITS = 10_000
 """Ray's fixed-point units per CPU or GPU. They avoid rounding errors such as 0.6 - 0.5 < 0.1."""
 
 
-def check_fits(address: str | None, needs: Sequence[ResourceRequest]) -> Mapping[str, float]:
-    """Check that all members can run at the same time. Nodes that an autoscaler could add do not count.
+def check_fits(address: str | None, needs: Sequence[ResourceRequest], *, may_grow: bool = False) -> Mapping[str, float]:
+    """Check that all members can run at the same time.
 
     Args:
         address: Address of a Ray cluster, or None for this machine, where any number of CPUs fits.
         needs: Resources of each process.
+        may_grow: Accept anything if the cluster has an autoscaler, which judges the demand when it is made.
 
     Returns:
         The cluster's total resources, used or not, as {"CPU": …, "GPU": …}.
@@ -34,9 +35,11 @@ def check_fits(address: str | None, needs: Sequence[ResourceRequest]) -> Mapping
         gpus = float(count_local_gpus())
         require_capacity([need._replace(cpu=0.0) for need in needs], [ResourceRequest(0.0, gpus)], "this machine")
         return {"CPU": _sum([*map(_to_units, needs)]).cpu, "GPU": gpus}
-    nodes = list_nodes(address)
-    require_capacity(needs, nodes, "the cluster")
-    _require_memory(needs, nodes, "the cluster")
+    state = read_cluster(address)
+    nodes = [node.total for node in state.nodes]
+    if not (may_grow and state.autoscaler):
+        require_capacity(needs, nodes, "the cluster")
+        _require_memory(needs, nodes, "the cluster")
     return {"CPU": sum(node.cpu for node in nodes), "GPU": sum(node.gpu for node in nodes)}
 
 

@@ -4,6 +4,7 @@ ClusterError
 ├── NoCluster         no cluster responds at the address
 ├── StartFailed       a private Ray instance failed to start
 ├── TokenRefused      the cluster rejects the authentication token
+├── VersionUnsupported  Ray is too old, or differs from the cluster's
 ├── ImageUnusable     the run's image cannot be used
 ├── EngineUnreachable a node cannot connect to the engine
 ├── CannotFit         the cluster is too small
@@ -57,6 +58,13 @@ class TokenRefused(ClusterError):
         )
 
 
+class VersionUnsupported(ClusterError):
+    """Ray is too old, or this process and the cluster have different versions. The argument says which."""
+
+    def __str__(self) -> str:
+        return f"{self.args[0]}. Use one supported version of Ray, and one of Python, here and on every node."
+
+
 class ImageUnusable(ClusterError):
     """Members cannot start in the run's image. The arguments are the image and the reason."""
 
@@ -88,21 +96,21 @@ class CannotFit(ClusterError):
 
     def __str__(self) -> str:
         return (
-            f"this run needs {self.needed} at once, but {self.available}. Use fewer workers, lower "
+            f"this run needs {self.needed} at once, but {self.available}. Use fewer workers, change "
             "resources.per_worker, or write workers: {min: N, max: M} to start with only N workers. "
-            "`ripieno doctor` lists the nodes."
+            "`ray status` lists the nodes."
         )
 
 
 class ClusterBusy(ClusterError):
     """The required resources did not become free in time."""
 
-    def __init__(self, needed: str, waited_s: float) -> None:
-        super().__init__(needed, waited_s)
-        self.needed, self.waited_s = needed, waited_s
+    def __init__(self, needed: str, waited_s: float, cause: str = "other jobs are using them") -> None:
+        super().__init__(needed, waited_s, cause)
+        self.needed, self.waited_s, self.cause = needed, waited_s, cause
 
     def __str__(self) -> str:
         return (
-            f"the {self.needed} that this run needs did not become free within {self.waited_s:.0f} s. "
-            "Wait for other runs to finish. `ripieno doctor` lists the nodes."
+            f"the {self.needed} that this run needs did not become free within {self.waited_s:.0f} s: {self.cause}. "
+            "Wait for capacity, or raise schedule.max_wait_h. `ray status` lists the nodes."
         )

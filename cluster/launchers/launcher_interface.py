@@ -21,6 +21,8 @@ SELF_EXIT_PREFIXES = ("ended with status", "crashed")
 CRASH_SIGNALS = (signal.SIGABRT, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV)
 """Signals that a process causes itself."""
 
+DRAIN_SIGNAL = signal.SIGUSR1
+
 BACKOFF_S = 0.2
 """Delay before the first restart. It doubles with each restart, up to RESTARTS times."""
 
@@ -66,6 +68,8 @@ class Member:
             processes start before the main one and exit with it.
         restarts: Limit on consecutive restarts. Use inf if its work items may be what kills it.
         engine: The host:port that it connects to, if any. On a cluster, it starts only on a node that can reach it.
+        evictable: On a drain it is not killed, but gets DRAIN_SIGNAL and exits with an error when it is ready. The
+            evictable members on other nodes get SIGTERM at the same time.
     """
 
     name: str
@@ -78,10 +82,15 @@ class Member:
     peer_entry: str = ""
     restarts: float = RESTARTS
     engine: str = ""
+    evictable: bool = False
 
 
 class Watcher(Protocol):
-    """Receiver of a launcher's events. Called on the launcher's threads; must not block or raise."""
+    """Receiver of a launcher's events. Called on the launcher's threads; must not block or raise.
+
+    It may have a method `prepare_drain`, which is called when a member's node begins to drain. That returns a function
+    which says whether the members' state has been saved, so that they can move.
+    """
 
     def died(self, member: str, reason: str) -> None:
         """Report that a member exited unexpectedly. Called before it is restarted.

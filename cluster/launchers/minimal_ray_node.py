@@ -17,7 +17,7 @@ from ray._private import node, services, utils
 from ray._private.grpc_utils import init_grpc_channel
 from ray.core.generated import common_pb2, node_manager_pb2, node_manager_pb2_grpc
 
-from ripieno.cluster.launchers.ray_private_api import REQUEST_TIMEOUT_S
+from ripieno.cluster.launchers.ray_queries import REQUEST_TIMEOUT_S
 
 _core: Any = ray._raylet
 ABSENT = (

@@ -5,9 +5,10 @@ It also checks that its node can connect to the engine: Ray's own ports may be o
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from threading import Lock
 from typing import Any
@@ -91,6 +92,13 @@ class Host:
             if child is not None:
                 child.kill()
 
+    @ray.method(concurrency_group="signals")  # type: ignore[untyped-decorator]  # `run` occupies the default thread
+    def send_signal(self, id_: str, number: int) -> None:
+        """Send a signal to a member's process, if it is running."""
+        with self._lock, suppress(ProcessLookupError):
+            if child := self._children.get(id_):
+                os.kill(child.pid, number)
+
     def start_peer_host(
         self, fork_server: ForkServer, member: Member, path: Sequence[str], code: Mapping[str, Any]
     ) -> str:
@@ -101,7 +109,8 @@ class Host:
         return address
 
 
-ACTOR = ray.remote(Host)  # created once, because Ray exports the code for each remote class
+# Created once, because Ray exports the code for each remote class.
+ACTOR = ray.remote(concurrency_groups={"signals": 1})(Host)
 
 
 def require_engine_reachable(address: str) -> None:

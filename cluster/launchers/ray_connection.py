@@ -15,10 +15,9 @@ from typing import Any
 
 import psutil
 import ray
-from ray.exceptions import AuthenticationError
 
-from ripieno.cluster.launchers.errors import ImageUnusable, NoCluster, StartFailed, TokenRefused
-from ripieno.cluster.launchers.ray_private_api import bind_to_loopback, reload_ray_settings, require_head
+from ripieno.cluster.launchers.errors import ImageUnusable, NoCluster, StartFailed, TokenRefused, VersionUnsupported
+from ripieno.cluster.launchers.ray_queries import reload_ray_settings, require_head
 from ripieno.cluster.runtime_environment import PRIVATE_RAY_ENV, RunEnvironment
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.shared_memory_cleanup import reap
@@ -113,11 +112,12 @@ def _start_private_instance(cpus: int, actors: int) -> Iterator[None]:
 
 
 def _start_bare_node(actors: int, options: Mapping[str, Any]) -> None:
-    """Start a `BareNode`. Raises StartFailed, also if this Ray version has different internals."""
+    """Start a `BareNode`, or a plain node if this Ray version has different internals. Raises StartFailed."""
     try:
         from ripieno.cluster.launchers.minimal_ray_node import CONFIG, bare_nodes, prestart_actors
-    except (ImportError, AttributeError) as error:
-        raise StartFailed(str(error)) from error
+    except (ImportError, AttributeError):
+        _init(NEW_INSTANCE, **options)
+        return
     with bare_nodes():
         _init(NEW_INSTANCE, _system_config=CONFIG, **options)
     if actors:
@@ -136,9 +136,10 @@ def _make_private_folder() -> Iterator[str]:
         reap(parent, PREFIX)
     folder = SharedFolder(parent / f"{PREFIX}{secrets.token_hex(4)}", create=True)
     try:
-        with bind_to_loopback():
-            yield str(folder.path / "r")
+        reload_ray_settings(loopback=True)
+        yield str(folder.path / "r")
     finally:
+        reload_ray_settings()
         with suppress(OSError):
             folder.close()
 
@@ -151,8 +152,10 @@ def _filter_sigterm_warning(record: logging.LogRecord) -> bool:
 def _init(address: str, **options: Any) -> None:
     try:
         ray.init(address, configure_logging=False, log_to_driver=False, **options)
-    except AuthenticationError as error:
+    except ray.exceptions.AuthenticationError as error:
         raise TokenRefused(address, error.message.strip().partition(". ")[0].rstrip(".")) from error
     except Exception as error:  # Ray raises a plain Exception on a timeout
         problem = str(error).strip().rstrip(".")
+        if "Version mismatch" in problem:
+            raise VersionUnsupported(" ".join(problem.split())) from error
         raise (StartFailed(problem) if address == NEW_INSTANCE else NoCluster(address, problem)) from error

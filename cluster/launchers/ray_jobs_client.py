@@ -9,7 +9,7 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 from ripieno.cluster.launchers.errors import ClusterError
-from ripieno.cluster.launchers.ray_private_api import REQUEST_TIMEOUT_S, get_jobs_api_address, make_auth_headers
+from ripieno.cluster.launchers.ray_queries import REQUEST_TIMEOUT_S, get_jobs_api_address, make_auth_headers
 
 NOT_FOUND = 404
 STOP_S = "600"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import signal
 import sys
 import time
 from collections import Counter
@@ -18,14 +19,27 @@ import ray
 import structlog
 
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.cluster.launchers.errors import ClusterBusy
-from ripieno.cluster.launchers.launcher_interface import Member, ResourceRequest, RestartPolicy, Watcher, describe_exit
+from ripieno.cluster.launchers.launcher_interface import (
+    DRAIN_SIGNAL,
+    Member,
+    ResourceRequest,
+    RestartPolicy,
+    Watcher,
+    describe_exit,
+)
 from ripieno.cluster.launchers.node_labels import NODE_ID, exclude_values
 from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable
 from ripieno.cluster.launchers.ray_actor import ACTOR, wait_for_checks
 from ripieno.cluster.launchers.ray_connection import connect_to_ray
-from ripieno.cluster.launchers.ray_private_api import list_draining_nodes
-from ripieno.cluster.launchers.ray_reservations_and_actors import Allocation, Launch, Placement, Reservation, Unreserved
+from ripieno.cluster.launchers.ray_queries import list_draining_nodes, read_cluster
+from ripieno.cluster.launchers.ray_reservations_and_actors import (
+    PLACEMENT_WAIT_S,
+    Allocation,
+    Launch,
+    Placement,
+    Reservation,
+    Unreserved,
+)
 from ripieno.cluster.runtime_environment import RunEnvironment
 
 READY_S = 60.0
@@ -37,11 +51,11 @@ POLL_S = 0.5
 DRAIN_POLL_S = 2.0
 """Interval between queries for draining nodes."""
 
+DRAIN_SAVE_S = 20.0
+"""Longest wait for a snapshot before members leave a draining node. The shortest spot notice is 30 s."""
+
 PREEMPT_AFTER_S = 2.0
 """Time that required members wait for capacity after losing a node, before an optional member is preempted."""
-
-PLACEMENT_WAIT_S = 1.0
-"""Timeout of one wait for a placement group. Ray accepts whole seconds only."""
 
 CLOSE_S = 2.0
 """Time that members get to exit before they are killed."""
@@ -72,7 +86,7 @@ class RayLauncher:
             node.
 
     Raises:
-        NoCluster, ClusterBusy: From `set_members`. None of the new members is started.
+        NoCluster, CannotFit, ClusterBusy: From `set_members`. None of the new members is started.
         EngineUnreachable: From `set_members`, for a required member. Close the launcher then.
     """
 
@@ -89,6 +103,7 @@ class RayLauncher:
         self._placement, self._can_move = placement, address is not None and placement != "strict_pack"
         self._code_refs: Mapping[str, Any] = {}  # object references to `code`
         self._shared: list[Any] = []  # shared actors
+        self._autoscaler = ""
         self._closing = Event()
         self._stack = ExitStack()
         self._lock = Lock()  # guards the fields below, except for single reads
@@ -99,6 +114,8 @@ class RayLauncher:
         self._awaited: list[Launch] = []  # required members not yet known to be up
         self._starved_since_s: float | None = None  # since when required members have lacked a node
         self._draining: Set[str] = set()  # ids of draining nodes
+        self._noticed = set[str]()  # ids of launches whose drain has been reported
+        self._may_leave: Callable[[], bool] = lambda: True
         self._slow = set[str]()  # members to move off their node
         self._killed = set[str]()  # ids of launches that `end` killed
         self._retiring = set[str]()  # members to move off their GPUs
@@ -109,6 +126,7 @@ class RayLauncher:
         if self._thread is None:
             cpus = sum(member.needs.cpu for member in members)
             self._stack.enter_context(connect_to_ray(self._address, cpus=math.ceil(cpus)))
+            self._autoscaler = read_cluster(self._address).autoscaler if self._address else ""
             self._code_refs = {**self._code_refs, **{folder: ray.put(files) for folder, files in self._code.items()}}
             self._code = {}  # up to 100 MB, which Ray can spill to disk
         self._remove_members(self._allocations.keys() - {member.name for member in members})
@@ -184,20 +202,17 @@ class RayLauncher:
             allocation.reservation.close()
 
     def _reserve_gang(self, members: Sequence[Member]) -> list[Allocation]:
-        """Reserve resources for all members together, waiting until they are free. Raises ClusterBusy."""
+        """Reserve resources for all members together, waiting until they are free. Raises ClusterError."""
         if not members:
             return []
         needs = [need for member in members for need in _list_host_needs(member)]
-        reservation, started_s = self._reserve(needs, self._placement), time.monotonic()
-        while not reservation.wait(PLACEMENT_WAIT_S):
-            if not self._waits(waited_s := time.monotonic() - started_s):
-                reservation.close()
-                raise ClusterBusy(str(_sum_needs(needs)), waited_s)
+        reservation = self._reserve(needs, self._placement)
+        reservation.acquire(self._waits)
         bundles = accumulate((member.hosts for member in members), initial=0)
         return [Allocation(member, reservation, bundle) for member, bundle in zip(members, bundles, strict=False)]
 
     def _reserve(self, needs: Sequence[ResourceRequest], placement: Placement = "pack") -> Reservation:
-        reservation = Reservation(needs, placement)
+        reservation = Reservation(needs, placement, self._autoscaler)
         self._stack.callback(reservation.close)
         return reservation
 
@@ -244,7 +259,7 @@ class RayLauncher:
     def _watch(self, watcher: Watcher) -> None:
         polled_s = -math.inf
         while not self._closing.is_set():
-            if self._can_move and time.monotonic() >= polled_s + DRAIN_POLL_S:
+            if self._address is not None and time.monotonic() >= polled_s + DRAIN_POLL_S:
                 self._draining, polled_s = list_draining_nodes(ray.get_runtime_context().gcs_address), time.monotonic()
             if self._running:
                 ended, _ = ray.wait(list(self._running), num_returns=1, timeout=POLL_S)
@@ -321,6 +336,8 @@ class RayLauncher:
                 f"lost its node {_format_nodes(lost)}",
                 RestartPolicy(allocation.member.restarts),
             )
+        elif launch.id in self._noticed:
+            reason, allocation.restarts = "moved off a draining node", RestartPolicy(allocation.member.restarts)
         if name in self._retiring:
             self._quarantine(allocation)
         if allocation.next_reservation is not None:
@@ -345,15 +362,34 @@ class RayLauncher:
         allocation.next_reservation = allocation.next_reservation or self._reserve(_list_host_needs(allocation.member))
 
     def _move_draining_members(self, watcher: Watcher) -> None:
-        """Move members off draining nodes, each as soon as another node has capacity."""
-        for call_ref, launch in list(self._running.items()):
+        """Move members off draining nodes, each once the run is saved and another node has capacity."""
+        for call_ref, launch in list(self._running.items()) if self._draining else ():
             allocation = launch.allocation
-            if self._draining.isdisjoint(node.id for node in launch.get_nodes()):
+            if not self._is_draining(launch):
+                continue
+            if launch.id not in self._noticed:
+                self._report_drain(launch, watcher)
+            if allocation.member.evictable:  # repeated, because its process may not have existed yet
+                launch.actors[0].send_signal.remote(launch.id, int(DRAIN_SIGNAL))
+            if not self._can_move:
                 continue
             if allocation.next_reservation is None:
                 allocation.next_reservation = self._reserve(_list_host_needs(allocation.member))
-            elif not allocation.next_reservation.is_pending():
+            elif not (allocation.member.evictable or allocation.next_reservation.is_pending()) and self._may_leave():
                 self._relocate(call_ref, "moved off a draining node", watcher)
+
+    def _report_drain(self, launch: Launch, watcher: Watcher) -> None:
+        log.warning("node_draining", member=launch.allocation.member.name, node=_format_nodes(launch.get_nodes()))
+        self._noticed.add(launch.id)
+        if launch.allocation.member.evictable:
+            for other in (other for other in self._running.values() if not self._is_draining(other)):
+                other.actors[0].send_signal.remote(other.id, int(signal.SIGTERM))
+        elif prepare := getattr(watcher, "prepare_drain", None):
+            is_saved, until_s = prepare(), time.monotonic() + DRAIN_SAVE_S
+            self._may_leave = lambda: is_saved() or time.monotonic() >= until_s
+
+    def _is_draining(self, launch: Launch) -> bool:
+        return not self._draining.isdisjoint(node.id for node in launch.get_nodes())
 
     def _place_stranded_members(self) -> None:
         """Place required members one by one if they lost their node and do not fit elsewhere together."""
@@ -420,9 +456,7 @@ class RayLauncher:
             )
 
     def _is_preemptible(self, launch: Launch) -> bool:
-        nodes = launch.get_nodes()
-        is_draining = not self._draining.isdisjoint(node.id for node in nodes)
-        return not launch.allocation.member.needed and bool(nodes) and not is_draining
+        return not launch.allocation.member.needed and bool(launch.get_nodes()) and not self._is_draining(launch)
 
     def _relocate(self, call_ref: Any, reason: str, watcher: Watcher) -> None:
         """Kill a member and schedule its restart wherever there is capacity."""
@@ -453,12 +487,6 @@ def can_share_actor(member: Member) -> bool:
 def _list_host_needs(member: Member) -> Sequence[ResourceRequest]:
     """Return the resources for each of the member's hosts."""
     return [member.needs] * member.hosts
-
-
-def _sum_needs(needs: Sequence[ResourceRequest]) -> ResourceRequest:
-    return ResourceRequest(
-        sum(need.cpu for need in needs), sum(need.gpu for need in needs), {}, sum(need.memory_gb for need in needs)
-    )
 
 
 def _format_nodes(nodes: Sequence[Node]) -> str:

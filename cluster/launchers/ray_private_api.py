@@ -1,19 +1,14 @@
-"""Queries of a Ray cluster through Ray's private API. pyproject.toml pins Ray's minor version for them.
-
-Ray's public equivalents need the dashboard, have no timeouts, or make the caller a driver, which is terminated when the
-head dies. These queries go directly to the head (GCS) and take milliseconds.
-"""
+"""The implementations of `ray_queries` that ask the head (GCS) directly. Only that module may call them."""
 
 from __future__ import annotations
 
 import json
-import socket
+import re
 from collections.abc import Iterator, Sequence, Set
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, Literal
 
 import grpc
-import psutil
 import ray
 from ray._private import ray_constants
 from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
@@ -23,45 +18,31 @@ from ray._private.state import jobs
 from ray.core.generated import (
     autoscaler_pb2,
     autoscaler_pb2_grpc,
-    common_pb2,
     gcs_service_pb2,
     gcs_service_pb2_grpc,
 )
 from ray.exceptions import AuthenticationError
 
+from ripieno.cluster.launchers.cluster_state import ClusterState, NodeState, parse_resources
 from ripieno.cluster.launchers.errors import NoCluster, TokenRefused
-from ripieno.cluster.launchers.launcher_interface import GB, ResourceRequest
-from ripieno.cluster.launchers.node_labels import GPU_TYPE
+from ripieno.cluster.launchers.ray_queries import REQUEST_TIMEOUT_S, require_listener
 
-CONNECT_TIMEOUT_S = 3.0
-"""Connection timeout. Ray itself would retry for minutes and then exit the process."""
+_GROUP_RESOURCE = re.compile(r"(CPU|GPU|memory)_group_([0-9a-f]+)")
+"""A node's resource that stands for what one placement group has reserved there."""
 
-REQUEST_TIMEOUT_S = 20.0
-"""Timeout of a request."""
-
-ACCELERATOR_PREFIX, ACCELERATOR_AMOUNT = "accelerator_type:", 0.001
-"""Prefix of Ray's accelerator type resource (1 per node), and the amount that Ray requests of it."""
+_group_names: dict[str, str] = {}  # of the placement groups in the last reply, by ID
 
 
-def reload_ray_settings() -> None:
-    """Reload Ray's settings from the environment, which may have changed since a fork server imported Ray."""
+def reload_ray_settings(*, loopback: bool = False) -> None:
+    """Reload Ray's settings from the environment."""
     ray._config.initialize("")
-    ray_constants.ENABLE_RAY_CLUSTER = ray_constants.env_bool(ray_constants.ENABLE_RAY_CLUSTERS_ENV_VAR, True)
+    clustered = ray_constants.env_bool(ray_constants.ENABLE_RAY_CLUSTERS_ENV_VAR, True)
+    ray_constants.ENABLE_RAY_CLUSTER = clustered and not loopback
 
 
-@contextmanager
-def bind_to_loopback() -> Iterator[None]:
-    """Make Ray instances that are started in this context listen on loopback only."""
-    clustered, ray_constants.ENABLE_RAY_CLUSTER = ray_constants.ENABLE_RAY_CLUSTER, False
-    try:
-        yield
-    finally:
-        ray_constants.ENABLE_RAY_CLUSTER = clustered
-
-
-def count_drivers() -> int:
-    """Count the live drivers of the cluster that this process is connected to."""
-    return sum(not job["IsDead"] for job in jobs())
+def has_other_drivers() -> bool:
+    """Return whether the cluster has a live driver besides this process."""
+    return sum(not job["IsDead"] for job in jobs()) > 1
 
 
 def make_auth_headers() -> dict[str, str]:
@@ -81,13 +62,15 @@ def open_head_channel(address: str) -> Iterator[grpc.Channel]:
         reload_ray_settings()
     if address == "auto":
         address = _find_local_address()
-    _require_listener(address)
+    require_listener(address)
     with init_grpc_channel(address) as channel:
         try:
             yield channel
         except AuthenticationError as error:
             raise TokenRefused(address, error.message.strip().partition(". ")[0].rstrip(".")) from error
         except grpc.RpcError as error:
+            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                raise NotImplementedError(error.details()) from error
             if error.code() is grpc.StatusCode.UNAUTHENTICATED:
                 raise TokenRefused(address, "the token is wrong or missing") from error
             raise NoCluster(address, f"the head does not respond ({error.details()})") from error
@@ -100,65 +83,56 @@ def require_head(address: str) -> None:
         nodes.GetClusterId(gcs_service_pb2.GetClusterIdRequest(), timeout=REQUEST_TIMEOUT_S)
 
 
-def list_nodes(address: str) -> list[ResourceRequest]:
-    """Return the total resources and labels of each node, except draining nodes.
-
-    Raises NoCluster or TokenRefused.
-    """
-    nodes = [(dict(node.total_resources), dict(node.labels)) for node in _list_node_states(address)]
-    return [
-        ResourceRequest(resources.get("CPU", 0.0), resources.get("GPU", 0.0), labels, resources.get("memory", 0.0) / GB)
-        for resources, labels in nodes
-    ]
-
-
-def has_other_hosts(address: str) -> bool:
-    """Return whether the cluster has, or must add, a node with CPUs on another machine. Raises as `list_nodes`."""
-    addresses = {entry.address for interface in psutil.net_if_addrs().values() for entry in interface}
-    hosts = {node.node_ip_address for node in _list_node_states(address) if dict(node.total_resources).get("CPU")}
-    return not hosts or not hosts <= addresses
-
-
-def _list_node_states(address: str) -> list[Any]:
+def read_cluster(address: str, owner: str = "") -> ClusterState:
+    """Return the state of the nodes and of the autoscaler. Raises NoCluster or TokenRefused."""
     with open_head_channel(address) as channel:
-        state = autoscaler_pb2_grpc.AutoscalerStateServiceStub(channel)
-        request = autoscaler_pb2.GetClusterResourceStateRequest()
-        nodes = state.GetClusterResourceState(request, timeout=REQUEST_TIMEOUT_S).cluster_resource_state.node_states
-    return [node for node in nodes if node.status in (autoscaler_pb2.RUNNING, autoscaler_pb2.IDLE)]
-
-
-def request_capacity(address: str, needs: Sequence[ResourceRequest]) -> None:
-    """Ask the autoscaler to keep enough capacity for all of `needs`, replacing the previous request.
-
-    Ray's two autoscalers read requests from different places, so both are written. Autoscaler v1 ignores labels and
-    selects GPU types by a resource. Raises NoCluster or TokenRefused.
-    """
-    bundles = [need.bundle for need in needs]
-    typed = [
-        {
-            **bundle,
-            **({f"{ACCELERATOR_PREFIX}{need.labels[GPU_TYPE]}": ACCELERATOR_AMOUNT} if GPU_TYPE in need.labels else {}),
-        }
-        for need, bundle in zip(needs, bundles, strict=True)
-    ]
-    older = gcs_service_pb2.InternalKVPutRequest(
-        key=ray_constants.AUTOSCALER_RESOURCE_REQUEST_CHANNEL, value=json.dumps(typed).encode(), overwrite=True
+        service = autoscaler_pb2_grpc.AutoscalerStateServiceStub(channel)
+        status = service.GetClusterStatus(autoscaler_pb2.GetClusterStatusRequest(), timeout=REQUEST_TIMEOUT_S)
+        usable = (autoscaler_pb2.RUNNING, autoscaler_pb2.IDLE)
+        nodes = [node for node in status.cluster_resource_state.node_states if node.status in usable]
+        owned = _find_owned_groups(channel, nodes, owner) if owner else set()
+        autoscaler, scaling = _detect_autoscaler(channel, nodes), status.autoscaling_state
+    return ClusterState(
+        [_describe_node(node, owned) for node in nodes],
+        autoscaler,
+        sorted({each.ray_node_type_name for each in (*scaling.pending_instance_requests, *scaling.pending_instances)}),
+        {gang.details.partition(":")[0] for gang in scaling.infeasible_gang_resource_requests},
+        next((failed.reason for failed in scaling.failed_instance_requests), ""),
+        any(node.status == autoscaler_pb2.DRAINING for node in status.cluster_resource_state.node_states),
     )
-    newer = autoscaler_pb2.RequestClusterResourceConstraintRequest()
-    for need, bundle in zip(needs, bundles, strict=True):
-        request = newer.cluster_resource_constraint.resource_requests.add(count=1).request
-        request.resources_bundle.update(bundle)
-        if need.labels:
-            request.label_selectors.add().label_constraints.extend(
-                common_pb2.LabelSelectorConstraint(
-                    label_key=name, operator=common_pb2.LABEL_OPERATOR_IN, label_values=[value]
-                )
-                for name, value in need.labels.items()
-            )
-    with open_head_channel(address) as channel:
-        gcs_service_pb2_grpc.InternalKVGcsServiceStub(channel).InternalKVPut(older, timeout=REQUEST_TIMEOUT_S)
-        state = autoscaler_pb2_grpc.AutoscalerStateServiceStub(channel)
-        state.RequestClusterResourceConstraint(newer, timeout=REQUEST_TIMEOUT_S)
+
+
+def _detect_autoscaler(channel: grpc.Channel, nodes: Sequence[Any]) -> Literal["", "v1", "v2"]:
+    """Name the autoscaler. A fixed cluster runs v1 too, but only to observe, with a made-up type for each node."""
+    if report := json.loads(_read_key(channel, ray_constants.DEBUG_AUTOSCALING_STATUS) or "{}").get(
+        "autoscaler_report"
+    ):
+        return "" if all(re.fullmatch(r"node_[0-9a-f]{20,}", name) for name in report["active_nodes"]) else "v1"
+    return "v2" if any(node.ray_node_type_name for node in nodes) else ""
+
+
+def _find_owned_groups(channel: grpc.Channel, nodes: Sequence[Any], owner: str) -> Set[str]:
+    global _group_names
+    service = gcs_service_pb2_grpc.PlacementGroupInfoGcsServiceStub(channel)
+
+    def read_name(group: str) -> str:
+        request = gcs_service_pb2.GetPlacementGroupRequest(placement_group_id=bytes.fromhex(group))
+        return str(service.GetPlacementGroup(request, timeout=REQUEST_TIMEOUT_S).placement_group_table_data.name)
+
+    groups = {found[2] for node in nodes for found in map(_GROUP_RESOURCE.fullmatch, node.total_resources) if found}
+    known = _group_names
+    _group_names = names = {group: known[group] if group in known else read_name(group) for group in groups}
+    return {group for group, name in names.items() if name.startswith(owner)}
+
+
+def _describe_node(node: Any, owned: Set[str]) -> NodeState:
+    total, free = dict(node.total_resources), dict(node.available_resources)
+    taken = {name: amount - free.get(name, 0.0) for name, amount in total.items()}
+    for found in map(_GROUP_RESOURCE.fullmatch, total):
+        if found and found[2] in owned:
+            taken[found[1]] -= total[found[0]]
+    taken = {name: max(0.0, round(amount, 4)) for name, amount in taken.items()}
+    return NodeState(node.node_ip_address, parse_resources(total, dict(node.labels)), parse_resources(taken))
 
 
 def list_draining_nodes(address: str) -> Set[str]:
@@ -181,9 +155,13 @@ def get_jobs_api_address(address: str) -> str:
 
 
 def _read_dashboard_key(address: str, key: str) -> str:
-    request = gcs_service_pb2.InternalKVGetRequest(key=key.encode(), namespace=ray_constants.KV_NAMESPACE_DASHBOARD)
     with open_head_channel(address) as channel:
-        found = gcs_service_pb2_grpc.InternalKVGcsServiceStub(channel).InternalKVGet(request, timeout=REQUEST_TIMEOUT_S)
+        return _read_key(channel, key, ray_constants.KV_NAMESPACE_DASHBOARD)
+
+
+def _read_key(channel: grpc.Channel, key: str, namespace: bytes = b"") -> str:
+    request = gcs_service_pb2.InternalKVGetRequest(key=key.encode(), namespace=namespace)
+    found = gcs_service_pb2_grpc.InternalKVGcsServiceStub(channel).InternalKVGet(request, timeout=REQUEST_TIMEOUT_S)
     return str(found.value.decode())
 
 
@@ -192,14 +170,3 @@ def _find_local_address() -> str:
         return str(canonicalize_bootstrap_address("auto"))
     except ConnectionError as error:
         raise NoCluster("auto", "no cluster is running on this machine") from error
-
-
-def _require_listener(address: str) -> None:
-    """Check that something listens at the address. Ray's own attempt has no usable timeout."""
-    host, colon, port = address.rpartition(":")
-    if not colon or not port.isdecimal() or "/" in host:
-        raise NoCluster(address, "expected host:port (ray:// client addresses are not supported)")
-    try:
-        socket.create_connection((host, int(port)), timeout=CONNECT_TIMEOUT_S).close()
-    except (OSError, OverflowError) as error:
-        raise NoCluster(address, f"the connection failed ({error})") from error

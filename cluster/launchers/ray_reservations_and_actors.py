@@ -2,19 +2,58 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import os
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from secrets import token_hex
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 import ray
+import structlog
 from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+from ripieno.cluster.launchers.cluster_state import ClusterState
+from ripieno.cluster.launchers.errors import CannotFit, ClusterBusy, ClusterError
 from ripieno.cluster.launchers.launcher_interface import Member, ResourceRequest, RestartPolicy
+from ripieno.cluster.launchers.node_labels import GPU_TYPE, NOT_IN_PREFIX, format_labels
 from ripieno.cluster.launchers.node_liveness import Node
+from ripieno.cluster.launchers.ray_queries import read_cluster
 
 Placement: TypeAlias = Literal["pack", "spread", "strict_pack"]
 """Ray's placement group strategy: as few nodes as possible, as many as possible, or one node."""
+
+OWNER_VARIABLE = "RIPIENO_RESERVATION_OWNER"
+"""The prefix of this process's placement group names, by which a controller tells its own from other jobs'."""
+
+ACCELERATOR_PREFIX, ACCELERATOR_AMOUNT = "accelerator_type:", 0.001
+"""The resource by which autoscaler v1, which ignores labels, selects a GPU type, and the amount that Ray requests."""
+
+PLACEMENT_WAIT_S = 1.0
+"""Timeout of one wait for a placement group. Ray accepts whole seconds only."""
+
+INFEASIBLE_S = 10.0
+"""Time for which the autoscaler of an empty cluster must reject a group, before that is final."""
+
+_log = structlog.get_logger(__name__)
+
+
+class Outlook(NamedTuple):
+    """The reason why a placement group is pending, and whether that will never change."""
+
+    cause: str
+    is_final: bool = False
+
+
+def describe_bundles(needs: Sequence[ResourceRequest]) -> str:
+    """Describe bundles, as in "0.5 CPUs + 2 × (1 CPU and 1 GPU) with zone=a"."""
+    shapes = Counter(map(str, needs))
+    labels = {name: value for need in needs for name, value in need.labels.items() if NOT_IN_PREFIX not in value}
+    text = " + ".join(shape if count == 1 else f"{count} × ({shape})" for shape, count in shapes.items())
+    return f"{text} with {format_labels(labels)}" if labels else text
 
 
 @dataclass(slots=True)
@@ -76,14 +115,16 @@ class Launch(NamedTuple):
 class Reservation:
     """A placement group with one bundle for each of `needs`, granted as a whole when resources are free.
 
-    Ray reschedules the bundles of a lost node; see `is_placed`.
+    Ray reschedules the bundles of a lost node; see `is_placed`. An autoscaler starts nodes for a pending group.
     """
 
-    def __init__(self, needs: Sequence[ResourceRequest], placement: Placement = "pack") -> None:
+    def __init__(self, needs: Sequence[ResourceRequest], placement: Placement = "pack", autoscaler: str = "") -> None:
+        self._needs, self._feasible_s = needs, time.monotonic()
         self.closed, self.bundles = False, len(needs)
         labels = [dict(need.labels) for need in needs]
         self._group: Any = placement_group(
-            [need.bundle for need in needs],
+            [need.bundle | (_request_gpu_type(need) if autoscaler == "v1" else {}) for need in needs],
+            name=f"{os.environ.get(OWNER_VARIABLE, 'ripieno')}-{token_hex(8)}",
             strategy=placement.upper(),
             bundle_label_selector=labels if any(labels) else None,
         )
@@ -92,6 +133,52 @@ class Reservation:
         """Wait for the group and return whether it was granted in time."""
         granted: bool = self._group.wait(timeout_s)
         return granted
+
+    def acquire(self, waits: Callable[[float], bool]) -> None:
+        """Wait until the group is granted, and log what it waits for.
+
+        Args:
+            waits: Given the seconds waited so far, returns whether to keep waiting.
+
+        Raises:
+            CannotFit, ClusterBusy: The group was removed.
+        """
+        started_s, needed, outlook, logged = time.monotonic(), describe_bundles(self._needs), Outlook(""), {""}
+        while not self.wait(PLACEMENT_WAIT_S):
+            with suppress(ClusterError):
+                outlook = self.assess(read_cluster(ray.get_runtime_context().gcs_address))
+            waited_s = time.monotonic() - started_s
+            if outlook.is_final or not waits(waited_s):
+                self.close()
+                raise (
+                    CannotFit(needed, outlook.cause)
+                    if outlook.is_final
+                    else ClusterBusy(needed, waited_s, outlook.cause)
+                )
+            if outlook.cause not in logged and waited_s > 2 * PLACEMENT_WAIT_S:
+                logged.add(outlook.cause)
+                _log.warning("resources_awaited", needed=needed, because=outlook.cause)
+
+    def assess(self, state: ClusterState) -> Outlook:
+        """Explain why the group is pending. Call it regularly.
+
+        Ray does not publish its node groups, and its autoscaler also rejects a group when other nodes fill the
+        cluster's limit. A rejection is therefore final only on a cluster that has nothing but an unused head.
+        """
+        is_rejected = self._group.id.hex() in state.infeasible
+        is_empty = len(state.nodes) == 1 and not (state.nodes[0].taken.cpu or state.nodes[0].taken.gpu)
+        if not (is_rejected and is_empty) or state.starting or state.launch_error or state.has_draining_nodes:
+            self._feasible_s = time.monotonic()
+        if not state.autoscaler:
+            return Outlook("they are in use, or on nodes that are not in the cluster now")
+        if time.monotonic() - self._feasible_s > INFEASIBLE_S:
+            return Outlook("no node group of the cluster's autoscaler offers that within its maximum size", True)
+        if is_rejected:
+            return Outlook("no node group offers that, or the cluster is at its maximum size")
+        if state.launch_error and not state.starting:
+            return Outlook(f"the autoscaler could not start a node ({state.launch_error})")
+        types = f" of type {', '.join(state.starting)}" if state.starting else ""
+        return Outlook(f"the autoscaler has been asked for nodes{types}")
 
     def is_pending(self) -> bool:
         """Return whether the group is waiting for resources, initially or after losing a node."""
@@ -111,6 +198,11 @@ class Reservation:
         """Remove the group and kill its actors. Idempotent."""
         self.closed = True
         remove_placement_group(self._group)
+
+
+def _request_gpu_type(need: ResourceRequest) -> dict[str, float]:
+    name = need.labels.get(GPU_TYPE, NOT_IN_PREFIX)
+    return {} if name.startswith(NOT_IN_PREFIX) else {f"{ACCELERATOR_PREFIX}{name}": ACCELERATOR_AMOUNT}
 
 
 class Unreserved:

@@ -258,6 +258,7 @@ def _prestart_for_check(prestart: Prestart, spec: Spec) -> ForkServer | None:
     """Prestart Ray and the fork server if the dry run needs a worker."""
     from ripieno.orchestrator.workers.temporary_worker import needs_worker
 
+    prestart.only_checks = True
     return prestart.begin(spec) if spec.task and needs_worker(spec, prestart.address) else None
 
 

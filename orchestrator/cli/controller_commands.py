@@ -163,7 +163,7 @@ def _run_until_interrupted(
     from ripieno.orchestrator.controller.run_queue import Queue
     from ripieno.orchestrator.controller.startup import detect_capacity, run_controller
 
-    capacity = detect_capacity(options)
+    capacity = detect_capacity(options, state.resolve())
     log_to_stderr("info", structured=not sys.stderr.isatty())
     queue = Queue(state.resolve(), database)
     if metrics is not None:

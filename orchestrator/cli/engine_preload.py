@@ -20,6 +20,7 @@ LAZY_IMPORTS = (
     "ripieno.orchestrator.tracking.system_metrics",
     "ripieno.orchestrator.tracking.user_log_upload",
     "ripieno.orchestrator.workers.temporary_worker",
+    "ripieno.cluster.launchers.ray_private_api",
     "boto3",
     "cryptography.hazmat.backends.openssl",
     "grpc._channel",

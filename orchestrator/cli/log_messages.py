@@ -18,6 +18,9 @@ SENTENCES = {
     # workers and sites
     "member_restarted": "restarting {member}",
     "member_given_up": "{member} will not be restarted again",
+    "resources_awaited": "waiting for {needed}",
+    "ray_internals_changed": "Ripieno does not know the internals of Ray {version}",
+    "node_draining": "the node {node} is draining, so the run saves its state and {member} will move",
     "member_moved": "moving {member}",
     "device_retired": "{worker} stops using GPU {gpus} on {host}",
     "audit_failed": "gradient mismatch at step {step} on {worker}{workers}",
@@ -61,8 +64,6 @@ SENTENCES = {
     "working_directory_gone": "the run's working directory {folder} no longer exists",
     # the controller
     "cluster_changed": "the cluster's capacity has changed from {before} to {now}",
-    "cluster_asked": "requested {cpus} CPUs and {gpus} GPUs from Ray's autoscaler",
-    "cluster_not_asked": "could not request resources from Ray's autoscaler",
     "queue_away": "the queue's database is unavailable",
     "setting_unreadable": "could not read the stored setting {name}",
     "scheduling_failed": "a scheduling pass failed",

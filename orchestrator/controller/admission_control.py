@@ -15,7 +15,7 @@ from typing import Any
 
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
-from ripieno.orchestrator.controller.autoscaling import get_max_capacity
+from ripieno.orchestrator.controller.autoscaling import add_future_pools, get_max_capacity
 from ripieno.orchestrator.controller.node_pools import (
     describe_pool,
     get_largest_pool_size,
@@ -76,7 +76,7 @@ class AdmissionRules:
             )
         if self.tasks and not any(f"{module}.".startswith(f"{allowed}.") for allowed in self.tasks):
             raise Refused(f"tasks from {module} are not allowed on this controller; allowed: {', '.join(self.tasks)}")
-        max_capacity = get_max_capacity(self.capacity, self.grows_to)
+        max_capacity = get_max_capacity(add_future_pools(self.capacity, self.grows_to, [resources.kind]), self.grows_to)
         largest = get_largest_pool_size(resources.kind, max_capacity)
         if (
             largest

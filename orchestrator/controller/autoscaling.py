@@ -2,13 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence, Set
-from math import ceil
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from itertools import chain, islice
 
 from ripieno.cluster.launchers import ResourceRequest
+from ripieno.cluster.launchers.ray_demand import Gangs
+from ripieno.cluster.launchers.ray_reservations_and_actors import Outlook
+from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.node_pools import get_resource_kind, match_pools, parse_pool_labels
 from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation
+from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
+from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
+from ripieno.orchestrator.workers.resource_reservations import list_initial_resources
+
+UNLIMITED = {"CPU": 1_000_000, "GPU": 1_000_000}
+"""The limits of a cluster whose autoscaler alone decides which nodes it adds, and how many."""
+
+MAX_GANGS = 100
+"""Waiting runs per pool whose demand is stated at a time."""
+
+
+def add_future_pools(available: Mapping[str, int], grows_to: Mapping[str, int], kinds: Iterable[str]) -> dict[str, int]:
+    """Add an empty pool for each selector that matches none, if the autoscaler may have such nodes."""
+    missing = [kind for kind in {*kinds} if not match_pools(kind, available)] if grows_to == UNLIMITED else []
+    return {**available, **dict.fromkeys(sorted(missing), 0)}
 
 
 def get_max_capacity(available: Mapping[str, int], grows_to: Mapping[str, int]) -> Mapping[str, int]:
@@ -24,61 +45,55 @@ class Autoscaling:
 
     Args:
         limits: Limits by pool selector; empty disables autoscaling.
-        ask: Replaces the standing resource request, and returns whether that succeeded.
+        ask: Replaces the demand; see `Demand.update`.
+
+    Attributes:
+        outlooks: By waiting run, the state of its demand.
     """
 
     def __init__(
-        self, limits: Mapping[str, int] = {}, ask: Callable[[Sequence[ResourceRequest]], bool] = lambda _: True
+        self, limits: Mapping[str, int] = {}, ask: Callable[[Gangs], Mapping[str, Outlook]] = lambda _: {}
     ) -> None:
-        self.limits, self._request = limits, ask
-        self._requested: Sequence[ResourceRequest] | None = None
+        self.limits, self._ask = limits, ask
+        self.outlooks: Mapping[str, Outlook] = {}
 
-    def serve(self, entries: Mapping[str, Sequence[Entry]], available: Mapping[str, int], running: Set[str]) -> None:
-        """Request the capacity that runs lack. The request stays until they use it, or the idle nodes would be removed.
+    def serve(self, entries: Mapping[str, Sequence[Entry]], available: Mapping[str, int]) -> None:
+        """State the demand of the waiting runs. A run that has started states its own.
 
         Args:
-            entries: By node pool, the runs that are within their quotas.
+            entries: By node pool and in order of precedence, the runs that are within their quotas.
             available: Current size of each pool.
-            running: Runs that have made progress.
         """
-        if not self.limits:
-            return
-        max_capacity = get_max_capacity(available, self.limits)
-        unmet = [
-            need
-            for part, runs in entries.items()
-            for need in _list_unmet_needs(runs, available[part], max_capacity[part], running)
-        ]
-        if unmet != self._requested and self._request(unmet):
-            self._requested = unmet
-
-    def invalidate_request(self) -> None:
-        """Send the request again next time, because an unreachable cluster may have lost it."""
-        self._requested = None
+        if self.limits:
+            max_capacity = get_max_capacity(available, self.limits)
+            waiting = (islice(_select_waiting(runs, max_capacity[part]), MAX_GANGS) for part, runs in entries.items())
+            self.outlooks = self._ask({run.run: list_bundles(run) for run in chain.from_iterable(waiting)})
 
 
-def _list_unmet_needs(
-    runs: Sequence[Entry], available: int, limit: int, running: Set[str]
-) -> Sequence[ResourceRequest]:
-    """Return all that these runs need of a pool, up to its maximum, or () if they are all making progress.
-
-    Elastic runs count with their minimum number of workers.
-    """
-    size, counted = 0, list[Entry]()
-    for run in sorted(runs, key=lambda run: not has_allocation(run)):
-        if size + run.size(run.least) <= limit:
+def _select_waiting(runs: Sequence[Entry], limit: int) -> Iterator[Entry]:
+    """Yield the waiting runs that fit beside the others in a pool of the maximum size, with their fewest workers."""
+    size = sum(run.size(run.least) for run in runs if run.status is not Status.WAITING)
+    for run in runs:
+        if run.status is Status.WAITING and size + run.size(run.least) <= limit:
             size += run.size(run.least)
-            counted.append(run)
-    if size <= available and all(run.run in running for run in counted):
-        return ()
-    return [need for run in counted for need in _list_bundles(run)]
+            yield run
 
 
-def _list_bundles(run: Entry) -> Sequence[ResourceRequest]:
-    """Return a run's resource bundles, each of which must fit on one node."""
+def list_bundles(run: Entry) -> Sequence[ResourceRequest]:
+    """Return the resource bundles with which a run starts, each of which must fit on one node."""
     labels, on_gpus = parse_pool_labels(run.kind), get_resource_kind(run.kind) == "GPU"
-    workers = [run.each / run.hosts] * run.least * run.hosts if run.each else []
-    others = [min(1.0, run.base - number) for number in range(ceil(run.base))]
-    return [
-        ResourceRequest(0.0 if on_gpus else amount, amount if on_gpus else 0.0, labels) for amount in workers + others
-    ]
+    if not run.each:  # a chain's entry has only the totals of its largest stage
+        with suppress(ValueError, BadInput):
+            return _list_largest_stage(json.dumps(run.spec), on_gpus)
+    cpus, gpus, shared_cpus = (run.cpus_each, run.each, run.cpus) if on_gpus else (run.each, 0.0, run.base)
+    worker = ResourceRequest(round(cpus / run.hosts, 4), gpus / run.hosts, labels, run.memory_each / run.hosts)
+    bundles = [ResourceRequest(shared_cpus, 0.0, labels), *[worker] * (run.least * run.hosts)]
+    return [bundle for bundle in bundles if bundle.bundle]
+
+
+@lru_cache(maxsize=4 * MAX_GANGS)
+def _list_largest_stage(stored: str, on_gpus: bool) -> Sequence[ResourceRequest]:
+    spec = parse_stored(json.loads(stored))
+    stages = [spec, *(extract_stage(spec, number) for number in range(1, len(spec.then) + 1))]
+    gangs = map(list_initial_resources, stages)
+    return max(gangs, key=lambda gang: sum(need.gpu if on_gpus else need.cpu for need in gang))

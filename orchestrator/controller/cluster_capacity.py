@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from math import ceil
 from threading import Event, Thread
 from typing import NamedTuple
 
@@ -12,10 +14,11 @@ import psutil
 import structlog
 
 from ripieno.cluster.gpu_count_and_ip import count_local_gpus
-from ripieno.cluster.launchers import ClusterError, ResourceRequest, list_nodes, request_capacity
+from ripieno.cluster.launchers import ClusterError, read_cluster
+from ripieno.cluster.launchers.cluster_state import NodeState
 from ripieno.cluster.launchers.launcher_interface import GB
 from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable
-from ripieno.orchestrator.controller.autoscaling import Autoscaling
+from ripieno.orchestrator.controller.autoscaling import UNLIMITED
 from ripieno.orchestrator.controller.node_pools import count_pools
 from ripieno.orchestrator.errors import NoPlace
 
@@ -25,35 +28,54 @@ _head_silent = Event()  # the last poll failed, although the port may accept con
 
 
 class Capacity(NamedTuple):
-    """CPUs or GPUs, and memory, by node pool: the current total, and the most seen on one node."""
+    """CPUs or GPUs, and memory, by node pool: the current total, and the most seen on one node.
+
+    Attributes:
+        taken, taken_gb: What other Ray jobs hold.
+        grows_to: The limits of autoscaling; empty if the cluster has a fixed size.
+    """
 
     total: Mapping[str, int]
     largest_node: Mapping[str, int]
     memory_gb: Mapping[str, float]
     node_memory_gb: Mapping[str, float]
+    taken: Mapping[str, int] = {}
+    taken_gb: Mapping[str, float] = {}
+    grows_to: Mapping[str, int] = {}
 
 
-def watch_cluster_capacity(address: str, grows_to: Collection[str]) -> Capacity:
+def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str = "") -> Capacity:
     """Return a Ray cluster's capacity, which a background thread keeps up to date.
 
     Args:
-        grows_to: Node pools that the autoscaler may add later.
+        grows_to: The operator's limits of autoscaling. Without any, they depend on whether there is an autoscaler.
+        owner: The prefix of the placement groups of this controller's runs.
 
     Raises:
         NoPlace: The cluster is unreachable.
     """
     largest_node, memory_gb, node_memory_gb = dict[str, int](), dict[str, float](), dict[str, float]()
+    taken, taken_gb, limits = dict[str, int](), dict[str, float](), dict(grows_to)
 
     def poll() -> Mapping[str, int]:
-        nodes, total_gb = list_nodes(address), dict.fromkeys(memory_gb, 0.0)
-        for node in nodes:
+        state = read_cluster(address, owner)
+        if state.autoscaler and not limits:
+            limits.update(UNLIMITED)
+            for sizes in (largest_node, memory_gb, node_memory_gb):
+                sizes.clear()
+        total_gb, used_gb = dict.fromkeys(memory_gb, 0.0), dict.fromkeys(memory_gb, 0.0)
+        # An autoscaler's later nodes may be larger, and it adds nodes for memory requests itself.
+        for _, node, used in () if limits else state.nodes:
             for part, count in count_pools([node]).items():
                 largest_node[part] = max(count, largest_node.get(part, 0))
                 if count:
                     node_memory_gb[part] = max(node.memory_gb, node_memory_gb.get(part, 0.0))
                     total_gb[part] = total_gb.get(part, 0.0) + node.memory_gb
+                    used_gb[part] = used_gb.get(part, 0.0) + used.memory_gb
         memory_gb.update(total_gb)
-        return count_pools(nodes)
+        taken_gb.update(used_gb)
+        taken.update(dict.fromkeys(taken, 0) | _count_taken(state.nodes))
+        return count_pools(node.total for node in state.nodes)
 
     try:
         total = {**dict.fromkeys(grows_to, 0), **poll()}
@@ -74,7 +96,7 @@ def watch_cluster_capacity(address: str, grows_to: Collection[str]) -> Capacity:
                 total.update(now)
 
     Thread(target=watch, name="capacity", daemon=True).start()
-    return Capacity(total, largest_node, memory_gb, node_memory_gb)
+    return Capacity(total, largest_node, memory_gb, node_memory_gb, taken, taken_gb, limits)
 
 
 def get_local_capacity() -> Capacity:
@@ -85,20 +107,13 @@ def get_local_capacity() -> Capacity:
     return Capacity(total, total, memory_gb, memory_gb)
 
 
-def make_autoscaling(address: str, limits: Mapping[str, int]) -> Autoscaling:
-    """Return the autoscaling client of a Ray cluster. `limits` is empty if it has no autoscaler."""
-
-    def ask(needs: Sequence[ResourceRequest]) -> bool:
-        try:
-            request_capacity(address, needs)
-        except ClusterError as error:
-            _log.warning("cluster_not_asked", reason=str(error))
-            return False
-        _log.info("cluster_asked", cpus=sum(need.cpu for need in needs), gpus=sum(need.gpu for need in needs))
-        return True
-
-    # Without a limit, leave other users' autoscaler requests alone.
-    return Autoscaling(limits, ask) if limits else Autoscaling()
+def _count_taken(nodes: Iterable[NodeState]) -> dict[str, int]:
+    """Return the CPUs or GPUs of each pool that other jobs hold. GPUs on a node without free CPUs count too."""
+    taken = Counter[str]()
+    for _, total, used in nodes:
+        gpus = total.gpu if used.cpu >= total.cpu > 0 else ceil(used.gpu)
+        taken.update(count_pools([total._replace(cpu=ceil(used.cpu), gpu=gpus)]))
+    return dict(taken)
 
 
 def check_ray_reachable(address: str) -> Mapping[str, str]:

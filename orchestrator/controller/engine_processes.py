@@ -10,6 +10,7 @@ import signal
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -18,6 +19,7 @@ import psutil
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.forkserver import ChildEnded, ForkServer, ForkServerUnavailable
 from ripieno.cluster.launchers import RayJobs
+from ripieno.cluster.launchers.ray_reservations_and_actors import OWNER_VARIABLE
 from ripieno.orchestrator.client.credentials_file import ENGINE_VARIABLE, FILE
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.database import QueueUnusable
@@ -182,6 +184,7 @@ class LocalEngines:
         return ["--refusal-file", str(refusal), "run", str(spec), "--name", entry.run, "--resume"], {
             "PYTHONPATH": f"{make_pythonpath_env()['PYTHONPATH']}{os.pathsep}{entry.folder}",
             ENGINE_VARIABLE: str(self._folder / FILE),
+            OWNER_VARIABLE: name_owner(self._folder),
             NODES_VARIABLE: json.dumps(
                 {**make_label_selector(entry.part, self._parts), **parse_host_labels(entry.kind)}
             ),
@@ -351,3 +354,8 @@ class RayJobEngines(LocalEngines):
 
 def _make_job_id(run: str, created_s: float) -> str:
     return f"{run}-{created_s:.3f}"
+
+
+def name_owner(folder: Path) -> str:
+    """Return the prefix of the placement groups of the queue in this folder."""
+    return f"ripieno-queue-{sha256(bytes(folder)).hexdigest()[:12]}"

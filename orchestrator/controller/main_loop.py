@@ -81,6 +81,7 @@ def _serve_once(
     ):
         notify(f"listening at {address}")
         reconciler = controller(lead.queue, heartbeats)
+        leadership_stack.callback(reconciler.withdraw_demand)
         leadership_stack.callback(prometheus_metrics.IS_LEADER.set, 0)
         leadership_stack.callback(prometheus_metrics.CAPACITY.clear)  # stale values would hide the next leader's
         prometheus_metrics.IS_LEADER.set(1)

@@ -16,11 +16,15 @@ TOLERANCE_GB = 1e-6
 class FreeMemory:
     """Unreserved GB by node pool. A GPU pool's nodes are also in a CPU pool. Pools of unknown size are unlimited."""
 
-    def __init__(self, total_gb: Mapping[str, float], entries: Iterable[Entry]) -> None:
+    def __init__(
+        self, total_gb: Mapping[str, float], entries: Iterable[Entry], taken_gb: Mapping[str, float] = {}
+    ) -> None:
         self._free_gb = dict(total_gb)
         for entry in entries:
             if reserved_gb := get_reserved_gb(entry):
                 self.take(entry.part, reserved_gb)
+        for pool, free_gb in self._free_gb.items():  # other jobs take only what is free, and so preempt no run
+            self._free_gb[pool] -= min(taken_gb.get(pool, 0.0), max(0.0, free_gb))
 
     def get(self, part: str) -> float:
         return min(self._free_gb.get(pool, inf) for pool in (part, get_cpu_pool(part)))

@@ -12,11 +12,12 @@ from typing import NamedTuple
 import structlog
 from msgspec import structs
 
+from ripieno.cluster.launchers.ray_reservations_and_actors import describe_bundles
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState, Status
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.admin_settings import Maintenance, TeamPolicy, load_setting
-from ripieno.orchestrator.controller.autoscaling import Autoscaling, get_max_capacity
+from ripieno.orchestrator.controller.autoscaling import Autoscaling, add_future_pools, get_max_capacity, list_bundles
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.engine_processes import Engines
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
@@ -48,7 +49,7 @@ from ripieno.orchestrator.controller.usage_and_quotas import (
     build_usage_record,
     sum_usage_h,
 )
-from ripieno.orchestrator.controller.waiting_reasons import explain_wait
+from ripieno.orchestrator.controller.waiting_reasons import EXACT_POSITIONS, explain_wait
 from ripieno.orchestrator.controller.webhooks import build_notifications
 from ripieno.orchestrator.scheduling import LONG_GPU_S, Gpus, Policy, State, apply_quotas, sort_by_precedence
 from ripieno.orchestrator.summary.registration_outcome import NOT_REGISTERED
@@ -120,6 +121,7 @@ class Controller:
         policy: Decides for each pool separately.
         limits: Those of the command line. The team's policy is read from the queue in every pass.
         memory_gb: Memory by node pool, where it is known.
+        taken, taken_gb: The CPUs or GPUs, and the memory, that other Ray jobs hold.
     """
 
     def __init__(
@@ -132,7 +134,10 @@ class Controller:
         limits: Limits = NO_LIMITS,
         growth: Autoscaling | None = None,
         memory_gb: Mapping[str, float] = {},
+        taken: Mapping[str, int] = {},
+        taken_gb: Mapping[str, float] = {},
     ) -> None:
+        self._taken, self._taken_gb = taken, taken_gb
         self._queue, self._engines, self._heartbeats = queue, engines, heartbeats
         self._get_capacity, self._policy, self._limits = capacity, policy, limits
         self._growth, self._memory_gb = growth or Autoscaling(), memory_gb
@@ -151,11 +156,13 @@ class Controller:
         A kill at any line neither loses a run nor starts one twice: a second engine would find the run's journal
         locked.
         """
-        self._capacity, self._unavailable = dict(self._get_capacity), self._engines.explain_unavailable()
+        self._unavailable = self._engines.explain_unavailable()
         if (policy := load_setting(self._queue, TeamPolicy)) != self._limits.policy:
             self._limits, self._decided = replace(self._limits, policy=policy), {}
         self._finish_registered(now_s)
-        entries = [self._refresh_isolated(entry, now_s) for entry in self._queue.open()]
+        queued = self._queue.open()
+        self._capacity = add_future_pools(dict(self._get_capacity), self._growth.limits, (each.kind for each in queued))
+        entries = [self._refresh_isolated(entry, now_s) for entry in queued]
         prometheus_metrics.update_gauges(
             entries, dict.fromkeys(self._capacity, 0) if self._unavailable else self._capacity, now_s
         )
@@ -168,8 +175,10 @@ class Controller:
             return
         active, deferred = apply_guarantees(active, self._limits)
         self._queue.explain(deferred)
-        self._memory = FreeMemory(self._memory_gb, active)
-        by_part = assign_to_pools(active, self._capacity, get_max_capacity(self._capacity, self._growth.limits))
+        self._memory = FreeMemory(self._memory_gb, active, self._taken_gb)
+        by_part = assign_to_pools(
+            active, self._capacity, get_max_capacity(self._capacity, self._growth.limits), self._taken
+        )
         accounts = {entry.account for entry in active}
         quotas = {kind: self._limits.list_quotas(accounts, kind) for kind in KINDS}  # remaining quotas
         gpu_run_cpus = Counter[str]()  # CPUs used by GPU runs
@@ -182,17 +191,17 @@ class Controller:
         for part, pool_entries in by_part.items():
             for entry in filter(has_allocation, pool_entries):
                 free[part].subtract(entry.account, count_allocated(entry, self._capacity[part]))
+            free[part].gpus -= min(self._taken.get(part, 0), max(0, free[part].gpus))  # other jobs preempt no run
         allowed = {}
         for part, pool_entries in by_part.items():
             decided = self._decide(part, pool_entries, free[part], now_s)
-            self._apply_decision(part, pool_entries, decided, free[part], now_s)
-            allowed[part] = [entry for entry in pool_entries if entry.run in decided.allowed]
-        running = {
-            entry.run
-            for entry in filter(has_allocation, active)
-            if self._heartbeats.get_state(entry.run).has_progressed
-        }
-        self._growth.serve(allowed, self._capacity, running)
+            applied = self._apply_decision(part, pool_entries, decided, free[part], now_s)
+            allowed[part] = [applied[run] for run in decided.order if run in decided.allowed]
+        self._growth.serve(allowed, self._capacity)
+
+    def withdraw_demand(self) -> None:
+        """Stop asking the autoscaler for nodes, until the next pass."""
+        self._growth.serve({}, self._capacity)
 
     def _finish_registered(self, now_s: float) -> None:
         """Mark the failed runs as done whose model `ripieno track sync` has registered since."""
@@ -211,10 +220,7 @@ class Controller:
         for entry in entries:
             if maintenance.mode == "drain" and entry.status is Status.RUNNING:
                 self._stop(entry, now_s, why="is stopping for maintenance")
-        if self._unavailable:
-            self._growth.invalidate_request()
-        else:
-            self._growth.serve({}, self._capacity, set())
+        self.withdraw_demand()
 
     def _refresh_isolated(self, entry: Entry, now_s: float) -> Entry:
         """Refresh an entry, so that an error affects only its run."""
@@ -354,14 +360,18 @@ class Controller:
 
     def _apply_decision(
         self, part: str, pool_entries: Sequence[Entry], decided: PoolDecision, free: FreeCapacity, now_s: float
-    ) -> None:
-        """Apply a decision as far as resources are free. A shrinking run holds its resources until it confirms."""
+    ) -> Mapping[str, Entry]:
+        """Apply a decision as far as resources are free, and return the entries by run.
+
+        A shrinking run holds its resources until it confirms.
+        """
         capacity, kind = self._capacity[part], get_resource_kind(part)
         entries, reasons, waiting = {entry.run: entry for entry in pool_entries}, dict[str, str](), 0
         for run in decided.order:
             entry, size = entries[run], sum(decided.placed[run].values()) if run in decided.placed else 0
             if size or has_allocation(entry):
                 entry, started = self._apply_size(entry, part, size, decided.max_workers.get(run), free, now_s)
+                entries[run] = structs.replace(entry, status=Status.RUNNING) if started else entry
                 if entry.status is Status.RUNNING and is_unplaced(entry, self._heartbeats, now_s) != bool(entry.why):
                     reasons[run] = "" if entry.why else NO_NODE
                 if started or entry.status is not Status.WAITING or now_s < _get_restart_time_s(entry):
@@ -376,10 +386,15 @@ class Controller:
             else:
                 position = None if size else waiting
                 why = explain_wait(entry, part, capacity, max(0, free.gpus), limits.get_quota(kind), position)
+                if waiting <= EXACT_POSITIONS and (taken := self._taken.get(part)):
+                    why += f"; other Ray jobs hold {taken}"
+                if outlook := self._growth.outlooks.get(run):
+                    why += f"; {outlook.cause}"
             if why != entry.why:
                 reasons[run] = why
             waiting += 1
         self._queue.explain(reasons)
+        return entries
 
     def _apply_size(
         self, entry: Entry, part: str, size: int, max_workers: int | None, free: FreeCapacity, now_s: float
@@ -420,6 +435,8 @@ class Controller:
         """Return why a run can never start, regardless of other runs, or ""."""
         if now_s > _get_start_deadline_s(entry):
             return f"the run waited longer than schedule.max_wait_h: {entry.why}. Raise max_wait_h and resubmit"
+        if (outlook := self._growth.outlooks.get(entry.run)) and outlook.is_final:
+            return f"the run needs {describe_bundles(list_bundles(entry))}, but {outlook.cause}"
         if entry.account not in self._limits.quotas and (
             entry.kind in self._capacity or match_pools(entry.kind, self._capacity)
         ):

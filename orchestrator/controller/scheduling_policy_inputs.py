@@ -54,14 +54,13 @@ def has_allocation(entry: Entry) -> bool:
 
 
 def assign_to_pools(
-    entries: Sequence[Entry], capacity: Mapping[str, int], max_workers: Mapping[str, int]
+    entries: Sequence[Entry], capacity: Mapping[str, int], max_workers: Mapping[str, int], taken: Mapping[str, int] = {}
 ) -> Mapping[str, Sequence[Entry]]:
     """Assign each run to the node pool where it runs or waits.
 
     A run that matches several pools prefers one where it fits now, then one where it fits at the maximum size
     `max_workers`, then the one with the largest free fraction. Runs with fewer options choose first. A run whose engine
-    died keeps its
-    pool while that is large enough.
+    died keeps its pool while that is large enough. `taken` is what other Ray jobs hold.
     """
     fits = {kind: match_pools(kind, capacity) for kind in {entry.kind for entry in entries}}
     pool_by_run = {
@@ -70,7 +69,7 @@ def assign_to_pools(
         if has_allocation(entry)
         and (entry.status is not Status.WAITING or count_allocated(entry, capacity.get(entry.part, 0)))
     }
-    left = dict(capacity)
+    left = {part: total - taken.get(part, 0) for part, total in capacity.items()}
     for entry in entries:
         if pool_by_run.get(entry.run) in capacity:
             left[entry.part] -= count_allocated(entry, capacity[entry.part])

@@ -6,18 +6,26 @@ import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 from ripieno.cluster.launchers import RayJobs, get_dashboard_address, use_shared_ray
+from ripieno.cluster.launchers.ray_demand import Demand
+from ripieno.orchestrator.client.credentials_file import FOLDER
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
+from ripieno.orchestrator.controller.autoscaling import Autoscaling
 from ripieno.orchestrator.controller.cluster_capacity import (
     Capacity,
     check_ray_reachable,
     get_local_capacity,
-    make_autoscaling,
     watch_cluster_capacity,
 )
-from ripieno.orchestrator.controller.engine_processes import LocalEngines, RayJobEngines, start_warm_fork_server
+from ripieno.orchestrator.controller.engine_processes import (
+    LocalEngines,
+    RayJobEngines,
+    name_owner,
+    start_warm_fork_server,
+)
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.main_loop import serve
@@ -41,13 +49,11 @@ class ControllerOptions(NamedTuple):
     engines_on_ray: bool
 
 
-def detect_capacity(options: ControllerOptions) -> Capacity:
+def detect_capacity(options: ControllerOptions, state: Path) -> Capacity:
     """Return the capacity of this machine or of the cluster. Raises NoPlace if the cluster is unreachable."""
     if options.ray_address is None:
         return get_local_capacity()
-    capacity = watch_cluster_capacity(options.ray_address, options.grows_to)
-    # An autoscaler's later nodes may be larger, and it adds nodes for memory requests itself.
-    return Capacity(capacity.total, {}, {}, {}) if options.grows_to else capacity
+    return watch_cluster_capacity(options.ray_address, options.grows_to, name_owner(state / FOLDER))
 
 
 def run_controller(queue: Queue, capacity: Capacity, options: ControllerOptions, log: Callable[[str], None]) -> None:
@@ -58,11 +64,12 @@ def run_controller(queue: Queue, capacity: Capacity, options: ControllerOptions,
         options.limits,
         options.tasks,
         not is_local,
-        options.grows_to,
+        capacity.grows_to,
         capacity.largest_node,
         capacity.memory_gb,
         capacity.node_memory_gb,
     )
+    demand = Demand(address, name_owner(queue.folder))
     # Another release's Ray, which its runs keep alive, could not import this one's actors.
     ray_file = queue.folder / f"ray-{hash_sources(('cluster/launchers/*.py',))[:8]}-{socket.gethostname()}"
     with (
@@ -76,9 +83,18 @@ def run_controller(queue: Queue, capacity: Capacity, options: ControllerOptions,
                 if fork_server is None
                 else LocalEngines(queue.folder, fork_server, capacity.total, ray)
             )
-            policy, autoscaling = POLICIES[options.policy](), make_autoscaling(address, options.grows_to)
+            policy, autoscaling = POLICIES[options.policy](), Autoscaling(capacity.grows_to, demand.update)
             return Controller(
-                fenced, engines, heartbeats, capacity.total, policy, options.limits, autoscaling, capacity.memory_gb
+                fenced,
+                engines,
+                heartbeats,
+                capacity.total,
+                policy,
+                options.limits,
+                autoscaling,
+                capacity.memory_gb,
+                capacity.taken,
+                capacity.taken_gb,
             )
 
         dashboard = "" if is_local else get_dashboard_address(address)

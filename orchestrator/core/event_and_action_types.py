@@ -245,12 +245,14 @@ class EventBatch(NamedTuple):
         events: Empty if the deadline passed.
         decisions: The decision hash before this batch, as journaled; "" if unknown or nothing was decided yet.
         stop: Who asked the run to end early, and why; normally "".
+        drain: A node of the run is about to be removed, so state that only workers hold should be saved.
     """
 
     now_s: float
     events: tuple[Event, ...]
     decisions: str = ""
     stop: str = ""
+    drain: bool = False
 
 
 class WorkResult(NamedTuple):
@@ -415,6 +417,7 @@ class Actions(Struct):
     Attributes:
         late: Ids of work that continues only to be timed; its outputs are not needed.
         waiting: The reason that the run is waiting for workers; normally "".
+        drain: A node of the run is about to be removed, so state that only workers hold should be saved.
     """
 
     submit: list[Assignment] = []

@@ -101,6 +101,8 @@ class Core:
         if batch.stop and not state.stopped_by:
             state.stopped_by = batch.stop
             getattr(strategy, "stop", lambda: None)()
+        if batch.drain:
+            getattr(strategy, "save_worker_state", lambda: None)()
         for event in batch.events:
             if isinstance(event, Result):
                 handle_result(state, event)

@@ -34,6 +34,7 @@ class _StoredBatch(msgspec.Struct, array_like=True, gc=False):
     events: list[tuple[int, msgspec.Raw]]
     decisions: str = ""  # absent in the first release
     stop: str = ""  # written only if set
+    drain: bool = False  # likewise
 
 
 _BATCH_TAG = 0
@@ -63,7 +64,8 @@ def encode(record: Record) -> bytes:
     if isinstance(record, EventBatch):
         events = [(_EVENT_TAGS[type(event)], event) for event in record.events]
         fields = (record.now_s, events, record.decisions)
-        return _encoder.encode((_BATCH_TAG, (*fields, record.stop) if record.stop else fields))
+        rare = (record.stop, True) if record.drain else (record.stop,) if record.stop else ()
+        return _encoder.encode((_BATCH_TAG, fields + rare))
     return _encoder.encode((_RECORD_TAGS[type(record)], record))
 
 
@@ -80,7 +82,7 @@ def decode(data: bytes | memoryview) -> Record:
     fields = decoder.decode(body)
     if tag == _BATCH_TAG:
         events = tuple([_decode_event(*event) for event in fields.events])
-        return EventBatch(fields.now_s, events, fields.decisions, fields.stop)
+        return EventBatch(fields.now_s, events, fields.decisions, fields.stop, fields.drain)
     return kind._make(fields)
 
 

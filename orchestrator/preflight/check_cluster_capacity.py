@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
 
 from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.spec import Spec
@@ -56,4 +57,29 @@ def _check_fits(spec: Spec, prestart: Prestart) -> Mapping[str, float]:
 
     if prestart.address is not None:
         prestart.wait()
-    return check_fits(prestart.address, () if NODES_VARIABLE in os.environ else list_initial_resources(spec))
+    needs = () if NODES_VARIABLE in os.environ else list_initial_resources(spec)
+    return check_fits(prestart.address, needs, may_grow=True)
+
+
+def start_nodes(spec: Spec, prestart: Prestart) -> Iterator[Violation]:
+    """Have an autoscaler start all the nodes that a run lacks at once, before the dry run takes one of them."""
+    from ripieno.cluster.launchers import CannotFit, ClusterBusy, ClusterError, read_cluster
+    from ripieno.cluster.launchers.ray_reservations_and_actors import Reservation
+    from ripieno.orchestrator.workers.resource_reservations import (
+        NODES_VARIABLE,
+        get_wait_limit_s,
+        list_initial_resources,
+    )
+
+    if prestart.address is None or prestart.only_checks or NODES_VARIABLE in os.environ:
+        return
+    try:
+        prestart.begin(spec)
+        prestart.wait()
+        if autoscaler := read_cluster(prestart.address).autoscaler:
+            with closing(Reservation(list_initial_resources(spec), spec.resources.placement, autoscaler)) as gang:
+                gang.acquire(lambda waited_s: waited_s < get_wait_limit_s(spec))
+    except (CannotFit, ClusterBusy) as error:
+        yield Violation(((spec.verb, "workers"), ("resources", "per_worker")), f"{spec.verb}.workers: {error}")
+    except ClusterError:  # the capacity check reports it
+        return

@@ -101,10 +101,13 @@ def check_on_worker(
     Args:
         source: The data that `spec` was validated from.
     """
+    from ripieno.orchestrator.preflight.check_cluster_capacity import start_nodes
     from ripieno.orchestrator.workers.temporary_worker import launch_single_worker, needs_worker
 
     if not needs_worker(spec, cluster.address):
         return check_here(spec)
+    if refusals := [*start_nodes(spec, cluster)]:
+        return refusals
     try:
         with launch_single_worker(spec, cluster) as worker:
             report, cluster.gpu = worker.call(_report_from_worker, source.data), worker.gpu

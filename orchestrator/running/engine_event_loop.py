@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from threading import Lock
 from time import monotonic
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.engine_interfaces import Journal, Observer, Pool, Values
@@ -85,6 +85,7 @@ class Engine:
         snapshot_taken: Called after each snapshot with the run clock and the snapshot's duration.
         background: Runs the slow parts of a snapshot, for example `ThreadPoolExecutor.submit`. The caller joins them.
         get_stop_request: Returns the `EventBatch.stop` for the next batch.
+        drained: Called after the snapshot that follows an `EventBatch.drain`.
     """
 
     core: Core
@@ -97,6 +98,8 @@ class Engine:
     snapshot_taken: Callable[[float, float], None] = lambda now_s, took_s: None
     background: Callable[[Callable[[], Any]], Future[Any]] = run_now
     get_stop_request: Callable[[], str] = str
+    drained: Callable[[], None] = lambda: None
+    _drain: Literal["", "noticed", "saving"] = ""
     _pending: _PendingSnapshot | None = None
     _deleting: Future[None] | None = None
     _storing: Lock = field(default_factory=Lock)  # prevents deleting a value between its write and its entry in _kept
@@ -185,6 +188,9 @@ class Engine:
             if len(self._kept) == SNAPSHOTS_KEPT:  # until then, an earlier engine's snapshots may need other values
                 self._deleting = self.background(self._delete_unneeded)
             self.snapshot_taken(self.core.state.now_s, written_s + monotonic() - began_s)
+            if self._drain == "saving":
+                self._drain = ""
+                self.drained()
         if self._deleting is not None and (wait or self._deleting.done()):
             self._deleting.result()
             self._deleting = None
@@ -265,7 +271,10 @@ class Engine:
             self._alive &= needed
             self._swept_size = len(self._alive)
         idle = self._pending is None and self._deleting is None
-        if idle and (self._loaded or (actions.closed and self.snapshot_due(batch))):
+        self._drain = "noticed" if batch.drain else self._drain
+        if idle and self._drain and not getattr(self.core.strategy, "is_saving_worker_state", False):
+            self._drain = "saving"
+        if idle and (self._loaded or self._drain == "saving" or (actions.closed and self.snapshot_due(batch))):
             self._begin_snapshot()
             self._advance_snapshot()
 

@@ -53,7 +53,10 @@ def describe_command_members(
         tracking=_make_tracking_variables(spec, files, stopped),
     )
     nodes = [msgspec.structs.replace(settings, name=f"{WORKER}-{number}") for number in range(command.workers)]
-    return [Member(node.name, ENTRY, msgspec.json.encode(node).decode(), get_worker_resources(spec)) for node in nodes]
+    return [
+        Member(node.name, ENTRY, msgspec.json.encode(node).decode(), get_worker_resources(spec), evictable=True)
+        for node in nodes
+    ]
 
 
 def _wait_for_mlflow_run(files: RunFolder, uri: str, stopped: Callable[[], bool]) -> str:

@@ -335,6 +335,8 @@ def _drive_core(
             core, pool, run.journal, run.values, run.snapshots, interval.is_due, watching, on_snapshot, background
         )
         engine.get_stop_request, callbacks.wake_engine = lambda: callbacks.stop_request, pool.interrupt
+        if isinstance(pool, RemotePool):
+            engine.drained = pool.drain_saved.set
         can_end_early = hasattr(core.strategy, "stop")
 
         def is_stopped() -> bool:

@@ -269,8 +269,8 @@ class Schedule(Section):
         default=None,
         gt=0,
         le=1e6,
-        description="maximum hours to wait in the queue. The run fails if it has not started by then. Default: no "
-        "limit",
+        description="maximum hours to wait in the queue, or for resources. The run fails if it has not started by "
+        "then. Default: no limit for a submitted run; otherwise times.patience_s if you change it, or else 30 minutes",
     )
     max_run_h: float | None = Field(
         default=None,

@@ -9,6 +9,7 @@ from itertools import count
 from pathlib import Path
 from socket import gethostname
 from threading import Condition, Lock, Thread
+from threading import Event as ThreadEvent
 from time import monotonic
 
 import structlog
@@ -57,6 +58,9 @@ from ripieno.orchestrator.worker_pools.worker_health_checks import (
     is_assertion,
 )
 from ripieno.protos import ripieno_pb2 as pb
+
+LAUNCH_S = 5.0
+"""The most that launching the first workers adds to the run clock."""
 
 log = structlog.get_logger(__name__)
 
@@ -127,6 +131,7 @@ class RemotePool:
         self.recover: Callable[[Collection[Ref]], None] = lambda refs: None
         self._peers: dict[str, Peer] = {}
         self._exits_changed = Condition()  # guards _exits, which launcher threads write
+        self._drain_noticed, self.drain_saved = False, ThreadEvent()
         self._exits: dict[str, str] = {}  # exit reason of each worker's latest process
         self._outstanding = OutstandingAssignments(self._now_s, hard_deadline_s)
         self._stragglers = StragglerDetector()
@@ -155,6 +160,8 @@ class RemotePool:
             for worker in before - self._wanted:
                 self._server.dismiss(worker, SCALED_DOWN)
             self._launcher.set_members(members, self)
+            if not before:  # a wait for nodes must not use up `times.patience_s`
+                self._zero_s = max(self._zero_s, monotonic() - LAUNCH_S)
 
     def submit(self, assignments: Sequence[Assignment]) -> None:
         if self._deferred:
@@ -271,7 +278,9 @@ class RemotePool:
             events, interrupted = self._poll(deadline_s)
             if deadline_s is not None and self._now_s() >= deadline_s:
                 break
-        return EventBatch(self._now_s(), tuple(events))
+        if drain := self._drain_noticed:
+            self._drain_noticed = False
+        return EventBatch(self._now_s(), tuple(events), drain=drain)
 
     def _poll(self, deadline_s: float | None) -> tuple[list[Event], bool]:
         """Wait for a notification or a timeout. Return the resulting events, and whether an interrupt came."""
@@ -303,6 +312,13 @@ class RemotePool:
         self._server.close()
         if self._launcher is not None:
             self._launcher.close()
+
+    def prepare_drain(self) -> Callable[[], bool]:
+        """Have the engine take a snapshot; see `Watcher`."""
+        self.drain_saved.clear()
+        self._drain_noticed = True
+        self.interrupt()
+        return self.drain_saved.is_set
 
     def died(self, member: str, reason: str) -> None:
         """Handle the launcher's report that a worker's process has exited."""

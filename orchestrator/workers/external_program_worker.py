@@ -68,6 +68,7 @@ class _Node:
         self._settings, self._session, self._address = settings, session, address
         self._terminated_start = -1  # the latest start that failed on another node
         self._evicted, self._printing = Event(), Lock()
+        self._is_draining = False
         session.on_control = self._note_termination
 
     def serve(self) -> None:
@@ -75,7 +76,11 @@ class _Node:
         while (received := self._session.take()) is not None:
             work = assignment_from_proto(received.assignment, self._session.worker).work
             started_s = time.monotonic()
+            signal.signal(signal.SIGUSR1, lambda *_: setattr(self, "_is_draining", True))  # the launcher's DRAIN_SIGNAL
             end = self._find_port() if work.kind == FIND_PORT else self._run_with_checkpoints(work.params)
+            signal.signal(signal.SIGUSR1, signal.SIG_DFL)
+            if self._is_draining and end[1] is not None:
+                sys.exit(1)  # without an answer, or the engine would start the command here again
             self._answer(received, end, time.monotonic() - started_s)
 
     def _note_termination(self, received: ReceivedWork) -> None:
@@ -142,7 +147,7 @@ class _Node:
         return end or ({}, Failure(Cause.PREEMPTED, "the engine disconnected") if running else None)
 
     def _find_reason_to_stop(self, exits: Mapping[int, CommandExit], running: bool, start: int) -> End | None:
-        if self._evicted.is_set() or (running and self._session.interrupted()):
+        if self._is_draining or self._evicted.is_set() or (running and self._session.interrupted()):
             return {}, Failure(Cause.PREEMPTED, "the command was stopped with SIGTERM")
         for rank, found in exits.items():
             if found.code:

@@ -54,6 +54,7 @@ class Prestart:
         self.address = address
         self.fork_server: ForkServer | None = None  # None until begin()
         self.gpu = ""  # the name of a worker's GPU, if the dry run used one
+        self.only_checks = False  # no run follows, so no node may be started
         self._thread: Thread | None = None
         self._ready, self._closed = Event(), Event()
         self._error: Exception | None = None

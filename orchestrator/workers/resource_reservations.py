@@ -6,13 +6,24 @@ import json
 import os
 from collections.abc import Mapping, Sequence
 
-from ripieno.cluster.launchers import GPU_TYPE, ResourceRequest
+from ripieno.cluster.launchers import GPU_TYPE, READY_S, ResourceRequest
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.shared_sections import Times
 
 NODES_VARIABLE = "RIPIENO_NODES"
 """Environment variable with the node labels chosen by a controller, as JSON. Overrides the spec's labels."""
 
 AGGREGATOR_NEEDS = ResourceRequest(cpu=0.5)  # aggregation runs on the CPU
+
+NODE_WAIT_S = 1800.0
+"""Default wait for resources. A cloud node may take this long to be allocated, boot and pull its image."""
+
+
+def get_wait_limit_s(spec: Spec) -> float:
+    """Return the time for which a run without a controller waits for the resources to start."""
+    if spec.schedule.max_wait_h is not None:
+        return 3600 * spec.schedule.max_wait_h
+    return NODE_WAIT_S if spec.times.patience_s == Times().patience_s else max(READY_S, spec.times.patience_s)
 
 
 def count_worker_hosts(spec: Spec) -> int:

@@ -15,7 +15,6 @@ from zipfile import ZIP_STORED
 import structlog
 
 from ripieno.cluster.launchers import (
-    READY_S,
     RESTARTS,
     ClusterError,
     Launcher,
@@ -46,6 +45,7 @@ from ripieno.orchestrator.workers.resource_reservations import (
     NODES_VARIABLE,
     count_worker_hosts,
     get_aggregator_resources,
+    get_wait_limit_s,
     get_worker_resources,
 )
 from ripieno.orchestrator.workers.worker_main_loop import ENTRY, WorkerSettings
@@ -86,13 +86,13 @@ def make_ray_pool_opener(
     """Return an `OpenPool` that runs workers as Ray actors, on a cluster or on a local Ray.
 
     `stopped` ends the wait for capacity. Capacity assigned by a controller is awaited without a timeout. Opening the
-    pool raises NoPlace if the cluster is unreachable or currently full, or if a node cannot connect to the engine.
+    pool raises NoPlace if the cluster is unreachable or stays full, or if a node cannot connect to the engine.
     """
 
-    def should_wait(waited_s: float) -> bool:
-        return not stopped() and (waited_s < READY_S or NODES_VARIABLE in os.environ)
-
     def open_pool(started: Started, spec: Spec, values: SharedFolder) -> Pool:
+        def should_wait(waited_s: float) -> bool:
+            return not stopped() and (waited_s < get_wait_limit_s(spec) or NODES_VARIABLE in os.environ)
+
         try:
             prestart.wait()
             fork_server, host = (

@@ -7,13 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.controller.cluster_capacity import make_autoscaling, watch_cluster_capacity
+from ripieno.cluster.launchers.ray_demand import Demand
+from ripieno.orchestrator.controller.autoscaling import Autoscaling
+from ripieno.orchestrator.controller.cluster_capacity import watch_cluster_capacity
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.main_loop import RECONCILE_S
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.scheduling import POLICIES
-from tests.support.autoscaling_cluster import autoscaling_cluster
+from tests.support.autoscaling_cluster import autoscaling_cluster, node_type
 from tests.support.remote_worker import wait_until
 from tests.support.virtual_engines import VirtualEngines
 
@@ -25,10 +27,17 @@ GROWS_TO = {"GPU A100": 1}
 @pytest.mark.parametrize("newer", [False, True], ids=["older", "newer"])
 def test_a_node_is_added_for_a_waiting_run_and_removed_when_idle(tmp_path: Path, newer: bool) -> None:
     queue, engines, heartbeats = Queue(tmp_path), VirtualEngines(), Heartbeats()
-    with autoscaling_cluster(["H100", "A100"], tmp_path, newer=newer) as address:
+    types = {name: node_type(1, 1, name, zone="a") for name in ("H100", "A100")}
+    with autoscaling_cluster(types, newer=newer) as cluster:
+        address = cluster.address
         capacity = watch_cluster_capacity(address, GROWS_TO).total
         controller = Controller(
-            queue, engines, heartbeats, capacity, POLICIES["goodput"](), growth=make_autoscaling(address, GROWS_TO)
+            queue,
+            engines,
+            heartbeats,
+            capacity,
+            POLICIES["goodput"](),
+            growth=Autoscaling(GROWS_TO, Demand(address, "test").update),
         )
         queue.add(Entry(run="run", spec={}, cwd="", folder="", kind="GPU A100", submitted_s=0.0))
 

@@ -130,7 +130,7 @@ def test_a_run_waits_for_capacity_grows_loses_a_node_and_equals_its_replay(
 
     on_cluster = make_ray_pool_opener(Prestart(cluster.address))
     with monkeypatch.context() as impatient:
-        impatient.setattr("ripieno.orchestrator.workers.worker_launch.READY_S", 0.5)
+        impatient.setattr("ripieno.orchestrator.workers.worker_launch.get_wait_limit_s", lambda spec: 0.5)
         with pytest.raises(NoPlace, match=r" 1 s.*`ripieno resume r`"):
             start(make_spec(tmp_path, epochs=20), open_pool=on_cluster, name="r")
     add_node()

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from ripieno.cluster.launchers import StartFailed, connect_to_ray
+from ripieno.cluster.launchers import ClusterError, StartFailed, connect_to_ray
 
 
 def test_a_start_that_times_out_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -32,3 +32,9 @@ def test_a_failed_start_gives_a_one_line_error_and_cleans_up(tmp_path: Path, mon
     ):
         pass
     assert set(Path("/dev/shm").iterdir()) == before
+
+
+def test_an_unsupported_ray_is_refused_with_both_versions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ray.__version__", "2.9.3")
+    with pytest.raises(ClusterError, match=r"2\.9\.3.*2\.53"), connect_to_ray(None):
+        pass

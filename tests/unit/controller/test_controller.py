@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from itertools import groupby
 from pathlib import Path
 
@@ -38,11 +38,12 @@ class Cluster:
         growth: Autoscaling | None = None,
         memory_gb: Mapping[str, float] = {},
         engines: VirtualEngines | None = None,
+        taken: Mapping[str, int] = {},
     ) -> None:
         self.engines, self.now_s = engines or VirtualEngines(), 0.0
         self._heartbeats = Heartbeats(lambda: self.now_s)
         self._controller = Controller(
-            queue, self.engines, self._heartbeats, capacity, POLICIES[policy](), limits, growth, memory_gb
+            queue, self.engines, self._heartbeats, capacity, POLICIES[policy](), limits, growth, memory_gb, taken
         )
 
     def look(self, now_s: float) -> None:
@@ -262,13 +263,9 @@ def test_a_run_whose_engine_died_with_its_nodes_does_not_block_others(queue: Que
 
 
 def test_autoscaling_is_requested_only_for_waiting_runs_and_within_its_limits(queue: Queue) -> None:
-    capacity, requests = {"CPU": 2, "GPU H100": 0}, list[Sequence[ResourceRequest]]()
-
-    def request_capacity(needs: Sequence[ResourceRequest]) -> bool:
-        requests.append(needs)
-        return len(requests) > 1  # the first request fails
-
-    cluster = Cluster(queue, capacity, growth=Autoscaling({"CPU": 4, "GPU H100": 4}, request_capacity))
+    capacity, requests = {"CPU": 2, "GPU H100": 0}, []
+    growth = Autoscaling({"CPU": 4, "GPU H100": 4}, lambda gangs: requests.append(gangs) or {})
+    cluster = Cluster(queue, capacity, growth=growth)
     for run, size, kind in (
         ("runs", 2, "CPU"),
         ("waits", 2, "CPU"),
@@ -279,27 +276,42 @@ def test_autoscaling_is_requested_only_for_waiting_runs_and_within_its_limits(qu
     for now_s in (1.0, 2.0, 3.0):
         cluster.look(now_s)
     gpus = ResourceRequest(0.0, 3, {GPU_TYPE: "H100"})
-    assert requests == [[ResourceRequest(2), ResourceRequest(2), gpus]] * 2
+    assert requests == [{"waits": [ResourceRequest(2)], "on GPUs": [gpus]}] * 3
     assert re.search("3 H100 GPUs.* none", queue.get("on GPUs").why)
     capacity["GPU H100"] = 4
     cluster.look(4.0)
     assert "on GPUs" in cluster.engines.running
-    assert requests[2:] == [], "unused nodes would be scaled down again"
+    assert requests[-1] == {"waits": [ResourceRequest(2)]}, "a run that has started states its own demand"
     cluster.look(10.0)
     cluster.look(11.0)
     queue.set_desired_state("too much", DesiredState.CANCEL, 11.5)
     cluster.engines.ended("runs", "done")
     for now_s in (12.0, 13.0, 20.0, 21.0):
         cluster.look(now_s)
-    assert requests[2:] == [[ResourceRequest(2), ResourceRequest(2)], [ResourceRequest(2)], []]
+    assert requests[-1] == {}
 
 
 def test_autoscaling_requests_a_node_for_each_host_of_a_worker(queue: Queue) -> None:
-    requests = list[Sequence[ResourceRequest]]()
-    cluster = Cluster(queue, {"GPU": 0}, growth=Autoscaling({"GPU": 16}, lambda needs: not requests.append(needs)))
-    queue.add(structs.replace(entry("run", 16, "GPU"), hosts=2))
+    requests = []
+    cluster = Cluster(queue, {"GPU": 0}, growth=Autoscaling({"GPU": 16}, lambda gangs: requests.append(gangs) or {}))
+    queue.add(structs.replace(entry("run", 16, "GPU"), hosts=2, cpus=0.5, cpus_each=24, memory_each=100))
     cluster.look(1.0)
-    assert requests == [[ResourceRequest(0.0, 8.0)] * 2]
+    assert requests == [{"run": [ResourceRequest(0.5), *[ResourceRequest(12, 8, {}, 50)] * 2]}]
+
+
+def test_other_jobs_resources_count_as_taken_but_preempt_nothing(queue: Queue) -> None:
+    cluster = Cluster(queue, {"GPU": 2}, taken=(taken := {"GPU": 1}))
+    queue.add(entry("large", 2, "GPU"))
+    queue.add(entry("small", 1, "GPU"))
+    cluster.look(1.0)
+    taken["GPU"] = 2  # as if the run's own reservation were miscounted
+    cluster.look(2 * HOUR_S)
+    assert [queue.get(run).status for run in ("large", "small")] == [Status.WAITING, Status.RUNNING]
+    assert queue.get("large").served_s == 0
+    cluster.engines.ended("small", "done")
+    taken["GPU"] = 0
+    cluster.look(3 * HOUR_S)
+    assert "large" in cluster.engines.running
 
 
 def test_a_higher_priority_preempts_lower_ones_which_resume_afterwards(queue: Queue) -> None:

@@ -384,6 +384,14 @@ class CollectiveTraining(ReplicaGradients):
 
     # -- values for the engine --------------------------------------------------------------------------------------
 
+    def save_worker_state(self) -> None:
+        """Snapshot the replica after the step in progress."""
+        self._exchange.snapshot_due_s = 0.0
+
+    @property
+    def is_saving_worker_state(self) -> bool:
+        return self._active and not self._exchange.snapshot_due_s
+
     def _after_step(self) -> Sequence[Row]:
         if self._active and self._parts_to_export():
             self.state.phase = Phase.EXPORT

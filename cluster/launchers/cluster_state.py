@@ -1,0 +1,44 @@
+"""The state of a Ray cluster, as plain data."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence, Set
+from typing import Literal, NamedTuple
+
+from ripieno.cluster.launchers.launcher_interface import GB, ResourceRequest
+
+
+class NodeState(NamedTuple):
+    """A node that accepts work.
+
+    Attributes:
+        total: Its resources and labels.
+        taken: What is reserved on it, except by the placement groups of the owner that the query names.
+    """
+
+    host: str
+    total: ResourceRequest
+    taken: ResourceRequest = ResourceRequest(0.0)
+
+
+class ClusterState(NamedTuple):
+    """The nodes and the autoscaler.
+
+    Attributes:
+        autoscaler: The kind of autoscaler that can add nodes, or "" if the cluster has a fixed size.
+        starting: The types of the nodes that are starting.
+        infeasible: IDs of the placement groups for which the autoscaler can add no nodes now.
+        launch_error: The cloud's reason for not starting a node, or "".
+    """
+
+    nodes: Sequence[NodeState]
+    autoscaler: Literal["", "v1", "v2", "unknown"] = "unknown"
+    starting: Sequence[str] = ()
+    infeasible: Set[str] = frozenset()
+    launch_error: str = ""
+    has_draining_nodes: bool = False
+
+
+def parse_resources(amounts: Mapping[str, float], labels: Mapping[str, str] = {}) -> ResourceRequest:
+    """Convert amounts by Ray's names."""
+    return ResourceRequest(amounts.get("CPU", 0.0), amounts.get("GPU", 0.0), labels, amounts.get("memory", 0.0) / GB)

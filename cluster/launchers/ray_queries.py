@@ -1,0 +1,147 @@
+"""Queries and settings of Ray that work with any supported version.
+
+Each function's namesake in `ray_private_api` is tried first: it is faster, has a timeout, and does not make this
+process a driver, which Ray terminates when the head dies. The bodies here are the fallbacks, on Ray's public API.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable, Set
+from functools import cache, wraps
+from importlib import import_module
+from pathlib import Path
+from typing import ParamSpec, TypeVar
+
+import psutil
+import ray
+import structlog
+from packaging.version import Version
+
+from ripieno.cluster.launchers.cluster_state import ClusterState, NodeState, parse_resources
+from ripieno.cluster.launchers.errors import NoCluster, VersionUnsupported
+from ripieno.cluster.launchers.launcher_interface import ResourceRequest
+
+OLDEST_RAY = "2.53"
+CONNECT_TIMEOUT_S = 3.0
+"""Connection timeout. Ray itself would retry for minutes and then exit the process."""
+REQUEST_TIMEOUT_S = 20.0
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _prefer_private_api(fallback: Callable[P, T]) -> Callable[P, T]:
+    @wraps(fallback)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        _require_supported_ray()
+        try:
+            private: Callable[P, T] = getattr(import_module(f"{__package__}.ray_private_api"), fallback.__name__)
+            return private(*args, **kwargs)
+        except (ImportError, AttributeError, TypeError, NotImplementedError) as error:
+            _warn_once(repr(error))
+            return fallback(*args, **kwargs)
+
+    return call
+
+
+def _require_supported_ray() -> None:
+    if Version(ray.__version__).release < Version(OLDEST_RAY).release:
+        raise VersionUnsupported(f"Ray {ray.__version__} is installed, but Ripieno needs Ray {OLDEST_RAY} or later")
+
+
+@cache
+def _warn_once(error: str) -> None:
+    so = "runs work, but may not see drain notices, other jobs' reservations or the autoscaler's state"
+    structlog.get_logger().warning("ray_internals_changed", version=ray.__version__, error=error, so=so)
+
+
+@_prefer_private_api
+def read_cluster(address: str, owner: str = "") -> ClusterState:
+    """Return the state of a cluster. Raises ClusterError.
+
+    Args:
+        owner: The prefix of the names of placement groups that do not count as `NodeState.taken`.
+    """
+    if not ray.is_initialized():
+        require_listener(address)
+        try:
+            ray.init(address, configure_logging=False, log_to_driver=False)
+        except Exception as error:  # Ray raises a plain Exception on a timeout
+            raise NoCluster(address, str(error)) from error
+    alive = (node for node in ray.nodes() if node["Alive"])
+    return ClusterState(
+        [NodeState(node["NodeManagerAddress"], parse_resources(node["Resources"], node["Labels"])) for node in alive]
+    )
+
+
+def list_nodes(address: str) -> list[ResourceRequest]:
+    """Return the total resources and labels of each node, except draining nodes. Raises ClusterError."""
+    return [node.total for node in read_cluster(address).nodes]
+
+
+def has_other_hosts(address: str) -> bool:
+    """Return whether the cluster has, or must add, a node with CPUs on another machine. Raises ClusterError."""
+    addresses = {entry.address for interface in psutil.net_if_addrs().values() for entry in interface}
+    hosts = {node.host for node in read_cluster(address).nodes if node.total.cpu}
+    return not hosts or not hosts <= addresses
+
+
+@_prefer_private_api
+def require_head(address: str) -> None:
+    """Check that the head responds. Raises ClusterError."""
+    require_listener(address)
+
+
+@_prefer_private_api
+def list_draining_nodes(address: str) -> Set[str]:
+    """Return the IDs of the nodes that are known to be draining. Any other node's end is handled as a failure."""
+    return set()
+
+
+@_prefer_private_api
+def get_dashboard_address(address: str) -> str:
+    """Return host:port of the Ray dashboard, or "" if none is known. Raises ClusterError."""
+    return os.environ.get("RAY_API_SERVER_ADDRESS", "").removeprefix("http://")
+
+
+@_prefer_private_api
+def get_jobs_api_address(address: str) -> str:
+    """Return host:port of the Ray Jobs API, or "" if there is none. Raises ClusterError."""
+    return get_dashboard_address(address) or f"{address.rpartition(':')[0] or '127.0.0.1'}:8265"
+
+
+@_prefer_private_api
+def make_auth_headers() -> dict[str, str]:
+    """Return the HTTP headers that carry Ray's token, if there is one."""
+    file = Path(os.environ.get("RAY_AUTH_TOKEN_PATH", "~/.ray/auth_token")).expanduser()
+    token = os.environ.get("RAY_AUTH_TOKEN") or (file.read_text().strip() if file.is_file() else "")
+    return {"Authorization": f"Bearer {token}"} if token else {}
+
+
+@_prefer_private_api
+def has_other_drivers() -> bool:
+    """Return whether another driver uses the cluster that this process is connected to."""
+    return any(group["state"] != "REMOVED" for group in ray.util.placement_group_table().values())
+
+
+@_prefer_private_api
+def reload_ray_settings(*, loopback: bool = False) -> None:
+    """Reload Ray's settings from the environment, which may have changed since a fork server imported Ray.
+
+    With `loopback`, an instance that is started next listens on loopback only.
+    """
+
+
+def require_listener(address: str) -> None:
+    """Check that something listens at the address. Ray's own attempt has no usable timeout."""
+    if address == "auto":
+        return
+    host, colon, port = address.rpartition(":")
+    if not colon or not port.isdecimal() or "/" in host:
+        raise NoCluster(address, "expected host:port (ray:// client addresses are not supported)")
+    try:
+        socket.create_connection((host, int(port)), timeout=CONNECT_TIMEOUT_S).close()
+    except (OSError, OverflowError) as error:
+        raise NoCluster(address, f"the connection failed ({error})") from error
