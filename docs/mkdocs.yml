@@ -69,6 +69,8 @@ nav:
       - scheduling.md
       - administration.md
       - ray-jobs.md
+      - autoscaling.md
+      - storage.md
       - fault-tolerance.md
       - security.md
       - mlflow.md

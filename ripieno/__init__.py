@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,6 +26,11 @@ if sys.platform == "win32":
     _problem = "Ripieno does not run on Windows. Use Linux, WSL 2, or the container that deploy/Dockerfile builds."
     _program = Path(sys.argv[0]).name if sys.argv else ""  # "-m" while `python -m ripieno` imports the package
     raise SystemExit(_problem) if _program in ("ripieno", "ripieno.exe", "-m") else ImportError(_problem)
+
+# A wheel such as pyarrow's would load the system's older C++ runtime first, and conda's torch would then not import.
+if Path(sys.base_prefix, "conda-meta").is_dir():
+    with suppress(OSError):
+        import_module("ctypes").CDLL(f"{sys.base_prefix}/lib/libstdc++.so.6")
 
 # In a checkout the subpackages are symbolic links to the top-level folders. A copy that dropped the links still works.
 if not Path(__path__[0], "orchestrator").is_dir():

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed import GradBucket, TCPStore  # type: ignore[attr-defined]
+from torch.distributed import GradBucket, TCPStore
 
 from benchmarks.multi_node.model_and_data import BATCH_SIZE, LAYERS, LEARNING_RATE, SleepingMlp, make_data
 

@@ -20,12 +20,7 @@ from ray.core.generated import common_pb2, node_manager_pb2, node_manager_pb2_gr
 from ripieno.cluster.launchers.ray_queries import REQUEST_TIMEOUT_S
 
 _core: Any = ray._raylet
-ABSENT = (
-    _core.METRICS_AGENT_PORT_NAME,
-    _core.METRICS_EXPORT_PORT_NAME,
-    _core.DASHBOARD_AGENT_LISTEN_PORT_NAME,
-    _core.RUNTIME_ENV_AGENT_PORT_NAME,
-)
+ABSENT = ("METRICS_AGENT", "METRICS_EXPORT", "DASHBOARD_AGENT_LISTEN", "RUNTIME_ENV_AGENT")
 """Ports that the raylet expects its agents to report. They are set to -1, as in a minimal Ray installation."""
 
 IDLE_WORKER_S = 600
@@ -56,8 +51,8 @@ class BareNode(node.Node):  # type: ignore[misc]  # Ray has no types
     def start_raylet(self, *args: Any, **kwargs: Any) -> None:
         """Start the raylet without its agents."""
         self._ray_params.setup_worker_path = str(Path(__file__).with_name("ray_worker_setup.py"))
-        for port in ABSENT:
-            _core.persist_port(self._session_dir, self._node_id, port, -1)
+        for name in ABSENT if hasattr(_core, "persist_port") else ():  # an older raylet does not wait for them
+            _core.persist_port(self._session_dir, self._node_id, getattr(_core, f"{name}_PORT_NAME"), -1)
         idle = patch.object(services, "_build_python_executable_command_memory_profileable", lambda *_, **__: IDLE)
         with idle, patch.object(utils, "get_dashboard_dependency_error", lambda: NO_WEB_SERVER):
             super().start_raylet(*args, **kwargs)

@@ -61,7 +61,7 @@ GrowsTo = Annotated[
     list[str] | None,
     typer.Option(
         metavar="KIND=NUMBER",
-        help="Cluster size that the autoscaler can grow to, such as GPU=80 or 'GPU H100=80'. Repeatable.",
+        help="Cluster size up to which to ask for nodes, such as GPU=80 or 'GPU H100=80'. Repeatable.",
     ),
 ]
 EnginesOnRay = Annotated[

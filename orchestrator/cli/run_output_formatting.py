@@ -111,7 +111,10 @@ def render_outcome(
 
 def render_plan(plan: Plan) -> RenderableType:
     """Render the plan that `run --check` prints."""
-    shared = " (processes will share CPUs)" if plan.needs.get("CPU", 0) > plan.has.get("CPU", 0) else ""
+    remedy = (
+        "processes will share CPUs" if plan.cluster == "this machine" else "the run will ask the autoscaler for nodes"
+    )
+    shared = f" ({remedy})" if any(amount > plan.has.get(kind, 0) for kind, amount in plan.needs.items()) else ""
     cluster = f"{plan.cluster}: needs {_format_resources(plan.needs)}; has {_format_resources(plan.has)}{shared}"
     rows = [
         *([("task", plan.task)] if plan.task else []),

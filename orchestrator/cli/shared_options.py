@@ -81,7 +81,7 @@ Name = Annotated[
 ]
 ResumeFlag = Annotated[
     bool,
-    typer.Option("--resume", help="If the run given with --name already exists, resume it."),
+    typer.Option("--resume", help="If the run given with --name exists, here or in its `storage`, resume it."),
 ]
 Seeds = Annotated[
     int,

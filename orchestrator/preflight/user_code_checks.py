@@ -101,6 +101,7 @@ def check_on_worker(
     Args:
         source: The data that `spec` was validated from.
     """
+    from ripieno.cluster.launchers import CannotFit
     from ripieno.orchestrator.preflight.check_cluster_capacity import start_nodes
     from ripieno.orchestrator.workers.temporary_worker import launch_single_worker, needs_worker
 
@@ -115,7 +116,7 @@ def check_on_worker(
         logging.getLogger("ripieno").warning(
             "warning: the dry run (a short test before training) uses this machine's CPU, because no worker could be "
             "started for it: %s",
-            error,
+            "none of the present nodes can hold one" if isinstance(error.__cause__, CannotFit) else error,
         )
         return check_here(spec)
     except WorkFailed as error:

@@ -173,8 +173,8 @@ class Spec(OneVerb):
     storage: str | None = Field(
         default=None,
         min_length=1,
-        description="local path, s3:// URI or gs:// URI to which the run's journal (event log) and snapshots are "
-        "backed up. Default: no backup",
+        description="local path, s3:// URI or gs:// URI to which the run is backed up, with its model and results. "
+        "`--resume` continues from there on any machine. Default: no backup",
     )
     keep_journal: Literal["all", "since_snapshot"] = Field(
         default="all",

@@ -247,8 +247,8 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     )
     checkpoints: Checkpoints = Field(
         default=Checkpoints(),
-        description="settings for saving checkpoints. They go to the run's folder, or to the `storage` location if "
-        "the spec has one",
+        description="settings for saving checkpoints. They go to the run's folder and are uploaded to a bucket, "
+        "or go directly to a folder that is the spec's `storage`",
     )
     start: str | None = START
     continues: str | None = Field(

@@ -51,7 +51,9 @@ def fetch_search(uri: str, run_id: str, target: str) -> None:
             path = (run / file).parent
             path.mkdir(parents=True, exist_ok=True)
             try:
-                download_artifacts(run_id=run_id, artifact_path=file, dst_path=str(path), tracking_uri=uri)
+                # MLflow's versions and stores differ in whether they repeat the artifact's folder below dst_path.
+                found = download_artifacts(run_id=run_id, artifact_path=file, dst_path=folder, tracking_uri=uri)
+                shutil.move(found, path)
             except (MlflowException, OSError) as error:
                 raise LookupError(
                     f"the MLflow run has no {file}, so it is not a completed search ({error}); "

@@ -53,13 +53,20 @@ def is_same_machine(release: str, folder: Path) -> bool:
     return same_cpu and read_run(folder).started.fingerprint == describe_this_machine()
 
 
+def skip_if_rounding_differs(release: str, folder: Path) -> None:
+    make_deterministic(1)  # the thread count is part of the machine
+    if folder.name.startswith(("tpe", "ray-function", "supernet")) and not is_same_machine(release, folder):
+        pytest.skip("the journal does not hold this search's suggestions, which depend on the CPU and the libraries")
+
+
 def check_replay(release: str, folder: Path) -> None:
-    """Decisions are the same everywhere, and weights on the kind of machine that stored the run."""
+    """Decisions are the same everywhere, and weights and predictions on the kind of machine that stored the run."""
     for part in list_stage_folders(folder):
         replayed = replay(part)
-        assert (replayed.differing, replayed.ended) == ((), True)
+        assert replayed.ended
+        assert not replayed.differing or (read_run(part).spec.predict and not is_same_machine(release, part))
         assert not replayed.unmade or not read_run(part).spec.task
-        assert replayed.decisions
+        assert replayed.decisions or read_run(part).spec.command
         assert replayed.weights_sha256 or folder.name.startswith(WITHOUT_MODEL)
         if is_same_machine(release, part):
             assert replayed.weights_sha256 == replayed.journalled_sha256
@@ -68,6 +75,7 @@ def check_replay(release: str, folder: Path) -> None:
 @pytest.mark.parametrize(("release", "name"), FINISHED)
 def test_a_finished_run_shows_its_decisions_and_replays(unpack: Unpack, release: str, name: str) -> None:
     folder = unpack(release, name) / name
+    skip_if_rounding_differs(release, folder)
     assert read_run(folder).spec.behavior == BEHAVIORS[release]
     assert all(span["why"] for span in read_json("show", name, "--why"))
     check_replay(release, folder)
@@ -76,6 +84,7 @@ def test_a_finished_run_shows_its_decisions_and_replays(unpack: Unpack, release:
 @pytest.mark.parametrize(("release", "name"), INTERRUPTED)
 def test_an_interrupted_run_resumes(unpack: Unpack, release: str, name: str) -> None:
     folder = unpack(release, name) / name
+    skip_if_rounding_differs(release, folder)
     assert read_json("show", name, "--why")
     if name.startswith("frozen"):
         make_deterministic(1)  # the thread count is part of the machine

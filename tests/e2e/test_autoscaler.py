@@ -14,6 +14,7 @@ from tests.support.autoscaling_cluster import autoscaling_cluster, node_type
 from tests.support.forked_command import Command
 from tests.support.paced_jobs import PATIENCE_S, Machine, finish, wait_for
 from tests.support.ray_cluster import start_ray_cluster
+from tests.support.ray_environment import make_ray_home
 from tests.support.remote_worker import wait_until
 from tests.support.soak_marks import soak_only
 
@@ -60,11 +61,13 @@ def start_other_job(environment, code):
 @pytest.mark.parametrize("newer", [True, *soak_only(False)])
 def test_a_run_starts_the_right_node_from_zero_and_gives_it_back(tmp_path, newer):
     with autoscaling_cluster(TYPES, newer=newer) as cluster:
-        machine = Machine(tmp_path, cluster.environment, train={"workers": 1}, resources={"per_worker": {"cpu": 2}})
+        machine = Machine(
+            tmp_path, cluster.environment, train={"workers": 1}, resources={"per_worker": {"cpu": 12}}, threads=1
+        )
         machine.run(*RUN, "--check")
         assert not cluster.list_workers(ever=True)
         machine.run(*RUN)
-        assert {*cluster.list_workers(ever=True).values()} == {16}, "a small node has no CPU left for the aggregator"
+        assert {*cluster.list_workers(ever=True).values()} == {16}
         wait_until(lambda: not cluster.list_workers(), PATIENCE_S)
 
 
@@ -129,7 +132,7 @@ def test_a_command_saves_on_a_spot_notice_and_moves(tmp_path, nodes):
 @pytest.mark.soak
 @pytest.mark.parametrize("exchange", ["central", "collective"])
 def test_a_run_takes_a_snapshot_before_it_leaves_its_only_node(tmp_path, exchange):
-    with autoscaling_cluster({"spot": node_type(2, count=2)}) as cluster:
+    with autoscaling_cluster({"spot": node_type(2, count=2)}, environment={"PACE": str(tmp_path / "pace")}) as cluster:
         train = {"workers": 2, "batch_size": 8, "epochs": 150, "exchange": exchange, "evaluate_every": {"epochs": 150}}
         machine = Machine(tmp_path, cluster.environment, train=train, times={"snapshot_s": 10_000})
         machine.pace.touch()
@@ -157,7 +160,7 @@ def test_a_run_takes_a_snapshot_before_it_leaves_its_only_node(tmp_path, exchang
 def test_a_run_works_on_rays_public_api_alone(tmp_path, ray_cluster, on_cluster):
     hidden = [f"ripieno.cluster.launchers.{name}" for name in ("ray_private_api", "minimal_ray_node")]
     (tmp_path / "sitecustomize.py").write_text(f"import sys; sys.modules.update(dict.fromkeys({hidden}))")
-    environment = {**os.environ, "RAY_ADDRESS": ray_cluster if on_cluster else ""}
+    environment = {**os.environ, **make_ray_home(tmp_path), "RAY_ADDRESS": ray_cluster if on_cluster else ""}
     environment["PYTHONPATH"] = os.pathsep.join([str(tmp_path), *sys.path])
     for words in (
         ["-m", "ripieno", "run", *UNTRACKED, "--", "true"],

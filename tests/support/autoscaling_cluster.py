@@ -12,10 +12,12 @@ from ripieno.cluster.launchers import GPU_TYPE
 from ripieno.cluster.launchers.ray_reservations_and_actors import ACCELERATOR_PREFIX
 from ripieno.cluster.subprocess_supervision import SupervisedCommand
 from tests.support.ports import free_port
+from tests.support.ray_environment import make_ray_home
 from tests.support.remote_worker import wait_until
 
 HEAD_ID, HEAD_TYPE = "f" * 51 + "0" * 5, "ray.head.default"
 OBJECT_STORE_BYTES = 100 << 20
+RAY_PROVIDER = "ray.autoscaler._private.fake_multi_node.node_provider.FakeMultiNodeProvider"
 PATIENCE_S = 240.0
 
 
@@ -76,20 +78,19 @@ def autoscaling_cluster(types, *, newer=True, idle_s=10.0, jobs=False, programs=
     Args:
         types: Results of `node_type` by name.
         newer: Use autoscaler v2, as KubeRay does.
-        jobs: Start the Jobs API.
+        jobs: Start the Jobs API, and the agents that runtime environments need.
         programs: The `bin` folder of the cluster's Python environment. Default: this one.
         environment: Variables of the nodes.
     """
     ray, port, dashboard = str(Path(programs or Path(sys.executable).parent, "ray")), free_port(), free_port()
     with TemporaryDirectory(dir="/tmp", prefix="ray-", ignore_cleanup_errors=True) as name:  # short, for sockets
         folder, address, lines = Path(name), f"127.0.0.1:{port}", []
-        (folder / "cluster.json").write_text(json.dumps(_describe_cluster(types, address, idle_s)))
-        (folder / "ray_bootstrap_config.yaml").write_text("provider: {type: local}")  # or Ray asks cloud metadata
+        (folder / "cluster.json").write_text(json.dumps(_describe_cluster(types, address, idle_s, jobs)))
         shared = {"RAY_AUTH_MODE": "disabled", "RAY_USAGE_STATS_ENABLED": "0"}
         variables = {
             **{key: value for key, value in os.environ.items() if key != "RAY_ADDRESS"},
             **shared,
-            "HOME": name,
+            **make_ray_home(folder),
             "PATH": f"{Path(ray).parent}:{os.environ['PATH']}",
             "RAY_FAKE_CLUSTER": "1",
             "RAY_OVERRIDE_NODE_ID_FOR_TESTING": HEAD_ID,
@@ -100,6 +101,8 @@ def autoscaling_cluster(types, *, newer=True, idle_s=10.0, jobs=False, programs=
             "RAY_prestart_worker_first_driver": "0",
             "RAY_enable_metrics_collection": "0",
             "AUTOSCALER_UPDATE_INTERVAL_S": "1",
+            "PYTHONUNBUFFERED": "1",
+            **({} if jobs else {"PYTHONPATH": str(Path(__file__).parents[2])}),
             **(environment or {}),
         }
         options = (
@@ -109,7 +112,6 @@ def autoscaling_cluster(types, *, newer=True, idle_s=10.0, jobs=False, programs=
             f"--autoscaling-config={folder}/cluster.json --min-worker-port=0 --max-worker-port=0"
         )
         words = [ray, "start", *options.split()]
-        variables["PYTHONUNBUFFERED"] = "1"
         with SupervisedCommand(words, env=variables, cwd=folder, on_line=lambda _, line: lines.append(line)) as head:
             wait_until(lambda: head.wait(0.2) or any("--block" in line for line in lines), PATIENCE_S)
             assert head.wait(0) is None, "\n".join(lines)
@@ -117,12 +119,12 @@ def autoscaling_cluster(types, *, newer=True, idle_s=10.0, jobs=False, programs=
             yield AutoscalingCluster(ray, folder, address, jobs_url, shared | {"RAY_ADDRESS": address})
 
 
-def _describe_cluster(types, address, idle_s):
+def _describe_cluster(types, address, idle_s, jobs):
     return {
         "cluster_name": "growing",
         "provider": {
             "type": "external",
-            "module": "ray.autoscaler._private.fake_multi_node.node_provider.FakeMultiNodeProvider",
+            "module": RAY_PROVIDER if jobs else "tests.support.bare_node_provider.BareNodeProvider",
             "gcs_address": address,
             "head_node_id": HEAD_ID,
             "launch_multiple": True,

@@ -22,11 +22,7 @@ class Machine:
         self.environment = {**environment, "PACE": str(self.pace)}
         folder.mkdir(exist_ok=True)
         shutil.copy(Path(__file__).with_name("paced_task.py"), folder / "paced.py")
-        self.write_spec(**spec)
-
-    def write_spec(self, **spec):
         complete = {key: value for key, value in (SPEC | spec).items() if value is not None}
-        complete["environment"] = {"variables": {"PACE": str(self.pace)}} if "RAY_ADDRESS" in self.environment else {}
         (self.folder / "spec.json").write_text(json.dumps(complete))
 
     def start(self, *words):

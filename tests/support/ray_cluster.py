@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 import ray
 from ray.cluster_utils import Cluster
@@ -19,7 +20,9 @@ ATTEMPTS = 3
 @contextmanager
 def start_ray_cluster(cpus: int) -> Iterator[Cluster]:
     """Yield a cluster whose head has this many logical CPUs, and shut it down afterwards."""
-    cluster = _start_head({**NODE, **HEAD, "num_cpus": cpus})
+    # Even without a dashboard, the API server would ask the clouds' metadata addresses where it runs.
+    with patch("ray._private.node.Node.start_api_server"):
+        cluster = _start_head({**NODE, **HEAD, "num_cpus": cpus})
     try:
         yield cluster
     finally:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 import ray
@@ -24,3 +25,9 @@ def ray_environment(**variables: str) -> Iterator[None]:
 def _is_read_again() -> None:
     ray._config.initialize("")
     AuthenticationTokenLoader.instance().reset_cache()
+
+
+def make_ray_home(folder: Path) -> dict[str, str]:
+    """Return the HOME of a head. Without this file there, Ray asks the clouds' metadata addresses where it runs."""
+    (folder / "ray_bootstrap_config.yaml").write_text("provider: {type: local}")
+    return {"HOME": str(folder)}

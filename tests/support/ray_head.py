@@ -21,6 +21,7 @@ import psutil
 import ray.util
 
 from tests.support.ports import free_port
+from tests.support.ray_environment import make_ray_home
 
 ROOT = Path(__file__).parents[2]
 RAY = str(Path(sys.executable).parent / "ray")
@@ -44,6 +45,7 @@ def ray_head(**environment: str) -> Iterator[Head]:
         token.write_text(secrets.token_hex(32))
         token.chmod(0o600)
         given = os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": str(token)} | environment
+        given |= make_ray_home(Path(folder))
         given.pop("RAY_ADDRESS", None)
         port, dashboard, client, agent, agent_grpc = (free_port() for _ in range(5))
         process = subprocess.Popen(
