@@ -6,6 +6,7 @@ import logging
 import os
 import secrets
 import signal
+import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -70,6 +71,7 @@ def connect_to_ray(address: str | None, cpus: int = 0, actors: int = 0) -> Itera
         )
     before = signal.getsignal(signal.SIGTERM)
     logging.getLogger("ray._private.worker").addFilter(_filter_sigterm_warning)
+    warnings.filterwarnings("ignore", "Tip: In future versions of Ray", FutureWarning)
     reload_ray_settings()
     with ExitStack() as stack:
         if address is None:
