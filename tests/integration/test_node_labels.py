@@ -16,7 +16,7 @@ from ray.util import placement_group_table
 from ripieno.cluster.launchers import GPU_TYPE, Member, RayLauncher, ResourceRequest, connect_to_ray, list_nodes
 from ripieno.cluster.launchers.ray_reservations_and_actors import Placement, Reservation
 from ripieno.orchestrator.controller.node_pools import count_pools, make_label_selector, make_pool_name, match_pools
-from tests.support.ray_cluster import HEAD, NODE, drain
+from tests.support.ray_cluster import without_api_server, HEAD, NODE, drain
 from tests.support.remote_worker import wait_until
 
 NODES = [
@@ -31,7 +31,8 @@ PLACEMENTS: Mapping[Placement, int] = {"pack": 1, "spread": 2, "strict_pack": 1}
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    cluster = Cluster(initialize_head=True, head_node_args={**NODE, **HEAD, **NODES[0]})
+    with without_api_server():
+        cluster = Cluster(initialize_head=True, head_node_args={**NODE, **HEAD, **NODES[0]})
     for node in NODES[1:]:
         cluster.add_node(**{**NODE, "include_log_monitor": False, **node})
     yield cluster

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -17,7 +18,6 @@ from tests.support.remote_worker import wait_until
 
 HEAD_ID, HEAD_TYPE = "f" * 51 + "0" * 5, "ray.head.default"
 OBJECT_STORE_BYTES = 100 << 20
-RAY_PROVIDER = "ray.autoscaler._private.fake_multi_node.node_provider.FakeMultiNodeProvider"
 PATIENCE_S = 240.0
 
 
@@ -86,6 +86,8 @@ def autoscaling_cluster(types, *, newer=True, idle_s=10.0, jobs=False, programs=
     with TemporaryDirectory(dir="/tmp", prefix="ray-", ignore_cleanup_errors=True) as name:  # short, for sockets
         folder, address, lines = Path(name), f"127.0.0.1:{port}", []
         (folder / "cluster.json").write_text(json.dumps(_describe_cluster(types, address, idle_s, jobs)))
+        (folder / "code").mkdir()
+        shutil.copy(Path(__file__).with_name("local_node_providers.py"), folder / "code")
         shared = {"RAY_AUTH_MODE": "disabled", "RAY_USAGE_STATS_ENABLED": "0"}
         variables = {
             **{key: value for key, value in os.environ.items() if key != "RAY_ADDRESS"},
@@ -102,7 +104,7 @@ def autoscaling_cluster(types, *, newer=True, idle_s=10.0, jobs=False, programs=
             "RAY_enable_metrics_collection": "0",
             "AUTOSCALER_UPDATE_INTERVAL_S": "1",
             "PYTHONUNBUFFERED": "1",
-            **({} if jobs else {"PYTHONPATH": str(Path(__file__).parents[2])}),
+            "PYTHONPATH": os.pathsep.join(filter(None, [f"{folder}/code", os.environ.get("PYTHONPATH")])),
             **(environment or {}),
         }
         options = (
@@ -124,7 +126,7 @@ def _describe_cluster(types, address, idle_s, jobs):
         "cluster_name": "growing",
         "provider": {
             "type": "external",
-            "module": RAY_PROVIDER if jobs else "tests.support.bare_node_provider.BareNodeProvider",
+            "module": "local_node_providers." + ("SeparateNodes" if jobs else "BareNodes"),
             "gcs_address": address,
             "head_node_id": HEAD_ID,
             "launch_multiple": True,

@@ -17,11 +17,15 @@ ATTEMPTS = 3
 """Attempts to start a cluster. On a busy machine, Ray times out after 30 s."""
 
 
+def without_api_server() -> Any:
+    """Return a context in which to start a head. Even without a dashboard, that server queries cloud metadata."""
+    return patch("ray._private.node.Node.start_api_server")
+
+
 @contextmanager
 def start_ray_cluster(cpus: int) -> Iterator[Cluster]:
     """Yield a cluster whose head has this many logical CPUs, and shut it down afterwards."""
-    # Even without a dashboard, the API server would ask the clouds' metadata addresses where it runs.
-    with patch("ray._private.node.Node.start_api_server"):
+    with without_api_server():
         cluster = _start_head({**NODE, **HEAD, "num_cpus": cpus})
     try:
         yield cluster
