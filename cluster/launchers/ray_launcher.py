@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
+import os
 import signal
 import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence, Set
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from itertools import accumulate
+from pathlib import Path
 from secrets import token_hex
 from threading import Event, Lock, Thread
 from typing import Any
@@ -139,6 +141,7 @@ class RayLauncher:
             self._allocations.update((allocation.member.name, allocation) for allocation in allocations)
             checks = [(allocation.member.needed, self._run(allocation)) for allocation in allocations]
         wait_for_checks([check for needed, check in checks if needed and check is not None])
+        _reenter_working_directory()
         if self._thread is None:
             self._thread = Thread(target=self._watch, args=(watcher,), name="launcher", daemon=True)
             self._thread.start()
@@ -172,6 +175,7 @@ class RayLauncher:
                 ray.kill(actor)
             self._thread = None
         self._stack.close()
+        _reenter_working_directory()
 
     def _remove_members(self, names: Set[str]) -> None:
         """Kill these members and release the resources reserved only for them."""
@@ -259,6 +263,7 @@ class RayLauncher:
     def _watch(self, watcher: Watcher) -> None:
         polled_s = -math.inf
         while not self._closing.is_set():
+            _reenter_working_directory()
             if self._address is not None and time.monotonic() >= polled_s + DRAIN_POLL_S:
                 self._draining, polled_s = list_draining_nodes(ray.get_runtime_context().gcs_address), time.monotonic()
             if self._running:
@@ -482,6 +487,13 @@ def can_share_actor(member: Member) -> bool:
     Members that need GPUs or may wait for resources get their own actor, since Ray schedules per actor.
     """
     return member.needed and member.hosts == 1 and not member.needs.gpu
+
+
+def _reenter_working_directory() -> None:
+    """Follow a Ray job's working directory, which each further node on this machine deletes and unpacks again."""
+    with suppress(OSError):
+        if not Path().stat().st_nlink:
+            os.chdir(str(Path("/proc/self/cwd").readlink()).removesuffix(" (deleted)"))
 
 
 def _list_host_needs(member: Member) -> Sequence[ResourceRequest]:

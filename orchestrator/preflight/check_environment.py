@@ -7,6 +7,7 @@ import os
 import tempfile
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import nullcontext, redirect_stdout
+from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -238,11 +239,21 @@ def _exists(path: Path) -> bool:
     return True
 
 
+def move_job_state(spec: Spec) -> Spec:
+    """Move the state folder of a backed-up run from a Ray job's working directory to Ray's session folder."""
+    if not spec.storage or not ("://" in spec.storage or spec.storage.startswith("/")) or "\0" in spec.state:
+        return spec
+    session, found, _ = os.path.realpath(spec.state).partition(f"/{'/'.join(WORKING_DIR_COPIES)}/")
+    if not found or ":" in spec.state:  # a URI is rejected later
+        return spec
+    digest = sha256(spec.storage.encode(errors="replace")).hexdigest()[:12]
+    return spec.model_copy(update={"state": f"{session}/ripieno-{digest}/runs"})
+
+
 def check_job_state(spec: Spec) -> Iterator[Violation]:
-    """Reject a run whose only copy would be inside a Ray job's copy of the working directory."""
+    """Reject a state folder inside a Ray job's copy of the working directory."""
     state = Path(os.path.realpath(spec.state))  # unlike Path.resolve, this tolerates symlink loops
-    has_backup = spec.storage is not None and ("://" in spec.storage or Path(spec.storage).is_absolute())
-    if WORKING_DIR_COPIES in pairwise(state.parts) and not has_backup:
+    if WORKING_DIR_COPIES in pairwise(state.parts):
         yield Violation(
             (("state",),),
             f"state: {spec.state} is inside this Ray job's copy of the working directory ({state}), which Ray deletes "

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.environment.environment_activation import activate_environment
-from ripieno.orchestrator.preflight.check_environment import check_environment, check_user_code
+from ripieno.orchestrator.preflight.check_environment import check_environment, check_user_code, move_job_state
 from ripieno.orchestrator.preflight.exception_conversion import run_guarded
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.preflight.user_code_checks import check_in_child, check_on_worker
@@ -56,6 +56,7 @@ def check(
     """
     source = apply_overrides(read_source(spec_input), overrides)
     spec, broken = validate_fields(source)
+    spec = move_job_state(spec)
     others = extra_checks if len(spec.given) == 1 else lambda spec: ()
     problems = source.problems or broken
     verb = spec.given[:1]
@@ -81,6 +82,7 @@ def check_statically(spec_input: SpecInput, overrides: Sequence[str] = ()) -> Sp
     """Validate a spec like `check`, but without its task, data, environment or torch. Raises SpecInvalid."""
     source = apply_overrides(read_source(spec_input), overrides)
     spec, broken = validate_fields(source)
+    spec = move_job_state(spec)
     return _report(source, spec, broken, [*run_guarded(spec.given[:1], validate_spec, spec), *validate_paths(spec)])
 
 

@@ -111,7 +111,8 @@ class StorageLease:
         released = False
         while not released:
             released = self._released.wait(HEARTBEAT_S)
-            with suppress(OSError):  # the next upload reports the outage
+            # The next upload reports an outage. pyarrow raises ValueError once the process is exiting.
+            with suppress(OSError, ValueError):
                 self._renew()
 
     def _renew(self) -> None:

@@ -81,7 +81,7 @@ def count_gradients(records):
 
 
 class Job:
-    """A `ray job submit`, whose state folder is in Ray's copy of the project on the head's disk."""
+    """A `ray job submit`, whose state folder is on the head's disk."""
 
     def __init__(self, cluster, project):
         self.cluster, self._log = cluster, cluster.folder / "job.log"
@@ -92,7 +92,7 @@ class Job:
             self.process = subprocess.Popen(words, cwd=project, env=environment, stdout=log, stderr=log)
 
     def find_journal(self):
-        found = self.cluster.folder.glob("r/session_latest/runtime_resources/working_dir_files/*/runs/reference")
+        found = self.cluster.folder.glob("r/session_latest/ripieno-*/runs/reference")
         return next(found, self.cluster.folder) / "journal"
 
     def read_records(self):

@@ -16,7 +16,7 @@ from ray.util import placement_group_table
 from ripieno.cluster.launchers import GPU_TYPE, Member, RayLauncher, ResourceRequest, connect_to_ray, list_nodes
 from ripieno.cluster.launchers.ray_reservations_and_actors import Placement, Reservation
 from ripieno.orchestrator.controller.node_pools import count_pools, make_label_selector, make_pool_name, match_pools
-from tests.support.ray_cluster import without_api_server, HEAD, NODE, drain
+from tests.support.ray_cluster import HEAD, NODE, drain, without_api_server
 from tests.support.remote_worker import wait_until
 
 NODES = [

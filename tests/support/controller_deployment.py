@@ -24,7 +24,7 @@ from tests.support.forked_command import Command
 from tests.support.mlflow_server import MlflowServer
 from tests.support.ports import free_port
 from tests.support.postgresql import Server
-from tests.support.ray_cluster import ATTEMPTS, HEAD, NODE
+from tests.support.ray_cluster import ATTEMPTS, HEAD, NODE, without_api_server
 from tests.support.ray_environment import ray_environment
 
 PATIENCE_S = 900.0  # the machine may be busy
@@ -110,7 +110,8 @@ class Deployment:
         return found
 
     def _start_head(self) -> None:
-        self._start_node(**HEAD, num_cpus=0, gcs_server_port=self._port)
+        with without_api_server():
+            self._start_node(**HEAD, num_cpus=0, gcs_server_port=self._port)
 
     def _start_node(self, **options: Any) -> None:
         """Start a node, retrying if Ray times out, as it does after 30 s on a busy machine."""
