@@ -18,6 +18,6 @@ def apply_report(outcome: Outcome, report: TrackingReport, registered_as: str | 
         uri = f"models:/{name}" if "@" in name else f"models:/{name}/latest"
         rows.append(("registered", uri) if report.registered else ("not registered", name))
         outcome = apply_registration(outcome, [] if report.registered else [name], report.cause)
-    rows += [] if report.complete else [("not recorded", report.message)]
+    rows += [] if report.complete or outcome.unregistered else [("not recorded", report.message)]
     rows += [("in MLflow", report.remark)] if report.remark else []
     return replace(outcome, rows=tuple(rows), mlflow_run_id=report.mlflow_run_id or "")
