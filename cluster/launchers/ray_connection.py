@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import secrets
@@ -82,11 +83,17 @@ def connect_to_ray(address: str | None, cpus: int = 0, actors: int = 0) -> Itera
         else:
             if address != "auto":
                 require_head(address)
-            _init(address, runtime_env=None if private else environment.to_ray() or None)
+            _init(address, runtime_env=None if private else {**environment.to_ray(), **_defer_job_setup()} or None)
         stack.callback(ray.shutdown)
         if current_thread() is main_thread():
             signal.signal(signal.SIGTERM, before)  # Ray's handler would exit before the engine can take a snapshot
         yield
+
+
+def _defer_job_setup() -> dict[str, Any]:
+    """In a Ray job, have only the nodes that get a member unpack its working directory, and only then."""
+    job = json.loads(os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")).get("runtime_env", {})
+    return {"config": {"eager_install": False}} if "working_dir" in job and "config" not in job else {}
 
 
 @contextmanager
