@@ -13,6 +13,9 @@ from typing import Any, Self
 ENVIRONMENT_ENV = "RIPIENO_ENVIRONMENT"
 """Environment variable of a process that has activated a `RunEnvironment`. It holds names, but no values."""
 
+ENGINE_VARIABLE = "RIPIENO_ENGINE_OF"
+"""Environment variable with the access file of the controller that started an engine."""
+
 PRIVATE_RAY_ENV = "RIPIENO_PRIVATE_RAY"
 """Set if RAY_ADDRESS is a private instance on this machine, which has no runtime environments."""
 

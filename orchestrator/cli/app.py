@@ -55,7 +55,7 @@ from ripieno.orchestrator.cli.shared_options import (
     StateOfRun,
 )
 from ripieno.orchestrator.cli.simulate_command import simulate
-from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError, StorageUnavailable
+from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError
 from ripieno.orchestrator.supported_platforms import CLIENT_ADVICE, CLUSTER_PACKAGES, is_linux, require_linux
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 
@@ -117,7 +117,7 @@ def _save_refusal(file: str | None, error: RipienoError) -> None:
     from ripieno.orchestrator.spec import SpecInvalid
     from ripieno.orchestrator.storage.uris import redact_credentials
 
-    if file and isinstance(error, BadInput) and not isinstance(error, JournalHeld | NoPlace | StorageUnavailable):
+    if file and isinstance(error, BadInput) and not isinstance(error, JournalHeld | NoPlace):
         first, *messages = (
             [problem.message for problem in error.problems] if isinstance(error, SpecInvalid) else [str(error)]
         )

@@ -11,8 +11,8 @@ from typing import Any
 
 import structlog
 
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.cli.log_messages import ROUTINE_EVENTS, format_event
-from ripieno.orchestrator.client.credentials_file import ENGINE_VARIABLE
 from ripieno.orchestrator.text_formatting import format_duration
 
 

@@ -19,8 +19,8 @@ FOLDER = "controller"
 """The controller's subfolder of a state folder. It exists once a controller has run there."""
 
 FILE = "access.json"
-VARIABLE, ENGINE_VARIABLE = "RIPIENO_ACCESS", "RIPIENO_ENGINE_OF"
-"""Environment variables with the access file of a remote controller, and of the controller that started an engine."""
+VARIABLE = "RIPIENO_ACCESS"
+"""Environment variable with the access file of a remote controller."""
 
 
 class ControllerUnreachable(BadInput):

@@ -6,14 +6,16 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from itertools import chain, islice
+from itertools import islice
 
 from ripieno.cluster.launchers import ResourceRequest
 from ripieno.cluster.launchers.ray_demand import Gangs
 from ripieno.cluster.launchers.ray_reservations_and_actors import Outlook
 from ripieno.orchestrator.client.run_status import Status
-from ripieno.orchestrator.controller.node_pools import get_resource_kind, match_pools, parse_pool_labels
+from ripieno.orchestrator.controller.node_pools import count_pools, get_resource_kind, match_pools, parse_pool_labels
+from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_queue import Entry
+from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
@@ -46,16 +48,35 @@ class Autoscaling:
     Args:
         limits: Limits by pool selector; empty disables autoscaling.
         ask: Replaces the demand; see `Demand.update`.
+        nodes: The present nodes, if they are known.
 
     Attributes:
         outlooks: By waiting run, the state of its demand.
     """
 
     def __init__(
-        self, limits: Mapping[str, int] = {}, ask: Callable[[Gangs], Mapping[str, Outlook]] = lambda _: {}
+        self,
+        limits: Mapping[str, int] = {},
+        ask: Callable[[Gangs], Mapping[str, Outlook]] = lambda _: {},
+        nodes: Sequence[ResourceRequest] = (),
     ) -> None:
-        self.limits, self._ask = limits, ask
+        self.limits, self._ask, self._nodes = limits, ask, nodes
+        self._holds: dict[tuple[RunResources, str], bool] = {}  # until the next `serve`
         self.outlooks: Mapping[str, Outlook] = {}
+
+    def can_hold(self, run: Entry, part: str) -> bool:
+        """Return False if a waiting run needs a larger node than the pool has now, which the autoscaler must add."""
+        if not (self.limits and self._nodes) or has_allocation(run):
+            return True
+        if (key := (run.resources, part)) not in self._holds:
+            nodes = [node for node in self._nodes if count_pools([node]).get(part)]
+            self._holds[key] = all(
+                any(
+                    need.cpu <= node.cpu and need.gpu <= node.gpu and need.memory_gb <= node.memory_gb for node in nodes
+                )
+                for need in list_bundles(run)
+            )
+        return self._holds[key]
 
     def serve(self, entries: Mapping[str, Sequence[Entry]], available: Mapping[str, int]) -> None:
         """State the demand of the waiting runs. A run that has started states its own.
@@ -64,10 +85,17 @@ class Autoscaling:
             entries: By node pool and in order of precedence, the runs that are within their quotas.
             available: Current size of each pool.
         """
-        if self.limits:
-            max_capacity = get_max_capacity(available, self.limits)
-            waiting = (islice(_select_waiting(runs, max_capacity[part]), MAX_GANGS) for part, runs in entries.items())
-            self.outlooks = self._ask({run.run: list_bundles(run) for run in chain.from_iterable(waiting)})
+        max_capacity, gangs = get_max_capacity(available, self.limits), {}
+        for part, runs in entries.items():
+            if not (growing := [words for words in self.limits if match_pools(words, [part])]):
+                continue
+            for run in islice(_select_waiting(runs, max_capacity[part]), MAX_GANGS):
+                # Ray would spread a gang over several pools, where a run cannot start, and so see no demand.
+                is_split = sum(available[pool] > 0 for pool in match_pools(run.kind, available)) > 1
+                labels = parse_pool_labels(part if is_split and self.can_hold(run, part) else min(growing, key=len))
+                gangs[run.run] = [need._replace(labels={**labels, **need.labels}) for need in list_bundles(run)]
+        self.outlooks = self._ask(gangs)
+        self._holds = {}
 
 
 def _select_waiting(runs: Sequence[Entry], limit: int) -> Iterator[Entry]:

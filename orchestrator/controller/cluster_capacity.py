@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from math import ceil
 from threading import Event, Thread
 from typing import NamedTuple
@@ -14,7 +14,7 @@ import psutil
 import structlog
 
 from ripieno.cluster.gpu_count_and_ip import count_local_gpus
-from ripieno.cluster.launchers import ClusterError, read_cluster
+from ripieno.cluster.launchers import ClusterError, ResourceRequest, read_cluster
 from ripieno.cluster.launchers.cluster_state import NodeState
 from ripieno.cluster.launchers.launcher_interface import GB
 from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable
@@ -42,6 +42,7 @@ class Capacity(NamedTuple):
     taken: Mapping[str, int] = {}
     taken_gb: Mapping[str, float] = {}
     grows_to: Mapping[str, int] = {}
+    nodes: Sequence[ResourceRequest] = ()
 
 
 def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str = "") -> Capacity:
@@ -56,10 +57,14 @@ def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str
     """
     largest_node, memory_gb, node_memory_gb = dict[str, int](), dict[str, float](), dict[str, float]()
     taken, taken_gb, limits = dict[str, int](), dict[str, float](), dict(grows_to)
+    shapes = list[ResourceRequest]()
 
     def poll() -> Mapping[str, int]:
         state = read_cluster(address, owner)
-        if state.autoscaler and not limits:
+        shapes[:] = [node.total for node in state.nodes]
+        if not (state.autoscaler or grows_to):
+            limits.clear()
+        elif not limits:
             limits.update(UNLIMITED)
             for sizes in (largest_node, memory_gb, node_memory_gb):
                 sizes.clear()
@@ -96,7 +101,7 @@ def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str
                 total.update(now)
 
     Thread(target=watch, name="capacity", daemon=True).start()
-    return Capacity(total, largest_node, memory_gb, node_memory_gb, taken, taken_gb, limits)
+    return Capacity(total, largest_node, memory_gb, node_memory_gb, taken, taken_gb, limits, shapes)
 
 
 def get_local_capacity() -> Capacity:

@@ -20,7 +20,8 @@ from ripieno.cluster.child_process_entry_points import make_python_command, make
 from ripieno.cluster.forkserver import ChildEnded, ForkServer, ForkServerUnavailable
 from ripieno.cluster.launchers import RayJobs
 from ripieno.cluster.launchers.ray_reservations_and_actors import OWNER_VARIABLE
-from ripieno.orchestrator.client.credentials_file import ENGINE_VARIABLE, FILE
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
+from ripieno.orchestrator.client.credentials_file import FILE
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.node_pools import make_label_selector, parse_host_labels

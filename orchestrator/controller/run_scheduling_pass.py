@@ -177,7 +177,11 @@ class Controller:
         self._queue.explain(deferred)
         self._memory = FreeMemory(self._memory_gb, active, self._taken_gb)
         by_part = assign_to_pools(
-            active, self._capacity, get_max_capacity(self._capacity, self._growth.limits), self._taken
+            active,
+            self._capacity,
+            get_max_capacity(self._capacity, self._growth.limits),
+            self._taken,
+            self._growth.can_hold,
         )
         accounts = {entry.account for entry in active}
         quotas = {kind: self._limits.list_quotas(accounts, kind) for kind in KINDS}  # remaining quotas
@@ -319,7 +323,8 @@ class Controller:
         capacity = min(capacity, max(free.gpus + allocated.total(), kept))  # CPU runs yield to the CPUs of GPU runs
         facts = ((job.id, job.held, job.sizes, job.priority, job.keeps, bool(job.speeds)) for job in jobs)
         memory_gb = self._memory.get(part) + sum(get_reserved_gb(entry) for entry in pool_entries)
-        inputs = [capacity, memory_gb, quotas, *facts]
+        too_large = {entry.run for entry in pool_entries if not self._growth.can_hold(entry, part)}
+        inputs = [capacity, memory_gb, quotas, too_large, *facts]
         before = self._decided.get(part)
         if before is None or before.cache_key != inputs or now_s - before.in_s >= CYCLE_S:
             shares = {job.user: self._limits.get(job.user).share for job in jobs}
@@ -327,7 +332,7 @@ class Controller:
             spent = self._find_exhausted_accounts(shares.keys(), get_resource_kind(part), now_s)
             allowed = {job.id: job for job in apply_quotas(order, {**quotas, **dict.fromkeys(spent, 0)})}
             entries = {entry.run: entry for entry in pool_entries}
-            fitting = [job for job in allowed.values() if job.sizes[0] <= capacity]
+            fitting = [job for job in allowed.values() if job.sizes[0] <= capacity and job.id not in too_large]
             max_workers = limit_workers_by_memory(fitting, entries, memory_gb)
             limited = {
                 job.id: limit_job(job, entries[job.id].size(max_workers[job.id])) if job.id in max_workers else job
@@ -386,7 +391,9 @@ class Controller:
             else:
                 position = None if size else waiting
                 why = explain_wait(entry, part, capacity, max(0, free.gpus), limits.get_quota(kind), position)
-                if waiting <= EXACT_POSITIONS and (taken := self._taken.get(part)):
+                if capacity and not self._growth.can_hold(entry, part):
+                    why = f"needs {describe_bundles(list_bundles(entry))}, but no present node is large enough"
+                elif waiting <= EXACT_POSITIONS and (taken := self._taken.get(part)):
                     why += f"; other Ray jobs hold {taken}"
                 if outlook := self._growth.outlooks.get(run):
                     why += f"; {outlook.cause}"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from msgspec import structs
@@ -54,13 +54,18 @@ def has_allocation(entry: Entry) -> bool:
 
 
 def assign_to_pools(
-    entries: Sequence[Entry], capacity: Mapping[str, int], max_workers: Mapping[str, int], taken: Mapping[str, int] = {}
+    entries: Sequence[Entry],
+    capacity: Mapping[str, int],
+    max_workers: Mapping[str, int],
+    taken: Mapping[str, int] = {},
+    can_hold: Callable[[Entry, str], bool] = lambda entry, part: True,
 ) -> Mapping[str, Sequence[Entry]]:
     """Assign each run to the node pool where it runs or waits.
 
     A run that matches several pools prefers one where it fits now, then one where it fits at the maximum size
     `max_workers`, then the one with the largest free fraction. Runs with fewer options choose first. A run whose engine
-    died keeps its pool while that is large enough. `taken` is what other Ray jobs hold.
+    died keeps its pool while that is large enough. `taken` is what other Ray jobs hold, and `can_hold` says whether a
+    pool's nodes are large enough.
     """
     fits = {kind: match_pools(kind, capacity) for kind in {entry.kind for entry in entries}}
     pool_by_run = {
@@ -81,7 +86,7 @@ def assign_to_pools(
             part = max(
                 fits[entry.kind],
                 key=lambda part: (
-                    size <= capacity[part],
+                    size <= capacity[part] and can_hold(entry, part),
                     size <= max_workers[part],
                     (left[part] - size) / max(1, capacity[part]),
                 ),

@@ -83,7 +83,10 @@ def run_controller(queue: Queue, capacity: Capacity, options: ControllerOptions,
                 if fork_server is None
                 else LocalEngines(queue.folder, fork_server, capacity.total, ray)
             )
-            policy, autoscaling = POLICIES[options.policy](), Autoscaling(capacity.grows_to, demand.update)
+            policy, autoscaling = (
+                POLICIES[options.policy](),
+                Autoscaling(capacity.grows_to, demand.update, capacity.nodes),
+            )
             return Controller(
                 fenced,
                 engines,

@@ -7,12 +7,15 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 import structlog
 
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.errors import CopyConflict, JournalDamaged
 from ripieno.orchestrator.storage.file_store import Storage
+from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
+from ripieno.orchestrator.storage.storage_lease import get_fence
 
 _MANIFEST = "manifest.json"
 SHOWN_CHARACTERS = 80  # characters of an invalid name shown in errors
@@ -27,6 +30,26 @@ class _ManifestEntry(NamedTuple):
     sha256: str
 
 
+class BackupRecord(msgspec.Struct, frozen=True):
+    """The contents of `RunFolder.backup`: the last engine's lease and location, and whether it uploaded everything."""
+
+    lease: str = ""
+    location: str = ""
+    complete: bool = True
+
+    @property
+    def fence(self) -> int:
+        return get_fence(self.lease)
+
+
+def read_backup_record(files: RunFolder) -> BackupRecord:
+    """Return a run's record. A run without one has not uploaded its outputs."""
+    try:
+        return msgspec.json.decode(files.backup.read_bytes(), type=BackupRecord)
+    except (OSError, msgspec.DecodeError):
+        return BackupRecord(complete=False)
+
+
 class JournalBackup:
     """The backup of one run's journal, in a storage location of its own.
 
@@ -36,10 +59,11 @@ class JournalBackup:
     Args:
         segments: The run's journal folder.
         snapshots: The run's snapshot folder.
+        fence: The fencing number of the last lease in storage that these folders were written under.
     """
 
-    def __init__(self, storage: Storage, segments: Path, snapshots: Path) -> None:
-        self._storage = storage
+    def __init__(self, storage: Storage, segments: Path, snapshots: Path, fence: int = 0) -> None:
+        self._storage, self._fence, self._stored_fence = storage, fence, 0
         self._folders = {"segment": segments, "snapshot": snapshots}
         self._cached: dict[str, _ManifestEntry] = {}  # of local segments
 
@@ -72,7 +96,11 @@ class JournalBackup:
 
     def require_current(self) -> None:
         """Raise CopyConflict if the backup has other or later records than the local journal. Raises OSError."""
-        self._require_same_segments(self._list_local_files(), self._read_manifest_or_empty())
+        local, manifest = self._list_local_files(), self._read_manifest_or_empty()
+        self._require_same_segments(local, manifest)
+        unknown = [name for name in manifest if name.startswith("segment") and name not in local]
+        if unknown and self._stored_fence > self._fence:  # a later engine wrote them; we did not discard them
+            raise CopyConflict(unknown[0])
 
     def restore(self) -> tuple[str, ...]:
         """Download the backup into the run's folders, which should be empty or missing.
@@ -136,15 +164,16 @@ class JournalBackup:
         return data if _describe(data) == copied else None
 
     def _write_manifest(self, files: Mapping[str, _ManifestEntry]) -> None:
-        self._storage.write(_MANIFEST, [json.dumps({"format": 1, "files": files}).encode()])
+        self._storage.write(_MANIFEST, [json.dumps({"format": 1, "fence": self._fence, "files": files}).encode()])
 
     def _read_manifest(self) -> dict[str, _ManifestEntry]:
         try:
             content = json.loads(bytes(self._storage.read(_MANIFEST)))
+            self._stored_fence = int(content.get("fence", 0))
             return {_check_name(name): _parse_entry(*copied) for name, copied in content["files"].items()}
         except FileNotFoundError:
             raise JournalDamaged(_MANIFEST, 0, "the storage location has no backup of this run's journal") from None
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+        except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
             raise JournalDamaged(_MANIFEST, 0, f"the backup's list of files cannot be read ({error})") from None
 
     def _read_manifest_or_empty(self) -> dict[str, _ManifestEntry]:

@@ -13,7 +13,7 @@ import msgspec
 import structlog
 
 from ripieno.orchestrator.errors import BadInput, CopyConflict, JournalDamaged, RunExists
-from ripieno.orchestrator.journal.backup import JournalBackup
+from ripieno.orchestrator.journal.backup import JournalBackup, read_backup_record
 from ripieno.orchestrator.journal.lock import JournalLock
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, Resubmission, read_run
 from ripieno.orchestrator.spec import Spec
@@ -44,14 +44,14 @@ class NameInvalid(BadInput):
 
 
 @private_files()
-def fetch_run(storage: str, run: str, state: Path, *, with_stages: bool = True) -> tuple[str, ...]:
+def fetch_run(storage: str, run: str, state: Path, *, whole: bool = True) -> tuple[str, ...]:
     """Recreate a run folder from its newest backup, so that it can be resumed or replayed.
 
     Work done after the backup is lost and will be recomputed. The folder appears atomically.
 
     Args:
         storage: The `storage` URI of the run's spec.
-        with_stages: Also restore the missing stages of a chain.
+        whole: Also restore the missing stages of a chain, and a command's checkpoints, which its nodes download.
 
     Returns:
         One sentence for each backup file that could not be recovered.
@@ -76,10 +76,12 @@ def fetch_run(storage: str, run: str, state: Path, *, with_stages: bool = True) 
         if lost := journal.restore():
             skipped.add(files.outcome.name)
         spec = read_run(files.path).spec
+        if spec.command and not whole:
+            skipped.add(files.checkpoints.name)
         FolderMirror(files.path, source).download(name for name in names if name.partition("/")[0] not in skipped)
         write_durably(files.spec, [spec.model_dump_json(indent=2).encode(), b"\n"])
         write_durably(files.backup, [b"{}"])
-        for stage in _list_stages(spec, run) if with_stages else ():
+        for stage in _list_stages(spec, run) if whole else ():
             if not (state / stage).exists() and has_backup(storage, stage):
                 lost += fetch_run(storage, stage, state)
         files.path.rename(folder)
@@ -107,15 +109,17 @@ def restore_if_newer(spec: Spec, run: str, spec_folder: Path) -> None:
     for name in (run, *_list_stages(spec, run)):
         retry_storage(spec.storage, partial(_restore_folder, spec.storage, RunFolder(state / name)))
     files = RunFolder(state / run)
-    if (stored := _read_if_started(files)) and not Path(stored.started.folder).is_dir():
-        moved = Resubmission(str(Path.cwd()), str(spec_folder), spec.environment.model_dump(mode="json"))
+    if (stored := _read_if_started(files)) is None or not _is_in_storage(stored, spec.storage):
+        return
+    if stored.spec.storage != spec.storage or not Path(stored.started.folder).is_dir():
+        moved = Resubmission(str(Path.cwd()), str(spec_folder), spec.environment.model_dump(mode="json"), spec.storage)
         write_durably(files.resubmission, [msgspec.json.encode(moved)])
 
 
 def _restore_folder(storage: str, files: RunFolder) -> None:
     backup = _open_journal_backup(storage, files)
     if files.path.exists():
-        if (stored := _read_if_started(files)) is None or stored.spec.storage != storage:
+        if (stored := _read_if_started(files)) is None or not _is_in_storage(stored, storage):
             return  # not a copy of that run; starting or resuming it reports this
         with suppress(CopyConflict):
             backup.require_current()
@@ -128,9 +132,16 @@ def _restore_folder(storage: str, files: RunFolder) -> None:
             held.callback(JournalLock(files.journal).release)
             moved = files.path.rename(Path(mkdtemp(prefix=".superseded-", dir=files.state), files.run))
             _log.warning("run_superseded", run=files.run, folder=str(moved))
-        for sentence in fetch_run(storage, files.run, files.state, with_stages=False):
+        for sentence in fetch_run(storage, files.run, files.state, whole=False):
             _log.warning("backup_damaged", run=files.run, reason=sentence)
     _log.info("run_restored", run=files.run, storage=redact_credentials(storage))
+
+
+def _is_in_storage(run: RecordedRun, storage: str) -> bool:
+    """Compare the locations without credentials and options, such as the endpoint, which differ between clusters."""
+    return (
+        len({redact_credentials(uri).partition("?")[0].rstrip("/") for uri in (run.spec.storage or "", storage)}) == 1
+    )
 
 
 def _read_if_started(files: RunFolder) -> RecordedRun | None:
@@ -144,4 +155,9 @@ def _list_stages(spec: Spec, run: str) -> Sequence[str]:
 
 
 def _open_journal_backup(storage: str, files: RunFolder) -> JournalBackup:
-    return JournalBackup(Storage(join_uri(storage, files.run, "journal")), files.journal, files.snapshots)
+    return JournalBackup(
+        Storage(join_uri(storage, files.run, "journal")),
+        files.journal,
+        files.snapshots,
+        read_backup_record(files).fence,
+    )

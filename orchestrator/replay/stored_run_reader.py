@@ -43,6 +43,7 @@ class Resubmission(msgspec.Struct, frozen=True):
     cwd: str
     spec_folder: str
     environment: Mapping[str, Any]
+    storage: str = ""  # another URI of the same storage
 
 
 def read_run(folder: Path) -> RecordedRun:
@@ -87,6 +88,9 @@ def _apply_resubmission(run: RecordedRun) -> RecordedRun:
         return run
     except (ValueError, msgspec.DecodeError) as error:
         raise JournalDamaged(str(file), 0, f"this file cannot be parsed ({error}); delete it") from None
+    if new.storage:
+        spec = spec.model_copy(update={"storage": new.storage})
+        started = started._replace(spec={**started.spec, "storage": new.storage})
     others = (
         path for path in started.paths if new.cwd == started.folder or not Path(path).is_relative_to(started.folder)
     )

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import msgspec
 
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.credentials_file import ENGINE_VARIABLE, ControllerUnreachable
+from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.core.engine_interfaces import Observer
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch

@@ -19,19 +19,16 @@ import msgspec
 import structlog
 
 from ripieno.orchestrator.errors import BackupIncomplete
-from ripieno.orchestrator.journal.backup import JournalBackup
+from ripieno.orchestrator.journal.backup import BackupRecord, JournalBackup, read_backup_record
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.file_store import OUTAGE_S, RETRY_S, Storage, retry_storage
+from ripieno.orchestrator.storage.file_store import OUTAGE_S, RETRY_S, STOPPED_S, Storage, retry_storage
 from ripieno.orchestrator.storage.folder_mirror import FolderMirror, list_files
 from ripieno.orchestrator.storage.run_folder import LEASES, PARTS, RunFolder
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
-from ripieno.orchestrator.storage.storage_lease import StorageLease
+from ripieno.orchestrator.storage.storage_lease import StorageLease, get_fence
 from ripieno.orchestrator.storage.uris import is_object_store, join_uri, redact_credentials
 from ripieno.orchestrator.tracking import run_id_file
-
-STOPPED_S = 20.0
-"""Time for which a run that was asked to stop waits for the storage, instead of `OUTAGE_S`."""
 
 PINNED = ".uploading"
 """Folder of hard links that keep the files of one upload, while the engine replaces and deletes the originals."""
@@ -39,24 +36,14 @@ PINNED = ".uploading"
 _log = structlog.get_logger()
 
 
-class BackupRecord(msgspec.Struct, frozen=True):
-    """The contents of `RunFolder.backup`: the last engine's lease and location, and whether it uploaded everything."""
-
-    lease: str = ""
-    location: str = ""
-    complete: bool = True
-
-
-def read_backup_record(files: RunFolder) -> BackupRecord:
-    """Return a run's record, or the default if it has none."""
-    try:
-        return msgspec.json.decode(files.backup.read_bytes(), type=BackupRecord)
-    except (OSError, msgspec.DecodeError):
-        return BackupRecord()
-
-
 class Backup:
-    """An engine's handle of its backup. This base class serves runs without `storage`."""
+    """An engine's handle of its backup. This base class serves runs without `storage`.
+
+    Attributes:
+        is_ending: The engine may delete its last tensors. The storage keeps its own until it has the outcome.
+    """
+
+    is_ending = False
 
     def request(self) -> None:
         """Ask for an upload of all that the run has written, without waiting. Raises as `check`."""
@@ -87,12 +74,12 @@ def back_up_run(
     ended = record.lease if record.location == location else ""  # its holder had the journal lock that we now have
     wait_s = OUTAGE_S if is_stage else 0.0
     lease = retry_storage(
-        uri, lambda: StorageLease(Storage(join_uri(uri, files.run, LEASES)), files.run, ended), wait_s
+        uri, lambda: StorageLease(Storage(join_uri(uri, files.run, LEASES)), files.run, ended), wait_s, stopped
     )
     try:
         journal.close_segment()
         uploader = retry_storage(
-            uri, lambda: _Uploader(uri, files, journal, lease, has_command=bool(spec.command)), wait_s
+            uri, lambda: _Uploader(uri, files, journal, lease, has_command=bool(spec.command)), wait_s, stopped
         )
         write_durably(files.backup, [msgspec.json.encode(BackupRecord(lease.name, location, complete=False))])
         try:
@@ -107,7 +94,7 @@ def back_up_run(
             uploader.has_ended = True
             uploader.request()
             uploader.wait(lambda: STOPPED_S if stopped() else OUTAGE_S)
-            write_durably(files.backup, [msgspec.json.encode(BackupRecord())])
+            write_durably(files.backup, [msgspec.json.encode(BackupRecord(lease.name, location))])
         finally:
             uploader.close()
     finally:
@@ -123,8 +110,8 @@ class _Uploader(Backup):
         self._writer = writer
         self._uri, self._files, self._lease, self._pinned = uri, files, lease, RunFolder(files.path / PINNED)
         storage, journal = (Storage(join_uri(uri, files.run, *part), lease.check) for part in ((), ("journal",)))
-        JournalBackup(journal, files.journal, files.snapshots).require_current()
-        self._journal = JournalBackup(journal, self._pinned.journal, self._pinned.snapshots)
+        JournalBackup(journal, files.journal, files.snapshots, read_backup_record(files).fence).require_current()
+        self._journal = JournalBackup(journal, self._pinned.journal, self._pinned.snapshots, get_fence(lease.name))
         self._storage, self._mirror = storage, FolderMirror(self._pinned.path, storage)
         # A shared folder is written directly, and a command's nodes upload their own checkpoints.
         self._direct = PARTS if has_command or not is_object_store(uri) else ()
@@ -209,7 +196,8 @@ class _Uploader(Backup):
             self._mirror.upload(name for name in names if name not in last)
             self._journal.copy()
             self._mirror.upload(name for name in names if name in last and has_ended)
-            self._mirror.remove(self._mirror.copied.keys() - names)
+            if has_ended or not self.is_ending:
+                self._mirror.remove(self._mirror.copied.keys() - names)
 
     @contextmanager
     def _pin_files(self) -> Iterator[Sequence[str]]:

@@ -16,6 +16,7 @@ from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.engine_interfaces import Observer, Pool, Strategy
 from ripieno.orchestrator.core.event_and_action_types import DEVICE, Actions, EventBatch
 from ripieno.orchestrator.errors import JournalDamaged, RunFailed
+from ripieno.orchestrator.journal.backup import read_backup_record
 from ripieno.orchestrator.journal.code_version import get_code_version
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed
@@ -45,7 +46,7 @@ from ripieno.orchestrator.running.restore_from_journal import (
     recover_optimizer_state,
     restore_core,
 )
-from ripieno.orchestrator.running.run_backup import back_up_run, read_backup_record
+from ripieno.orchestrator.running.run_backup import back_up_run
 from ripieno.orchestrator.running.run_folder_creation import (
     build_start_record,
     create_run_folder,
@@ -250,6 +251,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 write_table(run, core.strategy)
                 write_results(run, ending, core.strategy, writer)
                 end_journal(run.journal, _build_end_record(run, ending, core))
+                run.backup.is_ending = True
                 run.backup.request()
                 # a later run may continue from these
                 run.values.retain({*core.strategy.list_live_refs()} if run.spec.train else ())

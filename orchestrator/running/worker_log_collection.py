@@ -13,8 +13,8 @@ from typing import IO, Self
 
 from ripieno.cluster.log_streaming import OUTPUT_ENV
 from ripieno.cluster.log_streaming.log_receiver import OutputServer
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.client.credentials_file import ENGINE_VARIABLE
 from ripieno.orchestrator.progress.worker_output_filter import ENGINE_LOG, TERMINAL, OutputEcho
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.stdout_log_files import FIRST, OutputLog

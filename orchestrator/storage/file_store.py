@@ -1,5 +1,7 @@
 """Named files in a local folder or under an object store prefix."""
 
+import os
+import re
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -10,6 +12,7 @@ from typing import TypeVar
 
 from pyarrow import fs
 
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.errors import StorageInvalid, StorageUnavailable
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.storage.uris import redact_credentials
@@ -18,6 +21,10 @@ PIECE_BYTES = 32 << 20
 RETRY_S = 5.0
 OUTAGE_S = 900.0
 """Time for which a run waits for its storage when it cannot go on without it, such as after its last step."""
+STOPPED_S = 20.0
+"""The same for a run that was asked to stop."""
+
+_OUTAGE = re.compile(r"NETWORK_CONNECTION|UNAVAILABLE|INTERNAL_FAILURE|SLOW_DOWN|TIMEOUT|HTTP status 5")
 
 T = TypeVar("T")
 
@@ -128,13 +135,17 @@ class Storage:
             self._files.delete_file(f"{self._root}/{name}")
 
 
-def retry_storage(uri: str, action: Callable[[], T], wait_s: float = 0.0) -> T:
-    """Call `action` until it raises no OSError. Raises StorageUnavailable after `wait_s`."""
-    until_s = time.monotonic() + wait_s
+def retry_storage(uri: str, action: Callable[[], T], wait_s: float = 0.0, stopped: Callable[[], bool] = bool) -> T:
+    """Call `action` until it raises no OSError. Raises StorageUnavailable after `wait_s`, or once `stopped`.
+
+    The engine of a submitted run always waits out an outage, which would otherwise fail one queued run after another.
+    """
+    began_s = time.monotonic()
     while True:
         try:
             return action()
         except OSError as error:
-            if time.monotonic() >= until_s:
+            limit_s = OUTAGE_S if ENGINE_VARIABLE in os.environ and _OUTAGE.search(str(error)) else wait_s
+            if time.monotonic() - began_s >= (min(limit_s, STOPPED_S) if stopped() else limit_s):
                 raise StorageUnavailable(redact_credentials(uri), redact_credentials(str(error))) from error
         time.sleep(RETRY_S)

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from shutil import copyfile
+from tempfile import NamedTemporaryFile
 
 from ripieno.orchestrator.storage.file_store import PIECE_BYTES, Storage
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
@@ -48,12 +50,22 @@ class FolderMirror:
 
         _transfer(download, names)
 
-    def upload(self, names: Iterable[str]) -> None:
-        """Upload those of these files that have changed."""
+    def upload(self, names: Iterable[str], *, may_change: bool = False) -> None:
+        """Upload those of these files that have changed.
+
+        With `may_change`, each is uploaded from a temporary copy, and skipped if it is written while that is made.
+        """
 
         def upload(name: str) -> None:
             version = self.read_version(name)
-            self._storage.upload(name, self._folder / name)
+            if may_change:
+                with NamedTemporaryFile() as copy:
+                    copyfile(self._folder / name, copy.name)
+                    if self.read_version(name) != version:
+                        return
+                    self._storage.upload(name, Path(copy.name))
+            else:
+                self._storage.upload(name, self._folder / name)
             self.copied[name] = version
 
         _transfer(upload, [name for name in names if self.copied.get(name) != self.read_version(name)])

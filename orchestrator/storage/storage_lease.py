@@ -83,7 +83,7 @@ class StorageLease:
     def _try_to_acquire(self, ended: str) -> bool:
         previous = max(_list_claims(self._storage), default="")
         seen = self._wait_for_silence(previous) if previous and previous != ended else None
-        self.name = f"{_get_fence(previous) + 1:09}-{secrets.token_hex(8)}"
+        self.name = f"{get_fence(previous) + 1:09}-{secrets.token_hex(8)}"
         self._storage.write(self.name, [msgspec.json.encode(self._claim)])
         others = _list_claims(self._storage) - {self.name}
         if max(others, default="") != previous or (seen is not None and self._read(previous) != seen):
@@ -122,7 +122,7 @@ class StorageLease:
             began_s, old = time.monotonic(), self._claim
             self._claim = Claim(old.host, old.pid, old.heartbeats + 1, self._released.is_set())
             self._storage.write(self.name, [msgspec.json.encode(self._claim)])
-            if _get_fence(newest := max(_list_claims(self._storage), default="")) > _get_fence(self.name):
+            if get_fence(newest := max(_list_claims(self._storage), default="")) > get_fence(self.name):
                 self.lost = self._name_holder(newest)
                 self.on_lost()
             self._valid_until_s = began_s + VALID_S
@@ -142,12 +142,13 @@ class StorageLease:
 
 def read_fence(storage: Storage) -> int:
     """Return the newest fencing number in a folder of claims. Raises OSError."""
-    return _get_fence(max(_list_claims(storage), default=""))
+    return get_fence(max(_list_claims(storage), default=""))
 
 
 def _list_claims(storage: Storage) -> set[str]:
     return set(filter(_CLAIM.fullmatch, storage.names()))
 
 
-def _get_fence(name: str) -> int:
+def get_fence(name: str) -> int:
+    """Return the fencing number in a lease's name, or 0 for ""."""
     return int(name.partition("-")[0] or 0)

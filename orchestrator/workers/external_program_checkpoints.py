@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from shutil import rmtree
@@ -19,31 +19,33 @@ QUIET_S = 5.0
 
 
 @contextmanager
-def mirror_checkpoints(uri: str, folder: Path) -> Iterator[None]:
+def mirror_checkpoints(uri: str, folder: Path, stopped: Callable[[], bool]) -> Iterator[None]:
     """Download the checkpoints into `folder`, upload its changes until the block ends, and then delete it.
 
     Raises:
         StorageUnavailable: The first download or the last upload kept failing. The folder is kept.
     """
     path, mark, options = uri.partition("?")
-    leases = retry_storage(uri, lambda: Storage(f"{path.rpartition('/')[0]}/{LEASES}{mark}{options}"), OUTAGE_S)
-    fence = retry_storage(uri, lambda: read_fence(leases), OUTAGE_S)
+    leases = retry_storage(
+        uri, lambda: Storage(f"{path.rpartition('/')[0]}/{LEASES}{mark}{options}"), OUTAGE_S, stopped
+    )
+    fence = retry_storage(uri, lambda: read_fence(leases), OUTAGE_S, stopped)
 
     def require_lease() -> None:
         if read_fence(leases) > fence:
             raise OSError("another job has taken over the run")
 
-    storage = retry_storage(uri, lambda: Storage(uri, require_lease), OUTAGE_S)
+    storage = retry_storage(uri, lambda: Storage(uri, require_lease), OUTAGE_S, stopped)
     mirror, ended = FolderMirror(folder, storage), Event()
-    retry_storage(uri, lambda: mirror.download(storage.list_sizes().keys() - mirror.copied.keys()), OUTAGE_S)
+    retry_storage(uri, lambda: mirror.download(storage.list_sizes().keys() - mirror.copied.keys()), OUTAGE_S, stopped)
 
     def read_versions() -> dict[str, tuple[int, int]]:
         return {name: mirror.read_version(name) for name in list_files(folder)}
 
     def upload(before: dict[str, tuple[int, int]]) -> None:
         now = read_versions()
-        mirror.upload(name for name in now if now[name] == before.get(name))
-        if now.keys() <= before.keys():  # otherwise the successor of a deleted checkpoint is not uploaded yet
+        mirror.upload((name for name in now if now[name] == before.get(name)), may_change=not ended.is_set())
+        if now.keys() <= mirror.copied.keys() and (now or ended.is_set()):  # a successor is in the bucket
             mirror.remove(mirror.copied.keys() - now.keys())
 
     def upload_regularly() -> None:
@@ -67,5 +69,5 @@ def mirror_checkpoints(uri: str, folder: Path) -> Iterator[None]:
     finally:
         ended.set()
         thread.join()
-    retry_storage(uri, lambda: upload(read_versions()), OUTAGE_S)
+    retry_storage(uri, lambda: upload(read_versions()), OUTAGE_S, stopped)
     rmtree(folder, ignore_errors=True)

@@ -77,7 +77,10 @@ class _Node:
             work = assignment_from_proto(received.assignment, self._session.worker).work
             started_s = time.monotonic()
             signal.signal(signal.SIGUSR1, lambda *_: setattr(self, "_is_draining", True))  # the launcher's DRAIN_SIGNAL
+            self._evicted.clear()
+            on_sigterm = signal.signal(signal.SIGTERM, lambda *_: self._evicted.set())
             end = self._find_port() if work.kind == FIND_PORT else self._run_with_checkpoints(work.params)
+            signal.signal(signal.SIGTERM, on_sigterm)
             signal.signal(signal.SIGUSR1, signal.SIG_DFL)
             if self._is_draining and end[1] is not None:
                 sys.exit(1)  # without an answer, or the engine would start the command here again
@@ -106,7 +109,7 @@ class _Node:
         folder = mkdtemp(prefix="ripieno-checkpoints-")
         settings = msgspec.structs.replace(self._settings, checkpoints=folder, checkpoint_uri=uri)
         try:
-            with mirror_checkpoints(uri, Path(folder)):
+            with mirror_checkpoints(uri, Path(folder), self._session.interrupted):
                 return self._run_command(settings, start)
         except StorageUnavailable as error:
             message = f"{error} The node's checkpoints are in {folder} on {socket.gethostname()}"
@@ -116,8 +119,6 @@ class _Node:
         """Run this node's processes. The first reason to stop terminates all of them, and is the result."""
         arguments, environments = expand_arguments(settings), build_environments(settings, start, self._address)
         with ExitStack() as stack:
-            self._evicted.clear()
-            stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, lambda *_: self._evicted.set()))
             running = {}
             for rank, environment in environments.items():
                 on_line = partial(self._print_line, f"[rank {rank}] " if len(environments) > 1 else "")

@@ -80,7 +80,8 @@ def test_the_same_command_continues_a_killed_run_on_an_empty_disk(s3, make_machi
     stage = "job.2-train" if verb == "chain" else "job"
     if verb in ("compress", "predict"):  # a source that only the first machine has
         make_machine("first", train={"workers": 1}, storage=None).run("run", "spec.json", "--name", "base")
-    first, second, third = (make_machine(name, **VERBS[verb]) for name in ("first", "second", "third"))
+    first, third = (make_machine(name, **VERBS[verb]) for name in ("first", "third"))
+    second = make_machine("second", **VERBS[verb], storage=s3.make_uri(tmp_path.name).replace("127.0.0.1", "localhost"))
     first.pace.touch()
     with first.start(*RUN) as job:
         wait_for(job, lambda: count_backups(stage) >= 4)

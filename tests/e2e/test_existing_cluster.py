@@ -80,6 +80,13 @@ def count_gradients(records):
     )
 
 
+def read_manifest(s3):
+    try:
+        return s3.read("runs/reference/journal/manifest.json")
+    except OSError:  # replaced during the read
+        return b""
+
+
 class Job:
     """A `ray job submit`, whose state folder is on the head's disk."""
 
@@ -154,7 +161,7 @@ def test_a_job_survives_an_outage_a_drain_and_the_loss_of_its_head(tmp_path, pro
             job.wait_for_progress()
             trained = count_gradients(job.read_records())
             segment = max(job.find_journal().glob("segment-*")).name.partition(".")[0].encode()
-            job.wait_for(lambda: segment in s3.read("runs/reference/journal/manifest.json"))
+            job.wait_for(lambda: segment in read_manifest(s3))
         pace.unlink()
 
         with submit_to_new_cluster(programs, project) as job:

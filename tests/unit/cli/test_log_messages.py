@@ -5,9 +5,9 @@ import re
 import pytest
 import structlog
 
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.cli.log_config import log_to_stderr, log_unless_configured
 from ripieno.orchestrator.cli.log_messages import ROUTINE_EVENTS, SENTENCES
-from ripieno.orchestrator.client.credentials_file import ENGINE_VARIABLE
 from tests.support.fixed_costs import ROOT
 
 log = structlog.get_logger()

@@ -13,7 +13,7 @@ from sqlalchemy import event
 
 from ripieno.cluster.launchers import GPU_TYPE, ResourceRequest
 from ripieno.orchestrator.client.run_status import DesiredState, Status
-from ripieno.orchestrator.controller.autoscaling import Autoscaling
+from ripieno.orchestrator.controller.autoscaling import UNLIMITED, Autoscaling
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import NO_NODE, Controller
@@ -297,6 +297,28 @@ def test_autoscaling_requests_a_node_for_each_host_of_a_worker(queue: Queue) -> 
     queue.add(structs.replace(entry("run", 16, "GPU"), hosts=2, cpus=0.5, cpus_each=24, memory_each=100))
     cluster.look(1.0)
     assert requests == [{"run": [ResourceRequest(0.5), *[ResourceRequest(12, 8, {}, 50)] * 2]}]
+
+
+def test_a_run_waits_for_a_node_that_is_large_enough_and_starts_in_its_pool(queue: Queue) -> None:
+    capacity, nodes, requests = {"GPU T4": 4}, [ResourceRequest(4, 4, {GPU_TYPE: "T4"})], []
+    cluster = Cluster(queue, capacity, growth=Autoscaling(UNLIMITED, lambda gangs: requests.append(gangs) or {}, nodes))
+    queue.add(structs.replace(entry("run", 1, "GPU"), cpus_each=12))
+    cluster.look(1.0)
+    assert (queue.get("run").status, requests) == (Status.WAITING, [{"run": [ResourceRequest(12, 1)]}])
+    capacity["GPU A100"] = 1
+    nodes.append(ResourceRequest(16, 1, {GPU_TYPE: "A100"}))
+    cluster.look(2.0)
+    assert (queue.get("run").status, queue.get("run").part) == (Status.RUNNING, "GPU A100")
+
+
+def test_a_run_that_would_fit_only_across_two_pools_asks_one_to_grow(queue: Queue) -> None:
+    requests = []
+    cluster = Cluster(
+        queue, {"GPU T4": 2, "GPU A100": 3}, growth=Autoscaling(UNLIMITED, lambda gangs: requests.append(gangs) or {})
+    )
+    queue.add(structs.replace(entry("run", 1, "GPU"), least=4, most=4))
+    cluster.look(1.0)
+    assert requests == [{"run": [ResourceRequest(0, 1, {GPU_TYPE: "A100"})] * 4}]
 
 
 def test_other_jobs_resources_count_as_taken_but_preempt_nothing(queue: Queue) -> None:

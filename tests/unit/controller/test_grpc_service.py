@@ -13,9 +13,10 @@ from threading import Event
 import pytest
 from msgspec import structs
 
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.cli.doctor_command import Finding, run_checks
 from ripieno.orchestrator.client.controller_client import Client
-from ripieno.orchestrator.client.credentials_file import ENGINE_VARIABLE, FILE, VARIABLE, Access, ControllerUnreachable
+from ripieno.orchestrator.client.credentials_file import FILE, VARIABLE, Access, ControllerUnreachable
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.admission_control import AdmissionRules

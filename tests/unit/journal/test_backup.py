@@ -22,12 +22,12 @@ STARTED = Started(RUN, {}, "", "", None, 0, "")
 class Machine:
     """One machine's disk, with an engine that writes the run's journal on it."""
 
-    def __init__(self, disk: Path, storage: Storage) -> None:
+    def __init__(self, disk: Path, storage: Storage, fence: int = 0) -> None:
         self.segments, snapshots = disk / "journal", disk / "snapshots"
         snapshots.mkdir(parents=True)
         self.segments.mkdir()
         self.snapshots = Snapshots(snapshots)
-        self.copy = JournalBackup(storage, self.segments, snapshots)
+        self.copy = JournalBackup(storage, self.segments, snapshots, fence)
 
     def run(self, entries: int, snapshot_every: int = 5, keep_all: bool = True) -> None:
         journal = FileJournal(self.segments, RUN, segment_bytes=150)
@@ -94,6 +94,18 @@ def test_truncated_segments_are_deleted_from_the_backup(tmp_path: Path, storage:
     point, *_ = second.snapshots.points(FileJournal(second.segments, RUN))
     assert point.batches == 60
     assert len(storage.names()) < 20
+
+
+def test_a_truncated_journal_that_ran_ahead_alone_is_not_current(tmp_path: Path, storage: Storage) -> None:
+    first, second = Machine(tmp_path / "first", storage, 1), Machine(tmp_path / "second", storage, 2)
+    first.run(entries=5)
+    shared, first.copy = first.copy, JournalBackup(Storage("mock:///"), first.segments, tmp_path / "none")  # cut off
+    first.run(entries=80, keep_all=False)
+    shared.require_current()
+    second.copy.restore()
+    second.run(entries=5)
+    with pytest.raises(CopyConflict):
+        shared.require_current()
 
 
 def test_a_new_journal_never_replaces_an_existing_backup(tmp_path: Path, storage: Storage) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ripieno.orchestrator.preflight.check_environment import check_job_state
+from ripieno.orchestrator.preflight.check_environment import check_job_state, move_job_state
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from tests.support.message_assertions import Mentions
 
@@ -32,3 +32,9 @@ def test_other_state_folders_are_accepted_inside_and_outside_a_job(
     (tmp_path / COPY).mkdir(parents=True)
     monkeypatch.chdir(tmp_path / COPY)
     assert not list(check_job_state(Spec(task="a:B", state=str(tmp_path / "runs"))))
+
+
+@pytest.mark.parametrize(("storage", "moves"), [("s3://bucket/runs", True), ("/shared", True), ("relative", False)])
+def test_a_run_with_lasting_storage_gets_a_state_folder_outside_the_job(storage: str, moves: bool) -> None:
+    spec = Spec(task="a:B", storage=storage, state="/ray/session/runtime_resources/working_dir_files/pkg/runs")
+    assert any(check_job_state(move_job_state(spec))) != moves
