@@ -88,7 +88,7 @@ def _apply_resubmission(run: RecordedRun) -> RecordedRun:
         return run
     except (ValueError, msgspec.DecodeError) as error:
         raise JournalDamaged(str(file), 0, f"this file cannot be parsed ({error}); delete it") from None
-    if new.storage:
+    if new.storage and isinstance(started.spec, Mapping):
         spec = spec.model_copy(update={"storage": new.storage})
         started = started._replace(spec={**started.spec, "storage": new.storage})
     others = (
