@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,8 @@ TYPED = (
 
 COVERED_BY = {
     "administration.md": "tests/unit/controller/test_team_policy.py",
+    "autoscaling.md": "tests/e2e/test_autoscaler.py",
+    "storage.md": "tests/e2e/test_bucket.py",
     "commands.md": "tests/e2e/test_command_runs.py",
     "environment.md": "tests/integration/test_run_environment.py",
     "gpus.md": "tests/integration/test_runs_on_device.py",
@@ -42,15 +45,15 @@ COVERED_BY = {
 }
 """Pages that need several processes, hosts or another environment, and the test that covers each."""
 
-OF_CI = re.compile(r"^(make (run|install|test)\b|\. \.venv)")
+OF_CI = re.compile(r"^(make (run|install|test)\b|\. \.venv|uv build|pip install dist/)")
 """Commands that CI runs in a fresh clone."""
 
 LONG = re.compile(r"^(ripieno run examples/fashion_mnist/train.yaml[^#]*)")
 SHORT = r"\1 --set train.epochs=0.05 "
 """Minutes of training are the same in seconds."""
 
-NEEDS_OUTSIDE_RESOURCES = re.compile(r"bert-base|r-7f3a2c")
-"""References that are unavailable here: Hub models and placeholder runs."""
+NEEDS_OUTSIDE_RESOURCES = re.compile(r"bert-base|r-7f3a2c|RAY_ADDRESS=auto")
+"""References that are unavailable here: Hub models, placeholder runs and a cluster."""
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -82,7 +85,7 @@ def test_the_commands_of_a_page_run(page: Path, tmp_path: Path) -> None:
         elif block.language == "python" and page.name == "quickstart.md":
             typed += ["cat > task.py <<'END'", block.text, "END"]
     typed = [LONG.sub(SHORT, line) for line in typed]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     done = subprocess.run(
         ["bash", "-c", "\n".join(typed)], cwd=tmp_path, env=environment, capture_output=True, text=True
     )
