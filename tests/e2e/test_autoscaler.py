@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -161,6 +162,8 @@ def test_a_run_works_on_rays_public_api_alone(tmp_path, ray_cluster, on_cluster)
     hidden = [f"ripieno.cluster.launchers.{name}" for name in ("ray_private_api", "minimal_ray_node")]
     (tmp_path / "sitecustomize.py").write_text(f"import sys; sys.modules.update(dict.fromkeys({hidden}))")
     environment = {**os.environ, **make_ray_home(tmp_path), "RAY_ADDRESS": ray_cluster if on_cluster else ""}
+    if (tokens := Path.home() / ".ray").exists():  # a newer Ray requires its token by default
+        (tmp_path / ".ray").symlink_to(tokens)
     environment["PYTHONPATH"] = os.pathsep.join([str(tmp_path), *sys.path])
     for words in (
         ["-m", "ripieno", "run", *UNTRACKED, "--", "true"],

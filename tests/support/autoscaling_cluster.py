@@ -13,7 +13,7 @@ from ripieno.cluster.launchers import GPU_TYPE
 from ripieno.cluster.launchers.ray_reservations_and_actors import ACCELERATOR_PREFIX
 from ripieno.cluster.subprocess_supervision import SupervisedCommand
 from tests.support.ports import free_port
-from tests.support.ray_environment import make_ray_home
+from tests.support.ray_environment import make_ray_home, ray_environment
 from tests.support.remote_worker import wait_until
 
 HEAD_ID, HEAD_TYPE = "f" * 51 + "0" * 5, "ray.head.default"
@@ -118,7 +118,8 @@ def autoscaling_cluster(types, *, newer=True, idle_s=10.0, jobs=False, programs=
             wait_until(lambda: head.wait(0.2) or any("--block" in line for line in lines), PATIENCE_S)
             assert head.wait(0) is None, "\n".join(lines)
             jobs_url = f"http://127.0.0.1:{dashboard}"
-            yield AutoscalingCluster(ray, folder, address, jobs_url, shared | {"RAY_ADDRESS": address})
+            with ray_environment(**shared):
+                yield AutoscalingCluster(ray, folder, address, jobs_url, shared | {"RAY_ADDRESS": address})
 
 
 def _describe_cluster(types, address, idle_s, jobs):
