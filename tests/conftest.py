@@ -95,15 +95,6 @@ def _reset_generators() -> Iterator[None]:
         randomness._claimed = False  # type: ignore[attr-defined]
 
 
-@pytest.fixture(autouse=True)
-def _reset_registry_uri() -> Iterator[None]:
-    """Undo `mlflow.set_registry_uri`, which would override the tracking URI of every later client."""
-    yield
-    if mlflow := sys.modules.get("mlflow"):
-        mlflow.set_registry_uri(None)
-        os.environ.pop("MLFLOW_REGISTRY_URI", None)
-
-
 @pytest.fixture(scope="module")
 def ray_cluster() -> Iterator[str]:
     """The address of a cluster of one node with 8 CPU tokens and no GPU. Even when idle it takes CPU time."""

@@ -39,6 +39,13 @@ TRAIN = {"workers": 1, "epochs": 1, "batch_size": 200}
 
 
 @pytest.fixture(autouse=True)
+def _reset_global_uris():
+    """Forget the URIs that earlier tests set, which take precedence over MLFLOW_TRACKING_URI."""
+    mlflow.set_tracking_uri(None)
+    mlflow.set_registry_uri(None)
+
+
+@pytest.fixture(autouse=True)
 def environment(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in [name for name in os.environ if name.startswith("AWS_")]:
