@@ -1,4 +1,4 @@
-"""What a run's outcome says about MLflow."""
+"""The MLflow status and model registration in a run's outcome."""
 
 from __future__ import annotations
 

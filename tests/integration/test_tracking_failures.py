@@ -1,4 +1,4 @@
-"""What MLflow will refuse is reported before training, and a run that could not register its model has failed."""
+"""MLflow's refusals are reported before training, and a run that could not register its model has failed."""
 
 import json
 import os
