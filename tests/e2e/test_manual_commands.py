@@ -62,6 +62,22 @@ def test_every_page_is_executed_here_or_covered_by_another_test(page: Path) -> N
         assert page.name in TYPED or (ROOT / COVERED_BY[page.name]).exists()
 
 
+def write_merge_inputs(folder: Path) -> None:
+    """Write the models, the LoRA adapter and the mergekit configuration that the manual names."""
+    pretrained = torch.randn(64, 64)
+    for name in ("base", "code", "math", "clean", "noisy", "model"):
+        (folder / name).mkdir()
+        save_file({"layers.0.weight": pretrained + 0.1 * torch.randn(64, 64)}, folder / name / "model.safetensors")
+    (adapter := folder / "my-adapter").mkdir()
+    factors = {"A": torch.randn(2, 64), "B": torch.randn(64, 2)}
+    tensors = {f"base_model.model.layers.0.lora_{name}.weight": factor for name, factor in factors.items()}
+    save_file(tensors, adapter / "adapter_model.safetensors")
+    (adapter / "adapter_config.json").write_text('{"peft_type": "LORA", "r": 2, "lora_alpha": 2}')
+    (folder / "config.yaml").write_text(
+        "{merge_method: linear, models: [{model: code}, {model: math}], parameters: {weight: 0.5}}"
+    )
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize(
     "page",
@@ -71,9 +87,7 @@ def test_every_page_is_executed_here_or_covered_by_another_test(page: Path) -> N
 )
 def test_the_commands_of_a_page_run(page: Path, tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
-    for name in ("base", "code", "math"):
-        (tmp_path / name).mkdir()
-        save_file({"weight": torch.ones(8, 8)}, tmp_path / name / "model.safetensors")
+    write_merge_inputs(tmp_path)
     typed = ["set -e", "ripieno run examples/fashion_mnist/train.yaml"]  # pages assume that a run exists
     for block in blocks(page):
         if block.language == "sh":
