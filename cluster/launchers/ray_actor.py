@@ -10,6 +10,7 @@ import socket
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import cache
 from threading import Lock
 from typing import Any
 
@@ -109,8 +110,13 @@ class Host:
         return address
 
 
-# Created once, because Ray exports the code for each remote class.
-ACTOR = ray.remote(concurrency_groups={"signals": 1})(Host)
+@cache
+def get_actor_class() -> Any:
+    """Return `Host` as a remote class. It is created once, because Ray exports the code of each.
+
+    Creating it seeds Ray's generator of IDs. At import, that would give all children of a fork server the same IDs.
+    """
+    return ray.remote(concurrency_groups={"signals": 1})(Host)
 
 
 def require_engine_reachable(address: str) -> None:

@@ -31,7 +31,7 @@ from ripieno.cluster.launchers.launcher_interface import (
 )
 from ripieno.cluster.launchers.node_labels import NODE_ID, exclude_values
 from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable
-from ripieno.cluster.launchers.ray_actor import ACTOR, wait_for_checks
+from ripieno.cluster.launchers.ray_actor import get_actor_class, wait_for_checks
 from ripieno.cluster.launchers.ray_connection import connect_to_ray
 from ripieno.cluster.launchers.ray_queries import list_draining_nodes, read_cluster
 from ripieno.cluster.launchers.ray_reservations_and_actors import (
@@ -242,7 +242,7 @@ class RayLauncher:
         return check
 
     def _start_actor(self, allocation: Allocation, host: int) -> Any:
-        actor = allocation.reservation.start(ACTOR, allocation.member.needs, allocation.bundle + host)
+        actor = allocation.reservation.start(get_actor_class(), allocation.member.needs, allocation.bundle + host)
         if self._address is not None and (environment := RunEnvironment.get_active()).key:  # else it is inherited
             actor.activate.remote(environment)
         return actor
@@ -252,7 +252,7 @@ class RayLauncher:
         used = Counter(id(launch.actors[0]) for launch in self._running.values())
         free = next((actor for actor in self._shared if used[id(actor)] < MEMBERS_PER_ACTOR), None)
         if free is None:
-            free = ACTOR.options(num_cpus=0, max_concurrency=2 * MEMBERS_PER_ACTOR).remote()
+            free = get_actor_class().options(num_cpus=0, max_concurrency=2 * MEMBERS_PER_ACTOR).remote()
             self._shared.append(free)
         return free
 
@@ -412,7 +412,7 @@ class RayLauncher:
                 allocation.stranded = False
             elif allocation.next_reservation is None:
                 allocation.next_reservation, allocation.stranded = (
-                    Unreserved(ACTOR, _list_host_needs(allocation.member)),
+                    Unreserved(get_actor_class(), _list_host_needs(allocation.member)),
                     True,
                 )
                 self._stack.callback(allocation.next_reservation.close)

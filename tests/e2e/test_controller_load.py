@@ -1,5 +1,8 @@
 """Clients keep submitting while the leader's host is cut off, and runs take little memory on the controller's host."""
 
+import subprocess
+import sys
+
 import psutil
 import pytest
 
@@ -7,6 +10,7 @@ from benchmarks.controller_load.measure import measure_load
 from benchmarks.controller_load.memory import measure_memory
 from benchmarks.testbed.namespace_hosts import find_missing_requirement
 from ripieno import Client
+from ripieno.orchestrator.controller.engine_processes import MODULES
 from ripieno.orchestrator.controller.run_queue import Queue
 from tests.support.forked_command import Command
 from tests.support.postgresql import find_programs
@@ -45,3 +49,17 @@ def test_the_standby_takes_over_and_every_run_is_done_once():
     targets = {target.name: target for target in measure_load(clients=4, runs=40).targets}
     for name in ("runs lost", "runs started twice", "seconds until the standby leads"):
         assert targets[name].met, targets[name]
+
+
+def test_engines_that_are_forked_from_the_controllers_server_draw_different_ray_ids():
+    """With equal object IDs, engines that connect at the same time crash in Ray's object store."""
+    script = f"""
+import os, ray, {", ".join(MODULES)}
+for _ in range(2):
+    if not os.fork():
+        print(ray.ObjectRef.from_random().hex(), flush=True)
+        os._exit(0)
+    os.wait()
+"""
+    first, second = subprocess.check_output([sys.executable, "-c", script], text=True).split()[-2:]
+    assert first != second
