@@ -20,6 +20,7 @@ from sklearn.svm import SVC
 import ripieno
 from ripieno.orchestrator.client.credentials_file import get_local_access_file
 from tests.support.forked_command import Command, start_command
+from tests.support.ray_environment import make_ray_home
 from tests.support.search_objectives import read_notes
 from tests.unit.test_docs import MANUAL, ROOT, blocks
 
@@ -151,7 +152,8 @@ def test_the_ray_train_loop_runs_as_a_command(project):
 @pytest.mark.soak
 @pytest.mark.parametrize("script", [name for name in EXAMPLES if name.startswith(("with_", "from_"))])
 def test_each_script_of_the_migration_guide_runs(script, project):
-    environment = {**os.environ, "HOME": str(project), "RAY_ADDRESS": "local"} if script.startswith("with_") else None
+    plain_ray = {**os.environ, **make_ray_home(project), "RAY_ADDRESS": "local"}
+    environment = plain_ray if script.startswith("with_") else None
     done = subprocess.run(
         [sys.executable, script], cwd=project, env=environment, capture_output=True, text=True, check=False
     )

@@ -7,6 +7,7 @@ import resource
 import signal
 import socket
 import sys
+import time
 from collections import Counter
 from contextlib import suppress
 from itertools import islice
@@ -98,7 +99,9 @@ def read_dataset_and_stay(file: str) -> None:
     dataset = ArrowData(Path(file))
     dataset.batch_of(torch.arange(len(dataset)))
     print("ready", flush=True)
-    signal.pause()
+    while True:  # the kernel may reclaim the pages at any time
+        time.sleep(0.1)
+        dataset.batch_of(torch.arange(len(dataset)))
 
 
 def run_with_file_size_limit(words: str) -> None:

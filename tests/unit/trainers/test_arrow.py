@@ -186,15 +186,20 @@ def mapping(pid: int | str | None, file: Path) -> dict[str, int]:
 @pytest.mark.skipif(not Path("/proc/self/smaps").exists(), reason="needs Linux")
 def test_processes_share_the_pages_of_a_file(pixels: Path, tmp_path: Path) -> None:
     dataset = ArrowData(pixels)
-    dataset.batch_of(torch.arange(len(dataset)))
+
+    def are_shared() -> bool:
+        dataset.batch_of(torch.arange(len(dataset)))  # the kernel may reclaim the pages at any time
+        return all(
+            held["Rss"] * 1024 >= 784_000
+            and held["Private_Clean"] == held["Private_Dirty"] == 0
+            and held["Pss"] <= 0.6 * held["Rss"]
+            for held in (mapping("self", pixels), mapping(reader.pid, pixels))
+        )
+
     entry = "tests.support.forked_entry_points:read_dataset_and_stay"
     with Command(entry, str(pixels), output=tmp_path / "output", folder=tmp_path) as reader:
         wait_until(lambda: "ready" in reader.read_output(), 120)
-        for process in ("self", reader.pid):
-            held = mapping(process, pixels)
-            assert held["Rss"] * 1024 >= 784_000
-            assert held["Private_Clean"] == held["Private_Dirty"] == 0
-            assert held["Pss"] <= 0.6 * held["Rss"]
+        wait_until(are_shared, 20)
 
 
 def convert(source: Path, cache: Path) -> Path:
