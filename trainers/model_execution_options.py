@@ -182,6 +182,7 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
             in runs of behavior version 1.
         labels: The classes of a trained model as JSON, which replace those in the task's data.
         shards_weights: The run trains with FSDP or ZeRO-3, so the model may not fit in one process.
+        keyed_shuffle: Compute the order of a large dataset per index. Runs before behavior version 3 stored it whole.
     """
 
     loader: LoaderOptions = LoaderOptions()
@@ -194,3 +195,4 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
     labels: str = ""
     hooks: HookOptions = HookOptions()
     shards_weights: bool = False
+    keyed_shuffle: bool = False

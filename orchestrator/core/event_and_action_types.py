@@ -79,6 +79,9 @@ GRACE = "grace_s"
 OPTIONAL = "optional"
 """A parameter of work that the run can do without, so its failures never end the run."""
 
+RETRY = "retry_of"
+"""A parameter of quorum work whose data has missed a quorum before: the id of that work. Its round waits for it."""
+
 THRESHOLD = "least"
 """A work parameter: the threshold that the metric must reach for the worker to return its outputs."""
 
@@ -308,6 +311,15 @@ class Arrivals(NamedTuple):
     offsets_s: list[float]
 
 
+class Retry(NamedTuple):
+    """The two computations of a batch whose first gradient was discarded: each one's worker and duration."""
+
+    first_worker: str
+    first_s: float
+    second_worker: str
+    second_s: float
+
+
 class Evidence(NamedTuple):
     """The input of `Quorum.decide`. Its mappings and sequences are live views, valid only during that call.
 
@@ -329,6 +341,7 @@ class Evidence(NamedTuple):
         seed: The run's seed.
         tails_s: For the last 9 rounds, the time from the quorum until the next round opened (exchange and optimizer
             step). Empty in runs of behavior 1.
+        retries: The latest batches that were computed twice. None unless rounds wait for discarded batches.
     """
 
     round: int
@@ -344,6 +357,7 @@ class Evidence(NamedTuple):
     memory: Json
     seed: int
     tails_s: Sequence[float] = ()
+    retries: Sequence[Retry] | None = None
 
 
 class Decision(NamedTuple):
@@ -356,6 +370,9 @@ class Decision(NamedTuple):
         at_least: Number of results needed after the deadline.
         memory: JSON state that is passed back as `Evidence.memory`, which keeps `decide` pure.
         rings: Once the quorum is met, request partial results from the workers still running, and count them too.
+        backups: Workers whose results are used if they arrive in time, but do not count toward `wait_for`.
+        strict: The deadline also ends the wait for data that has missed a quorum before.
+        once: Decide again after this step, even if workers could apply the decision to many.
     """
 
     wait_for: int
@@ -364,6 +381,9 @@ class Decision(NamedTuple):
     at_least: int = 1
     memory: Json = None
     rings: bool = False
+    backups: tuple[str, ...] = ()
+    strict: bool = False
+    once: bool = False
 
 
 class DecisionRecord(NamedTuple):
@@ -417,7 +437,6 @@ class Actions(Struct):
     Attributes:
         late: Ids of work that continues only to be timed; its outputs are not needed.
         waiting: The reason that the run is waiting for workers; normally "".
-        drain: A node of the run is about to be removed, so state that only workers hold should be saved.
     """
 
     submit: list[Assignment] = []

@@ -6,10 +6,12 @@ from math import inf
 
 from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
+    RETRY,
     WORKER,
     Arrivals,
     ClosedRound,
     Counts,
+    Decision,
     DecisionRecord,
     Evidence,
     Late,
@@ -36,6 +38,8 @@ def accept_work(state: State, work: Work) -> None:
         round_.required += 1
     elif not round_.met and not round_.rung:
         round_.pending.add(work.id)
+        if RETRY in work.params:
+            round_.retries.add(work.id)
         history = state.history
         if history.met_s is not None and history.tails_s is not None:
             history.tails_s, history.met_s = [*history.tails_s, state.now_s - history.met_s][-TAILS:], None
@@ -55,11 +59,21 @@ def settle_rounds(state: State, strategy: Strategy, quorum: Quorum, requested: b
                 _mark_met(round_, state, round_.rung)
             continue
         decided = round_.decided or _decide(round_, state, strategy, quorum)
-        wait_for, arrived = decided.decision.wait_for, len(round_.counted)
-        if state.now_s >= round_.deadline_s:
-            wait_for = min(wait_for, decided.decision.at_least)
-        if arrived >= wait_for or (requested and not round_.pending and not _list_askable(round_, state, strategy)):
+        if _is_satisfied(round_, decided.decision, state.now_s) or (
+            requested and not round_.pending and not _list_askable(round_, state, strategy)
+        ):
             _reach_quorum(round_, state, decided)
+
+
+def _is_satisfied(round_: Round, decision: Decision, now_s: float) -> bool:
+    arrived, overdue = len(round_.counted), now_s >= round_.deadline_s
+    if arrived < (min(decision.wait_for, decision.at_least) if overdue else decision.wait_for):
+        return False
+    if not (round_.retries.isdisjoint(round_.pending) or decision.rings or (overdue and decision.strict)):
+        return False
+    if overdue or not (backups := set(decision.backups)):
+        return True
+    return sum(completed.result.worker not in backups for completed in round_.counted) >= decision.wait_for
 
 
 def close(state: State, round_: Round) -> None:
@@ -91,6 +105,7 @@ def _decide(round_: Round, state: State, strategy: Strategy, quorum: Quorum) -> 
         state.memory,
         state.seed,
         history.tails_s or (),
+        history.retries,
     )
     decision = quorum.decide(Evidence(number, round_.opened_s, now_s, eligible, present, arrived, *shown))
     assert 1 <= decision.wait_for <= present, (decision, present)

@@ -88,6 +88,7 @@ class Core:
         tracker = FailureTracker(independent)
         self.state = State(seed, min_workers, workers, patience_s, patience_ends_s=patience_s, failure_tracker=tracker)
         self.state.history.tails_s = [] if whole_rounds else None
+        self.state.history.retries = [] if getattr(strategy, "waits_for_retries", False) else None
 
     def handle(self, batch: EventBatch) -> Actions:
         """Handle one event batch and return the actions to take.

@@ -14,6 +14,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     ClosedRound,
     DecisionRecord,
     Json,
+    Retry,
     RoundTrip,
     Work,
     WorkResult,
@@ -26,6 +27,7 @@ RECENT_EVENTS = 20  # recent events listed in an error
 ROUND_TRIPS = 40  # kept per worker
 PARTIAL_DELAYS = 100
 TAILS = 9
+RETRIES = 32
 
 
 class Round(Struct, rename={"requested": "asked"}):
@@ -44,6 +46,7 @@ class Round(Struct, rename={"requested": "asked"}):
     rung_s: float = 0.0
     interrupted: bool = False  # all workers left during it, so its arrival times are meaningless
     met: ClosedRound | None = None  # None until the quorum is met
+    retries: set[int] = set()  # ids of work with the parameter RETRY
 
 
 class History(Struct):
@@ -54,6 +57,20 @@ class History(Struct):
     rounds: dict[int, tuple[float, Arrivals]] = {}  # round -> opening time and arrivals, oldest first
     tails_s: list[float] | None = None  # the latest TAILS, see `Evidence`; None: this run does not measure them
     met_s: float | None = None  # when the latest quorum was met, until the next round opens
+    retries: list[Retry] | None = None  # see `Evidence`
+    unpaired: dict[int, tuple[str, float]] = {}  # the one finished computation of recently discarded batches
+
+    def time_discarded(self, key: int, worker: str, duration_s: float, *, is_retry: bool) -> None:
+        """Record one of the two computations of a discarded batch, which have the same key and end in any order."""
+        if self.retries is None:
+            return
+        if other := self.unpaired.pop(key, None):
+            retry = Retry(*other, worker, duration_s) if is_retry else Retry(worker, duration_s, *other)
+            self.retries = [*self.retries, retry][-RETRIES:]
+            return
+        self.unpaired[key] = worker, duration_s
+        if len(self.unpaired) > RETRIES + 4 * len(self.round_trips):
+            del self.unpaired[next(iter(self.unpaired))]
 
 
 class State(

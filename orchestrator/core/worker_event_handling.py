@@ -9,6 +9,7 @@ from math import inf
 from ripieno.orchestrator.core.event_and_action_types import (
     CONTROL,
     PREPARE,
+    RETRY,
     WORKER,
     Cause,
     Counts,
@@ -106,6 +107,9 @@ def handle_result(state: State, result: Result) -> None:
         round_trips.append(
             RoundTrip(received_s, received_s - attempt.dispatched_s, result.failure is None and not rung)
         )
+        key = work.params.get(RETRY, None if round_ else work.id)
+        if isinstance(key, int) and (result.failure is None or result.failure.cause is Cause.CANCELLED):
+            state.history.time_discarded(key, worker, round_trips[-1].duration_s, is_retry=key != work.id)
     if result.failure is not None:
         _handle_failure(state, attempt, result, result.failure)
         return

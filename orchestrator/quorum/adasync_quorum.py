@@ -28,6 +28,7 @@ class AdaSync:
     """
 
     needs: ClassVar = frozenset({Need.STEPS})
+    discards_freely: ClassVar = True
 
     k0: Annotated[
         int,

@@ -30,7 +30,7 @@ class Deadline:
         decision = self.policy.decide(evidence)
         deadline_s = max(evidence.opened_s + self.seconds, evidence.now_s)
         at_least = min(self.at_least, decision.wait_for)
-        return decision._replace(deadline_s=deadline_s, at_least=at_least)
+        return decision._replace(deadline_s=deadline_s, at_least=at_least, strict=True)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from math import inf
 from statistics import fmean
 from typing import Annotated, Any, ClassVar, Literal, NamedTuple, cast
 
-from msgspec import Meta
+from msgspec import Meta, convert
 
 from ripieno.orchestrator.core.event_and_action_types import Decision, Evidence, Json
 from ripieno.orchestrator.quorum.gradient_noise_estimation import estimate_variance
@@ -20,6 +20,7 @@ from ripieno.orchestrator.quorum.quorum_config_requirements import Need
 from ripieno.orchestrator.quorum.round_time_estimates import RoundTimes
 from ripieno.orchestrator.quorum.round_time_monte_carlo import estimate_round_times
 from ripieno.orchestrator.quorum.worker_contention_detection import Contention
+from ripieno.orchestrator.quorum.worker_speed_and_batch_cost import Causes, find_causes
 
 SMOOTHED = 30
 PLATEAU = 60
@@ -78,6 +79,9 @@ OVERRUN = 1.5
 MARGIN = 1.03
 """With aim "epochs", the predicted speedup that a k < n needs. It covers the error of the estimates."""
 
+PROBE_ROUNDS = 64
+"""While delays follow the batches, one round in this many discards its last gradient, to check that they still do."""
+
 
 @dataclass(frozen=True, slots=True)
 class Dynamic:
@@ -92,11 +96,14 @@ class Dynamic:
     simulated after an unexpectedly slow round, and the quorum avoids any k that is measured to be slower than waiting
     for all (see `Contention`).
 
+    If rounds wait for discarded batches, it takes the first k only once retries have shown that delays do not follow
+    the batches. Otherwise it waits for all but the slow workers. Each round then has a deadline; see `find_causes`.
+
     It waits for all workers until it has a gradient variance and timings for half of them. The first round waits at
     most twice the first arrival time, but for at least half of the workers. Steps with missing or non-finite signals
     are skipped.
 
-    Invariant: all state is in `Decision.memory` (at most 85 numbers and T(k)), so decisions survive a snapshot.
+    Invariant: all state is in `Decision.memory` (at most 90 numbers, T(k) and the slow workers).
     Cost: 1 ms per refresh at 10 workers, at most 11 ms up to 10,000; 0.03 ms otherwise (one core).
     Source: ours, after Xu, Neglia, Sebastianelli 2020, arXiv:2004.14696. Their rule (`dbw`) needs a measurable loss
         decrease per step; with small batches it waits for nearly all workers.
@@ -128,12 +135,26 @@ class Dynamic:
         if not abs(self.loss_floor) < inf:
             raise ValueError(f"dynamic needs a finite loss_floor, got {self.loss_floor}")
 
+    @property
+    def discards_freely(self) -> bool:
+        """True if k may be so small that most gradients are discarded."""
+        return self.aim == "loss"
+
     def decide(self, evidence: Evidence) -> Decision:
-        n = evidence.present
         past = _Memory.from_json(evidence.memory, loss_floor=self.loss_floor)
         now = past if past.round == evidence.round else self._observe_step(past, evidence)
-        if now.step is None and now.first == evidence.round:
+        if now.step is None and now.first == evidence.round and evidence.arrived:
             return now.decide_first_round(evidence)
+        if evidence.retries is not None and now is not past and _are_times_stale(now, evidence):
+            now = replace(now, causes=find_causes(evidence))
+        decision = self._choose(now, evidence)
+        if now.causes is None or decision.deadline_s is not None:
+            return decision
+        deadline_s = max(evidence.opened_s + now.causes.deadline_s, evidence.now_s)
+        return decision._replace(deadline_s=deadline_s, at_least=-(-decision.wait_for // 2))
+
+    def _choose(self, now: _Memory, evidence: Evidence) -> Decision:
+        n = evidence.present
         if now.step is None:
             return now.decided(n, "no statistics yet: no optimizer step has completed")
         if not now.variances:
@@ -146,15 +167,20 @@ class Dynamic:
         margin = MARGIN if evidence.tails_s else TOLERANCE  # runs of behavior 1 have no tails, and accept a 2% slowdown
         choice = maximize_progress_rate(progress, now.times, keeps_up=for_epochs, margin=margin)
         decision = Decision(choice.k, _explain_choice(choice, progress, now.times))
+        times = now.times
+        if now.causes is not None:
+            decision = _skip_only_where_it_pays(decision, now.causes, evidence.round - now.probed, times)
+            now = replace(now, probed=evidence.round) if decision.once else now
         if for_epochs:
-            decision, contention = now.contention.check(decision, evidence, now.times)
+            decision, contention = now.contention.check(decision, evidence, times)
             now = replace(now, contention=contention)
         return decision._replace(memory=replace(now, wait_for=decision.wait_for).to_json())
 
     def _observe_step(self, past: _Memory, evidence: Evidence) -> _Memory:
         """Return the history updated with the latest step."""
         first = evidence.round if past.first is None else past.first
-        now = replace(past, first=first, round=evidence.round, times_age=past.times_age + 1)
+        rounds = 1 if evidence.arrived or past.round is None else evidence.round - past.round  # a lease has several
+        now = replace(past, first=first, round=evidence.round, times_age=past.times_age + rounds)
         step = read_step(evidence.signals)
         if step is None:
             return now
@@ -165,15 +191,36 @@ class Dynamic:
         return replace(now, step=step, variances=variances, losses=past.losses.after(step.loss, noise_floor))
 
 
+def _skip_only_where_it_pays(first_k: Decision, causes: Causes, since_probe: int, times: RoundTimes) -> Decision:
+    """Limit a decision to take the first k results, which assumes that a delay says nothing about its batch."""
+    slow = causes.slow_workers[: times.n - 1]
+    others = times.n - len(slow)
+    if causes.batches_vary is False or first_k.wait_for == others:
+        return first_k._replace(backups=slow if first_k.wait_for <= others else ())
+    if first_k.wait_for < others and since_probe >= (PROBE_ROUNDS if causes.batches_vary else 1):
+        why = "the last gradient is skipped, and its retry will show whether the worker or the batch was slow"
+        return Decision(others - 1, f"{why}; {times.describe_step(others - 1)}", backups=slow, once=True)
+    why = "only workers that are slow on every batch are skipped" if slow else "skipping a long batch saves no time"
+    return Decision(others, f"{why}; {times.describe_step(others)}", backups=slow)
+
+
+def _are_times_stale(past: _Memory, evidence: Evidence) -> bool:
+    times = past.times
+    if times is None or times.n != evidence.present or past.times_age >= REFRESH_ROUNDS:
+        return True
+    if past.causes is not None and past.probed == evidence.round - 1:
+        return True
+    last_opened_s = past.contention.opened_s  # None in runs of behavior 1, whose decisions must not change
+    return last_opened_s is not None and evidence.opened_s - last_opened_s > OVERRUN * times.at(past.wait_for)
+
+
 def _refresh_times(past: _Memory, evidence: Evidence, overdue: float) -> _Memory:
     """Update T(k) for the present workers: simulate at most once per round, and rescale if membership changes again."""
     n, times = evidence.present, past.times
     if past.times_age == 0:  # already simulated in this round
         return past if times is None or times.n == n else replace(past, times=times.rescale_to(n))
-    if times is not None and times.n == n and past.times_age < REFRESH_ROUNDS:
-        last_opened_s = past.contention.opened_s  # None in runs of behavior 1, whose decisions must not change
-        if last_opened_s is None or evidence.opened_s - last_opened_s <= OVERRUN * times.at(past.wait_for):
-            return past
+    if not _are_times_stale(past, evidence):
+        return past
     fresh = estimate_round_times(evidence, current=past.wait_for, overdue=overdue)
     return replace(past, times=fresh, times_age=0)
 
@@ -202,6 +249,7 @@ class _Memory:
         variances: Samples of V, newest last.
         times: T(k), estimated `times_age` rounds ago.
         wait_for: The latest decision.
+        probed: The latest round that discarded a gradient only to time its retry.
     """
 
     losses: LossHistory
@@ -213,6 +261,8 @@ class _Memory:
     times_age: int = 0
     wait_for: int = 1
     contention: Contention = field(default_factory=Contention)
+    causes: Causes | None = None
+    probed: int = 0
 
     def decide_first_round(self, evidence: Evidence) -> Decision:
         """Decide the first round, for which no timings exist."""
@@ -241,6 +291,8 @@ class _Memory:
             "times_age": self.times_age,
             "wait_for": self.wait_for,
             "contention": self.contention.to_json(),
+            "causes": self.causes and [list(self.causes.slow_workers), *self.causes[1:]],
+            "probed": self.probed,
         }
 
     @classmethod
@@ -259,6 +311,8 @@ class _Memory:
             times_age=past["times_age"],
             wait_for=past["wait_for"],
             contention=Contention.from_json(past.get("contention")),
+            causes=convert(past.get("causes"), Causes | None),
+            probed=past.get("probed", 0),
         )
 
 

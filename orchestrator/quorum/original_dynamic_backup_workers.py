@@ -44,6 +44,7 @@ class Dbw:
     """
 
     needs: ClassVar = frozenset({Need.GRADIENTS, Need.STEPS, Need.LATE})
+    discards_freely: ClassVar = True
 
     curvature: Annotated[
         Literal["losses", "steps"],

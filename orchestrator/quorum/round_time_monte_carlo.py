@@ -113,8 +113,36 @@ def estimate_round_times(evidence: Evidence, *, current: int, overdue: float = 1
     ks = choose_k_grid(n, current=current, levels=workers.mean_s(), limit=EVERY_K_UP_TO if n <= EVERY_K_UP_TO else GRID)
     replicas = REPLICAS if n <= EVERY_K_UP_TO else REPLICAS_FOR_MANY_WORKERS
     draws = workers.draw(random, (ROUNDS, replicas))
-    simulate = simulate_push_and_interrupt if workers.open.mean() > INTERRUPTED else simulate_push_and_wait
-    return RoundTimes.from_estimates(ks, simulate(draws, [-(-k * m // n) for k in ks], estimate_tail(evidence)))
+    ranks, tail, interrupts = [-(-k * m // n) for k in ks], estimate_tail(evidence), workers.open.mean() > INTERRUPTED
+    if evidence.retries is not None:
+        fastest_first = draws[:, :, np.argsort(workers.mean_s(), kind="stable")]
+        return RoundTimes.from_estimates(ks, _simulate_retries(fastest_first, ranks, tail, bool(interrupts)))
+    simulate = simulate_push_and_interrupt if interrupts else simulate_push_and_wait
+    return RoundTimes.from_estimates(ks, simulate(draws, ranks, tail))
+
+
+def _simulate_retries(
+    draws: NDArray[np.float64], ranks: Sequence[int], tail: Tail, interrupts: bool
+) -> NDArray[np.float64]:
+    """Return the mean time per k results, if a round also waits for the retries of the batches discarded before it.
+
+    The first of the workers that were in time get those retries. Arguments are as for `simulate_push_and_wait`.
+    """
+    k = np.asarray(ranks)
+    busy = np.zeros((len(k), *draws.shape[1:]))
+    retrying, seconds, results = busy > 0, np.zeros(len(k)), np.zeros(len(k))
+    for number, durations in enumerate(draws):
+        finish = busy + durations
+        kth = np.sort(finish, axis=2)[np.arange(len(k)), :, k - 1]
+        met = np.maximum(kth, (finish * retrying).max(axis=2))[:, :, None]
+        closed, counted, started = tail.add_to(met), finish <= met, busy < met
+        if number >= len(draws) - WARM_UP_ROUNDS:
+            seconds += closed.sum(axis=(1, 2))
+            results += counted.sum(axis=(1, 2))
+        retrying = counted & (counted.cumsum(axis=2) <= (started & ~counted).sum(axis=2, keepdims=True))
+        busy = busy if interrupts else np.maximum(np.where(started, finish, busy) - closed, 0.0)
+    per_k: NDArray[np.float64] = seconds / results * k
+    return per_k
 
 
 def simulate_push_and_wait(

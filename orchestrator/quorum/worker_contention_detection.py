@@ -82,7 +82,7 @@ class Contention:
             )
             limit_s = PATIENCE * now.rejected_s * k
             deadline_s = max(evidence.opened_s + limit_s, evidence.now_s)
-            decision = decision._replace(wait_for=k, why=why, deadline_s=deadline_s, at_least=decision.wait_for)
+            decision = Decision(k, why, deadline_s, at_least=decision.wait_for)
         return decision, replace(
             now, opened_s=evidence.opened_s, present=n, wait_for=decision.wait_for, limit_s=limit_s
         )

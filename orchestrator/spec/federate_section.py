@@ -345,6 +345,11 @@ class Federate(VerbSection):
         description="rule for how many client updates each round waits for. `full` waits for "
         "federate.clients_per_round updates",
     )
+    wait_for_retries: bool = Field(
+        default=True,
+        description="if true, a round waits for a client whose previous update missed the quorum, up to "
+        "federate.deadline_s. Otherwise a large or slow client may never be counted",
+    )
     deadline_s: float | None = Field(
         default=None,
         gt=0,

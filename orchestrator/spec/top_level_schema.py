@@ -35,7 +35,7 @@ VERBS = ("train", "federate", "search", "merge", "compress", "predict")
 SECTIONS = (*VERBS, "command")
 """Names of all verb sections. A spec has exactly one."""
 
-BEHAVIOR = 2
+BEHAVIOR = 3
 """Behavior version of new runs, and the newest one that this code can read.
 
 A stored run is read by feeding its journal to the core again, so a change to what a strategy or quorum decides must
@@ -278,6 +278,7 @@ class Spec(OneVerb):
         loop = self.search or (self.federate and self.federate.local) or (self.merge and self.merge.parents)
         options = self.model_dump(include={"loader", "compile", "tf32", "activation_checkpointing", "profile"})
         options |= {"precision": loop.precision if loop else "float32", "seed_batches": self.behavior >= 2}
+        options["keyed_shuffle"] = self.behavior >= 3
         options |= {"labels": self.predict.labels} if self.predict else {}
         options["shards_weights"] = bool(self.train and self.train.trainer and self.train.trainer.shards_weights)
         return msgspec.convert({**options, "hooks": self._encode_hooks()}, ComputeOptions)

@@ -24,6 +24,8 @@ from ripieno.orchestrator.spec.shared_sections import (
     Workers,
 )
 
+MAX_EPOCHS = 1e6
+
 
 class Schedule(Section):
     """A learning rate scheduler. Extra keys go to its constructor; "30%" means that fraction of the training."""
@@ -172,6 +174,12 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
         description="what to do with a gradient that is too late for its optimizer step. `drop` lets the worker finish "
         "and discards the gradient. `interrupt` stops the computation at the next micro-batch",
     )
+    wait_for_retries: bool | None = Field(
+        default=None,
+        description="if true, a step waits for a batch whose gradient was discarded in an earlier step, so that no "
+        "batch is discarded twice. Default: true, except for the quorums that may discard most gradients: `dbw`, "
+        "`adasync`, and `dynamic` with `aim: loss`",
+    )
     learning_rate_schedule: Schedule | None = Field(
         default=None, description="learning rate schedule. Default: constant"
     )
@@ -257,7 +265,21 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
         description="ID of a finished `train` run to continue, or `last` for the latest run. Its weights, optimizer "
         "state and position in the data are kept, and train.epochs is the new total",
     )
-    epochs: float = Field(default=1.0, gt=0, le=1e6, description="passes over the training data; fractions are allowed")
+    max_steps: int | None = Field(
+        default=None,
+        ge=1,
+        le=1_000_000_000,
+        description="number of optimizer steps after which training ends; with train.local_steps, of outer steps. If "
+        "train.epochs is also set, training ends at the first of the two limits",
+    )
+    epochs: float = Field(
+        default_factory=lambda given: MAX_EPOCHS if given.get("max_steps") else 1.0,
+        gt=0,
+        le=MAX_EPOCHS,
+        description="passes over the training data; fractions are allowed. With train.max_steps, the default is as "
+        "many as those steps need",
+        json_schema_extra={"default": 1.0},
+    )
     evaluate_every: Every = Field(
         default=EveryEpochs(epochs=1.0),
         description="how often to evaluate on the validation data: {epochs: X}, or {rounds: N} for every N optimizer "
@@ -267,7 +289,14 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     @property
     def has_local_optimizer(self) -> bool:
         """True if each worker takes its own optimizer steps."""
-        return _takes_local_steps(self.workers, self.local_steps, self.trainer)
+        return _takes_local_steps(self.workers, self.local_steps, None if self.fixed_gradients else self.trainer)
+
+    @property
+    def waits_for_retries(self) -> bool:
+        """The value of `wait_for_retries`, or its default for the quorum."""
+        if self.wait_for_retries is None:
+            return not getattr(self.quorum.policy(), "discards_freely", False)
+        return self.wait_for_retries
 
     @property
     def slots(self) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from heapq import heappop, heappush
 from math import ceil
@@ -13,6 +13,7 @@ from msgspec import Struct, field
 CLOSE = 1e-9  # relative tolerance for rounding errors in epoch counts
 UNBOUNDED = 1 << 62
 PATIENCE = 3  # in rounds
+QUEUE_WINDOWS = 4  # a worker loses its queue once the others have gone through theirs this often
 
 
 def count_blocks_per_epoch(samples: int, batch_size: int, drop_last: bool = False) -> int:
@@ -43,6 +44,8 @@ class Blocks(Struct, rename={"in_flight": "out", "steps_skipped": "passed_by"}):
         in_flight: Assigned blocks, by work id.
         order: Hash of all used blocks, in order of use.
         steps_skipped: Consecutive steps that left the lowest block unused.
+        queues: The blocks that each worker will compute next; see `deal`.
+        discarded: The unused blocks whose gradient has missed a quorum, with the id of that work.
     """
 
     per_epoch: int
@@ -51,6 +54,8 @@ class Blocks(Struct, rename={"in_flight": "out", "steps_skipped": "passed_by"}):
     used: int = 0
     order: str = ""
     steps_skipped: int = 0
+    queues: dict[str, list[int]] = {}
+    discarded: dict[int, int] = {}
 
     def count_in_epochs(self, epochs: float) -> int:
         """Return the number of blocks in `epochs` epochs, rounded up."""
@@ -78,6 +83,56 @@ class Blocks(Struct, rename={"in_flight": "out", "steps_skipped": "passed_by"}):
             taken.append(Span(first, cut))
         self.in_flight[work_id] = taken
         return taken
+
+    def deal(self, workers: Sequence[str], punctual: Container[str], length: int, total: int, end: int) -> None:
+        """Fill these workers' queues in turn. If every gradient counts, the steps do not depend on `length`.
+
+        Args:
+            workers: The earlier ones get the lower blocks, and thus the discarded ones.
+            punctual: The workers that may get discarded blocks. Others do only if these pile up.
+            length: The length of a queue: 1 and the number of blocks that a worker loads ahead.
+            total: The number of workers in the run.
+            end: The run ends when all blocks below this one are used.
+        """
+        window = length * total
+        oldest = UNBOUNDED if self.used + window >= end else self.used - QUEUE_WINDOWS * window
+        self.release_queues([worker for worker, queue in self.queues.items() if min(queue) < oldest])
+        piled_up = len(self.discarded) >= 2 * window
+        for level in range(length):
+            for worker in workers:
+                if len(queue := self.queues.setdefault(worker, [])) == level:
+                    queue.append(self._pop_lowest(() if piled_up or worker in punctual else self.discarded))
+
+    def _pop_lowest(self, avoided: Container[int]) -> int:
+        passed: list[int] = []
+        while True:
+            first, end = heappop(self.left)
+            if first + 1 < end:
+                heappush(self.left, Span(first + 1, end))
+            if first not in avoided:
+                self._put_back(passed)
+                return first
+            passed.append(first)
+
+    def _put_back(self, blocks: Iterable[int]) -> None:
+        for block in blocks:
+            heappush(self.left, Span(block, block + 1))
+
+    def release_queues(self, workers: Iterable[str]) -> None:
+        """Make the blocks in these workers' queues available to others."""
+        self._put_back(block for worker in workers for block in self.queues.pop(worker, ()))
+
+    def take_queued(self, work_id: int, worker: str) -> Sequence[Span]:
+        """Assign the first block of a worker's queue to a work item."""
+        block = self.queues[worker].pop(0)
+        if not self.queues[worker]:
+            del self.queues[worker]
+        self.in_flight[work_id] = [Span(block, block + 1)]
+        return self.in_flight[work_id]
+
+    def find_discarded(self, spans: Iterable[tuple[int, int]]) -> list[int]:
+        """Return the discarded blocks among these."""
+        return [block for span in spans if self.discarded for block in range(*span) if block in self.discarded]
 
     def take_block(self, work_id: int, block: int) -> Sequence[Span]:
         """Assign a particular unassigned block to a work item."""
@@ -109,7 +164,7 @@ class Blocks(Struct, rename={"in_flight": "out", "steps_skipped": "passed_by"}):
         Returns:
             The used blocks by work id.
         """
-        lowest = self._lowest
+        lowest = self.lowest
         by_work: dict[int, list[Span]] = {work_id: [] for work_id in done}
         for work_id, count in done.items():
             for first, end in self.in_flight.pop(work_id):
@@ -122,9 +177,11 @@ class Blocks(Struct, rename={"in_flight": "out", "steps_skipped": "passed_by"}):
         for work_id in list(self.in_flight):
             self.release(work_id)
         used = [(first, end) for spans in by_work.values() for first, end in spans]
+        for block in self.find_discarded(used):
+            del self.discarded[block]
         self.used += sum(end - first for first, end in used)
         self.order = sha256(f"{self.order} {used}".encode()).hexdigest()
-        self.steps_skipped = self.steps_skipped + 1 if self._lowest == lowest else 0
+        self.steps_skipped = self.steps_skipped + 1 if self.lowest == lowest else 0
         return by_work
 
     def mark_unused(self, spans: Sequence[Span]) -> None:
@@ -136,7 +193,7 @@ class Blocks(Struct, rename={"in_flight": "out", "steps_skipped": "passed_by"}):
 
     def all_used(self, below: int) -> bool:
         """Return True if every block numbered less than `below` has been used."""
-        return self._lowest >= below
+        return self.lowest >= below
 
     def needs_more(self, below: int) -> bool:
         """Return True if more blocks should be handed out.
@@ -144,12 +201,16 @@ class Blocks(Struct, rename={"in_flight": "out", "steps_skipped": "passed_by"}):
         Blocks from `below` on fill the last rounds. If those rounds keep closing without the remaining lower blocks,
         filling stops, so that the run waits for them and can end.
         """
-        return self.steps_skipped < PATIENCE or self.left[0].first < below
+        return self.steps_skipped < PATIENCE or self._lowest_unassigned < below
 
     @property
-    def _lowest(self) -> int:
+    def lowest(self) -> int:
         """The lowest unused block."""
-        return min([self.left[0].first, *(spans[0].first for spans in self.in_flight.values())])
+        return min([self._lowest_unassigned, *(spans[0].first for spans in self.in_flight.values())])
+
+    @property
+    def _lowest_unassigned(self) -> int:
+        return min([self.left[0].first, *map(min, self.queues.values())])
 
     def split_by_epoch(self, spans: Sequence[Span]) -> Sequence[tuple[int, int, int]]:
         """Split spans into (epoch, first block within the epoch, count)."""

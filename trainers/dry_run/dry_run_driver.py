@@ -117,7 +117,7 @@ class _DryRun:
             return
         batch_size = self.plan.batch_size
         attempts = [pick_spaced_indices(self.context.dataset(split), min(size, batch_size)) for size in self.sizes]
-        attempts.append(get_block(torch.arange(count), 0, batch_size))
+        attempts.append(get_block(torch.arange(min(count, batch_size + 2)), 0, batch_size))
         found = len(self.findings)
         with self._record_errors(FindingTopic.TASK):
             model_and_data_checks.require_order(self.context, split, count)

@@ -37,10 +37,11 @@ from ripieno.trainers.tasks.sample_order import compute_custom_order, has_custom
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.epoch_batches import (
+    MAX_STORED_ORDER,
+    KeyedPermutation,
     get_block,
     make_permutation,
     split_into_micro_batches,
-    truncate_order,
 )
 from ripieno.trainers.training.step_profiler import StepProfiler
 from ripieno.trainers.weights.model_file import require_loadable
@@ -226,17 +227,19 @@ class Context:
             self._fingerprints[split] = {} if found is None else {f"{FINGERPRINT}{split}": found}
         return self._fingerprints[split]
 
-    def order(self, epoch: int) -> Tensor:
+    def order(self, epoch: int) -> Tensor | KeyedPermutation:
         """Return the read-only order of the training samples in an epoch, int64 [samples]. Raises OrderInvalid."""
         count = self.samples(Split.TRAIN)
         if not has_custom_order(self.task, self.dataset(Split.TRAIN)):
+            if count > MAX_STORED_ORDER and self.task._compute.keyed_shuffle:
+                return KeyedPermutation(count, derive_seed(self.seed, "epoch", epoch))
             return make_permutation(count, self.seed, epoch)
         seed = derive_seed(self.seed, "epoch", epoch)
         return self._orders[epoch % 2].get(seed, lambda: self.shuffled(Split.TRAIN, torch.arange(count), seed))
 
     def block(self, epoch: int, number: int, batch_size: int, drop_last: bool) -> Tensor:
         """Return the sample indices of one training batch of an epoch. Raises BlockMissing."""
-        return get_block(truncate_order(self.order(epoch), batch_size, drop_last), number, batch_size)
+        return get_block(self.order(epoch), number, batch_size, drop_last)
 
     def shuffled(self, split: Split, samples: Tensor, seed: int) -> Tensor:
         """Return the samples (int64 [N]) shuffled, or in the task's custom order. Raises OrderInvalid."""

@@ -85,6 +85,7 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
         summed=federate.together > 1 and aggregation.rule.of_mean and federate.privacy is None,
         remote_groups=federate.max_worker_count if spec.behavior >= 2 and _needs_only_mean(federate) else 0,
         send_progress=spec.behavior >= 2,
+        waits_for_retries=spec.behavior >= 3 and federate.wait_for_retries,
         split_state=spec.behavior >= 2 and bool(aggregation.rule.control),
         on_workers=spec.passes_on_workers,
         combines_on_workers=spec.passes_on_workers and aggregation.rule.uses_proxy,

@@ -12,7 +12,7 @@ from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.train_section import Schedule, Train
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.orchestrator.storage.run_folder import SHARED_ROOT_VARIABLE
-from ripieno.orchestrator.strategies.batch_assignment import Blocks, count_blocks_per_epoch
+from ripieno.orchestrator.strategies.batch_assignment import UNBOUNDED, Blocks, count_blocks_per_epoch
 from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
 from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun, get_distributed_trainer
@@ -70,6 +70,12 @@ def _check_continues(spec: Spec, train: Train, run: str, context: Context | None
             "train.epochs, which counts the epochs of both runs."
         )
         yield reject(("train", "epochs"), why, keys)
+    if train.max_steps is not None and train.max_steps <= (steps := before.state["step"]):
+        why = (
+            f"is {train.max_steps:,}, but {before.run} has already taken {steps:,} steps. Raise "
+            "train.max_steps, which counts the steps of both runs."
+        )
+        yield reject(("train", "max_steps"), why, keys)
     if context is not None and previous == must_match:
         yield from _check_optimizer_state(train, before, context)
 
@@ -100,7 +106,7 @@ def _check_optimizer_state(train: Train, before: FinalCheckpoint, context: Conte
 
 
 def _count_scheduler_steps(train: Train, schedule: Schedule, context: Context) -> int:
-    """Return a lower bound on the scheduler's steps, assuming that every round uses all its gradients."""
+    """Return the planned number of scheduler steps, which the quorum does not change."""
     try:
         samples = context.samples(Split.TRAIN)
     except (Exception, SystemExit):  # reported elsewhere
@@ -109,7 +115,8 @@ def _count_scheduler_steps(train: Train, schedule: Schedule, context: Context) -
         return 0
     per_epoch = count_blocks_per_epoch(samples, train.batch_size, train.drop_last)
     at_once = train.local_steps * (train.fixed_gradients or train.max_worker_count)
-    return count_schedule_steps(schedule.per, Blocks(per_epoch).count_in_epochs(train.epochs), per_epoch, at_once) - 1
+    blocks = min(Blocks(per_epoch).count_in_epochs(train.epochs), (train.max_steps or UNBOUNDED) * at_once)
+    return count_schedule_steps(schedule.per, blocks, per_epoch, at_once) - 1
 
 
 def check_scheduler(verb: str, schedule: Schedule, optimizer: Optimizer, steps: int) -> Iterator[Violation]:

@@ -20,6 +20,7 @@ from ripieno.orchestrator.spec.gradient_exchange_selection import (
     has_single_worker,
 )
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
+from ripieno.orchestrator.spec.train_section import MAX_EPOCHS
 from ripieno.orchestrator.strategies.batch_assignment import count_blocks_per_epoch
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_amount, format_count
@@ -119,6 +120,9 @@ def _build_settings(spec: Spec) -> SyncTrainingSettings:
         checkpoints=Checkpoints(checkpoints.every.model_dump() if checkpoints.every else None, checkpoints.keep),
         on_workers=spec.builds_on_workers,
         single_worker=has_single_worker(spec),
+        max_steps=train.max_steps,
+        follows_plan=spec.behavior >= 3,
+        waits_for_retries=spec.behavior >= 3 and train.waits_for_retries,
     )
 
 
@@ -145,7 +149,8 @@ def _build_quorum(spec: Spec) -> Quorum:
 
 
 def _get_goal(spec: Spec) -> Goal:
-    return Goal("epoch", _get_section(spec).epochs, "epochs")
+    train = _get_section(spec)
+    return Goal("step", train.max_steps, "steps") if train.max_steps else Goal("epoch", train.epochs, "epochs")
 
 
 def _plan(spec: Spec, local: LocalTask) -> Pairs:
@@ -162,9 +167,11 @@ def _plan(spec: Spec, local: LocalTask) -> Pairs:
 def _describe(spec: Spec) -> Pairs:
     train = _get_section(spec)
     late = "" if Need.PARTS in train.quorum.needs else f", late gradients {LATE[train.late]}"
+    limits = [format_count(train.max_steps, "steps")] if train.max_steps else []
+    limits += [format_count(train.epochs, "epochs")] if train.epochs < MAX_EPOCHS or not limits else []
     pairs = [
         ("workers", f"{train.workers}, quorum {train.quorum}{late}"),
-        ("training", f"{format_count(train.epochs, 'epochs')}, batches of {train.batch_size}, {train.optimizer}"),
+        ("training", f"{' or '.join(limits)}, batches of {train.batch_size}, {train.optimizer}"),
     ]
     if train.fixed_gradients:
         elastic = train.elastic_batch

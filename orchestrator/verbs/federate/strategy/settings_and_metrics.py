@@ -96,6 +96,7 @@ class FederationSettings:
         on_workers: Workers initialize and validate the model instead of the aggregator, which has no GPU.
         combines_on_workers: They also run the rule, because it trains or evaluates on the proxy dataset.
         client_evaluation: Federated evaluation; None for none.
+        waits_for_retries: A round waits for a client whose previous update missed the quorum.
         send_progress: Add the training's progress to local updates and aggregations, for hooks.
         split_state: Store the state of the server's optimizer and hooks apart from the rule's, which clients receive.
     """
@@ -125,6 +126,7 @@ class FederationSettings:
     combines_on_workers: bool = False
     client_evaluation: ClientEvaluationSettings | None = None
     send_progress: bool = False
+    waits_for_retries: bool = False
     split_state: bool = False
 
     def encode_progress(self, version: int) -> Mapping[str, Json]:

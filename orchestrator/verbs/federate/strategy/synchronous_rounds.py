@@ -12,6 +12,7 @@ from msgspec import Struct, field
 from ripieno.orchestrator.core.event_and_action_types import (
     NONE,
     REMOTE,
+    RETRY,
     Cause,
     Counts,
     Failure,
@@ -86,6 +87,7 @@ class State(
     unusable: dict[str, None] = {}  # permanently unusable simulated clients
     failing_sites: dict[str, None] = {}  # sites that failed since the last version, latest last
     step_state: Ref = NONE  # state of the server's optimizer and hooks, unless it is part of `server`
+    discarded: dict[str, int] = {}  # client whose latest update missed the quorum -> id of that work
 
 
 class Federation(FederatedStrategy):
@@ -96,7 +98,7 @@ class Federation(FederatedStrategy):
 
     Invariant: a client is asked at most once per round, unless its work was lost. Its state is updated only if its
     update is counted. A failed client is not counted. If all fail, others are sampled, preferring sites that have not
-    failed. An unusable client is never sampled again.
+    failed. An unusable client is never sampled again. A client that missed a quorum is waited for the next time.
     Exact: the rule sums in order of work id, regardless of arrival order.
     """
 
@@ -233,6 +235,8 @@ class Federation(FederatedStrategy):
         state.in_flight[state.next_id] = client
         place = Place(prefer=state.last_worker.get(client, "")) if settings.simulated else Place(worker=client)
         params = state.versions.build_local_params(client, settings)
+        if client in state.discarded:
+            params = {**params, RETRY: state.discarded.pop(client)}
         return WorkRequest(SINGLE_UPDATE, {k: ref for k, ref in inputs.items() if ref}, params, place, Counts.QUORUM)
 
     def _combine(self) -> WorkRequest:
@@ -279,6 +283,10 @@ class Federation(FederatedStrategy):
 
     def _handle_quorum(self, counted: Sequence[WorkResult]) -> None:
         state, latest = self.state, None
+        for completed in counted:
+            state.in_flight.pop(completed.work.id, None)
+        if self.settings.waits_for_retries:
+            state.discarded |= {client: work_id for work_id, client in state.in_flight.items()}
         state.in_flight.clear()
         for completed in sorted(counted, key=lambda completed: completed.work.id):
             if completed.work.kind != SINGLE_UPDATE:

@@ -171,6 +171,10 @@ class SupernetSearch(PolicySearch):
         return self._state.first_final_id is None and self._training.may_ask(worker)
 
     @property
+    def waits_for_retries(self) -> bool:
+        return self._training.waits_for_retries
+
+    @property
     def signals(self) -> Mapping[str, float]:
         return self._training.signals
 
@@ -283,10 +287,10 @@ class SupernetSearch(PolicySearch):
 
     # -- drawing and scoring ------------------------------------------------------------------------------------------
 
-    def _draw_subnet(self, work_id: int) -> Mapping[str, Json]:
+    def _draw_subnet(self, seed: int) -> Mapping[str, Json]:
         """Return the additional parameters of a gradient: its architecture, and what to score."""
         settings, state, plan = self.settings, self._state, self._plan
-        random, warm_up = Random(f"{settings.seed} subnet {work_id}"), WARM_UP * plan.gradients
+        random, warm_up = Random(f"{settings.seed} subnet {seed}"), WARM_UP * plan.gradients
         policy, cell = self.policy, self.policy.draw(random)
         if state.gradients < warm_up:
             cell = _enlarge(settings.architecture, cell, 1 - state.gradients / warm_up, random)

@@ -113,10 +113,8 @@ class ReplicaGradients(SyncTraining):
         waits = self._exchange.alone and not self.settings.on_workers and self._exchange.next_snapshot is not None
         return self._replicas_are_current and not waits
 
-    def _claim_worker(self, worker: str) -> bool:
-        if self._active and not (self._may_compute and self._membership.holds_replica(worker)):
-            return False
-        return super()._claim_worker(worker)
+    def _can_compute(self, worker: str) -> bool:
+        return not self._active or (self._may_compute and self._membership.holds_replica(worker))
 
     def _request_global_batch(self, shared: GlobalBatch, free: int) -> list[Work]:
         """Gradients stay where they are computed, so each is given to the member that will finish it first."""

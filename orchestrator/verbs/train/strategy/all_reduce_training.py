@@ -320,7 +320,7 @@ class CollectiveTraining(ReplicaGradients):
         state.gradients = [gradients[contribution.id] for contribution in step.contributions]
         for position, gradient in enumerate(state.gradients):
             gradient.norm2 = metrics.get(f"norm2.{position}", gradient.norm2)
-        state.blocks.use({gradient.work_id: gradient.steps for gradient in state.gradients})
+        self._use_blocks()
         step.params = dict(
             worker_requests.request_aggregate(settings, state, lawa=self._lawa_due(step=state.step + 1)).params
         )

@@ -48,6 +48,7 @@ def export_state(state: State, before: SyncTrainingSettings, now: SyncTrainingSe
     scalars |= _flatten("scale", state.scale) | {"worth": state.batches.worth}
     if before.batch_size == now.batch_size:
         scalars |= {"per_epoch": state.blocks.per_epoch, "used": state.blocks.used, "surplus": state.batches.surplus}
+        state.blocks.release_queues(list(state.blocks.queues))
         scalars |= {f"unused.{first}": end for first, end in state.blocks.left} | _flatten("noise", state.batches.noise)
         if before.workers == now.workers:
             scalars |= {f"knee.{k}": knee for k, knee in state.range_test_rates.items()}

@@ -75,11 +75,11 @@ class BatchProgress(Struct, rename={"steps_by_size": "had", "num_workers": "shar
         return self.noise.gain(gradients, baseline=shared.gradients) if shared is not None and shared.elastic else 1.0
 
     def record_step(
-        self, shared: GlobalBatch | None, gradients: int, sum_norm2: float, norm2: float
+        self, shared: GlobalBatch | None, gradients: int, sum_norm2: float, norm2: float, share: float = 1.0
     ) -> Mapping[str, float]:
-        """Record a step and return metrics to log. For the norms, see `NoiseScale.observe`."""
+        """Record `share` of a planned step and return metrics to log. For the norms, see `NoiseScale.observe`."""
         gain = self.gain(shared, gradients)
-        self.worth += gain
+        self.worth += gain if shared is not None and shared.elastic else share
         if shared is None:
             return {}
         if not shared.elastic:

@@ -1,5 +1,7 @@
 """Reservation of each worker's next blocks, so that its loader processes can read them ahead.
 
+Only runs of behavior 2 use this; see `Blocks.deal`.
+
 Reserved blocks stay unassigned in `Blocks`. When every gradient counts, each round gets the same blocks in the same
 order as without reservations. The block of a dropped gradient is reserved again, and so is used a few rounds later.
 """

@@ -8,7 +8,7 @@ batch, each step has a set number of gradients, computed by any workers.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from math import sqrt
+from math import inf, sqrt
 
 from msgspec.structs import replace
 
@@ -43,6 +43,7 @@ from ripieno.orchestrator.verbs.train.strategy.validation_and_test_evaluation im
 WORKERS_FAILED = 3  # the run fails once this many different workers have failed on one block
 FAILURES = 8  # or one block has failed this often
 LOSSES = 8  # or this many workers were lost on one block, which may be what crashes them
+LATENESS_WEIGHT = 0.1  # of the newest step in `State.lateness`
 LOST = (Cause.LOST_WORKER, Cause.LOST_NODE)
 BLAMELESS_CAUSES = (Cause.PREEMPTED, Cause.CANCELLED, Cause.SILENT)  # the fault of neither the worker nor the block
 RETRIED_CAUSES = (*LOST, Cause.PREEMPTED, Cause.TIMEOUT, Cause.BAD_REPLY, Cause.SILENT)
@@ -61,7 +62,7 @@ class SyncTraining:
     def __init__(self, settings: SyncTrainingSettings) -> None:
         self.settings = settings
         self.state = State()
-        self.extend_gradient: Callable[[int], Mapping[str, Json]] | None = None  # work id -> further parameters
+        self.extend_gradient: Callable[[int], Mapping[str, Json]] | None = None  # seed -> further parameters
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state = self.state
@@ -108,6 +109,10 @@ class SyncTraining:
     @property
     def finished(self) -> bool:
         return self.state.phase is Phase.DONE
+
+    @property
+    def waits_for_retries(self) -> bool:
+        return self.settings.waits_for_retries
 
     @property
     def signals(self) -> Mapping[str, float]:
@@ -203,13 +208,36 @@ class SyncTraining:
         # so that a failed block goes to a healthy worker
         trusted_first = sorted(candidates, key=state.suspects.__contains__)
         state.weights_changed = False
+        if self._deals_blocks:
+            unasked = (worker for worker in trusted_first if worker in idle.free and worker not in state.requested)
+            trusted_first = self._deal(filter(self._can_compute, dict.fromkeys(unasked)))
         return filter(self._claim_worker, (worker for worker in trusted_first if worker in idle.free))
+
+    @property
+    def _deals_blocks(self) -> bool:
+        return self.settings.follows_plan and self.settings.local is None and self.settings.shared is None
+
+    def _deal(self, workers: Iterable[str]) -> list[str]:
+        """Fill these workers' queues, the most reliable one's first. Return them in the order of their next blocks."""
+        state, settings, queues = self.state, self.settings, self.state.blocks.queues
+        ordered = sorted(
+            workers,
+            key=lambda name: (name in state.suspects, state.lateness.get(name, 0.0), queues.get(name, [UNBOUNDED])[0]),
+        )
+        if ordered:
+            end = state.last_block(settings.epochs)
+            state.blocks.deal(ordered, state.in_time, settings.prefetch + 1, settings.workers, end)
+        return sorted(ordered, key=lambda name: queues[name][0])
+
+    def _can_compute(self, worker: str) -> bool:
+        return True
 
     def _claim_worker(self, worker: str) -> bool:
         """Mark the worker as asked and return True, if it should get the next blocks."""
-        if worker in self.state.requested:
+        if worker in self.state.requested or not self._can_compute(worker):
             return False
         if not self._needs_blocks:
+            self.state.blocks.release_queues([worker])
             self.state.weights_changed = True  # reconsider this worker if blocks are released
             return False
         self.state.requested[worker] = None
@@ -234,7 +262,9 @@ class SyncTraining:
         """Assign the next blocks to the next work id, and return the gradient request for them."""
         state, settings = self.state, self.settings
         end = state.last_block(settings.epochs)
-        if settings.prefetch and settings.local is None:
+        if self._deals_blocks:
+            blocks = state.blocks.take_queued(state.next_id, worker)
+        elif settings.prefetch and settings.local is None:
             block = choose_block(state.blocks, state.reserved, worker, settings.prefetch, settings.workers, end)
             blocks = state.blocks.take_block(state.next_id, block)
         else:
@@ -242,7 +272,8 @@ class SyncTraining:
         request = worker_requests.request_gradient(settings, state, worker, blocks)
         if self.extend_gradient is None:
             return request
-        return request._replace(params={**request.params, **self.extend_gradient(state.next_id)})
+        seed = blocks[0].first if settings.follows_plan else state.next_id  # so that a retry is the same work
+        return request._replace(params={**request.params, **self.extend_gradient(seed)})
 
     def _lawa_due(self, step: int) -> bool:
         lawa, state = self.settings.lawa, self.state
@@ -321,8 +352,19 @@ class SyncTraining:
         state.gradients = self._collect_gradients(counted)
         for completed in counted:
             self._record_compression(completed)
-        state.blocks.use({gradient.work_id: gradient.steps for gradient in state.gradients})
+        self._use_blocks()
         state.phase = Phase.AGGREGATE
+
+    def _use_blocks(self) -> None:
+        """Mark the blocks of the counted gradients as used. Those of the other requested ones are discarded."""
+        state, blocks = self.state, self.state.blocks
+        used = {gradient.work_id: gradient.steps for gradient in state.gradients}
+        if self.settings.waits_for_retries:
+            blocks.discarded |= {spans[0].first: id_ for id_, spans in blocks.in_flight.items() if id_ not in used}
+            for worker in state.requested:
+                before = state.lateness.get(worker, 0.0)
+                state.lateness[worker] = before + LATENESS_WEIGHT * ((worker not in state.in_time) - before)
+        blocks.use(used)
 
     def _collect_gradients(self, counted: Sequence[WorkResult]) -> list[Gradient]:
         """Return the counted gradients in order of work id. Mark their workers healthy and keep their inner state."""
@@ -359,7 +401,10 @@ class SyncTraining:
         state, settings = self.state, self.settings
         state.signals = compute_signals(state, settings, metrics)
         sum_norm2 = sum(gradient.norm2 for gradient in state.gradients)
-        gain = state.batches.record_step(settings.shared, len(state.gradients), sum_norm2, metrics["norm2"])
+        share = sum(gradient.steps for gradient in state.gradients) / settings.blocks_per_step
+        by_steps = (settings.max_steps or inf) * settings.blocks_per_step <= state.last_block(settings.epochs)
+        share = 1.0 if by_steps or not settings.follows_plan else share
+        gain = state.batches.record_step(settings.shared, len(state.gradients), sum_norm2, metrics["norm2"], share)
         state.previous_weights = state.previous_mean = NONE
         if are_statistics_due(state, settings):
             state.previous_weights, state.previous_mean = state.weights, outputs["mean"]
@@ -398,6 +443,7 @@ class SyncTraining:
             "learning_rate": metrics["learning_rate"],
             "gradient_norm": sqrt(metrics["norm2"]),
             **({"loss_scale": state.scale.scale} if scaled else {}),
+            **({"step": float(state.step)} if self.settings.max_steps else {}),
             **state.traffic.metrics,
             **select_hook_metrics(metrics),
         }

@@ -143,6 +143,9 @@ class SyncTrainingSettings:
         compression: Codec for results, {"name": …, options}, see `trainers.gradient_compression`; None for none.
         on_workers: Workers initialize and validate the model instead of the aggregator, which has no GPU.
         single_worker: The only worker initializes the model, since it may train without the aggregator.
+        max_steps: The step after which training ends, unless `epochs` ends it before.
+        follows_plan: Deal blocks into queues, and advance schedules by planned steps. False before behavior 3.
+        waits_for_retries: A step waits for a batch whose gradient was discarded before.
     """
 
     batch_size: int
@@ -175,6 +178,14 @@ class SyncTrainingSettings:
     compression: Mapping[str, Json] | None = None
     on_workers: bool = False
     single_worker: bool = False
+    max_steps: int | None = None
+    follows_plan: bool = False
+    waits_for_retries: bool = False
+
+    @property
+    def blocks_per_step(self) -> int:
+        """The blocks of a planned step, in which every gradient counts."""
+        return self.workers * (self.local.steps if self.local else 1)
 
     @property
     def step_optimizer(self) -> Mapping[str, Any]:

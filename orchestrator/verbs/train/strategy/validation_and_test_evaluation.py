@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from math import nan
+from math import inf, nan
 
 from ripieno.orchestrator.core.event_and_action_types import (
     NONE,
@@ -55,10 +55,10 @@ class Evaluations:
 
     @property
     def is_training_over(self) -> bool:
-        state = self._state
-        return (
-            state.stopping or self.stopped_early or state.blocks.all_used(below=state.last_block(self._settings.epochs))
-        )
+        state, settings = self._state, self._settings
+        if state.stopping or self.stopped_early or state.step >= (settings.max_steps or inf):
+            return True
+        return state.blocks.all_used(below=state.last_block(settings.epochs))
 
     @property
     def is_validation_due(self) -> bool:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from math import inf
+from typing import cast
 
 from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     RECEIVE,
+    RETRY,
     SEND,
     SENT_LATER,
     STOP_AFTER,
@@ -31,6 +34,7 @@ from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import Syn
 from ripieno.orchestrator.verbs.train.strategy.training_state import Gradient, Phase, State
 
 RANGE_STEPS = 60
+ROUNDING = 1e-6  # in steps: the error of a sum of fractional steps
 GANG_OPERATIONS = ("evaluate", "gradient", "local_steps")
 LOW, HIGH = 1e-3, 1e2  # bounds of a range test, relative to the configured learning rate
 
@@ -81,8 +85,8 @@ def request_gradient(settings: SyncTrainingSettings, state: State, worker: str, 
             params["chance"] = blocks[0].first
         if settings.rough_norms:
             params["rough_norm"] = True
-        if worker in state.reserved:
-            params["upcoming"] = [divmod(block, state.blocks.per_epoch) for block in state.reserved[worker][1:]]
+        if upcoming := state.blocks.queues.get(worker) or state.reserved.get(worker, [])[1:]:
+            params["upcoming"] = [divmod(block, state.blocks.per_epoch) for block in upcoming]
     else:
         kind = "local_steps"
         params |= {"blocks": parts, STOP_AFTER: sum(count for *_, count in parts)}
@@ -91,6 +95,8 @@ def request_gradient(settings: SyncTrainingSettings, state: State, worker: str, 
         params |= _build_progress_params(settings, state, steps_ahead=settings.workers * settings.local.steps)
         if worker in state.inner:
             inputs["inner"] = state.inner[worker]
+    if discarded := state.blocks.find_discarded(blocks):
+        params[RETRY] = state.blocks.discarded[discarded[0]]
     return WorkRequest(kind, inputs, params, Place(worker=worker), Counts.QUORUM, settings.late)
 
 
@@ -184,7 +190,8 @@ def _build_progress_params(settings: SyncTrainingSettings, state: State, steps_a
     """Return the fraction of the training that is done after the used blocks and `steps_ahead` more."""
     if not settings.send_progress:
         return {}
-    return {"progress": min(1.0, (state.blocks.used + steps_ahead) / max(1, state.last_block(settings.epochs)))}
+    by_data = (state.blocks.used + steps_ahead) / max(1, state.last_block(settings.epochs))
+    return {"progress": min(1.0, max(by_data, (state.step + 1) / (settings.max_steps or inf)))}
 
 
 def _build_schedule_params(settings: SyncTrainingSettings, state: State) -> Mapping[str, Json]:
@@ -194,12 +201,17 @@ def _build_schedule_params(settings: SyncTrainingSettings, state: State) -> Mapp
     before = state.progress_blocks - (0 if settings.local else len(state.gradients))
     # the previous round is still being exchanged
     exchanged = settings.local is not None and state.phase in (Phase.SENDING, Phase.AGGREGATE)
-    count = int(state.batches.worth + exchanged if rate.per == "round" else before // state.blocks.per_epoch)
-    if not has_percentages(rate.schedule):
-        return {"scheduled": {"schedule": rate.schedule, "count": count}}
-    blocks = state.last_block(settings.epochs)
-    at_once = settings.workers * (settings.local.steps if settings.local else 1)
+    blocks, at_once = state.last_block(settings.epochs), settings.blocks_per_step
+    done = state.batches.worth + exchanged + ROUNDING * settings.follows_plan
+    if settings.max_steps is not None:  # whichever limit is nearer drives the schedule
+        blocks = min(blocks, settings.max_steps * at_once)
+        by_steps = (state.step + exchanged) * blocks / settings.max_steps
+        before, done = max(before, by_steps), max(done, by_steps / at_once)
     steps = count_schedule_steps(rate.per, blocks, state.blocks.per_epoch, at_once)
-    if rate.per == "round":  # count by data progress, since smaller quorums take more rounds
-        count = int(before * steps / blocks)
-    return {"scheduled": {"schedule": resolve_percentages(rate.schedule, steps), "count": count}}
+    count, schedule = int(done if rate.per == "round" else before // state.blocks.per_epoch), cast(Json, rate.schedule)
+    if has_percentages(schedule):
+        count = int(before * steps / blocks) if rate.per == "round" else count
+        schedule = resolve_percentages(schedule, steps)
+    if settings.follows_plan and not settings.continues:  # the last steps are filled with blocks beyond the plan
+        count = min(count, steps - 1)
+    return {"scheduled": {"schedule": schedule, "count": count}}
