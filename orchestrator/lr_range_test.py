@@ -148,6 +148,7 @@ def _build_test_spec(spec: Spec, state: str) -> Spec:
         quorum=Quorum.model_validate("full"),
         start=str(start_path["start"]) if start_path else None,
         continues=None,
+        max_steps=None,
         epochs=1e6,  # the observer stops the run long before
         evaluate_every=EveryRounds(rounds=1_000_000_000),
     )

@@ -13,7 +13,7 @@ from ripieno.lazy_exports import import_export
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.core.engine_interfaces import Quorum
-    from ripieno.orchestrator.core.event_and_action_types import Arrivals, Decision, Evidence, RoundTrip
+    from ripieno.orchestrator.core.event_and_action_types import Arrivals, Decision, Evidence, Retry, RoundTrip
     from ripieno.orchestrator.quorum import Need
     from ripieno.orchestrator.scheduling import Gpus, Job, Policy, State
     from ripieno.orchestrator.searching.search_space import Space
@@ -67,6 +67,7 @@ __all__ = [
     "ProxyScore",
     "Quorum",
     "RandomSearch",
+    "Retry",
     "RoundTrip",
     "Rule",
     "Scope",

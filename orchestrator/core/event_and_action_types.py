@@ -312,7 +312,14 @@ class Arrivals(NamedTuple):
 
 
 class Retry(NamedTuple):
-    """The two computations of a batch whose first gradient was discarded: each one's worker and duration."""
+    """The two computations of a batch whose first gradient was discarded.
+
+    Attributes:
+        first_worker: The worker whose gradient was discarded.
+        first_s: Seconds that it took.
+        second_worker: The worker that computed the batch again.
+        second_s: Seconds that the retry took.
+    """
 
     first_worker: str
     first_s: float
@@ -372,7 +379,6 @@ class Decision(NamedTuple):
         rings: Once the quorum is met, request partial results from the workers still running, and count them too.
         backups: Workers whose results are used if they arrive in time, but do not count toward `wait_for`.
         strict: The deadline also ends the wait for data that has missed a quorum before.
-        once: Decide again after this step, even if workers could apply the decision to many.
     """
 
     wait_for: int
@@ -383,7 +389,6 @@ class Decision(NamedTuple):
     rings: bool = False
     backups: tuple[str, ...] = ()
     strict: bool = False
-    once: bool = False
 
 
 class DecisionRecord(NamedTuple):

@@ -113,7 +113,8 @@ class Core:
                 for attempt in leave(state, event):
                     fail_unplaceable(state, attempt)
         state.needed = max(state.expected if state.now_s < state.grace_ends_s else 0, state.min_workers)
-        state.below_minimum = len(placement.ready[WORKER]) < state.needed
+        state.excluded = len(self._find_exclusions())
+        state.below_minimum = len(placement.ready[WORKER]) - state.excluded < state.needed
         placement.open(excluded=WORKER if state.below_minimum else ANY)
         settle_rounds(state, strategy, self.quorum)
         for _ in range(MAX_ASKS_PER_BATCH):
@@ -162,8 +163,15 @@ class Core:
         state = self.state
         deadlines_s = [round_.deadline_s for round_ in state.rounds.values()]
         deadlines_s += (state.patience_ends_s, state.grace_ends_s if state.below_minimum else inf)
+        deadlines_s += self._find_exclusions() if state.below_minimum else ()
         future_s = [time_s for time_s in deadlines_s if state.now_s < time_s < inf]
         return min(future_s) if future_s else None
+
+    def _find_exclusions(self) -> list[float]:
+        """Return when each exclusion of a ready worker ends."""
+        excluded: Mapping[str, float] = getattr(self.strategy, "excluded_until_s", {})
+        ready, now_s = self.state.placement.ready[WORKER], self.state.now_s
+        return [end_s for worker, end_s in excluded.items() if end_s > now_s and worker in ready]
 
     def _ask(self) -> None:
         state, placement = self.state, self.state.placement

@@ -91,6 +91,7 @@ class State(
     patience_ends_s: float  # when the run fails for lack of workers; inf while enough are connected
     grace_ends_s: float = inf  # end of the wait for all expected workers; inf while none is ready
     needed: int = 1  # number of workers that must be ready
+    excluded: int = 0  # ready workers that the strategy does not use
     below_minimum: bool = True  # fewer than `needed` are ready
     placement: Placement = field(default_factory=Placement)
     history: History = field(default_factory=History)

@@ -82,6 +82,8 @@ def check_missing_workers(state: State) -> str:
             missing = f"no {role} is connected"
     if state.below_minimum and connected.get(WORKER, 0) < state.needed:
         missing = f"{connected.get(WORKER, 0)} of at least {state.needed} workers are connected"
+    elif state.below_minimum and (usable := connected.get(WORKER, 0) - state.excluded) < state.needed:
+        missing = f"{usable} of at least {state.needed} workers can train ({state.excluded} excluded, see the warnings)"
     if not missing:
         state.patience_ends_s = inf
     elif state.patience_ends_s == inf:

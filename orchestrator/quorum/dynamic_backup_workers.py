@@ -143,15 +143,12 @@ class Dynamic:
     def decide(self, evidence: Evidence) -> Decision:
         past = _Memory.from_json(evidence.memory, loss_floor=self.loss_floor)
         now = past if past.round == evidence.round else self._observe_step(past, evidence)
-        if now.step is None and now.first == evidence.round and evidence.arrived:
+        if now.step is None and now.first == evidence.round:
             return now.decide_first_round(evidence)
         if evidence.retries is not None and now is not past and _are_times_stale(now, evidence):
             now = replace(now, causes=find_causes(evidence))
         decision = self._choose(now, evidence)
-        if now.causes is None or decision.deadline_s is not None:
-            return decision
-        deadline_s = max(evidence.opened_s + now.causes.deadline_s, evidence.now_s)
-        return decision._replace(deadline_s=deadline_s, at_least=-(-decision.wait_for // 2))
+        return decision if now.causes is None else _skip_stalled(decision, now.causes.deadline_s, evidence)
 
     def _choose(self, now: _Memory, evidence: Evidence) -> Decision:
         n = evidence.present
@@ -169,8 +166,10 @@ class Dynamic:
         decision = Decision(choice.k, _explain_choice(choice, progress, now.times))
         times = now.times
         if now.causes is not None:
-            decision = _skip_only_where_it_pays(decision, now.causes, evidence.round - now.probed, times)
-            now = replace(now, probed=evidence.round) if decision.once else now
+            decision = _skip_only_where_it_pays(
+                _maximize_throughput(times), now.causes, evidence.round - now.probed, times
+            )
+            now = replace(now, probed=evidence.round) if decision.wait_for + len(decision.backups) < n else now
         if for_epochs:
             decision, contention = now.contention.check(decision, evidence, times)
             now = replace(now, contention=contention)
@@ -179,8 +178,7 @@ class Dynamic:
     def _observe_step(self, past: _Memory, evidence: Evidence) -> _Memory:
         """Return the history updated with the latest step."""
         first = evidence.round if past.first is None else past.first
-        rounds = 1 if evidence.arrived or past.round is None else evidence.round - past.round  # a lease has several
-        now = replace(past, first=first, round=evidence.round, times_age=past.times_age + rounds)
+        now = replace(past, first=first, round=evidence.round, times_age=past.times_age + 1)
         step = read_step(evidence.signals)
         if step is None:
             return now
@@ -191,24 +189,43 @@ class Dynamic:
         return replace(now, step=step, variances=variances, losses=past.losses.after(step.loss, noise_floor))
 
 
+def _maximize_throughput(times: RoundTimes) -> Decision:
+    """Choose k where retries are awaited. A small k then gives no more steps per second, only more retries."""
+    rates = {k: k / seconds for k, seconds in zip(times.ks, times.seconds, strict=True)}
+    k = max(k for k, rate in rates.items() if MARGIN * rate >= max(rates.values()))
+    return Decision(k, f"this quorum gives the most gradients per second; {times.describe_step(k)}")
+
+
 def _skip_only_where_it_pays(first_k: Decision, causes: Causes, since_probe: int, times: RoundTimes) -> Decision:
     """Limit a decision to take the first k results, which assumes that a delay says nothing about its batch."""
     slow = causes.slow_workers[: times.n - 1]
     others = times.n - len(slow)
     if causes.batches_vary is False or first_k.wait_for == others:
         return first_k._replace(backups=slow if first_k.wait_for <= others else ())
-    if first_k.wait_for < others and since_probe >= (PROBE_ROUNDS if causes.batches_vary else 1):
+    if others > max(first_k.wait_for, 2) and since_probe >= (PROBE_ROUNDS if causes.batches_vary else 1):
+        # Of two workers, the one left would have to do every retry, which leaves too little to gain.
         why = "the last gradient is skipped, and its retry will show whether the worker or the batch was slow"
-        return Decision(others - 1, f"{why}; {times.describe_step(others - 1)}", backups=slow, once=True)
+        return Decision(others - 1, f"{why}; {times.describe_step(others - 1)}", backups=slow)
     why = "only workers that are slow on every batch are skipped" if slow else "skipping a long batch saves no time"
     return Decision(others, f"{why}; {times.describe_step(others)}", backups=slow)
+
+
+def _skip_stalled(decision: Decision, limit_s: float, evidence: Evidence) -> Decision:
+    """Add the round's deadline, and stop waiting for workers whose earlier gradient has already exceeded it."""
+    oldest_s = max(limit_s, evidence.now_s - evidence.opened_s)
+    backups = {*decision.backups, *(worker for worker, busy_s in evidence.in_flight_s.items() if busy_s > oldest_s)}
+    if 0 < (others := evidence.present - len(backups)) < decision.wait_for:
+        why = "workers that have stalled on an earlier gradient are skipped"
+        decision = decision._replace(wait_for=others, why=why, backups=tuple(sorted(backups)))
+    deadline_s = min(max(evidence.opened_s + limit_s, evidence.now_s), decision.deadline_s or inf)
+    return decision._replace(deadline_s=deadline_s, at_least=-(-decision.wait_for // 2))
 
 
 def _are_times_stale(past: _Memory, evidence: Evidence) -> bool:
     times = past.times
     if times is None or times.n != evidence.present or past.times_age >= REFRESH_ROUNDS:
         return True
-    if past.causes is not None and past.probed == evidence.round - 1:
+    if past.causes is not None and past.causes.batches_vary is None and past.probed == evidence.round - 1:
         return True
     last_opened_s = past.contention.opened_s  # None in runs of behavior 1, whose decisions must not change
     return last_opened_s is not None and evidence.opened_s - last_opened_s > OVERRUN * times.at(past.wait_for)
@@ -249,7 +266,7 @@ class _Memory:
         variances: Samples of V, newest last.
         times: T(k), estimated `times_age` rounds ago.
         wait_for: The latest decision.
-        probed: The latest round that discarded a gradient only to time its retry.
+        probed: The latest round that did not wait for a worker of normal speed.
     """
 
     losses: LossHistory

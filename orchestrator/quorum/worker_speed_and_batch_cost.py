@@ -66,11 +66,16 @@ def find_causes(evidence: Evidence) -> Causes | None:
         or [1.0]
     )
     slow = _choose_slow_workers(typical_s, costs, estimate_tail(evidence))
-    longest = max([float(costs.max()), *confirmed])
-    headroom = max(2.0, float(costs.max() / np.quantile(costs, 0.75)))  # a heavy tail breaks its records by more
     awaited_s = max(time_s for worker, time_s in typical_s.items() if worker not in slow)
-    deadline_s = float(f"{max(MIN_DEADLINE_S, headroom * longest * awaited_s):.3g}")  # equal on every machine
+    deadline_s = choose_deadline_s(awaited_s * costs, awaited_s * max(confirmed, default=0.0))
     return Causes(slow, median(shares) > BATCH_SHARE if len(shares) >= MIN_RETRIES else None, deadline_s)
+
+
+def choose_deadline_s(times_s: NDArray[np.float64], longest_s: float = 0.0) -> float:
+    """Return a time that work is unlikely to need, given positive recent times and any longer one from before."""
+    headroom = max(2.0, float(times_s.max() / np.quantile(times_s, 0.75)))  # a heavy tail breaks its records by more
+    deadline_s = max(MIN_DEADLINE_S, headroom * max(float(times_s.max()), longest_s))
+    return float(f"{deadline_s:.3g}")  # equal on every machine
 
 
 def _estimate_speeds(

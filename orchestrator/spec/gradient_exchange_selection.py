@@ -34,6 +34,15 @@ def find_central_option(spec: Spec) -> tuple[Keys, str] | None:
     return None
 
 
+def find_collective_option(spec: Spec) -> Keys | None:
+    """Return the option, if any, that a fixed global batch supports only in the collective exchange."""
+    train = spec.train
+    assert train is not None
+    if train.replaces_stalled:
+        return "train", "quorum"
+    return ("loader", "num_workers") if train.fixed_gradients and spec.compute.loader.depth else None
+
+
 def has_single_worker(spec: Spec) -> bool:
     """Return True if one process does all of a run's training, and may therefore step its weights in place."""
     train = spec.train
@@ -55,6 +64,8 @@ def choose_exchange(spec: Spec) -> Choice:
         return Choice("central", f"{format_keys(option[0])} needs it")
     if spec.train.exchange_dtype != "int32":
         return Choice("collective", "train.exchange_dtype is set, and that setting needs an all-reduce")
+    if keys := find_collective_option(spec):
+        return Choice("collective", f"with a fixed global batch, {format_keys(keys)} needs it")
     if spec.started_on_gpus:
         return Choice("collective", "the workers have GPUs")
     if spec.train.max_worker_count == 1 and spec.train.trainer is None:

@@ -292,6 +292,11 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
         return _takes_local_steps(self.workers, self.local_steps, None if self.fixed_gradients else self.trainer)
 
     @property
+    def replaces_stalled(self) -> bool:
+        """True if the global batch is fixed, and other workers compute the batches of one that stalls."""
+        return self.gradients_per_round is not None and self.quorum.name == "dynamic"
+
+    @property
     def waits_for_retries(self) -> bool:
         """The value of `wait_for_retries`, or its default for the quorum."""
         if self.wait_for_retries is None:

@@ -148,9 +148,12 @@ class Blocks(Struct, rename={"in_flight": "out", "steps_skipped": "passed_by"}):
         """Iterate over the unassigned blocks, lowest first."""
         return (block for span in sorted(self.left) for block in range(*span))
 
-    def release(self, work_id: int) -> int:
-        """Release a work item's blocks and return the first one's number."""
+    def release(self, work_id: int, keeper: str = "") -> int:
+        """Release a work item's blocks, to the queue of `keeper` if it has one. Return the first one's number."""
         spans = self.in_flight.pop(work_id)
+        if keeper in self.queues:
+            self.queues[keeper].insert(0, spans[0].first)
+            return spans[0].first
         for span in spans:
             heappush(self.left, span)
         return spans[0].first

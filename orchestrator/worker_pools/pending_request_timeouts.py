@@ -14,6 +14,9 @@ Key: TypeAlias = tuple[int, int]  # work id, attempt
 TIMEOUT_FACTOR = 20.0
 """A work item counts as hung after this multiple of the longest duration of its kind so far."""
 
+DECAY = 0.999
+"""The longest duration of a gradient shrinks by this factor with each result, so that one stall is forgotten."""
+
 MIN_TIMEOUT_S = 60.0
 """Minimum time before any work item counts as hung."""
 
@@ -72,7 +75,7 @@ class OutstandingAssignments:
             self._start_timeout(next(iter(queue)))
 
     def record_duration(self, kind: str, duration_s: float) -> None:
-        self._longest_s[kind] = max(self._longest_s.get(kind, 0.0), duration_s)
+        self._longest_s[kind] = max(self._longest_s.get(kind, 0.0) * (DECAY if kind == "gradient" else 1), duration_s)
 
     def list_queued(self, worker: str) -> list[Assignment]:
         """Return a worker's assignments except control work, the running one first."""
@@ -111,5 +114,7 @@ class OutstandingAssignments:
 
     def _is_long(self, key: Key, now_s: float) -> bool:
         """Return whether work that started without a known timeout is overdue, judging by later results."""
-        timeout_s = self._estimate_timeout_s(self.by_key[key].work.kind)
+        kind = self.by_key[key].work.kind
+        # One gradient is short enough for a fixed limit, so a hang of all workers in the first step ends too.
+        timeout_s = self._estimate_timeout_s(kind) or (MIN_TIMEOUT_S if kind == "gradient" else None)
         return timeout_s is not None and now_s >= self.since_s[key] + FIRST_TIMEOUT_FACTOR * timeout_s

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
+from math import inf
 from queue import SimpleQueue
 from threading import Event, RLock, Thread
 from time import perf_counter, sleep
@@ -50,6 +51,7 @@ from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import MeanGradient, average
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.gradient_exchange.rendezvous import (
+    GatheredStore,
     Mailbox,
     RelayedStore,
     describe_machine,
@@ -361,13 +363,16 @@ class Member:
         self._mailbox.discard_before(self._generation)
         self._group.close()
         self._group, self._mean = Group(self._context.device), None
-        store = RelayedStore(self._mailbox, self._generation, partial(self._session.relay, members))
         rank, size = members.index(self._session.worker), len(members)
+        to_all, to_first = partial(self._session.relay, members), partial(self._session.relay, members[:1])
+        gathered = GatheredStore(self._mailbox, self._generation, to_all, to_first, rank, size)
+        is_nccl = self._context.device.type == "cuda"  # only one of its ranks sets a key
+        store = RelayedStore(self._mailbox, self._generation, to_all) if is_nccl else gathered
         if self._context.device.type != "cpu":  # the previous stream may be stuck in an abandoned operation
             self._stream = torch.get_device_module(self._context.device).Stream() if size > 1 else None
 
         def connect(group: Group) -> list[tuple[int, int]]:
-            unreachable = find_unreachable(store, rank, size, self._address) if size > 1 else []
+            unreachable = find_unreachable(gathered, rank, size, self._address) if size > 1 else []
             if not unreachable:
                 group.connect(store, rank, size, self._address)
             return unreachable
@@ -423,7 +428,8 @@ class Member:
         gradients = {position: self._gradients[work_id] for position, work_id in params["own"]}
         for gradient in list(self._gradients.values()):
             gradient.dropped |= gradient not in gradients.values()
-            gradient.timeout_s = params["timeout_s"] / 2  # expire before the peers do, to identify the slow worker
+            # expire before the peers do, to identify the slow worker
+            gradient.timeout_s = min(params["timeout_s"] / 2, params.get("stall_s", inf))
         layout, samples = self._context.model(_get_model_arguments(work)).layout, params["samples"]
         reduce = partial(average, layout, weights, gradients, params["weights"], samples, wire_dtype=params["dtype"])
         reduce, self._mean_buffer = partial(reduce, out=self._mean_buffer), None

@@ -8,8 +8,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from threading import Condition
-from zlib import crc32
+from zlib import compress, crc32, decompress
 
+import msgspec
 import psutil
 import torch
 from torch.distributed import Store
@@ -84,6 +85,39 @@ class RelayedStore(Store):
 
     def check(self, keys: Sequence[str]) -> bool:
         return all(self._mailbox.has(self._generation, key) for key in keys)
+
+
+class GatheredStore(RelayedStore):
+    """A store in which all members set equally many keys, as with gloo. That takes 2n messages per key, not n².
+
+    The first member collects one key of each and broadcasts the table. `set` returns once the table is there.
+
+    Args:
+        send_to_first: Sends a key and its value to the mailbox of rank 0.
+    """
+
+    def __init__(
+        self,
+        mailbox: Mailbox,
+        generation: int,
+        broadcast: Callable[[str, bytes], None],
+        send_to_first: Callable[[str, bytes], None],
+        rank: int,
+        size: int,
+    ) -> None:
+        super().__init__(mailbox, generation, broadcast)
+        self._send_to_first, self._rank, self._size, self._tables = send_to_first, rank, size, 0
+
+    def set(self, key: str, value: str | bytes) -> None:
+        self._tables += 1
+        table, data = f"table/{self._tables}", value.encode() if isinstance(value, str) else bytes(value)
+        self._send_to_first(f"{self._generation}/{table}/{self._rank}", msgspec.msgpack.encode((key, data)))
+        if self._rank == 0:
+            rows = [msgspec.Raw(self.get(f"{table}/{rank}")) for rank in range(self._size)]
+            packed = compress(msgspec.msgpack.encode(rows))
+            super().set(table, packed)
+        for name, data in msgspec.msgpack.decode(decompress(self.get(table))):
+            self._mailbox.deliver(f"{self._generation}/{name}", data)
 
 
 def describe_machine(device: torch.device) -> dict[str, float]:

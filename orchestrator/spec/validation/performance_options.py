@@ -25,12 +25,6 @@ def validate_compute(spec: Spec) -> Iterator[Violation]:
         )
     if not spec.task:
         yield from _reject_all({**used, ("tf32",): spec.tf32 is not None}, "applies only to a Task", ("task",))
-    if spec.train is not None and spec.train.fixed_gradients:
-        key = "gradients_per_round" if spec.train.gradients_per_round else "elastic_batch"
-        why = (
-            f"cannot be combined with train.{key}, because a worker then does not know in advance which batches to load"
-        )
-        yield from _reject_all({LOADER: used[LOADER]}, why, ("train", key))
     if spec.search is not None and spec.search.trainer is not None and spec.search.precision == "float16":
         why = "is float16, which needs loss scaling, but search.trainer does not support loss scaling. Use bfloat16."
         yield reject(("search", "precision"), why, ("search", "trainer"))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ripieno.orchestrator.quorum import Need
+from ripieno.orchestrator.quorum import Dynamic, Need
 from ripieno.orchestrator.searching.trial_score import infer_direction
-from ripieno.orchestrator.spec.gradient_exchange_selection import find_central_option
+from ripieno.orchestrator.spec.gradient_exchange_selection import find_central_option, find_collective_option
 from ripieno.orchestrator.spec.quorum_options import list_quorums_without
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.train_section import Best, Train
@@ -36,6 +36,9 @@ def validate_train(spec: Spec) -> Iterator[Violation]:
     if train.clip_value is not None and train.clip_norm is not None:
         why = "cannot be combined with train.clip_norm. Remove train.clip_value or train.clip_norm."
         yield reject(("train", "clip_value"), why, ("train", "clip_norm"))
+    if train.quorum.name == "dynamic" and train.quorum.options.aim == "loss" and train.wait_for_retries:
+        why = "cannot be combined with `aim: loss`, which discards most gradients. Remove train.wait_for_retries."
+        yield reject(("train", "wait_for_retries"), why, ("train", "quorum"))
     yield from _validate_fixed_batch(spec, train)
     yield from _validate_micro_batches(train)
     yield from _validate_interrupt(train)
@@ -58,7 +61,17 @@ def _validate_fixed_batch(spec: Spec, train: Train) -> Iterator[Violation]:
     if not train.fixed_gradients:
         return
     related = PER_ROUND if train.gradients_per_round is not None else ELASTIC
-    if Need.ONE_EACH in train.quorum.needs:
+    central = ("train", "exchange") if train.exchange == "central" else (find_central_option(spec) or [()])[0]
+    if central and (keys := find_collective_option(spec)):
+        why = (
+            f"needs an all-reduce when {format_keys(related)} is set, but because of {format_keys(central)}, gradients "
+            f"are averaged in one central process. Remove {format_keys(keys)} or {format_keys(central)}."
+        )
+        yield reject(keys, why, related, central)
+    if train.replaces_stalled and train.quorum.policy() != Dynamic():
+        why = f"has options for choosing the number of gradients, which {format_keys(related)} fixes. Remove them."
+        yield reject(("train", "quorum"), why, related)
+    if Need.ONE_EACH in train.quorum.needs and not train.replaces_stalled:
         why = (
             f"is {train.quorum.name}, which assumes one gradient per worker, but with {format_keys(related)} a worker "
             f"may compute several gradients per step. Use {list_quorums_without(*train.unmet_needs)}."

@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, Any
 from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, WORKER, Json, Late, Model
 from ripieno.orchestrator.quorum import Need
+from ripieno.orchestrator.quorum.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Spec, Train
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
 from ripieno.orchestrator.spec.gradient_exchange_selection import (
     IN_PLACE_PARAMETERS,
     choose_exchange,
+    find_collective_option,
     has_single_worker,
 )
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
@@ -50,7 +52,7 @@ if TYPE_CHECKING:
     from ripieno.trainers import Tensors
 
 LATE = {"drop": "dropped", "interrupt": "interrupted"}
-SHOWN_WARNINGS = 3
+SHOWN_WARNINGS, SHOWN_SIZES = 3, 4
 
 
 def _get_section(spec: Spec) -> Train:
@@ -64,12 +66,14 @@ def _build_strategy(spec: Spec) -> SyncTraining:
         return (OverlappedTraining if train.overlap else SyncTraining)(settings)
     collective = Collective(
         always=path == "collective",
-        required=train.exchange == "collective",
+        required=train.exchange == "collective" or find_collective_option(spec) is not None,
         dtype=train.exchange_dtype,
         exact=spec.exact,
         snapshot_s=spec.times.snapshot_s,
         min_workers=train.min_worker_count,
         in_place_parameters=IN_PLACE_PARAMETERS,
+        skips_stalled=spec.behavior >= 3 and train.quorum.name != "full" and train.quorum.results != train.max_results,
+        replaces_stalled=train.replaces_stalled,
     )
     return CollectiveTraining(settings, collective)
 
@@ -94,7 +98,7 @@ def _build_settings(spec: Spec) -> SyncTrainingSettings:
         step=step,
         model=train.build_arguments,
         evaluate_every=train.evaluate_every.model_dump(),
-        gradient_statistics=Need.GRADIENTS in train.quorum.needs,
+        gradient_statistics=Need.GRADIENTS in train.quorum.needs and not train.replaces_stalled,
         statistics_every=getattr(train.quorum.policy(), "statistics_every", 1) if spec.behavior >= 2 else 1,
         rough_norms=spec.behavior >= 2 and not train.fixed_gradients,
         seed_by_block=spec.behavior >= 2,
@@ -122,7 +126,7 @@ def _build_settings(spec: Spec) -> SyncTrainingSettings:
         single_worker=has_single_worker(spec),
         max_steps=train.max_steps,
         follows_plan=spec.behavior >= 3,
-        waits_for_retries=spec.behavior >= 3 and train.waits_for_retries,
+        waits_for_retries=train.waits_for_retries if spec.behavior >= 3 else bool(train.wait_for_retries),
     )
 
 
@@ -145,7 +149,8 @@ def _encode_trainer(spec: Spec) -> dict[str, Json] | None:
 
 
 def _build_quorum(spec: Spec) -> Quorum:
-    return _get_section(spec).quorum.policy()
+    train = _get_section(spec)
+    return FixedBatchDeadline() if train.replaces_stalled else train.quorum.policy()
 
 
 def _get_goal(spec: Spec) -> Goal:
@@ -291,6 +296,8 @@ def _summarize_steps(train: Train, strategy: SyncTraining) -> Pairs:
     batches = strategy.state.batches
     if not batches.steps_by_size:
         return []
+    if train.elastic_batch is None:
+        return [("global batch", _describe_batch_sizes(batches.steps_by_size, train.batch_size))]
     counts = [
         f"{steps:,} with a batch size of {gradients * train.batch_size:,}"
         for gradients, steps in sorted(batches.steps_by_size.items())
@@ -302,6 +309,14 @@ def _summarize_steps(train: Train, strategy: SyncTraining) -> Pairs:
             f"{train.fixed_gradients * train.batch_size:,}",
         )
     ]
+
+
+def _describe_batch_sizes(steps_by_size: Mapping[int, int], batch_size: int) -> str:
+    sizes = {gradients * batch_size: steps for gradients, steps in sorted(steps_by_size.items())}
+    if len(sizes) <= SHOWN_SIZES:
+        return ", ".join(f"{size:,} in {format_count(steps, 'steps')}" for size, steps in sizes.items())
+    mean = sum(size * steps for size, steps in sizes.items()) / sum(sizes.values())
+    return f"{min(sizes):,} to {max(sizes):,}, {mean:,.0f} on average"
 
 
 def _summarize_early_stopping(strategy: SyncTraining) -> Results:

@@ -175,6 +175,10 @@ class SupernetSearch(PolicySearch):
         return self._training.waits_for_retries
 
     @property
+    def excluded_until_s(self) -> Mapping[str, float]:
+        return getattr(self._training, "excluded_until_s", {}) if self._state.first_final_id is None else {}
+
+    @property
     def signals(self) -> Mapping[str, float]:
         return self._training.signals
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from statistics import median_low
 
 from ripieno.orchestrator.core.event_and_action_types import (
     REMOTE,
@@ -18,7 +19,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
 )
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
-from ripieno.orchestrator.verbs.train.strategy import step_replay_log
+from ripieno.orchestrator.verbs.train.strategy import step_replay_log, worker_requests
 from ripieno.orchestrator.verbs.train.strategy.all_reduce_state import (
     Contribution,
     Exchange,
@@ -123,22 +124,32 @@ class ReplicaGradients(SyncTraining):
             return super()._request_global_batch(shared, free)
         if state.blocks.in_flight or not self._may_compute or not (holders := self._membership.list_holders()):
             return []
+        holders = [worker for worker in holders if worker not in exchange.stalled] or holders
         state.batches.num_workers = len(holders)
         default_s = min(exchange.gradient_s.values(), default=1.0)
         gradient_s = {worker: max(exchange.gradient_s.get(worker, default_s), 1e-6) for worker in holders}
+        planned_s = gradient_s
+        if self.settings.prefetch:  # batches can be loaded ahead only while their assignment stays the same
+            usual_s = median_low(gradient_s.values())
+            planned_s = {worker: usual_s * max(round(time_s / usual_s), 1) for worker, time_s in gradient_s.items()}
         counts, chosen = dict.fromkeys(holders, 0), list[str]()
         for _ in range(shared.round_up(len(holders))):
-            chosen.append(min(holders, key=lambda worker: (counts[worker] + 1) * gradient_s[worker]))
+            chosen.append(min(holders, key=lambda worker: (counts[worker] + 1) * planned_s[worker]))
             counts[chosen[-1]] += 1
         for worker in holders:
             if not counts[worker]:
                 exchange.gradient_s[worker] = 0.9 * gradient_s[worker]  # so that it is eventually timed again
-        return [
-            self._request_gradient(worker, last=worker not in chosen[index + 1 :])
-            for index, worker in enumerate(chosen)
-        ]
+        depth, expected = self.settings.prefetch, {worker: list[int]() for worker in holders}
+        for worker, block in zip(chosen * (depth + 1), state.blocks.iter_unassigned(), strict=False):
+            expected[worker].append(block)
+        requests = []
+        for worker in chosen:
+            counts[worker] -= 1
+            del expected[worker][0]
+            requests.append(self._request_gradient(worker, not counts[worker], expected[worker][:depth]))
+        return requests
 
-    def _request_gradient(self, worker: str, last: bool = True) -> Work:
+    def _request_gradient(self, worker: str, last: bool = True, upcoming: Sequence[int] = ()) -> Work:
         state, exchange = self.state, self._exchange
         if not self._active:
             return super()._request_gradient(worker)
@@ -146,6 +157,8 @@ class ReplicaGradients(SyncTraining):
             exchange.round_started_s = exchange.now_s
         request = self._request_next_blocks(worker)
         params = {**request.params, "chance": state.blocks.in_flight[state.next_id][0].first}
+        if upcoming:
+            params["upcoming"] = [divmod(block, state.blocks.per_epoch) for block in upcoming]
         inner = exchange.inner.get(worker)
         worthwhile = exchange.gradient_bytes >= OVERLAP_BYTES and len(exchange.members.hosts) > 1
         overlap = worthwhile and last and worker not in state.suspects  # count a suspect only once it succeeds
@@ -193,8 +206,18 @@ class ReplicaGradients(SyncTraining):
         for completed in counted:
             contributions.append(step_replay_log.make_contribution(completed))
             self._locate(contributions[-1], completed)
+        if self.collective.replaces_stalled:
+            missing = state.blocks.in_flight.keys() - {contribution.id for contribution in contributions}
+            contributions += map(self._replace_gradient, sorted(missing))
         exchange.log.append(LoggedStep(sorted(contributions, key=lambda contribution: contribution.id)))
         state.phase, state.phase_requested, exchange.quorum_met_s = Phase.AGGREGATE, True, exchange.now_s
+
+    def _replace_gradient(self, work_id: int) -> Contribution:
+        """Return a gradient that missed the deadline as a lost one, which another member then computes."""
+        state, worker = self.state, self._exchange.requested.get(work_id, "")
+        self._exchange.stalled.append(worker)
+        request = worker_requests.request_gradient(self.settings, state, worker, state.blocks.in_flight[work_id])
+        return Contribution(work_id, worker, request.kind, dict(request.params), has_inner=False)
 
     def _locate(self, contribution: Contribution, completed: WorkResult) -> None:
         """Record which worker holds a gradient, unless that worker has been dropped."""

@@ -129,6 +129,8 @@ class Exchange(Struct, rename={"requested": "asked"}):
     exchange_s: float = 0.0  # from the quorum to the new weights, when no backward pass holds it up
     overlaps: list[tuple[float, float]] = []  # exchange_s and the ratio of backward to forward time, of recent steps
     backward_s: list[float] = []  # backward time of this step's counted workers after they reported
+    slowest_backward_s: float = 0.0  # decaying maximum of those times
+    stalled: list[str] = []  # members that get no more work in this step of a fixed global batch
     warnings: list[str] = []
 
     def refs(self) -> Iterator[Ref]:

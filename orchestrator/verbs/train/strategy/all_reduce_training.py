@@ -40,6 +40,7 @@ from ripieno.orchestrator.verbs.train.strategy.all_reduce_pending_gradients impo
 from ripieno.orchestrator.verbs.train.strategy.all_reduce_state import (
     Answer,
     Batch,
+    Contribution,
     LoggedStep,
 )
 from ripieno.orchestrator.verbs.train.strategy.process_group_membership import ABSENT, Requests
@@ -63,6 +64,9 @@ TIMED_STEPS = 5
 
 FIRST_TIMEOUT_S, MIN_TIMEOUT_S, TIMEOUT_FACTOR = 600.0, 20.0, 10.0
 
+DECAY = 0.98
+"""Per step, of the longest durations from which timeouts are derived."""
+
 
 class CollectiveTraining(ReplicaGradients):
     """`SyncTraining` with the collective exchange. It uses the central exchange until it has a reason to switch.
@@ -79,6 +83,8 @@ class CollectiveTraining(ReplicaGradients):
         if not self._active or state.phase not in TRAINING:
             return super().ask(idle)
         self._membership.drop_absent(idle)
+        if state.phase is Phase.GRADIENTS:
+            state.exchange.stalled = [name for name in state.exchange.stalled if name in idle.ready - idle.free.keys()]
         requests = [
             self._request_control(JOIN, worker, Counts.BACKGROUND, self._gang_params)
             for worker in self._membership.invite(idle)
@@ -108,6 +114,11 @@ class CollectiveTraining(ReplicaGradients):
             elif work.counts not in CONTROL:
                 others.append(step_replay_log.add_resident_outputs(completed))
         return [*rows, *super().tell(others)]
+
+    @property
+    def excluded_until_s(self) -> Mapping[str, float]:
+        """The workers that do not count toward `min_workers`."""
+        return self._exchange.members.excluded if self.settings.follows_plan else {}
 
     def list_live_refs(self) -> Iterable[Ref]:
         return {
@@ -148,7 +159,8 @@ class CollectiveTraining(ReplicaGradients):
             step = exchange.log[exchange.applied]
             if not all(contribution.worker for contribution in step.contributions):
                 return self._recompute(step)
-            return self._start("reduce", step_replay_log.request_reduce(exchange, self.collective.dtype))
+            dtype, skips_stalled = self.collective.dtype, self.collective.skips_stalled
+            return self._start("reduce", step_replay_log.request_reduce(exchange, dtype, skips_stalled))
         snapshot_due = step_replay_log.is_snapshot_due(exchange, self.collective.snapshot_s)
         if snapshot_due and (checks := self._verify()):
             return checks
@@ -255,6 +267,9 @@ class CollectiveTraining(ReplicaGradients):
             if step and step.params is None
             else []
         )
+        if step and from_worker and failure.cause is Cause.TIMEOUT and "stall_s" in completed.work.params:
+            self._skip_backward(step, from_worker[-1], failure)
+            return
         if step and from_worker and failure.cause in BACKWARD_FAILURES:
             step.contributions.remove(from_worker[-1])  # only a member's last gradient is counted before it is finished
             self._blame(self.state.blocks.release(from_worker[-1].id), completed)
@@ -279,6 +294,23 @@ class CollectiveTraining(ReplicaGradients):
                     f"the all-reduce of gradients (collective exchange) cannot continue: {problem}",
                     traceback=failure.traceback,
                 )
+
+    def _skip_backward(self, step: LoggedStep, stalled: Contribution, failure: Failure) -> None:
+        """Repeat the all-reduce without a counted gradient whose backward pass has stalled."""
+        state, exchange = self.state, self._exchange
+        self._membership.warn(f"{stalled.worker} is skipped in step {state.step + 1}: {failure.message}")
+        exchange.failures = 0  # the other members' errors only follow from this one
+        if self.collective.replaces_stalled:
+            exchange.stalled.append(stalled.worker)
+            stalled.worker = ""
+            return
+        step.contributions.remove(stalled)
+        state.in_time.pop(stalled.worker, None)
+        block = state.blocks.release(stalled.id)
+        if self.settings.waits_for_retries:
+            state.blocks.discarded[block] = stalled.id
+        else:  # it is counted again only after a whole pass, in case the batch is the cause
+            state.suspects[stalled.worker] = None
 
     # -- one step ---------------------------------------------------------------------------------------------------
 
@@ -373,6 +405,9 @@ class CollectiveTraining(ReplicaGradients):
         exchange = self._exchange
         tail_s, exchange.round_s = exchange.now_s - exchange.quorum_met_s, exchange.now_s - exchange.round_started_s
         slowest_s = max(exchange.backward_s, default=0.0)
+        if self.settings.follows_plan:
+            exchange.slowest_backward_s = max(slowest_s, DECAY * exchange.slowest_backward_s)
+            exchange.longest_s *= DECAY
         straggled = tail_s < 2 * slowest_s  # else the network, not a straggler's backward pass, decided the time
         exchange.exchange_s = max(tail_s - (slowest_s - median_low(exchange.backward_s) if straggled else 0.0), 1e-6)
         if exchange.backward_s:

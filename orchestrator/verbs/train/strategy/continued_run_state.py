@@ -48,6 +48,8 @@ def export_state(state: State, before: SyncTrainingSettings, now: SyncTrainingSe
     scalars |= _flatten("scale", state.scale) | {"worth": state.batches.worth}
     if before.batch_size == now.batch_size:
         scalars |= {"per_epoch": state.blocks.per_epoch, "used": state.blocks.used, "surplus": state.batches.surplus}
+        for work_id in list(state.blocks.in_flight):
+            state.blocks.release(work_id)
         state.blocks.release_queues(list(state.blocks.queues))
         scalars |= {f"unused.{first}": end for first, end in state.blocks.left} | _flatten("noise", state.batches.noise)
         if before.workers == now.workers:

@@ -60,7 +60,7 @@ class BatchProgress(Struct, rename={"steps_by_size": "had", "num_workers": "shar
     Attributes:
         worth: Equivalent steps so far.
         surplus: Blocks of data used beyond those equivalent steps.
-        steps_by_size: Number of steps by gradients per step, for an elastic batch.
+        steps_by_size: Number of steps by gradients per step.
         num_workers: Number of workers among which the latest step was divided.
     """
 
@@ -85,9 +85,12 @@ class BatchProgress(Struct, rename={"steps_by_size": "had", "num_workers": "shar
         if not shared.elastic:
             return {"doubled_speed": self.estimate_doubling_speedup(shared)}
         self.surplus += gradients - gain * shared.gradients
-        self.steps_by_size[gradients] = self.steps_by_size.get(gradients, 0) + 1
+        self.count_step(gradients)
         self.noise.observe(gradients, sum_norm2, norm2)
         return {"gain": gain} | ({"doubled_speed": self.estimate_doubling_speedup(shared)} if self.noise.seen else {})
+
+    def count_step(self, gradients: int) -> None:
+        self.steps_by_size[gradients] = self.steps_by_size.get(gradients, 0) + 1
 
     def estimate_doubling_speedup(self, shared: GlobalBatch) -> float:
         """Return the speedup from twice as many workers, ignoring communication."""

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from ripieno.orchestrator.core.event_and_action_types import (
     RESIDENT,
+    RETRY,
     STEPS,
     STOP_AFTER,
     Json,
@@ -27,6 +28,9 @@ from ripieno.orchestrator.verbs.train.strategy.process_group_membership import R
 
 SNAPSHOT_S, SNAPSHOT_SHARE, SNAPSHOT_STEPS = 30.0, 0.03, 2000
 """Default snapshot policy: the minimum interval, the maximum share of run time, and the log length that forces one."""
+
+MIN_STALL_S, STALL_FACTOR = 0.5, 3.0
+"""A backward pass has stalled if it yields no bucket for this long, and this many times its expected duration."""
 
 SUMMED = ("change_norm2", "step_norm2", "step_dot_gradient")
 
@@ -68,7 +72,8 @@ def assign(
     exchange: Exchange, missing: Sequence[Contribution], *, by_owner: bool
 ) -> Iterator[tuple[Contribution, str, InnerState | None]]:
     """Yield each lost gradient with the member that will recompute it, and its inner optimizer's state."""
-    load = dict.fromkeys(exchange.members.hosts, 0)
+    members = exchange.members.hosts
+    load = dict.fromkeys([worker for worker in members if worker not in exchange.stalled] or members, 0)
     for contribution in sorted(missing, key=lambda contribution: contribution.owner not in load):
         inner = exchange.inner[contribution.owner] if contribution.has_inner else None
         owner = contribution.owner if by_owner and contribution.owner in load else ""
@@ -77,7 +82,7 @@ def assign(
         yield contribution, worker, inner
 
 
-def request_reduce(exchange: Exchange, dtype: str) -> Requests:
+def request_reduce(exchange: Exchange, dtype: str, skips_stalled: bool = False) -> Requests:
     contributions = exchange.log[exchange.applied].contributions
     samples, weights = (
         [contribution.samples for contribution in contributions],
@@ -87,7 +92,13 @@ def request_reduce(exchange: Exchange, dtype: str) -> Requests:
     by_worker: dict[str, list[Json]] = {worker: [] for worker in exchange.members.hosts}
     for position, contribution in enumerate(contributions):
         by_worker[contribution.worker].append([position, contribution.work_id])
-    return {worker: {**common, "own": gradients} for worker, gradients in by_worker.items()}
+    requests: dict[str, dict[str, Json]] = {worker: {**common, "own": own} for worker, own in by_worker.items()}
+    if skips_stalled and exchange.overlaps and len(contributions) > 1:
+        ratio = max(ratio for _, ratio in exchange.overlaps)  # a long batch has had a long forward pass
+        for contribution in (item for item in contributions if RETRY not in item.params):
+            expected_s = max(exchange.slowest_backward_s, ratio * contribution.computed_s)
+            requests[contribution.worker]["stall_s"] = max(MIN_STALL_S, STALL_FACTOR * expected_s)
+    return requests
 
 
 def request_step(exchange: Exchange) -> tuple[Requests, Mapping[str, Ref]]:

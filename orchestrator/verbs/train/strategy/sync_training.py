@@ -264,7 +264,7 @@ class SyncTraining:
         end = state.last_block(settings.epochs)
         if self._deals_blocks:
             blocks = state.blocks.take_queued(state.next_id, worker)
-        elif settings.prefetch and settings.local is None:
+        elif settings.prefetch and settings.local is None and settings.shared is None:
             block = choose_block(state.blocks, state.reserved, worker, settings.prefetch, settings.workers, end)
             blocks = state.blocks.take_block(state.next_id, block)
         else:
@@ -324,7 +324,9 @@ class SyncTraining:
         state = self.state
         if completed.work.id not in state.blocks.in_flight:
             return  # its round is over, and the block was already released
-        self._blame(state.blocks.release(completed.work.id), completed)
+        # A worker that comes back computes the same block, so that loading ahead does not change the steps.
+        keeper = completed.work.place.worker if failure.cause in RETRIED_CAUSES else ""
+        self._blame(state.blocks.release(completed.work.id, keeper), completed)
         if failure.cause in RETRIED_CAUSES:
             state.requested.pop(completed.work.place.worker, None)
 
@@ -405,6 +407,8 @@ class SyncTraining:
         by_steps = (settings.max_steps or inf) * settings.blocks_per_step <= state.last_block(settings.epochs)
         share = 1.0 if by_steps or not settings.follows_plan else share
         gain = state.batches.record_step(settings.shared, len(state.gradients), sum_norm2, metrics["norm2"], share)
+        if settings.follows_plan and settings.local is None and not (settings.shared and settings.shared.elastic):
+            state.batches.count_step(len(state.gradients))
         state.previous_weights = state.previous_mean = NONE
         if are_statistics_due(state, settings):
             state.previous_weights, state.previous_mean = state.weights, outputs["mean"]

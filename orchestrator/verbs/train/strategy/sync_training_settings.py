@@ -102,6 +102,8 @@ class Collective:
         snapshot_s: Interval between snapshots of the replica; None chooses it from their cost.
         min_workers: Fewest members that excluding a slow host may leave.
         in_place_parameters: The model size from which a single worker uses it on any host.
+        skips_stalled: Give up on a counted gradient whose backward pass stalls.
+        replaces_stalled: Have other members compute the gradients of a global batch that the quorum did not wait for.
     """
 
     always: bool = True
@@ -111,6 +113,8 @@ class Collective:
     snapshot_s: float | None = None
     min_workers: int = 1
     in_place_parameters: int = 0
+    skips_stalled: bool = False
+    replaces_stalled: bool = False
 
 
 @dataclass(frozen=True, slots=True)

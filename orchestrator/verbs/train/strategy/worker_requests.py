@@ -204,9 +204,9 @@ def _build_schedule_params(settings: SyncTrainingSettings, state: State) -> Mapp
     blocks, at_once = state.last_block(settings.epochs), settings.blocks_per_step
     done = state.batches.worth + exchanged + ROUNDING * settings.follows_plan
     if settings.max_steps is not None:  # whichever limit is nearer drives the schedule
-        blocks = min(blocks, settings.max_steps * at_once)
-        by_steps = (state.step + exchanged) * blocks / settings.max_steps
-        before, done = max(before, by_steps), max(done, by_steps / at_once)
+        planned = min(blocks, settings.max_steps * at_once)
+        before = max(before * planned / blocks, (state.step + exchanged) * planned / settings.max_steps)
+        blocks, done = planned, before / at_once
     steps = count_schedule_steps(rate.per, blocks, state.blocks.per_epoch, at_once)
     count, schedule = int(done if rate.per == "round" else before // state.blocks.per_epoch), cast(Json, rate.schedule)
     if has_percentages(schedule):
