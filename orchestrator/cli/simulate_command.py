@@ -46,6 +46,14 @@ AggregateSeconds = Annotated[
     float | None,
     typer.Option("--aggregate-seconds", metavar="S", help="Time to average the gradients and step the optimizer."),
 ]
+ControlSeconds = Annotated[
+    float | None,
+    typer.Option(
+        "--control-seconds",
+        metavar="S",
+        help="Time per step that the engine needs to direct the workers. Default: scaled from a benchmark.",
+    ),
+]
 LinkGbps = Annotated[
     float | None,
     typer.Option(
@@ -112,6 +120,7 @@ def simulate(
     workers: Workers = None,
     step_seconds: StepSeconds = None,
     aggregate_seconds: AggregateSeconds = None,
+    control_seconds: ControlSeconds = None,
     link_gbps: LinkGbps = None,
     link_latency: LinkLatency = None,
     hosts: Hosts = None,
@@ -138,6 +147,7 @@ def simulate(
         trace=find_run(state, trace) if trace else None,
         step_seconds=step_seconds,
         aggregate_seconds=aggregate_seconds,
+        control_seconds=control_seconds,
         slow=slow,
         crash_every_hours=crash_every,
         restart_seconds=restart,

@@ -50,6 +50,7 @@ class Assumptions:
         link_latency_seconds: One-way latency; None means 0.
         hosts: Number of hosts that the workers are spread over; None means one per worker.
         parameters: Number of exchanged parameters; None uses the task's model.
+        control_seconds: Seconds per step for the engine's requests; None scales a benchmark to the number of workers.
     """
 
     latency: str = ""
@@ -66,6 +67,7 @@ class Assumptions:
     link_latency_seconds: float | None = None
     hosts: int | None = None
     parameters: float | None = None
+    control_seconds: float | None = None
 
     def __post_init__(self) -> None:
         """Validate the assumptions. Raises CannotSimulate."""
@@ -86,6 +88,10 @@ class Assumptions:
             )
         if self.trace is not None and self.link_gbps is not None:
             raise CannotSimulate("--trace already includes network time. Use --link-gbps only with --latency.")
+        if self.trace is not None and self.control_seconds is not None:
+            raise CannotSimulate(
+                "--trace already includes the engine's time. Use --control-seconds only with --latency."
+            )
         network = {"--link-latency": self.link_latency_seconds, "--hosts": self.hosts, "--parameters": self.parameters}
         for option, value in network.items():
             if value is not None and self.link_gbps is None:
@@ -105,6 +111,7 @@ class Assumptions:
                 raise CannotSimulate(f"{option} is {value:g}, but must be above 0.")
         counts = {
             "--aggregate-seconds": self.aggregate_seconds or 0.0,
+            "--control-seconds": self.control_seconds or 0.0,
             "--crash-every": self.crash_every_hours,
             "--restart": self.restart_seconds,
             "--price": self.price,

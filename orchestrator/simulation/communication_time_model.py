@@ -20,9 +20,24 @@ BACKWARD_SHARE = 2 / 3
 CONTROL_HOPS = 4
 """Messages per round: a request and a reply, for the gradient and for the step."""
 
+ENGINE_S_PER_WORKER, ENGINE_S_PER_PAIR = 1.1e-3, 1.5e-6
+"""The engine's time per all-reduce step, fitted to `python -m benchmarks scalability --part control_plane`.
+
+It sends each worker three requests, of which two list all gradients. The central exchange needs only the first.
+"""
 
 ELEMENT_BYTES = {"int32": 4, "bfloat16": 2}
 FLOAT_BYTES = 4
+
+
+def estimate_control(spec: Spec, assumptions: Assumptions) -> tuple[float, str]:
+    """Return the seconds that the engine's requests add to a round, and where that figure comes from."""
+    if assumptions.control_seconds is not None:
+        return assumptions.control_seconds, "given"
+    workers, source = spec.section.max_worker_count, "from a benchmark; see --control-seconds"
+    if choose_exchange(spec).path == "central":
+        return workers * ENGINE_S_PER_WORKER / 3, source
+    return workers * ENGINE_S_PER_WORKER + workers**2 * ENGINE_S_PER_PAIR, source
 
 
 def estimate_exchange(spec: Spec, assumptions: Assumptions, parameters: float, gradient_s: float) -> tuple[float, str]:

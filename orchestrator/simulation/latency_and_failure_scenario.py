@@ -7,7 +7,7 @@ from math import ceil, exp, log
 from typing import NamedTuple
 
 from ripieno.orchestrator.simulation.cluster_assumptions import Assumptions, CannotSimulate, parse_latency, parse_slow
-from ripieno.orchestrator.simulation.communication_time_model import estimate_exchange
+from ripieno.orchestrator.simulation.communication_time_model import estimate_control, estimate_exchange
 from ripieno.orchestrator.simulation.noisy_quadratic_model import Curve, fit_curve
 from ripieno.orchestrator.simulation.recorded_step_metrics import StepRecorder
 from ripieno.orchestrator.simulation.recorded_timings import RecordedRun, read_recorded_run
@@ -114,6 +114,7 @@ def _build_assumed_timing(assumptions: Assumptions, probed: Probe, spec: Spec) -
     if assumptions.link_gbps is not None:
         parameters = assumptions.parameters or probed.watch.init["parameters"]
         exchange_s, exchanged = estimate_exchange(spec, assumptions, parameters, mean_s)
+    control_s, controlled = estimate_control(spec, assumptions)
     slow, factor = parse_slow(assumptions.slow)
     latency = Latency(
         model=parse_latency(assumptions.latency, mean_s),
@@ -122,7 +123,7 @@ def _build_assumed_timing(assumptions: Assumptions, probed: Probe, spec: Spec) -
             "init": Constant(0.0),
             "range_test": Constant(0.0),
             "evaluate": Constant(0.0),
-            "aggregate": Constant(aggregate_s + exchange_s),
+            "aggregate": Constant(aggregate_s + exchange_s + control_s),
         },
     )
     slower = f"; {slow:,} of {spec.section.max_worker_count:,} workers {factor:g} times slower" if slow else ""
@@ -130,6 +131,7 @@ def _build_assumed_timing(assumptions: Assumptions, probed: Probe, spec: Spec) -
         ("gradients", f"assumed: {assumptions.latency}{slower}; a mean of {format_seconds(mean_s)}, {source}"),
         ("aggregation", f"{format_seconds(aggregate_s)}, {aggregated}; evaluations take no time"),
         ("exchange", exchanged),
+        ("control", f"the engine's requests add {format_seconds(control_s)} per round, {controlled}"),
     )
     return Timing(latency, mean_s * (1 + slow * (factor - 1) / spec.section.max_worker_count), text)
 

@@ -92,12 +92,20 @@ Simulated = SimulationResult  # the earlier name
 
 
 def summarize_virtual_run(
-    quorum: str, simulated: VirtualRun, *, chosen: bool, workers: int, epochs: float, target: float, price: float
+    quorum: str,
+    simulated: VirtualRun,
+    *,
+    chosen: bool,
+    workers: int,
+    epochs: float,
+    target: float,
+    price: float,
+    max_steps: float,
 ) -> Row:
     """Summarize one simulated run. `price` is per worker-hour."""
     points, now_s = simulated.points, simulated.now_s
     done = points[-1].epoch if points else 0.0
-    stretched = 1.0 if simulated.finished or not done else max(epochs / done, 1.0)
+    stretched = 1.0 if simulated.finished or not done else max(min(epochs / done, max_steps / len(points)), 1.0)
     finish_s = now_s * stretched
     return Row(
         quorum=quorum,

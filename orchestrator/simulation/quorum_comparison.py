@@ -51,6 +51,7 @@ def simulate_quorums(
             f"this spec is {label}, but only train specs can be simulated. Use a spec with `train` and without `then`."
         )
     workers, epochs = workers or spec.train.max_worker_count, spec.train.epochs
+    max_steps = spec.train.max_steps
     _require_supported(spec, assumptions, workers)
     on_progress("measuring", 0.0)
     spec = replace_train_options(spec, workers=workers, start=None)  # virtual workers are given fresh weights
@@ -70,6 +71,7 @@ def simulate_quorums(
             chosen=name == chosen,
             workers=workers,
             epochs=epochs,
+            max_steps=max_steps or inf,
             target=target,
             price=assumptions.price,
         )
@@ -85,6 +87,11 @@ def _require_supported(spec: Spec, assumptions: Assumptions, workers: int) -> No
         raise CannotSimulate(
             "a spec with the key `previous` cannot be simulated. Use a spec whose task does not read an earlier run's "
             "output."
+        )
+    if spec.train.replaces_stalled:
+        raise CannotSimulate(
+            "the quorum dynamic cannot be simulated with train.gradients_per_round. Use train.quorum=full for the "
+            "simulation, which is the same unless a worker stalls."
         )
     if spec.train.overlap:
         raise CannotSimulate("train.overlap cannot be simulated. Remove it for the simulation.")

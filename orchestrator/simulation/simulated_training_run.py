@@ -98,7 +98,9 @@ def run_virtually(
             if not actions.closed:
                 continue
             learner.keep(partial(find_live_refs, core))
-            progress(min(_get_epoch(simulated) / epochs, 1.0))
+            progress(
+                min(max(_get_epoch(simulated) / epochs, len(simulated.points) / (spec.train.max_steps or inf)), 1.0)
+            )
             if simulated.points and not isfinite(simulated.points[-1].loss):
                 simulated.failed = "the loss diverged"
                 break

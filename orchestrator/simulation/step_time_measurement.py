@@ -75,6 +75,7 @@ def _make_probe_spec(spec: Spec) -> Spec:
         workers=GRADIENTS,
         min_workers=None,
         quorum=Quorum.model_validate("dbw"),
+        max_steps=None,
         epochs=1e9,
         evaluate_every=EveryRounds(rounds=10**9),
         learning_rate_rule="constant",
