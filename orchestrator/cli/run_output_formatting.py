@@ -301,6 +301,11 @@ def _format_time_saved(saved: TimeSaved) -> str:
     if saved.unfinished:
         source += f", {saved.unfinished} with an unfinished gradient"
     actual, full = format_duration(saved.actual_s), format_duration(saved.same_data_s)
+    if same_data <= -0.005:
+        return (
+            f"{prefix}{same_data:.0%}: skipping gradients lost time ({actual} instead of {full} if every round had "
+            f"waited for all workers; {source}). Try train.quorum=full"
+        )
     if same_data < 0.005:  # would be shown as 0%
         return (
             f"none: computing the gradients took {actual}, vs. {prefix}{full} if every round had waited for all "

@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ripieno.orchestrator.core.event_and_action_types import CONTROL, WORKER, Actions, Counts, EventBatch, Joined, Left
+from ripieno.orchestrator.journal.stored_statistics import decode_statistics
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
 from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.result_files.timing_charts import RoundMeans
 from ripieno.orchestrator.strategies.worker_metric_aggregation import HOOK_PREFIXES
 from ripieno.orchestrator.summary.late_worker_results import ResultClassifier, Verdict
+from ripieno.orchestrator.summary.run_statistics import RoundMeans
 
 CELLS = 240
 """Maximum number of cells. After a few seconds, more than half of them are in use."""
@@ -49,7 +50,8 @@ class Timeline:
     def add(self, worker: str, start_s: float, end_s: float, verdict: Verdict, *, is_counted: bool = True) -> None:
         """Add a work item, after `reach(end_s)`. Only quorum work (`is_counted`) counts toward lateness."""
         self.answers.setdefault(worker, Counter())[verdict] += is_counted
-        spent_s = self.spent_s.setdefault(worker, {}).setdefault(verdict, [0.0] * CELLS)
+        by_verdict = self.spent_s.setdefault(worker, {})
+        spent_s = by_verdict.get(verdict) or by_verdict.setdefault(verdict, [0.0] * CELLS)
         for cell, part_s in split_into_cells(max(start_s, 0.0), end_s, self.cell_s):
             spent_s[cell] += part_s
 
@@ -123,7 +125,7 @@ class History:
 
 def read_history(folder: Path) -> JournalFollower[History]:
     """Read a run's journal up to its end or failure. Errors and cost are those of `explain.decisions`."""
-    follower = JournalFollower(read_run(folder), History)
+    follower = JournalFollower(read_run(folder), History, lambda stored: decode_statistics(stored, History))
     follower.read_new_records()
     return follower
 

@@ -66,6 +66,7 @@ class RestorePoint(NamedTuple):
         state: State of the core and its strategy; None at the start of the run.
         code: The code version that produced the state; None at the start.
         checksums: Checksums of the values persisted with the state.
+        statistics: See `encode_statistics`.
     """
 
     since: int
@@ -73,6 +74,7 @@ class RestorePoint(NamedTuple):
     state: Any
     code: CodeVersion | None = None
     checksums: Mapping[Ref, str] = {}
+    statistics: Mapping[str, str] = {}
 
     @property
     def now_s(self) -> float:
@@ -93,7 +95,9 @@ class Snapshots:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def save(self, batches: int, state: Json, checksums: Mapping[Ref, str] = {}) -> Snapshot:
+    def save(
+        self, batches: int, state: Json, checksums: Mapping[Ref, str] = {}, statistics: Mapping[str, str] = {}
+    ) -> Snapshot:
         """Write a state durably and return the record that the caller must append to the journal.
 
         Keeps the two previous snapshots, and deletes older ones and any that are ahead of this one. Raises OSError.
@@ -101,6 +105,7 @@ class Snapshots:
         """
         file = self._folder / f"snapshot-{batches:09d}.json"
         content = {"format": _FORMAT, "wakes": batches, "state": state, "checksums": checksums}
+        content |= {"statistics": statistics} if statistics else {}
         data = json.dumps(content, separators=(",", ":")).encode()
         write_durably(file, [data])
         for number, later in self._list_files():
@@ -118,7 +123,8 @@ class Snapshots:
         """
         for since, record, content in self.read(journal):
             if content["format"] == _FORMAT:
-                yield RestorePoint(since, record.batches, content["state"], record.code, content["checksums"])
+                stored = content["checksums"], content.get("statistics", {})
+                yield RestorePoint(since, record.batches, content["state"], record.code, *stored)
             else:
                 file = self._folder / record.file
                 _log.warning("snapshot_passed_over", file=str(file), reason=f"it has format {content['format']}")

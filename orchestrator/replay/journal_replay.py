@@ -14,7 +14,6 @@ from ripieno.orchestrator.core.event_and_action_types import (
     ClosedRound,
     DecisionRecord,
     EventBatch,
-    Json,
     Row,
 )
 from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed
@@ -108,7 +107,7 @@ def restore(
     """
     lineage = Lineage()
     if point.state is not None:
-        _load(core, point, point.state)
+        load_snapshot(core, point)
         lineage.record_work(iter_unfinished_work(core))
     for batch, actions in replay_actions(core, records, point.code or code, continuing=True):
         lineage.record_results(batch.events)
@@ -136,7 +135,7 @@ def replay_metric_rows(
     """
     earliest, core = points[-1], build_core(spec)
     if earliest.state is not None:
-        _load(core, earliest, earliest.state)
+        load_snapshot(core, earliest)
     try:
         done = replay_actions(core, journal.records(earliest.since), earliest.code or code, continuing=True)
         return earliest, [row for _, actions in done for row in actions.rows]
@@ -152,9 +151,10 @@ def require_same_decisions(spec: Spec, journal: Journal, points: Sequence[Restor
         replay_metric_rows(spec, journal, points, code)
 
 
-def _load(core: Core, point: RestorePoint, state: Json) -> None:
+def load_snapshot(core: Core, point: RestorePoint) -> None:
+    """Give a new core the state of a snapshot. Raises DecisionMismatch if other code wrote one that does not fit."""
     try:
-        core.state, core.strategy.state = from_json(state, (core.state, core.strategy.state))
+        core.state, core.strategy.state = from_json(point.state, (core.state, core.strategy.state))
     except Exception as error:
         if point.code is None or point.code.decides == get_code_version().decides:
             raise

@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from ripieno.orchestrator.core.engine_interfaces import Observer
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Result, Row
-from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.errors import DecisionMismatch, RunFailed
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed
-from ripieno.orchestrator.replay.journal_replay import replay_batch
+from ripieno.orchestrator.journal.snapshots import Snapshots
+from ripieno.orchestrator.replay.journal_replay import load_snapshot, replay_batch
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
@@ -31,6 +32,8 @@ class JournalFollower(Generic[T]):
 
     A journal of the first release cannot be replayed, so `observer` sees only its events and training losses.
 
+    With `load`, which makes an observer from a snapshot's statistics, reading starts at the newest snapshot.
+
     Raises:
         JournalDamaged: The journal cannot be read.
         DecisionMismatch: `read_new_records` met a decision that this code makes differently.
@@ -39,8 +42,10 @@ class JournalFollower(Generic[T]):
     observer: T
     _records: Iterator[Record] | None  # a partly consumed read
 
-    def __init__(self, run: RecordedRun, observe: Callable[[], T]) -> None:
-        self._run, self._observe = run, observe
+    def __init__(
+        self, run: RecordedRun, observe: Callable[[], T], load: Callable[[Mapping[str, str]], T] | None = None
+    ) -> None:
+        self._run, self._observe, self._load = run, observe, load
         self._replays = not run.journal.is_first_release()
         self._discarded = set[int]()  # journal positions of discarded event batches
         self._begin()
@@ -73,6 +78,12 @@ class JournalFollower(Generic[T]):
         self._code, self._records = self._run.started.code, None
         # _newest: position of the last event batch, if only end records follow it
         self._position, self._newest, self._failed = 0, -1, False
+        if self._load is not None and self._replays and self._run.spec.train:
+            with suppress(KeyError, OSError, DecisionMismatch):
+                point = next(Snapshots(self._run.files.snapshots).points(self._run.journal))
+                observer = self._load(point.statistics)
+                load_snapshot(self._core, point)
+                self.observer, self._position, self._code = observer, point.since, point.code or self._code
 
     def _take(self, record: Record) -> None:
         if isinstance(record, EventBatch):

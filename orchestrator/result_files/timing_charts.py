@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, replace
 from math import ceil
 from pathlib import Path
 
@@ -13,45 +13,18 @@ from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.result_files.chart_types import TIME, Chart, Series, build_band, classify_values
 from ripieno.orchestrator.result_files.png_charts import draw_charts
 from ripieno.orchestrator.summary.run_outcome_types import WorkerStats
-from ripieno.orchestrator.summary.run_statistics import Summary
+from ripieno.orchestrator.summary.run_statistics import RoundMeans, Summary
 
-MAX_POINTS, MAX_WORKERS = 400, 24
+MAX_WORKERS = 24
 # The round time axis ends at MARGIN times the CUT quantile, which cuts off spikes.
 CUT, MARGIN = (0.98, 1.3)
-
-
-@dataclass(slots=True)
-class RoundMeans:
-    """Means over groups of consecutive rounds. Groups grow with the run, so that there are at most `MAX_POINTS`."""
-
-    count: int = 0
-    _size: int = 1  # rounds in a full group
-    _sums: list[list[float]] = field(default_factory=list)  # per group: rounds, then the arguments of `add`
-
-    def add(self, closed_s: float, duration_s: float, waited_for: float, present: float) -> None:
-        if self.count == MAX_POINTS * self._size:
-            pairs = zip(self._sums[::2], self._sums[1::2], strict=True)
-            self._sums, self._size = [list(map(sum, zip(*pair, strict=True))) for pair in pairs], 2 * self._size
-        if self.count % self._size == 0:
-            self._sums.append([0.0] * 5)
-        self._sums[-1] = list(
-            map(sum, zip(self._sums[-1], (1, closed_s, duration_s, waited_for, present), strict=True))
-        )
-        self.count += 1
-
-    @property
-    def columns(self) -> list[list[float]]:
-        """For each argument of `add`, its mean in each group."""
-        return [[sums[column] / sums[0] for sums in self._sums] for column in range(1, 5)]
 
 
 def write_timing(summary: Summary, folder: Path) -> None:
     """Write workers.arrow, one `WorkerStats` row per worker, and timing.png. Creates the folder."""
     folder.mkdir(exist_ok=True)
-    workers, rounds = summary.workers, RoundMeans()
+    workers, rounds = summary.workers, summary.closed
     write_arrow(pa.Table.from_pylist([asdict(worker) for worker in workers]), folder / "workers.arrow")
-    for first in range(0, len(summary.closed), 5):
-        rounds.add(*summary.closed[first : first + 4])
     quorum, durations = chart_rounds(rounds)
     if (saved := summary.time_saved) is not None and saved.actual_s < 0.995 * saved.same_data_s:  # not "0%"
         share = f"{'at least ' if saved.unfinished else ''}{1 - saved.actual_s / saved.same_data_s:.0%}"

@@ -50,7 +50,15 @@ SWEEP_SLACK = 8  # sweep once live values have grown by 1/8, for amortized O(1) 
 class SnapshotStore(Protocol):
     """Storage for snapshots."""
 
-    def save(self, batches: int, state: Json, checksums: Mapping[Ref, str]) -> Snapshot: ...
+    def save(
+        self, batches: int, state: Json, checksums: Mapping[Ref, str], statistics: Mapping[str, str]
+    ) -> Snapshot: ...
+
+
+class Statistics(Observer, Protocol):
+    """An observer whose state is stored with each snapshot."""
+
+    def encode(self) -> Mapping[str, str]: ...
 
 
 class _PendingSnapshot(NamedTuple):
@@ -67,6 +75,7 @@ class _PendingSnapshot(NamedTuple):
     needed: set[Ref]
     kept_before: deque[set[Ref]]
     written: Future[float | None]
+    statistics: Mapping[str, str]
 
 
 def run_now(job: Callable[[], Any]) -> Future[Any]:
@@ -99,6 +108,7 @@ class Engine:
     background: Callable[[Callable[[], Any]], Future[Any]] = run_now
     get_stop_request: Callable[[], str] = str
     drained: Callable[[], None] = lambda: None
+    statistics: Statistics | None = None
     _drain: Literal["", "noticed", "saving"] = ""
     _pending: _PendingSnapshot | None = None
     _deleting: Future[None] | None = None
@@ -123,6 +133,8 @@ class Engine:
             if start_clock := getattr(observer, "start_clock", None):  # a view shows the time before the first batch
                 start_clock(self.core.state.now_s)
         for batch, actions in run_event_loop(self.core, self.pool, self._journal_and_handle):
+            if self.statistics:  # before a snapshot of this batch
+                self.statistics.observe(batch, actions)
             self._manage_values(batch, actions)
             self._show(batch, actions)
             if stop():
@@ -147,6 +159,7 @@ class Engine:
         """Copy the state and start writing its values. Values are immutable, so rounds continue meanwhile."""
         began_s, needed = monotonic(), find_root_refs(self.core)
         state = to_json((self.core.state, self.core.strategy.state))
+        statistics = self.statistics.encode() if self.statistics else {}
         kept_before = self._kept.copy()
         self._kept.append(set(needed))
         self._loaded &= needed
@@ -164,7 +177,7 @@ class Engine:
 
         written = self.background(write_values)
         self._pending = _PendingSnapshot(
-            self.core.state.batches_handled, self.journal.position, state, needed, kept_before, written
+            self.core.state.batches_handled, self.journal.position, state, needed, kept_before, written, statistics
         )
 
     def _advance_snapshot(self, *, wait: bool = False) -> None:
@@ -179,7 +192,9 @@ class Engine:
                     pending.kept_before[-1].update(self._kept[-1])  # includes the values stored since it began
                 self._pending, self._kept = None, pending.kept_before
                 return
-            record = self.snapshots.save(pending.batches, pending.state, self.values.checksums(pending.needed))
+            record = self.snapshots.save(
+                pending.batches, pending.state, self.values.checksums(pending.needed), pending.statistics
+            )
             self.journal.append(record._replace(lag=self.journal.position - pending.position))
             self._pending, self._swept_size = None, 0  # the next sweep releases what only this snapshot held
             if stored := self._loaded & pending.needed:
@@ -241,6 +256,8 @@ class Engine:
         try:
             actions = self.core.handle(batch)
         except RunFailed:
+            if self.statistics:
+                self.statistics.observe(batch, NO_ACTIONS)
             self._show(batch, NO_ACTIONS)
             raise
         if shards:

@@ -24,7 +24,6 @@ from ripieno.orchestrator.models.previous_stage_artifacts import resolve_previou
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck
 from ripieno.orchestrator.replay.mlflow_sync import retry_registration
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_replayable, require_folders, require_records
-from ripieno.orchestrator.replay.time_saved_by_backup_workers import estimate_time_saved
 from ripieno.orchestrator.running.callback_runner import CallbackRunner
 from ripieno.orchestrator.running.checkpoint_writing import CheckpointFiles, ModelWriter
 from ripieno.orchestrator.running.engine_event_loop import Engine, freeze_gc, reconcile, run_now
@@ -59,6 +58,7 @@ from ripieno.orchestrator.running.run_folder_creation import (
 )
 from ripieno.orchestrator.running.run_storage_handles import OpenRun, open_run
 from ripieno.orchestrator.running.stop_signal import NeverStop, Stop
+from ripieno.orchestrator.running.whole_run_statistics import TrainingStatistics, load_statistics
 from ripieno.orchestrator.running.worker_log_collection import RunOutput
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.shared_sections import Resources
@@ -69,6 +69,7 @@ from ripieno.orchestrator.summary.model_hash_verification import hash_model_file
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.summary.run_statistics import Summary
+from ripieno.orchestrator.summary.time_saved import estimate_time_saved
 from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs, find_root_refs
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
@@ -218,9 +219,10 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
     if run.spec.of_files:
         return _run_file_merge(run, hooks)
     ending, resumed, session_summary = RunEnd("interrupted"), core is None, Summary()
+    statistics = load_statistics(run)
     tracker = _start_tracker(run, hooks.fork_server)
     callbacks = CallbackRunner(run, hooks.callbacks)
-    recording = [tracker] if tracker else []
+    recording: list[Observer] = [*([] if statistics else [session_summary]), *([tracker] if tracker else [])]
     executor = DirectExecutor(run.spec, run.started.paths, run.values)
     writer = ModelWriter(executor)
     memory = MemoryMonitor(
@@ -235,12 +237,12 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             if lost is not None:
                 recompute(lost, executor, find_live_refs(restored), "the previous engine")
             core = restored
-            watching = [*hooks.observers, session_summary, *recording, callbacks, WarningLog(run.verb, core.strategy)]
+            watching = [*hooks.observers, *recording, callbacks, WarningLog(run.verb, core.strategy)]
             watching.append(CheckpointFiles(run, core.strategy, writer, callbacks.report_checkpoint))
             if (
                 pool is None
                 or core.finished
-                or _drive_core(run, core, pool, hooks.stop, watching, callbacks, resumed_on=device)
+                or _drive_core(run, core, pool, hooks.stop, watching, callbacks, statistics, resumed_on=device)
             ):
                 ending = RunEnd("done")
                 write_model(run, ending, core.strategy, writer)
@@ -260,12 +262,12 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             ending = finish_failed_run(run, core, failed, writer)
             if core is not None:  # otherwise the restore failed and the journal is unchanged
                 end_journal(run.journal, _build_end_record(run, ending, core, failed.reason))
-    summary = _summarize_whole_run(run, ending, session_summary) if resumed else session_summary
+    summary = statistics.summary if statistics else session_summary
+    if resumed and not statistics:
+        summary = _summarize_whole_run(run, ending, session_summary)
     if run.verb.detects_stragglers:
         with ending.tolerate_failure("the time saved by backup workers"):
-            summary.time_saved = estimate_time_saved(
-                run.spec, summary.timings, {} if core is None else core.strategy.signals
-            )
+            summary.time_saved = estimate_time_saved(run.spec, summary.full_quorum)
     write_timing_results(run, ending, summary)
     callbacks.report_end(ending, summary, "" if core is None else core.state.stopped_by)
     return report_outcome(run, ending, summary, tracker, memory.peak_bytes)
@@ -310,6 +312,7 @@ def _drive_core(
     stop: Stop,
     watching: Sequence[Observer],
     callbacks: CallbackRunner,
+    statistics: TrainingStatistics | None,
     *,
     resumed_on: str,
 ) -> bool:
@@ -319,9 +322,12 @@ def _drive_core(
     """
     if resumed_on:
         sources = hash_sources(run.spec.task)
-        run.journal.append(
-            Resumed(run.journal.fence, describe_this_machine(resumed_on), format_now(), get_code_version(), sources)
+        record = Resumed(
+            run.journal.fence, describe_this_machine(resumed_on), format_now(), get_code_version(), sources
         )
+        run.journal.append(record)
+        if statistics:
+            statistics.summary.failovers.observe_record(record)
         reconcile(core, pool)
     interval = SnapshotInterval(run.spec.times.snapshot_s)
     with ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer:
@@ -336,6 +342,7 @@ def _drive_core(
         engine = Engine(
             core, pool, run.journal, run.values, run.snapshots, interval.is_due, watching, on_snapshot, background
         )
+        engine.statistics = statistics
         engine.get_stop_request, callbacks.wake_engine = lambda: callbacks.stop_request, pool.interrupt
         if isinstance(pool, RemotePool):
             engine.drained = pool.drain_saved.set

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from array import array
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -22,7 +21,10 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed, Snapshot, Started
 from ripieno.orchestrator.summary.late_worker_results import Answer, ResultClassifier, Verdict, compute_quantiles
 from ripieno.orchestrator.summary.run_outcome_types import Faults, TimeSaved, WorkerStats
-from ripieno.orchestrator.summary.worker_timings import Timings
+from ripieno.orchestrator.summary.time_saved import FullQuorumEstimate
+
+MAX_POINTS = 400
+MAX_ROUND_TRIPS = 512  # per worker, for its quantiles
 
 
 @dataclass(slots=True)
@@ -157,12 +159,45 @@ class Throughput:
 
 
 @dataclass(slots=True)
+class RoundMeans:
+    """Means over groups of consecutive rounds. Groups grow with the run, so that there are at most `MAX_POINTS`."""
+
+    count: int = 0
+    _size: int = 1  # rounds in a full group
+    _sums: list[list[float]] = field(default_factory=list)  # per group: rounds, then the arguments of `add`
+
+    def add(self, closed_s: float, duration_s: float, waited_for: float, present: float) -> None:
+        if self.count == MAX_POINTS * self._size:
+            pairs = zip(self._sums[::2], self._sums[1::2], strict=True)
+            self._sums, self._size = [list(map(sum, zip(*pair, strict=True))) for pair in pairs], 2 * self._size
+        if self.count % self._size == 0:
+            self._sums.append([0.0] * 5)
+        self._sums[-1] = list(
+            map(sum, zip(self._sums[-1], (1, closed_s, duration_s, waited_for, present), strict=True))
+        )
+        self.count += 1
+
+    @property
+    def columns(self) -> list[list[float]]:
+        """For each argument of `add`, its mean in each group."""
+        return [[sums[column] / sums[0] for sums in self._sums] for column in range(1, 5)]
+
+
+@dataclass(slots=True)
 class _Worker:
     joined_s: float
     answered: int = 0
     late: int = 0
     failed: int = 0
-    round_trips_s: array[float] = field(default_factory=lambda: array("d"))
+    ready_s: float | None = None
+    round_trips_s: list[float] = field(default_factory=list)  # of every `stride`-th result
+    stride: int = 1
+
+    def add_round_trip(self, duration_s: float) -> None:
+        if (self.answered - self.failed) % self.stride == 0:
+            self.round_trips_s.append(duration_s)
+        if len(self.round_trips_s) == MAX_ROUND_TRIPS:
+            self.round_trips_s, self.stride = self.round_trips_s[1::2], 2 * self.stride
 
 
 @dataclass(slots=True)
@@ -175,9 +210,9 @@ class Summary:
         useful_s: Worker compute time, by the workers' clocks, spent on used results and evaluations.
         metrics: Latest value of each metric.
         measured: Run time and step of each of those values.
-        closed: Five numbers per closed round: end time, duration, quorum size, workers present, results arrived.
+        closed: The end time, duration, quorum size and number of workers of the closed rounds.
 
-    Cost: 6 µs (on a busy machine) and 8 bytes per result, and 40 bytes per round.
+    Cost: 6 µs (on a busy machine) per result. Memory is bounded for a given number of workers.
     """
 
     rounds: int = 0
@@ -187,13 +222,13 @@ class Summary:
     useful_s: float = 0.0
     metrics: dict[str, float] = field(default_factory=dict)
     measured: dict[str, tuple[float, int]] = field(default_factory=dict)
-    timings: Timings = field(default_factory=Timings)
     speed: Throughput = field(default_factory=Throughput)
     time_saved: TimeSaved | None = None
+    full_quorum: FullQuorumEstimate = field(default_factory=FullQuorumEstimate)
     failures: dict[str, int] = field(default_factory=dict)
     failovers: Failovers = field(default_factory=Failovers)
     classifier: ResultClassifier = field(default_factory=ResultClassifier)
-    closed: array[float] = field(default_factory=lambda: array("d"))
+    closed: RoundMeans = field(default_factory=RoundMeans)
     _workers: dict[str, _Worker] = field(default_factory=dict)
 
     @property
@@ -214,7 +249,7 @@ class Summary:
         metrics = []
         for name, worker in self._workers.items():
             p50_s, p90_s, p99_s = compute_quantiles(worker.round_trips_s) or (None, None, None)
-            late, ready_s = worker.late + out[name], self.timings.ready_s.get(name)
+            late, ready_s = worker.late + out[name], worker.ready_s
             metrics.append(WorkerStats(name, worker.answered, late, worker.failed, p50_s, p90_s, p99_s, ready_s))
         return tuple(sorted(metrics, key=lambda worker: (-worker.late_share, -worker.late, worker.worker)))
 
@@ -234,8 +269,8 @@ class Summary:
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.elapsed_s = batch.now_s
-        self.timings.observe(batch, actions)
         self.speed.observe(batch, actions)
+        self.full_quorum.observe(batch, actions)
         for event in batch.events:
             if isinstance(event, Joined) and event.role == WORKER:
                 self._workers.setdefault(event.worker, _Worker(batch.now_s))
@@ -253,11 +288,13 @@ class Summary:
         self.rounds += len(actions.closed)
         for closed in actions.closed:
             round_s = closed.closed_s - closed.opened_s
-            self.closed.extend((closed.closed_s, round_s, closed.wait_for, closed.present, closed.arrived))
+            self.closed.add(closed.closed_s, round_s, closed.wait_for, closed.present)
 
     def _count(self, answer: Answer) -> None:
         if answer.cause is not None:
             self.failures[answer.cause] = self.failures.get(answer.cause, 0) + 1
+        elif answer.work_id < 0 and answer.worker in self._workers:
+            self._workers[answer.worker].ready_s = answer.round_trip_s
         if answer.counts is not Counts.QUORUM:
             return
         self.done += 1
@@ -268,7 +305,7 @@ class Summary:
         worker.late += answer.verdict is Verdict.LATE
         worker.failed += answer.verdict is Verdict.FAILED
         if answer.verdict is not Verdict.FAILED:
-            worker.round_trips_s.append(answer.round_trip_s)
+            worker.add_round_trip(answer.round_trip_s)
 
 
 def select_latest_metrics(metrics: Mapping[str, float]) -> dict[str, float]:

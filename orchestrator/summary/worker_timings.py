@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
-from statistics import fmean
 
 from ripieno.orchestrator.core.event_and_action_types import (
     PREPARE,
     Actions,
     Assignment,
     Cause,
-    ClosedRound,
     EventBatch,
     Result,
 )
@@ -31,12 +28,9 @@ class Timings:
         ready_s: Each worker's latest setup time.
         stopped_s: Each worker's longest interrupted gradient.
         waited_for: Quorum size of each round.
-        transfers_s: The part of each entry in `gradients_s` that was not compute time.
         tails_s: For each round, the time from meeting the quorum to closing.
-        full_transfers_s: `transfers_s` of the rounds that waited for all workers, where no late worker competed for a
-            link. Likewise `full_tails_s`.
 
-    Cost: 24 bytes per result.
+    Cost: 32 bytes per result.
     """
 
     gradients_s: dict[str, list[float]] = field(default_factory=dict)
@@ -44,12 +38,7 @@ class Timings:
     ready_s: dict[str, float] = field(default_factory=dict)
     stopped_s: dict[str, float] = field(default_factory=dict)
     waited_for: list[int] = field(default_factory=list)
-    init: Mapping[str, float] = field(default_factory=dict)  # metrics of the work item that initialized the weights
-    transfers_s: dict[str, list[float]] = field(default_factory=dict)
     tails_s: list[float] = field(default_factory=list)
-    full_transfers_s: dict[str, list[float]] = field(default_factory=dict)
-    full_tails_s: list[float] = field(default_factory=list)
-    _counted: dict[int, list[tuple[str, float]]] = field(default_factory=dict)  # by open round: worker, transfer
     _outstanding: dict[int, tuple[Assignment, float]] = field(default_factory=dict)
     _now_s: float = 0.0
 
@@ -60,13 +49,8 @@ class Timings:
                 self._record_result(*self._outstanding.pop(event.work_id), event)
         for assignment in actions.submit:
             self._outstanding[assignment.work.id] = (assignment, batch.now_s)
-        for work, result, dispatched_s in actions.completed:
-            if work.kind in GRADIENTS and result.failure is None:
-                self._counted.setdefault(work.round, []).append(
-                    (result.worker, _compute_transfer_s(result, dispatched_s))
-                )
-        for closed in actions.closed:
-            self._record_round(closed)
+        self.waited_for += (closed.wait_for for closed in actions.closed)
+        self.tails_s += (closed.closed_s - closed.met_s for closed in actions.closed)
 
     def unfinished_s(self) -> dict[str, float]:
         """Return the age of each worker's unfinished gradient, if it exceeds all that the worker finished."""
@@ -88,26 +72,6 @@ class Timings:
             times_s.setdefault(worker, []).append(elapsed_s)
         return dict(sorted(times_s.items()))
 
-    def remove_contention(self) -> dict[str, list[float]]:
-        """Return the gradient times, with transfers scaled down to their mean in rounds that waited for all."""
-        times_s = self.collect_gradient_times()
-        for worker, full_s in self.full_transfers_s.items():
-            transfers_s = self.transfers_s.get(worker, full_s)
-            if (mean_s := fmean(transfers_s)) > fmean(full_s):
-                excess = 1 - fmean(full_s) / mean_s
-                for index, transfer_s in enumerate(transfers_s):
-                    times_s[worker][index] -= excess * transfer_s
-        return times_s
-
-    def _record_round(self, closed: ClosedRound) -> None:
-        counted = self._counted.pop(closed.round, [])
-        self.waited_for.append(closed.wait_for)
-        self.tails_s.append(closed.closed_s - closed.met_s)
-        if closed.arrived >= closed.present:
-            self.full_tails_s.append(self.tails_s[-1])
-            for worker, transfer_s in counted:
-                self.full_transfers_s.setdefault(worker, []).append(transfer_s)
-
     def _record_result(self, assignment: Assignment, dispatched_s: float, result: Result) -> None:
         kind, worker, elapsed_s = assignment.work.kind, result.worker, result.received_s - dispatched_s
         if result.failure is not None:
@@ -115,14 +79,7 @@ class Timings:
                 self.stopped_s[worker] = max(elapsed_s, self.stopped_s.get(worker, 0.0))
         elif kind in GRADIENTS:
             self.gradients_s.setdefault(worker, []).append(elapsed_s)
-            self.transfers_s.setdefault(worker, []).append(_compute_transfer_s(result, dispatched_s))
         elif kind == PREPARE:
             self.ready_s[worker] = elapsed_s
         else:
             self.other_work_s.setdefault(kind, []).append(elapsed_s)
-            if kind == "init":
-                self.init = result.metrics
-
-
-def _compute_transfer_s(result: Result, dispatched_s: float) -> float:
-    return max(result.received_s - dispatched_s - result.computed_s, 0.0)

@@ -18,6 +18,7 @@ from ripieno.orchestrator.client.response_types import Cluster, SubmittedRun
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.html_report.chart_data import History
 from ripieno.orchestrator.journal.reader import JournalReader
+from ripieno.orchestrator.journal.stored_statistics import decode_statistics
 from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker
 from ripieno.orchestrator.replay.federated_site_status import SiteTracker
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
@@ -163,6 +164,13 @@ class RunObserver:
         self.history, self.sites = History(), site_tracker
         self._progress, self._read_s = progress, time.monotonic()
 
+    @staticmethod
+    def load(stored: Mapping[str, str]) -> RunObserver:
+        """Restore the observer of a `train` run from a snapshot's statistics. Raises KeyError."""
+        observer = RunObserver(decode_statistics(stored, ProgressTracker), SiteTracker(()))
+        observer.history = decode_statistics(stored, History)
+        return observer
+
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.history.observe(batch, actions)
         self.sites.observe(batch)
@@ -182,7 +190,7 @@ class SharedFollower:
         goal, serve = get_verb(run.spec).goal(run.spec), run.spec.served
         sites = serve.sites if serve else ()
         self._follower, self._lock = (
-            JournalFollower(run, lambda: RunObserver(ProgressTracker(goal), SiteTracker(sites))),
+            JournalFollower(run, lambda: RunObserver(ProgressTracker(goal), SiteTracker(sites)), RunObserver.load),
             Lock(),
         )
 
