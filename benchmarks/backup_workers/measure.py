@@ -1,7 +1,7 @@
 """`dynamic` against static k, `full` and the other quorums, in virtual time and with real processes.
 
-`--part` takes `virtual`, `processes` or a setting's name; the default is both of the first two. `--traces FOLDER` uses
-recorded stragglers instead.
+`--part` takes `virtual`, `processes`, `variable_batches` or a setting's name; the default is the first three.
+`--traces FOLDER` uses recorded stragglers instead.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ from benchmarks.backup_workers.latency_traces import SETTINGS as TRACED
 from benchmarks.backup_workers.latency_traces import SOURCE, UNEQUAL, TracedJob, load_traces
 from benchmarks.backup_workers.real_processes import measure_wall_clock
 from benchmarks.backup_workers.simulated_training import WORKERS
+from benchmarks.backup_workers.variable_batches import measure_variable_batches
 from benchmarks.harness import Report, Target
 
 SEEDS, QUICK_SEEDS = range(10), range(1)
-PARTS = ("virtual", "processes", *(group.name for group in GROUPS))
+PARTS = ("virtual", "processes", "variable_batches", *(group.name for group in GROUPS))
 
 
 def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Report:
@@ -43,6 +44,8 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
         measure_simulated(report, groups, quick=quick)
     if part in ("", "processes"):
         measure_wall_clock(report, quick=quick)
+    if part in ("", "variable_batches"):
+        measure_variable_batches(report, quick=quick)
     return report
 
 

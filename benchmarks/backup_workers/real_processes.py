@@ -112,6 +112,7 @@ def _run(quorum: Any, inject: Mapping[str, Any], seed: int) -> TargetLossObserve
                     "min_workers": WORKERS,
                     "batch_size": 30,
                     "quorum": quorum,
+                    "wait_for_retries": False,
                     "optimizer": {"name": "sgd", "lr": 0.1, "momentum": 0.9},
                     "epochs": 100.0,
                     "evaluate_every": {"rounds": 1_000_000},

@@ -13,7 +13,8 @@ figures are medians over their trials. Parts, of which `--part` takes one or sev
     bytes      the busiest link at 2 and 8 hosts, and with two workers a host.
     memory     the engine's peak resident set over a whole run, at 1 and 50 million parameters.
     peers      torchft and Ripieno's central exchange, in the parts step, straggler and faults.
-    simulate   `ripieno simulate` against the parts step and straggler, and its projection to larger clusters.
+    simulate   `ripieno simulate` against the parts step and straggler.
+    projection `ripieno simulate` for larger clusters, which needs no hosts.
 
 `--quick` has one trial of fewer steps, and 1 million parameters for `bytes`; it leaves out `peers` unless asked.
 """
@@ -56,7 +57,7 @@ from benchmarks.testbed import Hosts, find_missing_requirement
 
 BITS_PER_S = 1e9
 PHASES = ("step", "straggler", "faults")
-PARTS = (*PHASES, "bytes", "memory", "peers", "simulate")
+PARTS = (*PHASES, "bytes", "memory", "peers", "simulate", "projection")
 COLUMNS = {"step": (STEP, SAMPLES, LINK, ENGINE, MEMORY), "straggler": (SLOW_SAMPLES,), "faults": (FREEZE, KILL)}
 LAYOUTS = ((2, 1), (4, 2), (8, 1))  # (hosts, workers per host); in this order, only the first leaves Ray nodes unused
 ENGINE_SIZES = (1_000_000, 50_000_000)
@@ -84,6 +85,8 @@ def measure(*, quick: bool, part: str = "") -> Report:
     parts = part.split(",") if part else [name for name in PARTS if not (quick and name == "peers")]
     if unknown := [name for name in parts if name not in PARTS]:
         raise SystemExit(f"multi_node has no part {unknown[0]!r}. Its parts: {', '.join(PARTS)}.")
+    if parts == ["projection"]:
+        return Report("multi_node", {"parts": parts}, list(simulator_accuracy.project()))
     if missing := find_missing_requirement():
         raise SystemExit(missing)
     job, repetitions, lengths = Job(), 1 if quick else 3, Lengths(2, 5, 4, 5) if quick else Lengths(2, 10, 4, 32)
@@ -110,6 +113,7 @@ def measure(*, quick: bool, part: str = "") -> Report:
         if CENTRAL in measured:
             cases.append(Case("central, equal workers", "central", "full", 1.0, measured[CENTRAL][SAMPLES]))
         simulator_accuracy.check_agreement(report, job, BITS_PER_S, measured[ALONE][STEP], cases)
+    if "projection" in parts:
         report.rows += simulator_accuracy.project()
     return report
 

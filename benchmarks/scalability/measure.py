@@ -13,6 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.harness import Report, Target
+from benchmarks.scalability.control_plane import measure_control_plane
 from benchmarks.scalability.controller_loops import WAITING
 from benchmarks.scalability.engine_loops import ENGINE
 from benchmarks.scalability.file_loops import FILES
@@ -27,7 +28,9 @@ BEST_OF = 3
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
-    """Measure the loops whose name contains `part`."""
+    """Measure the loops whose name contains `part`, or the part `control_plane`."""
+    if part == "control_plane":
+        return measure_control_plane(quick=quick)
     sizes = SIZES[:2] if quick else SIZES
     report = Report("scalability", {"quick": quick, "sizes": sizes, "best_of": BEST_OF})
     for loop in LOOPS:

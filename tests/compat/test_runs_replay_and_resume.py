@@ -113,7 +113,7 @@ def test_a_finished_run_is_continued_with_its_optimizer_state(unpack: Unpack, re
     Path("spec.json").write_text(json.dumps(spec))
     lines = read_json("run", "spec.json", "--set", "train.continues=train", "--set", "train.epochs=5")
     assert (lines[-1]["outcome"], lines[-1]["done"]) == ("done", pytest.approx(5, abs=0.2))
-    assert read_run(Path(lines[-1]["folder"])).spec.behavior == BEHAVIOR
+    assert read_run(Path(lines[-1]["folder"])).spec.behavior == spec.get("behavior", BEHAVIOR)
 
 
 def test_a_queue_keeps_its_runs_and_their_behavior(unpack: Unpack, release: str, project: Path) -> None:

@@ -28,7 +28,7 @@ from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
+from ripieno.orchestrator.worker_pools.latency_models import Change, Constant, Latency, ShiftedExponential
 from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
 from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.trainers import fingerprint
@@ -417,3 +417,21 @@ def test_one_slow_exchange_does_not_make_the_quorum_wait_for_a_straggler(slow_ro
     world = Simulation(make_spec(quorum="dynamic", batch_size=20, epochs=1), interfere=interfere)
     world.run().require_sound()
     assert {counted[number] for number in range(slow_round - 1, slow_round + 5)} == {3}
+
+
+def test_an_excluded_worker_does_not_count_toward_the_minimum():
+    world = Simulation(make_spec(min_workers=4, epochs=9), interfere=spoil("step", "worker-0", {"checksum": 1.0}))
+    with pytest.raises(RunFailed, match="3 of at least 4"):
+        world.run()
+    assert world.core.strategy.state.step == 3
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_backup_workers_do_not_change_the_bits_of_a_fixed_batch(seed):
+    options = {"gradients_per_round": 5, "batch_size": 30, "epochs": 2, "min_workers": 1}
+    world = Simulation(make_spec(quorum="dynamic", **options), seed, draw_faults(seed), freeze_and_partition(seed))
+    world.pool._latency = replace(world.pool._latency, changes=[Change(25.0, frozenset({0, 2}), 1000.0)])
+    assert (
+        world.run(through_snapshots=seed == 0).require_sound().weights
+        == Simulation(make_spec(workers=1, **options)).run().weights
+    )

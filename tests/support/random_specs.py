@@ -56,6 +56,8 @@ TRAIN: Options = {
     "micro_batch_size": [13],
     "precision": ["bfloat16", "float16"],
     "late": ["interrupt"],
+    "max_steps": [3],
+    "wait_for_retries": [True, False],
     "learning_rate_schedule": [
         {"name": "CosineAnnealingLR", "T_max": "100%"},
         {"name": "StepLR", "step_size": 1, "per": "epoch"},
@@ -86,6 +88,7 @@ FEDERATE: Options = {
     "draw": [{"by": "samples"}, {"day": [0.3, 0.9]}, {"dropout": 0.4}, {"speeds": [1, 5]}, {"trace": {"1": [[2, 3]]}}],
     "quorum": QUORUMS,
     "deadline_s": [1.5, 5.0],
+    "wait_for_retries": [False],
     "at_least": [2],
     "partition": [{"dirichlet": {"alpha": 0.3}}, "shards", "quantity", {"drawn": {"samples": 60, "alpha": 0.3}}],
     "local": [

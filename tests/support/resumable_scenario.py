@@ -24,7 +24,6 @@ from ripieno.orchestrator.core.event_and_action_types import (
     DecisionRecord,
     EventBatch,
     Json,
-    Ref,
     Row,
 )
 from ripieno.orchestrator.errors import RunFailed
@@ -208,11 +207,11 @@ class CrashingSnapshots(Snapshots):
         super().__init__(folder)
         self._injector, self._journal = injector, journal
 
-    def save(self, entries: int, state: Json, checksums: Mapping[Ref, str] | None = None) -> Snapshot:
+    def save(self, entries: int, state: Json, *stored: Mapping) -> Snapshot:
         self._injector.crash_point("in snapshot")  # the values are saved, but the state is not
         self._journal.settle()
         with self._injector.full("full for a snapshot", FREE_BYTES):
-            return super().save(entries, state, checksums or {})
+            return super().save(entries, state, *stored)
 
 
 class SlowJob(Future[Any]):

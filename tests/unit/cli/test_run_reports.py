@@ -135,11 +135,12 @@ def test_throughput_is_formatted_readably(outcome: Outcome) -> None:
     )
 
 
-def test_zero_time_saved_is_stated_plainly(outcome: Outcome) -> None:
-    saved = TimeSaved(full_s=11.0, actual_s=10.5, same_data_s=10.0, workers=4, unfinished=0)
+@pytest.mark.parametrize(("actual_s", "shown"), [(10.0, "none"), (10.5, "-5%")])
+def test_zero_or_negative_time_saved_is_stated_plainly(outcome: Outcome, actual_s: float, shown: str) -> None:
+    saved = TimeSaved(full_s=11.0, actual_s=actual_s, same_data_s=10.0, workers=4, unfinished=0)
     text = printed(run_output_formatting.render_outcome(replace(outcome, time_saved=saved)), 200)
     (row,) = (line for line in text.splitlines() if line.startswith("time saved"))
-    assert re.search(r"none: .*10\.5 s.*10\.0 s.* 4 workers$", row)
+    assert re.search(rf"{shown}: .*{actual_s} s.*10\.0 s.* 4 workers", row)
 
 
 def test_time_saved_is_a_lower_bound_if_some_workers_never_answered(outcome: Outcome) -> None:

@@ -88,6 +88,7 @@ NOT_COMPARED = {
     "overlap": "needs local steps",
     "start": "refused",
     "late": "depends on timing",
+    "wait_for_retries": "depends on timing",
     "min_workers": "depends on timing",
     "registered_as": "does not affect training",
     "audit_every": "does not affect training",
@@ -97,7 +98,15 @@ NOT_COMPARED = {
 
 
 def test_every_option_is_covered() -> None:
-    assert {"quorum", "epochs", "continues", *NOT_COMPARED}.union(*EQUAL) == set(Train.model_fields)
+    assert {"quorum", "epochs", "max_steps", "continues", *NOT_COMPARED}.union(*EQUAL) == set(Train.model_fields)
+
+
+def test_a_run_that_is_continued_by_steps_equals_one_long_run(tmp_path: Path) -> None:
+    options = {"workers": 2, "learning_rate_schedule": {"name": "CosineAnnealingLR", "T_max": 13}}
+    whole, _ = run(make_spec(tmp_path, max_steps=13, **options))
+    run(make_spec(tmp_path, max_steps=4, **options), "first")
+    second, _ = run(make_spec(tmp_path, max_steps=13, continues="first", **options))
+    assert (second.weights_sha256, second.rounds, whole.rounds) == (whole.weights_sha256, 9, 13)
 
 
 @pytest.mark.parametrize("options", EQUAL, ids=lambda options: "+".join(options))

@@ -20,12 +20,12 @@ from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.journal_replay import replay_actions
 from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.replay.time_saved_by_backup_workers import estimate_time_saved
 from ripieno.orchestrator.running.multi_stage_run import run_chain
 from ripieno.orchestrator.running.run_lifecycle import resume, start, summarize_journal
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.summary.time_saved import estimate_time_saved
 from ripieno.orchestrator.text_formatting import format_progress
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
@@ -124,7 +124,7 @@ def test_reported_metrics_are_those_of_the_saved_model(tmp_path: Path, name: str
     assert (outcome.rounds, outcome.elapsed_s, outcome.time_saved) == (
         journalled.rounds,
         journalled.elapsed_s,
-        spec.train and estimate_time_saved(spec, journalled.timings),
+        spec.train and estimate_time_saved(spec, journalled.full_quorum),
     )
     assert (outcome.workers, outcome.faults) == (journalled.workers, journalled.faults)
     assert (outcome.goodput, outcome.useful_time) == (journalled.goodput, journalled.useful_time)

@@ -243,7 +243,8 @@ def test_a_truncated_journal_is_backed_up_and_resumed(tmp_path: Path) -> None:
         list(JournalReader(stopped.folder / "journal").records())
     done = resume(stopped.folder, open_pool=make_virtual_opener())
     assert done.outcome == "done"
-    assert "keep_journal" in dict(done.rows)["not counted"]
+    assert "not counted" not in dict(done.rows)
+    assert done.rounds > stopped.rounds > 0
     assert done.metrics["test_accuracy"] > 0.8
     assert (storage / done.run / "journal" / "manifest.json").exists()
     assert list((storage / done.run / "values").iterdir())

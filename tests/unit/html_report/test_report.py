@@ -17,9 +17,9 @@ from ripieno.orchestrator.html_report.plotly_figure import convert_chart
 from ripieno.orchestrator.html_report.report import ReportSection, render_page
 from ripieno.orchestrator.html_report.run_charts_and_metrics import chart_learning, chart_workers
 from ripieno.orchestrator.result_files.chart_types import Chart, Series
-from ripieno.orchestrator.result_files.timing_charts import RoundMeans
 from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.summary.late_worker_results import Verdict
+from ripieno.orchestrator.summary.run_statistics import RoundMeans
 from tests.support.digits_runs import digits_spec, open_inline_pool
 from tests.support.recorded_events import make_spec, record_event_batches
 

@@ -18,7 +18,7 @@ def test_a_deadline_wrapper_keeps_the_policys_decision_and_adds_a_feasible_deadl
     decision = Deadline(policy, seconds, at_least).decide(evidence)
     assert decision.deadline_s == max(evidence.opened_s + seconds, evidence.now_s)
     assert 1 <= decision.at_least <= decision.wait_for
-    assert decision._replace(deadline_s=None, at_least=1) == policy.decide(evidence)
+    assert decision._replace(deadline_s=None, at_least=1, strict=False) == policy.decide(evidence)
 
 
 @given(evidence=evidences, fewest=st.integers(1, 50))

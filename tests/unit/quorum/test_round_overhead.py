@@ -58,13 +58,14 @@ def test_an_overlapped_exchange_counts_the_remaining_backward_time(
 
 
 @pytest.mark.parametrize("busy_s", [0.8, 1.0, 1.2, 1.4, 1.6, 3.0])
-def test_bad_rounds_with_one_result_do_not_make_dynamic_wait_for_the_straggler(busy_s: float) -> None:
+@pytest.mark.parametrize("retries", [False, True])
+def test_bad_rounds_with_one_result_do_not_make_dynamic_wait_for_the_straggler(busy_s: float, retries: bool) -> None:
     """For a moment the machine is busy: k = 1 looks best, but is slower than the first rounds that waited for all."""
     one, others = frozenset({0}), frozenset({1, 2})
     changes = [Change(2.0, one, 1.6), Change(2.0, others, 9.0), Change(2.0 + busy_s, one | others, 1.0)]
     latency = Latency(Constant(0.05), factors={3: 5.0}, changes=changes, by_kind={**FREE, "aggregate": Constant(0.02)})
-    rounds = play(make_spec(epochs=6), latency)
-    assert sum(closed.wait_for == 1 for closed in rounds) >= 4
+    rounds = play(make_spec(epochs=6, wait_for_retries=retries), latency)
+    assert retries or sum(closed.wait_for == 1 for closed in rounds) >= 4
     later = [closed.wait_for for closed in rounds[:-1] if closed.opened_s > 4.0 + busy_s]
     assert max(later) == 3
     assert fmean(later) > 2.8
@@ -167,6 +168,6 @@ def test_costly_statistics_are_computed_only_as_often_as_the_quorum_needs_them(
 def test_dynamic_waits_only_once_for_a_new_straggler(start_s: float, factor: float) -> None:
     changes = [Change(start_s, frozenset({3}), factor)]
     latency = Latency(Constant(0.6), changes=changes, by_kind={**FREE, "aggregate": Constant(0.4)})
-    rounds = play(make_spec(epochs=1), latency)[:-1]
+    rounds = play(make_spec(epochs=1.2), latency)[:-1]
     assert rounds[-1].opened_s > start_s + 15
     assert sum(closed.closed_s - closed.opened_s > 1.5 for closed in rounds) == 1

@@ -9,7 +9,12 @@ import pytest
 
 from ripieno import simulate
 from ripieno.orchestrator.simulation import Assumptions, CannotSimulate
-from ripieno.orchestrator.simulation.communication_time_model import PAYLOAD_SHARE, Network, estimate_exchange
+from ripieno.orchestrator.simulation.communication_time_model import (
+    PAYLOAD_SHARE,
+    Network,
+    estimate_control,
+    estimate_exchange,
+)
 from ripieno.orchestrator.spec import Spec
 from tests.support.digits_runs import digits_spec
 
@@ -51,7 +56,9 @@ def test_every_round_is_longer_by_the_exchange_time(tmp_path: Path, exchange: st
     row = simulate(spec, **given, parameters=1e5).row("full")
     exchange_s, _ = estimate_exchange(spec, Assumptions(**given), 1e5, 0.5)
     assert exchange_s > 1
-    assert row.finish_s == pytest.approx(row.rounds * (0.5 + exchange_s))
+    assert row.finish_s == pytest.approx(
+        row.rounds * (0.5 + exchange_s + estimate_control(spec, Assumptions(**given))[0])
+    )
 
 
 def test_the_model_size_defaults_to_that_of_the_tasks_model(tmp_path: Path) -> None:

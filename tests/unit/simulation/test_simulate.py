@@ -39,7 +39,7 @@ def tailed(spec: Spec) -> SimulationResult:
 
 
 def test_with_equal_workers_every_quorum_waits_for_all(spec: Spec) -> None:
-    result = simulate(spec, workers=6, latency="constant", step_seconds=0.5)
+    result = simulate(spec, workers=6, latency="constant", step_seconds=0.5, control_seconds=0)
     for row in result.rows:
         assert row.rounds == 60
         assert row.finish_s == pytest.approx(30)
@@ -47,11 +47,14 @@ def test_with_equal_workers_every_quorum_waits_for_all(spec: Spec) -> None:
         assert row.busy == pytest.approx(1)
 
 
-def test_backup_workers_are_three_times_faster_with_heavy_tailed_times(tailed: SimulationResult) -> None:
+@pytest.mark.parametrize(("wait_for_retries", "speedup"), [(False, 3), (True, 1.8)])
+def test_backup_workers_are_faster_with_heavy_tailed_times(spec: Spec, wait_for_retries: bool, speedup: float) -> None:
+    spec = replace_train_options(spec, wait_for_retries=wait_for_retries)
+    tailed = simulate(spec, workers=16, latency="pareto:1.5", step_seconds=0.1, control_seconds=0)
     full, dynamic = tailed.row("full"), tailed.row("dynamic")
     assert full.target_s is not None
     assert dynamic.target_s is not None
-    assert 3 * dynamic.target_s < full.target_s
+    assert speedup * dynamic.target_s < full.target_s
     assert dynamic.chosen
     assert dynamic.goodput < full.goodput == 1
 

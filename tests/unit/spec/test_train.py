@@ -53,7 +53,10 @@ GOOD = {
         (["learning_rate_schedule={name: CosineLR}"], "'CosineLR': torch.optim.lr_scheduler … schedule"),
         (["learning_rate_schedule={name: StepLR, step: 3}"], "train.learning_rate_schedule … 'step' … 'step_size'"),
         (["early_stopping={metric: f1}"], "train.early_stopping.metric … f1 … Digits.metrics()"),
-        (["gradients_per_round=8", "quorum=dynamic"], "train.quorum … dynamic … train.gradients_per_round"),
+        (
+            ["gradients_per_round=8", "quorum=dynamic", "exchange=central"],
+            "train.quorum … train.gradients_per_round … train.exchange",
+        ),
         (["gradients_per_round=8", "quorum={static: {k: 9}}"], "9 … train.gradients_per_round … 8"),
         (["gradients_per_round=8", "local_steps=4"], "train.gradients_per_round … optimizer … local_steps"),
         (["gradients_per_round=8", "compression=int8"], "train.compression … int8 … train.gradients_per_round"),

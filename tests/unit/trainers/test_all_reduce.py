@@ -19,7 +19,7 @@ from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import average
 from ripieno.trainers.gradient_exchange.gradient_buckets import plan_buckets
 from ripieno.trainers.gradient_exchange.process_group import Group
-from ripieno.trainers.gradient_exchange.rendezvous import Mailbox, RelayedStore, find_unreachable
+from ripieno.trainers.gradient_exchange.rendezvous import GatheredStore, Mailbox, RelayedStore, find_unreachable
 from ripieno.trainers.operations.all_reduce_replica import Replica, StepParams, export
 from ripieno.trainers.operations.batch_gradient import GradientParams
 from ripieno.trainers.operations.gradient_for_all_reduce import stream_gradient
@@ -348,3 +348,21 @@ def test_one_flipped_bit_changes_the_checksum(element, bit):
     before = replica.checksum()
     replica.weights["parameters"].view(torch.int32)[element] ^= 1 << bit
     assert replica.checksum() != before
+
+
+@pytest.mark.parametrize("size", [2, 6])
+def test_forming_a_group_takes_a_fixed_number_of_messages_per_member(size):
+    mailboxes, delivered = [Mailbox() for _ in range(size)], []
+
+    def send(recipients, key, value):
+        delivered.extend(mailbox.deliver(key, value) for mailbox in recipients)
+
+    def member(rank):
+        store = GatheredStore(mailboxes[rank], 1, partial(send, mailboxes), partial(send, mailboxes[:1]), rank, size)
+        assert find_unreachable(store, rank, size, "127.0.0.1") == []
+        (group := Group(CPU)).connect(store, rank, size, "127.0.0.1")
+        return group, group.start_sum(torch.ones(1))().item()
+
+    with ThreadPoolExecutor(size) as threads:
+        assert [total for _, total in list(threads.map(member, range(size)))] == [size] * size
+    assert len(delivered) <= 8 * size

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from ripieno.orchestrator.strategies.batch_assignment import count_blocks_per_epoch
 from ripieno.trainers.errors import BlockMissing
 from ripieno.trainers.training.epoch_batches import (
+    KeyedPermutation,
     count_blocks,
     count_kept_samples,
     get_block,
@@ -71,3 +72,17 @@ def test_an_epochs_order_depends_on_seed_and_epoch_alone(seed: int, epoch: int) 
 def test_the_order_of_a_seed_never_changes() -> None:
     """A journal names blocks by number, so a different order would break the replay of old runs."""
     assert make_permutation(10, 0, 0).tolist() == [1, 5, 3, 2, 8, 4, 6, 0, 9, 7]
+
+
+@pytest.mark.parametrize("samples", [1, 2, 7, 100, 101, 65_537])
+def test_a_keyed_permutation_has_each_index_once_however_it_is_sliced(samples: int) -> None:
+    order = KeyedPermutation(samples, 3)
+    blocks = torch.cat([get_block(order, block, 999) for block in range(count_blocks(samples, 999))])
+    assert torch.equal(blocks, order[torch.arange(samples)])
+    assert torch.equal(blocks.sort().values, torch.arange(samples))
+
+
+def test_a_keyed_permutation_of_a_huge_dataset_is_uniform_and_depends_on_its_seed() -> None:
+    first, other = (KeyedPermutation(10**15, seed)[:20_001].double() / 10**15 for seed in (0, 1))
+    assert first.histc(10, 0, 1).tolist() == pytest.approx([2000] * 10, rel=0.1)
+    assert torch.corrcoef(torch.stack([first[1:], first[:-1], other[1:]])).triu(1).abs().max() < 0.03

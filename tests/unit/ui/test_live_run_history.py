@@ -19,7 +19,7 @@ from tests.support.recorded_events import make_spec, record_event_batches
 
 SPEC = make_spec(epochs=0.1)
 EVENT_BATCHES = [batch for batch, _ in record_event_batches(SPEC)]
-STARTED = Started("followed", SPEC.model_dump(mode="json", exclude_unset=True), "", "", {}, 0, "")
+STARTED = Started("followed", SPEC.model_dump(mode="json"), "", "", {}, 0, "")
 FAILED, RESUMED = Ended("failed", "the disk is full", "", ""), Resumed(2, {}, "")
 
 

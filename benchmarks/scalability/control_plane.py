@@ -1,0 +1,117 @@
+"""The engine's cost in an all-reduce run: per step by the number of workers, and in total by the number of steps.
+
+The engine and its journal are real, and the workers are stubs. The first part connects them by gRPC over TLS, without
+heartbeats. The second runs them on a virtual clock.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from time import process_time
+
+import psutil
+import torch
+
+from benchmarks.harness import Report, Target
+from benchmarks.scalability import stub_workers
+from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Ref, Work
+from ripieno.orchestrator.html_report.report import write_report
+from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
+from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
+from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
+
+WARM_UP, VIRTUAL_WORKERS = 3, 8
+
+
+class StepLimit:
+    """An observer and stop signal that reads the CPU clock and counts the requests after each step."""
+
+    def __init__(self, steps: int) -> None:
+        self._steps, self.requests, self.resident_bytes = steps, 0, 0
+        self.marks: list[tuple[float, int]] = []
+
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
+        self.requests += len(actions.submit)
+        self.marks += [(process_time(), self.requests)] * len(actions.closed)
+        if self():
+            self.resident_bytes = psutil.Process().memory_info().rss
+
+    def __call__(self) -> bool:
+        return len(self.marks) >= self._steps
+
+    def notify(self, callback: Callable[[], None]) -> None:
+        """Do nothing: the engine polls the signal."""
+
+
+def measure_control_plane(*, quick: bool) -> Report:
+    report = Report("scalability", {"quick": quick, "part": "control_plane", "virtual workers": VIRTUAL_WORKERS})
+    with TemporaryDirectory() as state:
+        _, short, long = (_measure_growth(state, steps) for steps in ((5, 50, 500) if quick else (5, 500, 5000)))
+        costs = [_measure_step(state, workers) for workers in ((4, 64) if quick else (4, 64, 512))]
+    report.rows += [*costs, short, long]
+    largest = costs[-1]
+    report.targets += [
+        Target(f"engine CPU per step, {largest['workers']} workers, ms", largest["CPU per step, ms"], 10, "lower"),
+        Target("engine round trips per step", largest["round trips"], 0, "lower"),
+        *(Target(f"{name}, 10 × the steps", long[name] / short[name], 1.5, "lower") for name in list(long)[1:]),
+    ]
+    return report
+
+
+def _make_spec(state: str, workers: int, snapshot_s: float) -> Spec:
+    train = {"workers": workers, "min_workers": workers, "quorum": "full", "exchange": "collective"}
+    others = {"state": state, "tracking": {"enabled": False}, "times": {"snapshot_s": snapshot_s}}
+    return Spec.model_validate({"task": "tests.support.digits_task:Digits", "train": train, **others})
+
+
+def _store_outputs(folder: SharedFolder, work_id: int, kind: str) -> dict[str, Ref]:
+    refs = {name: Ref(f"{work_id}.{name}") for name in stub_workers.OUTPUTS.get(kind, ())}
+    for ref in refs.values():
+        SharedValues(folder).put(ref, {"value": torch.zeros(1)})
+    return refs
+
+
+def _measure_step(state: str, workers: int) -> dict[str, float]:
+    def open_pool(started: Started, spec: Spec, folder: SharedFolder) -> RemotePool:
+        _store_outputs(folder, 0, "init")
+        pool = RemotePool(started.run, folder.path, heartbeat_s=3600.0, host="127.0.0.1")
+        command = [sys.executable, "-m", stub_workers.__name__, str(workers)]
+        process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, text=True))
+        stack.callback(process.kill)
+        print(pool.endpoint.to_json(), file=process.stdin, flush=True)
+        return pool
+
+    steps = max(8, 1024 // workers)
+    with ExitStack() as stack:
+        limit = StepLimit(WARM_UP + 1 + steps)
+        start(_make_spec(state, workers, 1e6), open_pool=open_pool, observers=[limit], stop=limit)
+    cpu_s, requests = (last - first for first, last in zip(limit.marks[WARM_UP], limit.marks[-1], strict=True))
+    return {"workers": workers, "CPU per step, ms": 1e3 * cpu_s / steps, "round trips": requests / steps / workers}
+
+
+def _open_virtual_pool(started: Started, spec: Spec, folder: SharedFolder) -> VirtualPool:
+    def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
+        return _store_outputs(folder, work.id, work.kind), stub_workers.invent_metrics(work.kind, work.params)
+
+    return VirtualPool(VIRTUAL_WORKERS, execute, latency=Latency(Constant(0.25)))
+
+
+def _measure_growth(state: str, steps: int) -> dict[str, float]:
+    first, second, spec = StepLimit(steps), StepLimit(1), _make_spec(state, VIRTUAL_WORKERS, 30.0)
+    folder = start(spec, open_pool=_open_virtual_pool, observers=[first], stop=first).folder
+    started_s = process_time()
+    resume(folder, open_pool=_open_virtual_pool, observers=[second], stop=second)
+    resumed_s = process_time()
+    write_report("", {folder: ""}, Path(state, "report.html"), compared=False)
+    times_s = {"resume, s": resumed_s - started_s, "report, s": process_time() - resumed_s}
+    return {"steps": steps, "memory, MB": first.resident_bytes / 1e6, **times_s}

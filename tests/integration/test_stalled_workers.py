@@ -1,0 +1,54 @@
+"""Worker processes in an all-reduce continue without one that stalls, in its forward or its backward pass."""
+
+import os
+import time
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.spec import Spec
+from tests.integration.test_collective_processes import WIDE, Watcher, Workers, make_spec, require_replay
+from tests.support.digits_task import MixedDigits
+
+
+class Stalling(MixedDigits):
+    """In a process with the variable STALL, the sixth gradient hangs until that file is deleted."""
+
+    calls = count()
+
+    def loss(self, model, batch):
+        loss = super().loss(model, batch)
+        if "STALL" in os.environ and model.training and next(self.calls) == 6:
+            marker = Path(os.environ["STALL"])
+
+            def hang(gradient=None):
+                marker.touch()
+                while marker.exists():
+                    time.sleep(0.01)
+
+            hang() if marker.name == "forward" else loss.register_hook(hang)
+        time.sleep(0.03)
+        return loss
+
+
+@pytest.mark.parametrize("stage", ["forward", "backward"])
+@pytest.mark.parametrize("batch", [{}, {"gradients_per_round": 6}], ids=["one each", "fixed"])
+def test_the_others_take_steps_while_a_worker_hangs(tmp_path, stage, batch):
+    marker, meanwhile = tmp_path / stage, set()
+
+    def count_steps(number):
+        meanwhile.update([number] if marker.exists() else [])
+        if len(meanwhile) == 4:
+            marker.unlink(missing_ok=True)
+
+    options = {"model": WIDE, "max_steps": 24, "epochs": 9, "batch_size": 8, **batch}
+    spec, watcher = make_spec(tmp_path, f"{__name__}:Stalling", quorum="dynamic", **options), Watcher(count_steps)
+    spec = Spec.model_validate({**spec.model_dump(), "loader": {"num_workers": int(stage == "forward")}})
+    outcome = start(spec, open_pool=Workers({"STALL": str(marker)}, only="worker-0").open_pool, observers=[watcher])
+    require_replay(outcome)
+    assert (len(meanwhile), watcher.left) == (4, [])
+    if batch:
+        alone = make_spec(tmp_path, workers=1, **options)
+        assert outcome.weights_sha256 == start(alone, open_pool=Workers().open_pool).weights_sha256
