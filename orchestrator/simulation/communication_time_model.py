@@ -20,7 +20,7 @@ BACKWARD_SHARE = 2 / 3
 CONTROL_HOPS = 4
 """Messages per round: a request and a reply, for the gradient and for the step."""
 
-ENGINE_S_PER_WORKER, ENGINE_S_PER_PAIR = 1.1e-3, 1.5e-6
+ENGINE_S_PER_WORKER, ENGINE_S_PER_PAIR = 1.6e-3, 3.3e-7
 """The engine's time per all-reduce step, fitted to `python -m benchmarks scalability --part control_plane`.
 
 It sends each worker three requests, of which two list all gradients. The central exchange needs only the first.

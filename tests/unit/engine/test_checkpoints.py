@@ -60,7 +60,7 @@ def test_a_failed_checkpoint_write_does_not_stop_the_run(tmp_path: Path) -> None
 
 
 OPTION_SETS: dict[str, dict[str, Any]] = {
-    "interrupt": {"late": "interrupt", "micro_batch_size": 10, "quorum": "dynamic"},
+    "interrupt": {"late": "interrupt", "micro_batch_size": 10, "quorum": "dynamic", "epochs": 4},
     "float16": {
         "epochs": 4,
         "precision": "float16",
