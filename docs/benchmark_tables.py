@@ -240,8 +240,29 @@ TABLES: Mapping[str, Callable[[], str]] = {
          "Relative error": "relative error"},
         "case",
     ),
+    "quorum_batches": Table(
+        "backup_workers --part variable_batches", "variable_batches",
+        {"Batch costs": "batches", "Samples/s over `full`'s": "speed", "Worst seed": "speed, worst seed",
+         "Error of `time saved`, points": "error of time saved"},
+        "batches",
+    ),
+    "quorum_text": Table(
+        "backup_workers --part variable_batches", "variable_batches",
+        {"Times sooner at `full`'s validation loss": "sooner", "Worst seed": "sooner, worst seed",
+         "Delay by a 4 s stall, s": "stall, s"},
+        "sooner",
+    ),
+    "control_step": Table(
+        "scalability --part control_plane", "control_plane",
+        {"Workers": "workers", "Engine CPU per step, ms": "CPU per step, ms"}, "workers",
+    ),
+    "control_growth": Table(
+        "scalability --part control_plane", "control_plane",
+        {"Steps": "steps", "Memory, MB": "memory, MB", "`resume`, CPU s": "resume, s", "`report`, CPU s": "report, s"},
+        "steps",
+    ),
     "hosts_projection": Table(
-        "multi_node", "multi_node",
+        "multi_node --part projection", "multi_node_projection",
         {"Parameters": "parameters", "Nodes": "nodes", "Gradient, s": "mean gradient, s",
          "Collective step, s": "collective step, s", "Central step, s": "central step, s"},
         "collective step, s", source="Simulated",
