@@ -61,7 +61,9 @@ def measure_variable_batches(report: Report, *, quick: bool) -> None:
         run = partial(_run, server)
         for costs in tasks.COSTS:
             options = [{"batch_size": 1, "model": {"costs": costs, "seed": seed}} for seed in seeds]
-            pairs = [[run("CostlySamples", seed, quorum=name, **options[seed]) for name in QUORUMS] for seed in seeds]
+            pairs = [
+                [run("CostlySamples", seed, {}, quorum=name, **options[seed]) for name in QUORUMS] for seed in seeds
+            ]
             speedup = _compare(report, f"{costs}, equal workers", pairs)
             report.targets.append(Target(f"samples/s over full's, {costs}", speedup, 0.97, "higher"))
         _measure_gpt(report, run, seeds)

@@ -82,9 +82,9 @@ def _store_outputs(folder: SharedFolder, work_id: int, kind: str) -> dict[str, R
 
 
 def _measure_step(state: str, workers: int) -> dict[str, float]:
-    def open_pool(started: Started, spec: Spec, folder: SharedFolder) -> RemotePool:
-        _store_outputs(folder, 0, "init")
-        pool = RemotePool(started.run, folder.path, heartbeat_s=3600.0, host="127.0.0.1")
+    def open_pool(started: Started, spec: Spec, values: SharedFolder) -> RemotePool:
+        _store_outputs(values, 0, "init")
+        pool = RemotePool(started.run, values.path, heartbeat_s=3600.0, host="127.0.0.1")
         command = [sys.executable, "-m", stub_workers.__name__, str(workers)]
         process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, text=True))
         stack.callback(process.kill)
@@ -99,9 +99,9 @@ def _measure_step(state: str, workers: int) -> dict[str, float]:
     return {"workers": workers, "CPU per step, ms": 1e3 * cpu_s / steps, "round trips": requests / steps / workers}
 
 
-def _open_virtual_pool(started: Started, spec: Spec, folder: SharedFolder) -> VirtualPool:
+def _open_virtual_pool(started: Started, spec: Spec, values: SharedFolder) -> VirtualPool:
     def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
-        return _store_outputs(folder, work.id, work.kind), stub_workers.invent_metrics(work.kind, work.params)
+        return _store_outputs(values, work.id, work.kind), stub_workers.invent_metrics(work.kind, work.params)
 
     return VirtualPool(VIRTUAL_WORKERS, execute, latency=Latency(Constant(0.25)))
 
