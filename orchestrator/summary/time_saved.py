@@ -83,7 +83,7 @@ class FullQuorumEstimate:
             if work.counts is Counts.QUORUM and work.kind in GRADIENTS:
                 self.spans[worker] = self.spans.get(worker, (work.round,))[0], inf
                 self.batches[work.id] = name = (
-                    f"{work.params['epoch']} {work.params['block']}" if work.kind == "gradient" else ""
+                    f"{work.params['epoch']} {work.params['block']}" if "block" in work.params else ""
                 )
                 if RETRY not in work.params and name not in self.discarded:
                     self.running[work.id] = worker, work.round, batch.now_s

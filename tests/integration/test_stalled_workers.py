@@ -13,14 +13,24 @@ from tests.integration.test_collective_processes import WIDE, Watcher, Workers, 
 from tests.support.digits_task import MixedDigits
 
 
+def is_first(name):
+    """Return whether no process of the run has claimed this name before."""
+    try:
+        Path(os.environ["STALL"]).with_name(f"claimed {name}").touch(exist_ok=False)
+    except FileExistsError:
+        return False
+    return True
+
+
 class Stalling(MixedDigits):
-    """In a process with the variable STALL, the sixth gradient hangs until that file is deleted."""
+    """One gradient hangs until the file in the variable STALL is deleted. It is no retry, which steps wait for."""
 
     calls = count()
 
     def loss(self, model, batch):
         loss = super().loss(model, batch)
-        if "STALL" in os.environ and model.training and next(self.calls) == 6:
+        is_new = "STALL" in os.environ and model.training and is_first(batch[1].tolist())
+        if is_new and next(self.calls) >= 6 and is_first("stall"):
             marker = Path(os.environ["STALL"])
 
             def hang(gradient=None):
@@ -46,7 +56,7 @@ def test_the_others_take_steps_while_a_worker_hangs(tmp_path, stage, batch):
     options = {"model": WIDE, "max_steps": 24, "epochs": 9, "batch_size": 8, **batch}
     spec, watcher = make_spec(tmp_path, f"{__name__}:Stalling", quorum="dynamic", **options), Watcher(count_steps)
     spec = Spec.model_validate({**spec.model_dump(), "loader": {"num_workers": int(stage == "forward")}})
-    outcome = start(spec, open_pool=Workers({"STALL": str(marker)}, only="worker-0").open_pool, observers=[watcher])
+    outcome = start(spec, open_pool=Workers({"STALL": str(marker)}).open_pool, observers=[watcher])
     require_replay(outcome)
     assert (len(meanwhile), watcher.left) == (4, [])
     if batch:
