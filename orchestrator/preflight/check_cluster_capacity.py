@@ -16,15 +16,18 @@ def make_capacity_check(prestart: Prestart) -> Callable[[Spec], Iterator[Violati
     """Return a check that reports why the cluster can never fit a spec's run."""
 
     def iter_violations(spec: Spec) -> Iterator[Violation]:
-        from ripieno.cluster.launchers import CannotFit, ClusterError
+        from ripieno.cluster.launchers import CannotFit, ClusterError, NoCluster
         from ripieno.orchestrator.workers.federated_server_settings import check_site_address
+        from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE
 
         try:
             _check_fits(spec, prestart)
         except CannotFit as error:
             yield Violation(((spec.verb, "workers"), ("resources", "per_worker")), f"{spec.verb}.workers: {error}")
         except ClusterError as error:
-            yield Violation(((),), str(error))
+            # A controller never retries an invalid spec, but does retry a run whose workers could not be launched.
+            if not (isinstance(error, NoCluster) and NODES_VARIABLE in os.environ):
+                yield Violation(((),), str(error))
         if why := check_site_address(spec):
             yield Violation((("serve", "address"),), f"serve.address: {why}")
 

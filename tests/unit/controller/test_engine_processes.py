@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import subprocess
+import sys
 from pathlib import Path
 
 import psutil
@@ -77,3 +79,26 @@ def test_an_engine_waits_for_temporarily_missing_nodes(monkeypatch: pytest.Monke
         require_capacity(spec, ahead)
     monkeypatch.setenv(NODES_VARIABLE, "{}")  # as set by a controller that placed the run
     require_capacity(spec, ahead)
+
+
+def test_an_engine_that_finds_no_cluster_leaves_its_run_to_be_retried(tmp_path: Path) -> None:
+    (spec := tmp_path / "spec.json").write_text(digits_spec(tmp_path).model_dump_json(exclude_unset=True))
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        command = [
+            sys.executable,
+            "-m",
+            "ripieno",
+            "--refusal-file",
+            tmp_path / "refusal",
+            "run",
+            spec,
+            "--name",
+            "run",
+        ]
+        environment = {**os.environ, "RAY_ADDRESS": address, NODES_VARIABLE: "{}"}
+        ended = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert address in ended.stderr
+    assert not (tmp_path / "refusal").exists()
+    assert not (tmp_path / "run" / "outcome.json").exists()
