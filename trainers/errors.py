@@ -332,6 +332,10 @@ class ExchangeAborted(TrainersError):
     """A collective operation failed or was canceled. No weights have changed."""
 
 
+class ReplicasDiffer(TrainersError):
+    """The members of an all-reduce have different weights."""
+
+
 class BackwardTimeout(TrainersError):
     """The exchange timed out waiting for the backward pass of a gradient in the quorum."""
 

@@ -83,6 +83,7 @@ class ShardedReplica:
             "reduce": self._reduce,
             "step": self._step,
             "transfer": self._transfer,
+            "verify": self._verify,
         }
         return operations[kind](inputs, params, context)
 
@@ -198,6 +199,10 @@ class ShardedReplica:
             pushed = sum(part["effective_learning_rate"] * part["slice_norm2"] for part in by_rank)
             metrics["effective_learning_rate"] = pushed / metrics["slice_norm2"]
         return {}, metrics
+
+    def _verify(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
+        by_rank = self._ranks.all_gather_objects(int(self._require_replica().checksum()))
+        return {}, {"checksum": float(sum(by_rank) % (2**CHECKSUM_BITS - 1))}
 
     def _export(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
         replica = self._require_replica()

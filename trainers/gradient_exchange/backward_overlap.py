@@ -25,6 +25,8 @@ class LocalGradient:
         verify: Takes the values of `unread` and sets `metrics`. Raises if the gradient must not be used.
         dropped: No step will use this gradient, so its backward pass may stop.
         timeout_s: The time limit of `wait`, or None.
+        may_withdraw: `wait` and `check` store an error in `withdrawn` instead of raising it, so that the peers can
+            finish the all-reduce. Its result is then invalid.
     """
 
     def __init__(self, parameters: int) -> None:
@@ -35,6 +37,8 @@ class LocalGradient:
         self.verify: Callable[[Mapping[str, float]], None] = lambda values: None
         self.dropped = False
         self.timeout_s: float | None = None
+        self.may_withdraw = False
+        self.withdrawn: BaseException | None = None
         self._events: dict[int, torch.Event] = {}  # accelerator events: each tensor's kernels have run
         self._end: torch.Event | None = None  # accelerator event: the whole pass has run
         self._finished = False
@@ -89,8 +93,22 @@ class LocalGradient:
         Raises:
             BackwardTimeout: The time ran out. Otherwise whatever the pass raised.
         """
-        missing = None if parameters is None else list(parameters)
+        self._guard(lambda: self._wait(None if parameters is None else list(parameters)))
 
+    def check(self, values: Mapping[str, float]) -> None:
+        """Call `verify`."""
+        self._guard(lambda: self.verify(values))
+
+    def _guard(self, call: Callable[[], None]) -> None:
+        try:
+            if self.withdrawn is None:
+                call()
+        except Exception as error:
+            if not self.may_withdraw:
+                raise
+            self.withdrawn = error
+
+    def _wait(self, missing: list[int] | None) -> None:
         def ready() -> bool:
             complete = missing is not None and all(self.tensors[number] is not None for number in missing)
             return complete or self._finished or self._error is not None

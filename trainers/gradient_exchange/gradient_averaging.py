@@ -117,7 +117,7 @@ def _read_and_verify(
         for index, part in enumerate(parts[:-1])
     )
     for gradient, values in zip(own, unread, strict=True):
-        gradient.verify(values)
+        gradient.check(values)
     return measured, copies[len(parts) - 1, "flags"].tolist()
 
 

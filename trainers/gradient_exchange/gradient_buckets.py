@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ripieno.trainers.gradient_exchange.fixed_point_gradients import BLOCK
 
-SMALLEST, LARGEST = 1 << 18, 1 << 23
+SMALLEST, LARGEST = 1 << 21, 1 << 23
 """Elements of a full bucket."""
 
 BUCKETS = 8
@@ -74,7 +74,7 @@ def plan_buckets(sizes: tuple[int, ...]) -> Sequence[Bucket]:
     filled = 0
     for parameter, size in reversed(list(enumerate(sizes))):
         start -= size
-        blocks = size // BLOCK if 4 * size >= capacity else 0
+        blocks = size // BLOCK if 2 * size >= capacity else 0
         pieces = -(-blocks * BLOCK // capacity)
         for first, last in pairwise(blocks * piece // max(pieces, 1) for piece in range(pieces + 1)):
             segment = Segment(parameter, (last - first) * BLOCK, first * BLOCK, start + first * BLOCK, 0)

@@ -18,7 +18,7 @@ from ripieno.trainers.tensors.device_transfer import copy_to_device, copy_to_hos
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, decode, encode
 from ripieno.trainers.weights.flat_parameter_layout import BUFFER
 
-CHANGED, RESHAPED = 1, 2
+CHANGED, RESHAPED, WITHDRAWN = 1, 2, 3
 
 
 class BufferMean:
@@ -64,6 +64,8 @@ class BufferMean:
 
     def finish(self, flags: Sequence[int]) -> tuple[Tensors, frozenset[int]]:
         """Return the buffers that any pass changed and the parameters that none used, given the values of `flags`."""
+        if WITHDRAWN in flags:  # the step is repeated without that pass
+            return {}, frozenset()
         changes = {name: flag for name, flag in zip(self._before, flags, strict=False) if flag}
         ready = {name: mean for name, mean in self._means.items() if changes.get(name) == CHANGED}
         if self._group.size > 1:
@@ -72,6 +74,8 @@ class BufferMean:
         return ready | self._gather_means([name for name in changes if name not in ready]), unused
 
     def _make_flags(self, after: Tensors, gradient: LocalGradient) -> Tensor:
+        if gradient.withdrawn:
+            return self._fill(len(self._before) + len(gradient.tensors), WITHDRAWN)
         flags: list[Tensor] = []
         for name, old in self._before.items():
             flag = differ(after[name], old) if _has_same_form(after[name], old) else RESHAPED

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from threading import Thread
@@ -24,6 +26,9 @@ TIMEOUT = timedelta(minutes=10)
 ONE_HOP_MEMBERS = 16
 """Up to this size, gloo members send small tensors straight to each other: each hop of a ring waits behind buckets."""
 
+INLINE_BYTES, HEADER_BYTES = 504, 8
+"""Messages up to this size are gathered in one exchange, together with their lengths."""
+
 UNUSED_TAG = 1 << 30
 
 
@@ -42,10 +47,11 @@ class Group:
         self.changing_buffers: set[str] = set()
         self._bulk: Any = None
         self._small: Any = None  # on gloo a second group, so that exponents do not queue behind buckets
-        self._store: Store | None = None  # the backends do not keep a Python store alive
+        self._host: Any = None  # always gloo, so that reading a message does not wait for the device
+        self._store: tuple[Store, Store] | None = None  # the backends do not keep a Python store alive
         self._closed = False
 
-    def connect(self, store: Store, rank: int, size: int, address: str) -> None:
+    def connect(self, store: Store, rank: int, size: int, address: str, nccl_store: Store | None = None) -> None:
         """Form a group with the other members.
 
         Args:
@@ -53,8 +59,9 @@ class Group:
             rank: This member's index, in [0, size).
             size: Number of members.
             address: The local IP address for gloo.
+            nccl_store: Replaces `store` for NCCL, of whose ranks only one sets a key.
         """
-        self.rank, self.size, self._store = rank, size, store
+        self.rank, self.size, self._store = rank, size, (store, nccl_store or store)
         if size == 1:
             return
         with _network_errors():
@@ -62,22 +69,27 @@ class Group:
                 options = dist.ProcessGroupNCCL.Options()
                 options._timeout = TIMEOUT
                 # One communicator: two that are used in different orders can deadlock.
-                self._bulk = self._small = dist.ProcessGroupNCCL(store, rank, size, options)
+                self._bulk = self._small = dist.ProcessGroupNCCL(nccl_store or store, rank, size, options)
+                self._host = _make_gloo(PrefixStore("small", store), rank, size, address)
             else:
                 self._bulk = _make_gloo(PrefixStore("bulk", store), rank, size, address)
-                self._small = _make_gloo(PrefixStore("small", store), rank, size, address)
+                self._host = self._small = _make_gloo(PrefixStore("small", store), rank, size, address)
         if self._closed:  # closed by another thread while connecting
             self.close()
-        self.gather(b"")  # NCCL connects at its first collective
+        self.maximum(torch.zeros(1, device=self._device)).item()  # NCCL connects at its first collective
 
     @property
     def connected(self) -> bool:
         return self._store is not None and not self._closed
 
+    def require_open(self) -> None:
+        if self._closed:
+            raise ExchangeAborted("the process group is closed")
+
     def close(self) -> None:
         """Break all connections, which makes pending operations fail here and on the peers. Returns at once."""
-        backends = [backend for backend in {self._bulk, self._small} if backend is not None]
-        self._closed, self._bulk, self._small = True, None, None
+        backends = [backend for backend in {self._bulk, self._small, self._host} if backend is not None]
+        self._closed, self._bulk, self._small, self._host = True, None, None, None
         if backends:
             Thread(target=self._abort, args=(backends,), name="close group", daemon=True).start()
 
@@ -111,16 +123,29 @@ class Group:
         """Return every member's message, in order of rank."""
         if self.size == 1:
             return [message]
-        sizes = self._gather(torch.full((1,), len(message), device=self._device)).view(-1).tolist()
-        if not any(sizes):
-            return [b""] * self.size
-        rows = self._gather(self._to_tensor(message.ljust(max(sizes)))).cpu().numpy()
-        return [row[:size].tobytes() for row, size in zip(rows, sizes, strict=True)]
+        inline = len(message).to_bytes(HEADER_BYTES) + message[:INLINE_BYTES].ljust(INLINE_BYTES)
+        table = self._gather(_from_bytes(inline)).numpy().tobytes()
+        starts = range(HEADER_BYTES, len(table), len(inline))
+        sizes = [int.from_bytes(table[start - HEADER_BYTES : start]) for start in starts]
+        if (longest := max(sizes)) > INLINE_BYTES:
+            table = self._gather(_from_bytes(message.ljust(longest))).numpy().tobytes()
+            starts = range(0, len(table), longest)
+        return [table[start : start + size] for start, size in zip(starts, sizes, strict=True)]
+
+    def broadcast(self, message: bytes) -> bytes:
+        """Return the message of rank 0, which must not be empty."""
+        if self.size == 1:
+            return message
+        size, host = torch.tensor([len(message)]), self._host
+        with self._open():
+            host.broadcast([size]).wait()
+            host.broadcast([data := _from_bytes(message.ljust(int(size)))]).wait()
+        return data.numpy().tobytes()
 
     def send(self, tensors: Tensors, rank: int) -> None:
         """Send tensors to a member that calls `receive`."""
         forms = [(name, str(t.dtype).removeprefix("torch."), list(t.shape), t.is_cpu) for name, t in tensors.items()]
-        header = self._to_tensor(json.dumps(forms).encode())
+        header = _from_bytes(json.dumps(forms).encode())
         with self._open() as (bulk, _):
             for tensor in (torch.tensor([len(header)]), header, *tensors.values()):
                 if tensor.numel():
@@ -164,16 +189,21 @@ class Group:
 
     def _gather(self, values: Tensor) -> Tensor:
         """[n] on each member -> [members, n]."""
-        gathered = values.new_empty(self.size, len(values))
-        with self._open() as (_, small):
-            if self._is_one_hop:
-                small.alltoall_base(gathered.view(-1), values.repeat(self.size), [], []).wait()
-            else:
-                small.allgather([list(gathered)], [values]).wait()
-        return gathered
-
-    def _to_tensor(self, message: bytes) -> Tensor:
-        return torch.frombuffer(bytearray(message), dtype=torch.uint8).to(self._device)
+        gathered, host, rank, size = values.new_empty(self.size, len(values)), self._host, self.rank, self.size
+        with self._open():
+            if size <= ONE_HOP_MEMBERS:
+                gathered[rank], peers = values, [peer for peer in range(size) if peer != rank]
+                received = [host.recv([gathered[peer]], peer, 0) for peer in peers]
+                for work in received + [host.send([values], peer, 0) for peer in peers]:
+                    work.wait()
+                return gathered
+            gathered[0], known = values, 1
+            while (rows := min(known, size - known)) > 0:  # Bruck's all-gather: log₂ n hops, where gloo's ring has n
+                sent = host.send([gathered[:rows]], (rank - known) % size, 0)
+                host.recv([gathered[known : known + rows]], (rank + known) % size, 0).wait()
+                sent.wait()
+                known += rows
+        return gathered.roll(rank, 0)
 
     @contextmanager
     def _open(self) -> Iterator[tuple[Any, Any]]:
@@ -186,7 +216,7 @@ class Group:
     def _abort(self, backends: list[Any]) -> None:
         """Runs in a thread of its own, because dropping the last reference to a blocked backend blocks."""
         for backend in backends:
-            if self._device.type == "cuda":
+            if backend.name() == "nccl":
                 backend.abort()
                 continue
             # Gloo's abort() does nothing, but a receive that times out closes every connection of its group.
@@ -198,8 +228,19 @@ class Group:
 def _make_gloo(store: Store, rank: int, size: int, address: str) -> Any:
     gloo: Any = dist.ProcessGroupGloo
     options = gloo._Options()  # the only way to choose the address without the environment
-    options._devices, options._timeout = [gloo.create_device(address)], TIMEOUT
+    with ThreadPoolExecutor(1, initializer=_stop_preempting) as thread:  # the device's I/O thread inherits the policy
+        options._devices, options._timeout = [thread.submit(gloo.create_device, address).result()], TIMEOUT
     return gloo(store, rank, size, options)
+
+
+def _stop_preempting() -> None:
+    """Gloo's I/O thread spins while a sender holds a connection's lock, so it must not take that sender's core."""
+    with suppress(AttributeError, OSError):  # only Linux has this policy
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+
+def _from_bytes(message: bytes) -> Tensor:
+    return torch.frombuffer(bytearray(message), dtype=torch.uint8)
 
 
 def _as_bytes(tensor: Tensor) -> Tensor:

@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 
 from ripieno.trainers import Context, Weighted, fingerprint, run_kind
 from ripieno.trainers.errors import ExchangeAborted, OverlapUnsafe
-from ripieno.trainers.gradient_exchange import process_group
+from ripieno.trainers.gradient_exchange import gradient_buckets, process_group
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import average
 from ripieno.trainers.gradient_exchange.gradient_buckets import plan_buckets
@@ -29,6 +29,14 @@ from tests.support.digits_task import Digits, MixedDigits
 
 CPU = torch.device("cpu")
 SIZES = (1, 300_001, 255, 256, 7, 140_000)
+
+
+@pytest.fixture(autouse=True)
+def _several_buckets(monkeypatch):
+    monkeypatch.setattr(gradient_buckets, "SMALLEST", 1 << 18)
+    plan_buckets.cache_clear()
+    yield
+    plan_buckets.cache_clear()
 
 
 def make_layout(dtype=torch.float32):
