@@ -100,7 +100,7 @@ class FileJournal:
         run: str,
         *,
         lease: Callable[[Path], Lease] = JournalLock,
-        segment_bytes: int = 8 << 20,
+        segment_bytes: int = 2 << 20,
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._folder, self._segment_bytes = folder, segment_bytes

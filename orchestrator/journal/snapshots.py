@@ -6,6 +6,7 @@ from array import array
 from base64 import b64decode, b64encode
 from collections import deque
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from hashlib import sha256
 from itertools import chain
 from pathlib import Path
@@ -96,15 +97,21 @@ class Snapshots:
         self._folder = folder
 
     def save(
-        self, batches: int, state: Json, checksums: Mapping[Ref, str] = {}, statistics: Mapping[str, str] = {}
+        self,
+        batches: int,
+        state: Json,
+        checksums: Mapping[Ref, str] = {},
+        statistics: Mapping[str, str] = {},
+        position: int = 0,
     ) -> Snapshot:
         """Write a state durably and return the record that the caller must append to the journal.
 
+        `position` is the journal's when the state was copied; a reader looks for the record from there on.
         Keeps the two previous snapshots, and deletes older ones and any that are ahead of this one. Raises OSError.
         Cost: 20 ms per MB of JSON, plus two syncs.
         """
         file = self._folder / f"snapshot-{batches:09d}.json"
-        content = {"format": _FORMAT, "wakes": batches, "state": state, "checksums": checksums}
+        content = {"position": position, "format": _FORMAT, "wakes": batches, "state": state, "checksums": checksums}
         content |= {"statistics": statistics} if statistics else {}
         data = json.dumps(content, separators=(",", ":")).encode()
         write_durably(file, [data])
@@ -133,7 +140,8 @@ class Snapshots:
     def read(self, journal: Journal | JournalReader) -> Iterator[tuple[int, Snapshot, Any]]:
         """Yield (replay position, record, JSON) for each intact snapshot of any format, newest first."""
         for batches, file in reversed(self._list_files()):
-            recorded = _find_records(journal, batches, file.name)
+            since = max(batches, _read_position(file))
+            recorded = _find_records(journal, since, file.name) or _find_records(journal, batches, file.name)
             if not recorded:
                 continue
             try:
@@ -155,11 +163,23 @@ class Snapshots:
         """Return the journal position from which `read` looks for the oldest snapshot's record; 0 if there is none."""
         return next((batches for batches, _ in self._list_files()), 0)
 
+    def find_oldest_replayed(self) -> int:
+        """Return a journal position from which the oldest snapshot can be replayed; 0 if there is none."""
+        return min((max(batches, _read_position(file)) for batches, file in self._list_files()), default=0)
+
     def _list_files(self) -> list[tuple[int, Path]]:
         """Return the event batch count and path of each file, oldest first."""
         return sorted(
             (int(match[1]), path) for path in self._folder.iterdir() if (match := _SNAPSHOT.fullmatch(path.name))
         )
+
+
+def _read_position(file: Path) -> int:
+    """Return the `position` at the start of a snapshot file, unverified; 0 if it has none."""
+    with suppress(OSError):
+        if match := re.match(rb'\{"position":(\d+),', read_file(file, 40)):
+            return int(match[1])
+    return 0
 
 
 def _find_records(journal: Journal | JournalReader, batches: int, file: str) -> dict[str, tuple[int, Snapshot]]:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ripieno.orchestrator.errors import JournalDamaged, UnsupportedRelease
-from ripieno.orchestrator.journal.reader import JournalReader
+from ripieno.orchestrator.journal.reader import JournalReader, list_segments
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.journal.snapshots import Snapshots
 from ripieno.orchestrator.spec import Spec
@@ -117,8 +117,13 @@ def read_replayable(folder: Path) -> RecordedRun:
 
 def require_records(run: RecordedRun) -> None:
     """Raise JournalDamaged unless every record that a resume reads is intact. Cost: 8 µs per event batch."""
-    truncated = run.spec.keep_journal == "since_snapshot" and run.files.snapshots.is_dir()
-    for _ in run.journal.records(Snapshots(run.files.snapshots).find_oldest_position() if truncated else 0):
+    snapshots, numbers, since = Snapshots(run.files.snapshots), list_segments(run.files.journal), 0
+    if run.files.snapshots.is_dir() and run.spec.keep_journal == "since_snapshot":
+        since = snapshots.find_oldest_position()
+    elif run.files.snapshots.is_dir() and run.spec.train and numbers[-1] - numbers[0] < len(numbers):
+        run.journal.read_last_header()  # checks the order of all segments
+        since = snapshots.find_oldest_replayed()  # a training's statistics are in its snapshots
+    for _ in run.journal.records(since):
         pass
 
 

@@ -51,7 +51,7 @@ class SnapshotStore(Protocol):
     """Storage for snapshots."""
 
     def save(
-        self, batches: int, state: Json, checksums: Mapping[Ref, str], statistics: Mapping[str, str]
+        self, batches: int, state: Json, checksums: Mapping[Ref, str], statistics: Mapping[str, str], position: int
     ) -> Snapshot: ...
 
 
@@ -193,7 +193,11 @@ class Engine:
                 self._pending, self._kept = None, pending.kept_before
                 return
             record = self.snapshots.save(
-                pending.batches, pending.state, self.values.checksums(pending.needed), pending.statistics
+                pending.batches,
+                pending.state,
+                self.values.checksums(pending.needed),
+                pending.statistics,
+                pending.position,
             )
             self.journal.append(record._replace(lag=self.journal.position - pending.position))
             self._pending, self._swept_size = None, 0  # the next sweep releases what only this snapshot held

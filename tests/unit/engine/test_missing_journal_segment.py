@@ -10,6 +10,7 @@ import pytest
 
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.journal.file_journal import FileJournal
+from ripieno.orchestrator.journal.reader import JournalReader, list_segments
 from ripieno.orchestrator.running import run_lifecycle
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener
 
@@ -35,3 +36,15 @@ def test_a_failed_resume_writes_nothing(tmp_path: Path, monkeypatch: pytest.Monk
     with pytest.raises(JournalDamaged):
         run_lifecycle.resume(folder, open_pool=make_virtual_opener())
     assert read_files(folder) == before
+
+
+def test_a_resume_reads_only_the_first_segment_and_those_since_the_snapshots(tmp_path, monkeypatch):
+    monkeypatch.setattr(run_lifecycle, "FileJournal", partial(FileJournal, segment_bytes=2500))
+    spec, stop, read, segment = digits_spec(tmp_path, epochs=20), StopAfter(400), set(), JournalReader.segment
+    spec = spec.model_copy(update={"times": spec.times.model_copy(update={"snapshot_s": 0.01})})
+    folder = run_lifecycle.start(spec, open_pool=make_virtual_opener(), observers=[stop], stop=stop).folder
+    numbers, stop = list_segments(folder / "journal"), StopAfter(1)
+    monkeypatch.setattr(JournalReader, "segment", lambda self, number: read.add(number) or segment(self, number))
+    run_lifecycle.resume(folder, open_pool=make_virtual_opener(), observers=[stop], stop=stop)
+    assert len(numbers) > 20
+    assert read.isdisjoint(numbers[1:-6])
