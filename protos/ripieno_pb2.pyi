@@ -194,7 +194,7 @@ class Cancel(_message.Message):
     def __init__(self, attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., late: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("attempt", "outputs", "metrics", "computed_s", "failure", "unsent_bytes", "deferred")
+    __slots__ = ("attempt", "outputs", "metrics", "computed_s", "failure", "unsent_bytes", "deferred", "report")
     class OutputsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -216,6 +216,7 @@ class Result(_message.Message):
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     UNSENT_BYTES_FIELD_NUMBER: _ClassVar[int]
     DEFERRED_FIELD_NUMBER: _ClassVar[int]
+    REPORT_FIELD_NUMBER: _ClassVar[int]
     attempt: Attempt
     outputs: _containers.ScalarMap[str, str]
     metrics: _containers.ScalarMap[str, float]
@@ -223,7 +224,8 @@ class Result(_message.Message):
     failure: Failure
     unsent_bytes: int
     deferred: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., outputs: _Optional[_Mapping[str, str]] = ..., metrics: _Optional[_Mapping[str, float]] = ..., computed_s: _Optional[float] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., unsent_bytes: _Optional[int] = ..., deferred: _Optional[_Iterable[str]] = ...) -> None: ...
+    report: bytes
+    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., outputs: _Optional[_Mapping[str, str]] = ..., metrics: _Optional[_Mapping[str, float]] = ..., computed_s: _Optional[float] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., unsent_bytes: _Optional[int] = ..., deferred: _Optional[_Iterable[str]] = ..., report: _Optional[bytes] = ...) -> None: ...
 
 class Failure(_message.Message):
     __slots__ = ("cause", "message", "traceback")

@@ -19,6 +19,7 @@ from ripieno.orchestrator.searching.search_space import Float, Parameter, Space
 from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
+from ripieno.orchestrator.strategies.training import SyncTraining, SyncTrainingSettings
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, Rounds
@@ -27,7 +28,6 @@ from ripieno.orchestrator.verbs.merge.strategy.best_merge_selection import Merge
 from ripieno.orchestrator.verbs.merge.strategy.merge_settings import MergeSettings, MethodChoice
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
 from ripieno.orchestrator.worker_pools.latency_models import Latency, ShiftedExponential, hash_to_uniform
 from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 

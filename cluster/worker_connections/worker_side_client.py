@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
@@ -127,6 +128,8 @@ class WorkerSession:
         self._changed = Condition()  # guards all below
         self._ledger = Ledger()
         self._latest: ReceivedWork | None = None  # the item taken last
+        self._jobs: deque[tuple[Callable[[], None], Callable[[], bool]]] = deque()
+        self._is_job_interrupted: Callable[[], bool] | None = None  # while a job runs
         self._outbox: Outbox = Uplink()  # outgoing messages of the current stream
         self._epoch = 0  # epoch of the current stream; 0 until its Welcome arrives
         self._stream_welcome = pb.Welcome()  # Welcome message of the current stream
@@ -164,14 +167,25 @@ class WorkerSession:
             Refused: The engine rejected this worker.
             EngineGone: The engine is unreachable.
         """
+        while True:
+            with self._changed:
+                self._is_job_interrupted = job = None  # a job may keep tensors alive
+                self._changed.wait_for(lambda: self._ended or self._jobs or self._can_take())
+                if isinstance(self._ended, Exception):
+                    raise self._ended
+                if self._ended:
+                    return None
+                if self._can_take():
+                    self._latest = self._ledger.take()
+                    return self._latest
+                job, self._is_job_interrupted = self._jobs.popleft()
+            job()
+
+    def post_job(self, job: Callable[[], None], interrupted: Callable[[], bool]) -> None:
+        """Have `take` run a job of the worker's own while it has no work item, with this in place of `interrupted`."""
         with self._changed:
-            self._changed.wait_for(lambda: self._ended or self._can_take())
-            if isinstance(self._ended, Exception):
-                raise self._ended
-            if self._ended:
-                return None
-            self._latest = self._ledger.take()
-            return self._latest
+            self._jobs.append((job, interrupted))
+            self._changed.notify_all()
 
     @property
     def current(self) -> ReceivedWork:
@@ -182,6 +196,8 @@ class WorkerSession:
     def interrupted(self) -> bool:
         """Return whether the current work item was cancelled or its engine was replaced."""
         with self._changed:
+            if self._is_job_interrupted is not None:
+                return self._is_job_interrupted()
             return self._latest is not None and self._ledger.is_unwanted(self._latest)
 
     def damage(self, name: str) -> str:

@@ -51,7 +51,7 @@ ControlSeconds = Annotated[
     typer.Option(
         "--control-seconds",
         metavar="S",
-        help="Time per step that the engine needs to direct the workers. Default: scaled from a benchmark.",
+        help="Time per step for coordinating the workers. Default: scaled from a benchmark.",
     ),
 ]
 LinkGbps = Annotated[

@@ -57,6 +57,13 @@ LARGE_REPLICA_BYTES = 1 << 25
 JOIN, EXPORT = "join", "export"
 """The work items that ask a worker to become a member of the collective exchange, and to upload resident values."""
 
+LEASE, TERMS, REPORT = "lease", "lease_terms", "lease_report"
+"""LEASE is control work in which the members take many steps. The first member's parameter TERMS is a copy of the
+strategy's state, and is left out of the decision hash. With `Result.report` as REPORT, the work can be repeated."""
+
+GRADIENTS_DONE, FASTEST, FAILED_BLOCK = "gradients", "fastest_s", "failed_block"
+"""Metrics of a lease: the member's finished gradients, the shortest time of one, and the block of one that failed."""
+
 PREPARE = "prepare"
 """The operation that the core runs once on each new worker, with ids counting down from -1.
 
@@ -210,6 +217,7 @@ class Result(NamedTuple):
     Attributes:
         computed_s: Duration on the worker's clock.
         received_s: Arrival time on the pool's clock.
+        report: The encoded steps of a lease, from one of its members.
     """
 
     work_id: int
@@ -220,6 +228,7 @@ class Result(NamedTuple):
     computed_s: float
     received_s: float
     failure: Failure | None = None
+    report: bytes = b""
 
 
 class Joined(NamedTuple):
@@ -420,6 +429,26 @@ class ClosedRound(NamedTuple):
     arrived: int
 
 
+class GradientTimes(NamedTuple):
+    """Gradients that one worker computed under a lease, all in time or all late. Most fields describe the last one.
+
+    Attributes:
+        gradients: Their number; 0 for a late one that is still running.
+        total_s: The sum of their durations.
+        backward_s: The time that it needed after it was counted.
+    """
+
+    worker: str
+    round: int
+    ended_s: float
+    duration_s: float
+    is_late: bool
+    gradients: int = 0
+    total_s: float = 0.0
+    backward_s: float = 0.0
+    is_retry: bool = False
+
+
 class WorkerAvailability(NamedTuple):
     """Worker availability for `Strategy.ask`: live views of the role "worker", valid only during that call.
 
@@ -442,6 +471,7 @@ class Actions(Struct):
     Attributes:
         late: Ids of work that continues only to be timed; its outputs are not needed.
         waiting: The reason that the run is waiting for workers; normally "".
+        leased: The gradients of a lease that has ended. Its rounds are in `rows`, `decided` and `closed`.
     """
 
     submit: list[Assignment] = []
@@ -452,6 +482,17 @@ class Actions(Struct):
     decided: list[DecisionRecord] = []
     closed: list[ClosedRound] = []
     waiting: str = ""
+    leased: list[GradientTimes] = []
+
+    def time_rows(self, now_s: float) -> list[tuple[float, Row]]:
+        """Return each row with its time. The rows of a lease are older than their event batch."""
+        closed_s = {closed.round: closed.closed_s for closed in self.closed} if self.leased else {}
+        return [(closed_s.get(row.step, now_s), row) for row in self.rows]
+
+    @property
+    def starts_rounds(self) -> bool:
+        """True if work was submitted that a quorum will count."""
+        return any(work.counts is Counts.QUORUM or work.kind == LEASE for work, _, _ in self.submit)
 
 
 NO_ACTIONS = Actions()

@@ -12,7 +12,9 @@ from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     ANY,
     CONTROL,
+    LEASE,
     NO_ACTIONS,
+    TERMS,
     WORKER,
     Actions,
     Counts,
@@ -85,6 +87,7 @@ class Core:
     ) -> None:
         self.common_inputs = common_inputs or {}
         self.strategy, self.quorum, self.preparation = strategy, quorum, preparation or {}
+        self._record_lease = getattr(strategy, "record_lease", lambda actions: None)
         tracker = FailureTracker(independent)
         self.state = State(seed, min_workers, workers, patience_s, patience_ends_s=patience_s, failure_tracker=tracker)
         self.state.history.tails_s = [] if whole_rounds else None
@@ -122,6 +125,7 @@ class Core:
                 due, state.due = state.due, []
                 state.actions.completed.extend(due)
                 state.actions.rows.extend(strategy.tell(due))
+                self._record_lease(state.actions)
             self._ask()
             settle_rounds(state, strategy, self.quorum, requested=True)
             if not state.due:
@@ -149,7 +153,7 @@ class Core:
 
     def add_common_inputs(self, work: Work) -> Work:
         """Return a work item as it is sent to a worker."""
-        if not self.common_inputs or work.counts in CONTROL:
+        if not self.common_inputs or (work.counts in CONTROL and work.kind != LEASE):
             return work
         return work._replace(inputs={**work.inputs, **self.common_inputs})
 
@@ -199,5 +203,9 @@ class Core:
                 (round_, present, decision.wait_for, decision.deadline_s)
                 for round_, _, present, _, decision in actions.decided
             ]
-            encoded = _encode((self.state.decisions, decided, actions.cancel, actions.submit))
+            submit = [
+                item._replace(work=item.work._replace(params={})) if TERMS in item.work.params else item
+                for item in actions.submit
+            ]
+            encoded = _encode((self.state.decisions, decided, actions.cancel, submit))
             self.state.decisions = sha256(encoded).hexdigest()[:DIGITS]

@@ -8,6 +8,8 @@ from math import inf
 
 from ripieno.orchestrator.core.event_and_action_types import (
     CONTROL,
+    GRADIENTS_DONE,
+    LEASE,
     PREPARE,
     RETRY,
     WORKER,
@@ -112,6 +114,9 @@ def handle_result(state: State, result: Result) -> None:
         key = work.params.get(RETRY, None if round_ else work.id)
         if isinstance(key, int) and (result.failure is None or result.failure.cause is Cause.CANCELLED):
             state.history.time_discarded(key, worker, round_trips[-1].duration_s, is_retry=key != work.id)
+    if work.kind == LEASE and GRADIENTS_DONE in result.metrics:
+        state.failure_tracker.succeeded(worker)
+        state.failure_tracker.quorum_met = True
     if result.failure is not None:
         _handle_failure(state, attempt, result, result.failure)
         return

@@ -47,9 +47,9 @@ class Timeline:
     spent_s: dict[str, dict[Verdict, list[float]]] = field(default_factory=dict)
     answers: dict[str, Counter[Verdict]] = field(default_factory=dict)
 
-    def add(self, worker: str, start_s: float, end_s: float, verdict: Verdict, *, is_counted: bool = True) -> None:
-        """Add a work item, after `reach(end_s)`. Only quorum work (`is_counted`) counts toward lateness."""
-        self.answers.setdefault(worker, Counter())[verdict] += is_counted
+    def add(self, worker: str, start_s: float, end_s: float, verdict: Verdict, *, results: int = 1) -> None:
+        """Add a work item, after `reach(end_s)`. Only the `results` of quorum work count toward lateness."""
+        self.answers.setdefault(worker, Counter())[verdict] += results
         by_verdict = self.spent_s.setdefault(worker, {})
         spent_s = by_verdict.get(verdict) or by_verdict.setdefault(verdict, [0.0] * CELLS)
         for cell, part_s in split_into_cells(max(start_s, 0.0), end_s, self.cell_s):
@@ -100,7 +100,7 @@ class History:
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         """Process one event batch; see `Observer`."""
         now_s = self.elapsed_s = batch.now_s
-        if self.started_s is None and any(assignment.work.counts is Counts.QUORUM for assignment in actions.submit):
+        if self.started_s is None and actions.starts_rounds:
             self.started_s = now_s
         timeline_s = 0.0 if self.started_s is None else now_s - self.started_s
         self.timeline.extend_to(timeline_s)
@@ -112,13 +112,13 @@ class History:
                 self.connected[event.worker].append((joined_s, now_s))
         for answer in self._classifier.answers(batch, actions):
             if answer.worker in self.connected and answer.counts not in (Counts.TRANSFER, *CONTROL):
-                start_s, is_counted = timeline_s - answer.round_trip_s, answer.counts is Counts.QUORUM
-                self.timeline.add(answer.worker, start_s, timeline_s, answer.verdict, is_counted=is_counted)
-        for row in actions.rows:
+                end_s, results = timeline_s - answer.age_s, answer.results * (answer.counts is Counts.QUORUM)
+                self.timeline.add(answer.worker, end_s - answer.total_s, end_s, answer.verdict, results=results)
+        for time_s, row in actions.time_rows(now_s):
             self.newest.update(row.metrics)
             for name, value in row.metrics.items():
                 if name == "loss" or name.startswith(PLOTTED_PREFIXES):
-                    self.curves.setdefault(name, Curve()).add(Point(now_s, value, row.step))
+                    self.curves.setdefault(name, Curve()).add(Point(time_s, value, row.step))
         for closed in actions.closed:
             self.rounds.add(closed.closed_s, closed.closed_s - closed.opened_s, closed.wait_for, closed.present)
 

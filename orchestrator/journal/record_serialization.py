@@ -26,6 +26,7 @@ _EVENTS: tuple[tuple[type[Event], msgspec.msgpack.Decoder[Any]], ...] = (
     ),
     (Joined, msgspec.msgpack.Decoder(Joined)),
     (Left, msgspec.msgpack.Decoder(Left)),
+    (Result, msgspec.msgpack.Decoder(Result)),  # with a report
 )
 
 
@@ -37,7 +38,7 @@ class _StoredBatch(msgspec.Struct, array_like=True, gc=False):
     drain: bool = False  # likewise
 
 
-_BATCH_TAG = 0
+_BATCH_TAG, _REPORT_TAG = 0, 3
 _RECORDS: tuple[tuple[type[Record], msgspec.msgpack.Decoder[Any]], ...] = (
     (EventBatch, msgspec.msgpack.Decoder(_StoredBatch)),
     (Started, msgspec.msgpack.Decoder(Started)),
@@ -46,7 +47,7 @@ _RECORDS: tuple[tuple[type[Record], msgspec.msgpack.Decoder[Any]], ...] = (
     (Ended, msgspec.msgpack.Decoder(Ended)),
     (Kept, msgspec.msgpack.Decoder(Kept)),
 )
-_EVENT_TAGS = {kind: tag for tag, (kind, _) in enumerate(_EVENTS)}
+_EVENT_TAGS = {kind: tag for tag, (kind, _) in enumerate(_EVENTS[:_REPORT_TAG])}
 _RECORD_TAGS = {kind: tag for tag, (kind, _) in enumerate(_RECORDS)}
 _encoder = msgspec.msgpack.Encoder()
 _envelope = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
@@ -62,7 +63,10 @@ def encode(record: Record) -> bytes:
     Cost: 1.5 µs for a batch of 8 results.
     """
     if isinstance(record, EventBatch):
-        events = [(_EVENT_TAGS[type(event)], event) for event in record.events]
+        events = [
+            (_REPORT_TAG, event) if type(event) is Result and event.report else (_EVENT_TAGS[type(event)], event[:8])
+            for event in record.events
+        ]
         fields = (record.now_s, events, record.decisions)
         rare = (record.stop, True) if record.drain else (record.stop,) if record.stop else ()
         return _encoder.encode((_BATCH_TAG, fields + rare))
@@ -88,7 +92,7 @@ def decode(data: bytes | memoryview) -> Record:
 
 def _decode_event(tag: int, body: msgspec.Raw) -> Event:
     kind, decoder = _get_by_tag(_EVENTS, tag)
-    return kind._make(decoder.decode(body))
+    return kind(*decoder.decode(body))
 
 
 def _get_by_tag(members: tuple[_Member, ...], tag: int) -> _Member:

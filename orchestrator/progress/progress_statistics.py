@@ -173,6 +173,7 @@ class ProgressTracker:
     _failed: bool = False
     _current_round: int = -1  # the round that `_generate_job` belongs to
     _arrived: int = 0
+    _lease_s: float = 0.0  # duration of the latest lease; the next one may be twice as long
     _answered: int = 0
     _unused: int = 0
     _failures: dict[str, int] = field(default_factory=dict)
@@ -193,8 +194,10 @@ class ProgressTracker:
         for assignment in actions.submit:
             if assignment.worker in self._workers:
                 self._workers[assignment.worker].busy[assignment.work.id] = batch.now_s
-        for row in actions.rows:
-            self._record(row, batch.now_s)
+        for time_s, row in actions.time_rows(batch.now_s):
+            self._record(row, time_s)
+        if actions.leased and actions.closed:
+            self._arrived, self._lease_s = actions.closed[-1].arrived, batch.now_s - actions.closed[0].opened_s
         if actions.decided:
             self._decided = actions.decided[-1]
         self._waiting, self._failed = actions.waiting, actions is NO_ACTIONS
@@ -204,7 +207,7 @@ class ProgressTracker:
         now_s = self._last_s if now_s is None else now_s
         start = self._marks[0] if len(self._marks) > self._burst_size else self._done
         done, step_s = self._done, self._burst_size * (self._done.now_s - start.now_s) / max(len(self._marks) - 1, 1)
-        partial_s = min(now_s - done.now_s, step_s)  # time toward the next mark must not lower the rate
+        partial_s = min(now_s - done.now_s, max(step_s, 2 * self._lease_s))  # this must not lower the rate
         span_s = max(now_s - partial_s - start.now_s, 1e-9)
         left, done_per_s = max(self.goal.total - done.done, 0.0), (done.done - start.done) / span_s
         decided, workers = self._decided, self._workers
@@ -258,15 +261,15 @@ class ProgressTracker:
         worker.busy.pop(answer.work_id, None)
         if answer.counts is not Counts.QUORUM:
             return
-        self._answered += 1
-        worker.answered += 1
+        self._answered += answer.results
+        worker.answered += answer.results
         if answer.verdict is Verdict.IN_TIME:
             if answer.round != self._current_round:
                 self._current_round, self._arrived = answer.round, 0
             self._arrived += 1
         else:
-            self._unused += 1
-            worker.late += answer.verdict is Verdict.LATE
+            self._unused += answer.results
+            worker.late += answer.results * (answer.verdict is Verdict.LATE)
         if answer.verdict is not Verdict.FAILED:
             worker.round_trips_s.append(answer.round_trip_s)
 

@@ -17,6 +17,7 @@ from ripieno.cluster.mmap_cache import drop_pages, iter_pieces
 from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
+    EXPORT,
     PREVIOUS,
     WORKER,
     Actions,
@@ -118,8 +119,9 @@ class CheckpointFiles:
         self._written: dict[str, Model | None] | None = None  # by name; None for a file from an earlier engine
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
-        if not actions.rows and self._written is not None:
-            return  # checkpoints change only together with step or evaluation metrics
+        exported = any(completed.work.kind == EXPORT for completed in actions.completed)
+        if not (actions.rows or exported) and self._written is not None:
+            return  # nothing else changes the checkpoints
         current = self._run.verb.checkpoints(self._strategy)
         if (not current and not self._written) or current == self._written:
             return

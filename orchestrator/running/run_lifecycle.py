@@ -63,7 +63,8 @@ from ripieno.orchestrator.running.worker_log_collection import RunOutput
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
-from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
+from ripieno.orchestrator.storage.file_store import Storage
+from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path, locate_part
 from ripieno.orchestrator.storage.safe_file_writes import private_files
 from ripieno.orchestrator.summary.model_hash_verification import hash_model_files
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
@@ -77,6 +78,7 @@ from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import Verb, get_verb
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
+from ripieno.orchestrator.worker_pools.export_storage import ExportStorage
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.workers.worker_launch import OpenPool
 from ripieno.trainers import hash_sources, make_deterministic
@@ -289,7 +291,9 @@ def _open_pool(run: OpenRun, hooks: RunHooks, executor: DirectExecutor, workers:
     hooks.stop.notify(pool.interrupt)
     run.backup.notify(pool.interrupt)
     if isinstance(pool, RemotePool):
-        pool.persist, pool.recover = run.values.persist, partial(recover_optimizer_state, run, executor)
+        folder = Storage(locate_part("values", run.spec.storage, run.files)).folder
+        pool.exports = ExportStorage(run.values.persist, run.values.offer, folder)
+        pool.recover = partial(recover_optimizer_state, run, executor)
         executor.pool = pool
         workers.callback(setattr, executor, "pool", None)
     return pool

@@ -8,6 +8,7 @@ from math import ceil
 from ripieno.orchestrator.simulation.cluster_assumptions import Assumptions, CannotSimulate
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.gradient_exchange_selection import choose_exchange
+from ripieno.orchestrator.strategies.training.leased_training import choose_lease_s
 from ripieno.orchestrator.text_formatting import format_count, format_seconds
 from ripieno.trainers.gradient_exchange.gradient_buckets import BUCKETS, LARGEST, SMALLEST
 
@@ -21,23 +22,29 @@ CONTROL_HOPS = 4
 """Messages per round: a request and a reply, for the gradient and for the step."""
 
 ENGINE_S_PER_WORKER, ENGINE_S_PER_PAIR = 1.6e-3, 3.3e-7
-"""The engine's time per all-reduce step, fitted to `python -m benchmarks scalability --part control_plane`.
+"""The engine's time per all-reduce round without a lease, as measured with 4 to 512 stub workers.
 
 It sends each worker three requests, of which two list all gradients. The central exchange needs only the first.
 """
+
+ENGINE_S_PER_LEASE, MEMBER_S, MEMBER_S_PER_WORKER = 9e-4, 1e-3, 4.7e-5
+"""The engine's time per lease and worker, and a member's per step; from `scalability --part control_plane`."""
 
 ELEMENT_BYTES = {"int32": 4, "bfloat16": 2}
 FLOAT_BYTES = 4
 
 
-def estimate_control(spec: Spec, assumptions: Assumptions) -> tuple[float, str]:
-    """Return the seconds that the engine's requests add to a round, and where that figure comes from."""
+def estimate_control(spec: Spec, assumptions: Assumptions, round_s: float) -> tuple[float, str]:
+    """Return the seconds that coordination adds to a round of `round_s`, and where that figure comes from."""
     if assumptions.control_seconds is not None:
         return assumptions.control_seconds, "given"
     workers, source = spec.section.max_worker_count, "from a benchmark; see --control-seconds"
     if choose_exchange(spec).path == "central":
         return workers * ENGINE_S_PER_WORKER / 3, source
-    return workers * ENGINE_S_PER_WORKER + workers**2 * ENGINE_S_PER_PAIR, source
+    if spec.train is not None and spec.train.has_local_optimizer:
+        return workers * ENGINE_S_PER_WORKER + workers**2 * ENGINE_S_PER_PAIR, source
+    leases = min(round_s / choose_lease_s(workers), 1.0)
+    return MEMBER_S + workers * (MEMBER_S_PER_WORKER + leases * ENGINE_S_PER_LEASE), source
 
 
 def estimate_exchange(spec: Spec, assumptions: Assumptions, parameters: float, gradient_s: float) -> tuple[float, str]:

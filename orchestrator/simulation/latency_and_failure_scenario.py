@@ -114,7 +114,7 @@ def _build_assumed_timing(assumptions: Assumptions, probed: Probe, spec: Spec) -
     if assumptions.link_gbps is not None:
         parameters = assumptions.parameters or probed.watch.init["parameters"]
         exchange_s, exchanged = estimate_exchange(spec, assumptions, parameters, mean_s)
-    control_s, controlled = estimate_control(spec, assumptions)
+    control_s, controlled = estimate_control(spec, assumptions, mean_s + aggregate_s + exchange_s)
     slow, factor = parse_slow(assumptions.slow)
     latency = Latency(
         model=parse_latency(assumptions.latency, mean_s),
@@ -131,7 +131,7 @@ def _build_assumed_timing(assumptions: Assumptions, probed: Probe, spec: Spec) -
         ("gradients", f"assumed: {assumptions.latency}{slower}; a mean of {format_seconds(mean_s)}, {source}"),
         ("aggregation", f"{format_seconds(aggregate_s)}, {aggregated}; evaluations take no time"),
         ("exchange", exchanged),
-        ("control", f"the engine's requests add {format_seconds(control_s)} per round, {controlled}"),
+        ("control", f"coordinating the workers adds {format_seconds(control_s)} per round, {controlled}"),
     )
     return Timing(latency, mean_s * (1 + slow * (factor - 1) / spec.section.max_worker_count), text)
 

@@ -36,7 +36,7 @@ class RecordedRun(NamedTuple):
         """Build a latency model that resamples each worker's recorded round trips. Extra workers reuse them in turn."""
         traces: list[Model] = [Trace(times_s) for times_s in self.timings.collect_gradient_times().values()]
         others_s = self.timings.other_work_s
-        if "reduce" in others_s:  # a collective exchange: one work item stands for all that follows the quorum
+        if "load" in others_s:  # a collective exchange: one work item stands for all that follows the quorum
             others_s = {**others_s, "aggregate": self.timings.tails_s}
         return Latency(
             by_worker={number: traces[number % len(traces)] for number in range(workers)},

@@ -38,6 +38,7 @@ class Storage:
         check: Called before each change, which it prevents by raising.
 
     Attributes:
+        folder: The absolute path, or "" for an object store.
         progress_s: The monotonic time at which `upload` last got further in a file than it had before.
 
     Raises:
@@ -52,6 +53,7 @@ class Storage:
         except (ValueError, TypeError, KeyError, NotImplementedError) as error:
             raise StorageInvalid(redact_credentials(uri), redact_credentials(str(error))) from error
         self._local = isinstance(self._files, fs.LocalFileSystem)
+        self.folder: str = self._root if self._local else ""
 
     def write(self, name: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
         """Replace a file with the concatenated parts.

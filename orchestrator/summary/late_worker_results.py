@@ -8,7 +8,16 @@ from enum import StrEnum
 from math import ceil
 from typing import NamedTuple
 
-from ripieno.orchestrator.core.event_and_action_types import Actions, Cause, Counts, EventBatch, Late, Result
+from ripieno.orchestrator.core.event_and_action_types import (
+    FAILED_BLOCK,
+    Actions,
+    Cause,
+    Counts,
+    EventBatch,
+    GradientTimes,
+    Late,
+    Result,
+)
 
 QUANTILES = (0.5, 0.9, 0.99)
 
@@ -22,7 +31,10 @@ class Verdict(StrEnum):
 
 
 class Answer(NamedTuple):
-    """The end of one assignment. `round_trip_s` runs from dispatch to result; `cause` is the failure, or None."""
+    """The end of one assignment. `round_trip_s` runs from dispatch to result; `cause` is the failure, or None.
+
+    One from a lease stands for `results` gradients that took `total_s`, the last of which ended `age_s` ago.
+    """
 
     worker: str
     work_id: int
@@ -31,7 +43,13 @@ class Answer(NamedTuple):
     round_trip_s: float
     verdict: Verdict
     cause: Cause | None
+    total_s: float = 0.0
+    results: int = 1
+    age_s: float = 0.0
 
+
+LEASED_ID = 1 << 62
+"""Stands for the work id of a gradient under a lease."""
 
 FIRST_WORK_IDS = (0, -1)
 """Ids of the strategy's first work item and of the first worker setup item."""
@@ -64,12 +82,16 @@ class ResultClassifier:
     _outstanding: dict[int, _Outstanding] = field(default_factory=dict)
     _by_round: dict[int, set[int]] = field(default_factory=dict)  # outstanding, quorum not yet met
     _late: set[int] = field(default_factory=set)  # outstanding, quorum already met
+    _behind: list[str] = field(default_factory=list)  # workers that the latest lease left with a late gradient
 
     def answers(self, batch: EventBatch, actions: Actions) -> list[Answer]:
         """Return the classified results of this event batch, in arrival order."""
         answers = [
             answer for event in batch.events if type(event) is Result and (answer := self._classify(event)) is not None
         ]
+        if actions.leased:
+            self._behind = [times.worker for times in actions.leased if not times.gradients]
+            answers += [_convert_times(times, batch.now_s) for times in actions.leased if times.gradients]
         for completed in actions.completed:
             work = completed.work
             if work.counts is Counts.QUORUM and work.late is not Late.KEEP and completed.result.failure is None:
@@ -89,6 +111,7 @@ class ResultClassifier:
 
     def overdue(self) -> Iterator[str]:
         """Yield the worker of each work item that is still outstanding after its quorum was met."""
+        yield from self._behind
         for work_id in self._late:
             yield self._outstanding[work_id].worker
 
@@ -112,8 +135,25 @@ class ResultClassifier:
             verdict, cause = Verdict.LATE, None
         else:
             verdict = Verdict.IN_TIME if cause is None else Verdict.FAILED
+        if FAILED_BLOCK in result.metrics:  # one gradient of a lease
+            return Answer(out.worker, result.work_id, out.round, Counts.QUORUM, 0.0, verdict, cause)
         elapsed_s = max(0.0, result.received_s - out.dispatched_s)
-        return Answer(out.worker, result.work_id, out.round, out.counts, elapsed_s, verdict, cause)
+        return Answer(out.worker, result.work_id, out.round, out.counts, elapsed_s, verdict, cause, elapsed_s)
+
+
+def _convert_times(times: GradientTimes, now_s: float) -> Answer:
+    verdict, totals = Verdict.LATE if times.is_late else Verdict.IN_TIME, (times.total_s, times.gradients)
+    return Answer(
+        times.worker,
+        LEASED_ID,
+        times.round,
+        Counts.QUORUM,
+        times.duration_s,
+        verdict,
+        None,
+        *totals,
+        now_s - times.ended_s,
+    )
 
 
 def compute_quantiles(values: Iterable[float]) -> tuple[float, ...]:

@@ -9,6 +9,7 @@ from datetime import datetime
 from statistics import fmean
 
 from ripieno.orchestrator.core.event_and_action_types import (
+    LEASE,
     WORKER,
     Actions,
     Cause,
@@ -81,7 +82,7 @@ class Failovers:
         if self._returning_s:
             for answer in answers:
                 if answer.counts is Counts.QUORUM and answer.verdict is Verdict.IN_TIME:
-                    self._record_return(answer.worker, batch.now_s)
+                    self._record_return(answer.worker, batch.now_s - answer.age_s)
         if actions.closed:
             if self._aggregator_lost_s is not None:
                 self.aggregator_s.append(batch.now_s - self._aggregator_lost_s)
@@ -192,9 +193,11 @@ class _Worker:
     ready_s: float | None = None
     round_trips_s: list[float] = field(default_factory=list)  # of every `stride`-th result
     stride: int = 1
+    timed: int = 0
 
     def add_round_trip(self, duration_s: float) -> None:
-        if (self.answered - self.failed) % self.stride == 0:
+        self.timed += 1
+        if self.timed % self.stride == 0:
             self.round_trips_s.append(duration_s)
         if len(self.round_trips_s) == MAX_ROUND_TRIPS:
             self.round_trips_s, self.stride = self.round_trips_s[1::2], 2 * self.stride
@@ -281,7 +284,10 @@ class Summary:
         for completed in actions.completed:
             if completed.result.failure is None and completed.result.worker in self._workers:
                 self.useful += completed.work.counts is Counts.QUORUM
-                self.useful_s += completed.result.computed_s
+                self.useful_s += completed.result.computed_s * (completed.work.kind != LEASE)
+        for times in (times for times in actions.leased if not times.is_late):
+            self.useful += times.gradients
+            self.useful_s += times.total_s + times.gradients * times.backward_s
         for row in actions.rows:
             self.metrics.update(row.metrics)
             self.measured.update(dict.fromkeys(row.metrics, (batch.now_s, row.step)))
@@ -297,12 +303,12 @@ class Summary:
             self._workers[answer.worker].ready_s = answer.round_trip_s
         if answer.counts is not Counts.QUORUM:
             return
-        self.done += 1
+        self.done += answer.results
         worker = self._workers.get(answer.worker)
         if worker is None:
             worker = self._workers[answer.worker] = _Worker(self.elapsed_s)
-        worker.answered += 1
-        worker.late += answer.verdict is Verdict.LATE
+        worker.answered += answer.results
+        worker.late += answer.results * (answer.verdict is Verdict.LATE)
         worker.failed += answer.verdict is Verdict.FAILED
         if answer.verdict is not Verdict.FAILED:
             worker.add_round_trip(answer.round_trip_s)

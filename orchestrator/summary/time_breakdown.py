@@ -102,11 +102,15 @@ class TimeBreakdown:
             if completed.work.counts is Counts.QUORUM and completed.result.failure is None:
                 self._uses_s[TimeCategory.OTHERS] += max(0.0, batch.now_s - completed.result.received_s)
                 self._idle_since_s, self._blocked_s = batch.now_s, 0.0
+        if used := [times for times in actions.leased if not times.is_late]:
+            waited_s = sum((c.met_s - c.opened_s) * min(c.arrived, len(self._connected)) for c in actions.closed)
+            self._uses_s[TimeCategory.OTHERS] += max(0.0, waited_s - sum(times.total_s for times in used))
+            self._uses_s[TimeCategory.USED] += sum(times.gradients * times.backward_s for times in used)
         for closed in actions.closed:
             self.rounds += 1
             self.waited_for += closed.wait_for
             self.stepped_s += max(0.0, closed.closed_s - closed.met_s - self._blocked_s)
-        if any(assignment.work.counts is Counts.QUORUM for assignment in actions.submit):
+        if actions.starts_rounds:
             self._idle_since_s = None
             self.started_s = batch.now_s if self.started_s is None else self.started_s
 
@@ -136,12 +140,12 @@ class TimeBreakdown:
                     answer.round_trip_s
                 )
             elif answer.verdict is not Verdict.IN_TIME:
-                self._uses_s[TimeCategory.UNUSED] += answer.round_trip_s
+                self._uses_s[TimeCategory.UNUSED] += answer.total_s
             else:
-                self._uses_s[TimeCategory.USED] += computed_s[answer.work_id]
-                self.answers += 1
-                self.computed_s += computed_s[answer.work_id]
-                self.answered_s += answer.round_trip_s
+                self._uses_s[TimeCategory.USED] += computed_s.get(answer.work_id, answer.total_s)
+                self.answers += answer.results
+                self.computed_s += computed_s.get(answer.work_id, answer.total_s)
+                self.answered_s += answer.total_s
 
     def _count_elsewhere(self, answer: Answer, now_s: float) -> None:
         """Count an evaluation on the aggregator, which blocks every worker's next step."""

@@ -14,12 +14,14 @@ from ripieno.orchestrator.core.event_and_action_types import (
     ClosedRound,
     Counts,
     EventBatch,
+    GradientTimes,
     Left,
     Result,
 )
 from ripieno.orchestrator.quorum import Need
 from ripieno.orchestrator.quorum.round_time_estimates import Tail
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.summary.late_worker_results import LEASED_ID
 from ripieno.orchestrator.summary.run_outcome_types import TimeSaved
 from ripieno.orchestrator.summary.worker_timings import GRADIENTS, STOPPED
 
@@ -77,6 +79,8 @@ class FullQuorumEstimate:
             for position, work_id in own:
                 if (backward_s := result.metrics.get(f"backward_s.{position}")) and work_id in self.forward_s:
                     self.passes_s = self.passes_s[0] + self.forward_s[work_id], self.passes_s[1] + backward_s
+        if actions.leased:
+            self._record_lease(actions.leased, actions.closed[0].round if actions.closed else 0)
         for closed in actions.closed:
             self._record_round(closed)
         for work, worker, _ in actions.submit:
@@ -108,6 +112,22 @@ class FullQuorumEstimate:
         else:
             return
         times_s[max(number, self.rounds[0].round) if self.rounds else number] = duration_s
+
+    def _record_lease(self, leased: Sequence[GradientTimes], first_round: int) -> None:
+        self.running = {}
+        for times in leased:
+            self.spans[times.worker] = self.spans.get(times.worker, (first_round,))[0], inf
+            if not times.gradients:
+                self.running[LEASED_ID + len(self.running)] = (
+                    times.worker,
+                    times.round,
+                    times.ended_s - times.duration_s,
+                )
+            elif not times.is_retry:
+                number = max(times.round, self.rounds[0].round if self.rounds else 0)
+                self.times_s.setdefault(times.worker, {})[number] = times.duration_s
+            if times.backward_s:
+                self.passes_s = self.passes_s[0] + times.duration_s, self.passes_s[1] + times.backward_s
 
     def _record_round(self, closed: ClosedRound) -> None:
         if not self.spans:

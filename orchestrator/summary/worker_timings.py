@@ -49,6 +49,11 @@ class Timings:
                 self._record_result(*self._outstanding.pop(event.work_id), event)
         for assignment in actions.submit:
             self._outstanding[assignment.work.id] = (assignment, batch.now_s)
+        for times in actions.leased:
+            if times.gradients:
+                self.gradients_s.setdefault(times.worker, []).append(times.duration_s)
+            else:
+                self.stopped_s[times.worker] = times.duration_s
         self.waited_for += (closed.wait_for for closed in actions.closed)
         self.tails_s += (closed.closed_s - closed.met_s for closed in actions.closed)
 

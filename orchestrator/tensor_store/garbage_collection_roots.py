@@ -10,6 +10,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     EXPORT,
     LARGE_REPLICA_BYTES,
     MISSING_INPUT,
+    REPORT,
     RESIDUAL,
     SEND,
     SENT_LATER,
@@ -39,6 +40,8 @@ def make_reproducible(work: Work, result: Result) -> Work:
 
     It has the number of steps and ranks that were actually used, and omits inputs that the worker lacked.
     """
+    if result.report:
+        return work._replace(params={"model": work.params["model"], REPORT: result.report})
     text = {STOP_AFTER: STEPS} if STOP_AFTER in work.params else {}
     text |= {RANKS: RANKS} if TRAINER in work.params else {}
     found = {param: int(result.metrics[metric]) for param, metric in text.items() if metric in result.metrics}

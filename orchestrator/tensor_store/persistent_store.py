@@ -5,6 +5,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
+from pathlib import Path
 from threading import Lock
 from typing import Protocol
 
@@ -12,6 +13,7 @@ from ripieno.cluster.mmap_cache import PIECE_BYTES, allocate_buffer, drop_pages,
 from ripieno.cluster.shared_memory import Bytes
 from ripieno.orchestrator.core.event_and_action_types import Ref
 from ripieno.orchestrator.errors import ValueConflict, ValueMissing
+from ripieno.orchestrator.storage.safe_file_writes import write_durably
 
 SHARD_BYTES = 64 << 20
 _SHARD_WRITERS = 4
@@ -73,10 +75,24 @@ class PersistedValues:
         self._sharding = Lock()  # guards _broken
         self._checksums: dict[Ref, str] = {}  # written or registered checksums
         self._damaged: set[str] = set()  # references whose read has failed
+        self._offered: dict[Ref, str] = {}  # checksums of the files that workers wrote
 
     def register_checksums(self, checksums: Mapping[Ref, str]) -> None:
         """Register checksums from the run's journal. Those without a file are ignored."""
         self._checksums.update(checksums)
+
+    def offer(self, ref: Ref, checksum: str, size_bytes: int) -> None:
+        """Note the file of `write_value`, which `retain` leaves alone until it is adopted. Raises OSError."""
+        if self._files.size_bytes(name := _format_name(ref, checksum)) != size_bytes:
+            raise OSError(f"{name} is incomplete")
+        self._offered[ref] = checksum
+
+    def adopt(self, ref: Ref) -> bool:
+        """Count an offered value as persisted. Return False if there is none."""
+        if checksum := self._offered.pop(ref, ""):
+            self._files_by_ref[_format_name(ref, checksum)] = [_format_name(ref, checksum)]
+            self._checksums[ref] = checksum
+        return bool(checksum)
 
     def checksum(self, ref: Ref) -> str | None:
         """Return a stored value's checksum, or None if it is not stored."""
@@ -158,6 +174,13 @@ class PersistedValues:
     def _remove(self, name: str) -> None:
         for file in self._files_by_ref.pop(name, ()):
             self._files.remove(file)
+
+
+def write_value(folder: Path, ref: Ref, data: memoryview) -> tuple[str, int]:
+    """Write a value into the folder of another process's store. Return the rest of `offer`'s arguments."""
+    checksum = _compute_checksum([data])
+    write_durably(folder / _format_name(ref, checksum), iter_pieces(data))
+    return checksum, data.nbytes
 
 
 def _format_name(ref: str, checksum: str) -> str:

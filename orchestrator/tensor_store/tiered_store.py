@@ -63,7 +63,7 @@ class TieredValues:
     ) -> None:
         self._buffers, self._persisted = buffers, persisted or PersistedValues(MemoryFiles())
         self._kept = kept or PersistedValues(MemoryFiles())
-        self._large_write_lock = Lock()
+        self._large_write_lock, self.offer = Lock(), self._persisted.offer
 
     def put(self, ref: Ref, value: Tensors) -> None:
         """Store a value. Storing identical bytes again is a no-op; different bytes raise ValueConflict."""
@@ -132,6 +132,8 @@ class TieredValues:
         return isinstance(ref, str) and (ref in self._buffers or ref in self._persisted or ref in self._kept)
 
     def _persist(self, ref: Ref) -> None:
+        if self._persisted.adopt(ref):
+            return
         data = self._load_bytes(ref)
         with self._large_write_lock if data.nbytes >= LARGE_BYTES else nullcontext():
             self._persisted.write(ref, data)

@@ -71,9 +71,9 @@ class _Spans:
             if answer.cause is not None:
                 self._failures[answer.cause] = self._failures.get(answer.cause, 0) + 1
             elif answer.counts is Counts.QUORUM:
-                self._round_trips_s.setdefault(answer.worker, []).append(answer.round_trip_s)
+                self._round_trips_s.setdefault(answer.worker, []).extend([answer.round_trip_s] * answer.results)
                 if answer.verdict is Verdict.LATE:
-                    self._late[answer.worker] = self._late.get(answer.worker, 0) + 1
+                    self._late[answer.worker] = self._late.get(answer.worker, 0) + answer.results
         if not actions.closed:
             return None
         number = int(batch.now_s // SPAN_S)
@@ -130,6 +130,9 @@ class EntrySampler:
                 self._results -= 1  # delivered on arrival, so it was counted in this batch
             elif completed.result.failure is None:
                 self._useful += 1
+        for times in actions.leased:
+            self._results += times.gradients
+            self._useful += times.gradients * (not times.is_late)
         span = self._spans.observe(batch, actions)
         if not actions.closed:
             return Entry(batch.now_s, actions.rows, (), 0, 0) if actions.rows else None
@@ -142,6 +145,8 @@ class EntrySampler:
         return Entry(batch.now_s, rows, closed, results, useful, span) if closed or rows or span else None
 
     def _select_logged(self, now_s: float, actions: Actions) -> tuple[Sequence[ClosedRound], Sequence[Row]]:
+        if actions.leased:
+            return self._select_leased(actions)
         slot, before = int(now_s // RECORD_EVERY_S), self._slot
         self._slot = slot
         if before is not None and slot > before:
@@ -153,6 +158,13 @@ class EntrySampler:
         )
         rows = (row for row in actions.rows if row.step not in left_out)
         return closed, [row for row in rows if row.step <= FIRST_ROUNDS or not row.frequent]
+
+    def _select_leased(self, actions: Actions) -> tuple[Sequence[ClosedRound], Sequence[Row]]:
+        """Keep the first rounds, and the lease's last round in each interval."""
+        last = {int(round_.closed_s // RECORD_EVERY_S): round_.round for round_ in actions.closed}
+        left_out = {round_.round for round_ in actions.closed if round_.round > FIRST_ROUNDS} - set(last.values())
+        closed = [round_ for round_ in actions.closed if round_.round not in left_out]
+        return closed, [row for row in actions.rows if row.step not in left_out]
 
 
 class Point(NamedTuple):

@@ -15,6 +15,7 @@ import structlog
 from ripieno.orchestrator.core.event_and_action_types import (
     AUDIT,
     AUDIT_MACHINE,
+    LEASE,
     RESIDENT,
     SENT_LATER,
     STOP_AFTER,
@@ -78,6 +79,8 @@ class GradientAuditor:
     def make_audit(self, assignment: Assignment, attempts: Iterator[int]) -> Assignment | None:
         """Return the audit that the worker should run just before this assignment, which keeps its weights alive."""
         work, worker, _ = assignment
+        if work.kind == LEASE and isinstance(params := work.params.get(AUDIT), dict):
+            work = work._replace(kind="gradient", params=params, timeout_s=None)
         if self._every is None or work.kind not in AUDITED_KINDS or (work.round - 1) % self._every:
             return None
         if self._latest is None or self._latest.work.round < work.round:

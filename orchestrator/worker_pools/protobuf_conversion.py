@@ -56,6 +56,7 @@ def result_to_proto(result: Result) -> pb.Result:
             outputs=result.outputs,
             metrics=result.metrics,
             computed_s=result.computed_s,
+            report=result.report,
             failure=None
             if failure is None
             else pb.Failure(cause=failure.cause.value, message=failure.message, traceback=failure.traceback),
@@ -77,7 +78,17 @@ def result_from_proto(message: pb.Result, worker: str, received_s: float) -> Res
     failure = _failure_from_proto(message.failure) if message.HasField("failure") else None
     outputs = {} if failure else {name: Ref(ref) for name, ref in message.outputs.items()}
     metrics = dict(message.metrics)
-    return Result(attempt.work_id, attempt.attempt, worker, outputs, metrics, message.computed_s, received_s, failure)
+    return Result(
+        attempt.work_id,
+        attempt.attempt,
+        worker,
+        outputs,
+        metrics,
+        message.computed_s,
+        received_s,
+        failure,
+        message.report,
+    )
 
 
 def _failure_from_proto(message: pb.Failure) -> Failure:

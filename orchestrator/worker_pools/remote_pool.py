@@ -25,9 +25,12 @@ from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     CONTROL,
     EXPORT,
+    FASTEST,
     GPUS,
+    GRADIENTS_DONE,
     HOST,
     JOIN,
+    LEASE,
     REMOTE,
     RESIDENT,
     WORKER,
@@ -44,8 +47,9 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Result,
     Work,
 )
-from ripieno.orchestrator.errors import RipienoError, ValueStoreFull
+from ripieno.orchestrator.errors import ValueStoreFull
 from ripieno.orchestrator.worker_pools.connection_event_queue import PeerJoined, PeerLeft, PeerNotifications, PeerResult
+from ripieno.orchestrator.worker_pools.export_storage import ExportStorage
 from ripieno.orchestrator.worker_pools.federated_result_checks import Inspect, check_site_result
 from ripieno.orchestrator.worker_pools.gradient_corruption_detection import GradientAuditor, Verdict
 from ripieno.orchestrator.worker_pools.pending_request_timeouts import OutstandingAssignments
@@ -100,8 +104,7 @@ class RemotePool:
         audit_every: See `GradientAuditor`.
 
     Attributes:
-        persist: Stores an export's outputs on a background thread before its result is reported. The engine must have
-            them stored before it journals the result, and would otherwise block training to do so.
+        exports: Stores the outputs of exports, on a background thread.
         recover: Recomputes optimizer state that was lost with the aggregator. One on another host uploads that state
             only for a snapshot.
 
@@ -140,7 +143,7 @@ class RemotePool:
         self._silence = SilenceDetector(get_silence_limit_s(heartbeat_s), 5 * heartbeat_s)
         self._members: set[str] = set()  # members of a collective exchange, which send heartbeats more often
         self._next_check_s = 0.0
-        self.persist: Callable[[Collection[Ref]], None] = lambda refs: None
+        self.exports = ExportStorage()
         self._values = SharedFolder(folder, create=False)
         self._launcher, self._wanted = launcher, frozenset[str]()
         self._launching, self._closed = Lock(), False  # want() may race with close()
@@ -231,7 +234,9 @@ class RemotePool:
         batches: dict[Peer, list[pb.Assignment]] = {}
         for assignment in assignments:
             self._outstanding.add(assignment)
-            batches.setdefault(self._peers[assignment.worker], []).append(assignment_to_proto(assignment))
+            peer = self._peers[assignment.worker]
+            sent = assignment if peer.shares else self.exports.add_folder(assignment)
+            batches.setdefault(peer, []).append(assignment_to_proto(sent))
         Peer.assign_all(batches)
 
     def cancel(self, work_ids: Sequence[int]) -> None:
@@ -359,11 +364,14 @@ class RemotePool:
         work = assignment.work
         if result.failure is not None and result.failure.cause is Cause.DEVICE_ERROR and not peer.site:
             return self._handle_device_error(peer, assignment, result.failure)
+        if work.kind == LEASE and result.failure is not None and result.failure.cause is Cause.TIMEOUT:
+            self._outstanding.remove(key)
+            return [result, *self._end_hung(assignment)]
         if work.kind == EXPORT and not notification.persisted:
             Thread(target=self._persist_export, args=(notification,), name="persist export", daemon=True).start()
             return []
         if peer.site:
-            result = check_site_result(result, self._outstanding, self._inspect, self._values)
+            result = check_site_result(result._replace(report=b""), self._outstanding, self._inspect, self._values)
         if notification.deferred and work.place.role == AGGREGATOR and result.failure is None:
             for ref in [ref for ref in list(self._deferred) if ref not in self._values]:
                 self._deferred.pop(ref, None)
@@ -373,7 +381,7 @@ class RemotePool:
         took_s = result.computed_s
         if result.failure is None and not peer.site:
             waited_s = result.received_s - self._outstanding.since_s[key]
-            self._track_stragglers(peer.worker, work, waited_s)
+            self._track_stragglers(work, result, waited_s)
             took_s = max(took_s, waited_s)  # on a slow network, transfers dominate
         self._outstanding.remove(key)
         self._outstanding.record_duration(work.kind, took_s)
@@ -424,16 +432,18 @@ class RemotePool:
 
     def _persist_export(self, notification: PeerResult) -> None:
         try:
-            with suppress(OSError, RipienoError):  # the engine tries again, and reports it
-                self.persist(list(notification.result.outputs.values()))
+            notification = notification._replace(result=self.exports.store(notification.result))
         finally:
             self._notifications.put(notification._replace(persisted=True))
 
-    def _track_stragglers(self, worker: str, work: Work, took_s: float) -> None:
+    def _track_stragglers(self, work: Work, result: Result, took_s: float) -> None:
         """Move persistent stragglers to another node. Ignores open-ended work such as trials, whose durations vary."""
-        if self._launcher is None or work.late is Late.KEEP or work.counts in (Counts.TRANSFER, *CONTROL):
+        if self._launcher is None:
             return
-        self._stragglers.record(worker, work.kind, took_s)
+        if work.kind == LEASE and FASTEST in result.metrics:
+            self._stragglers.record(result.worker, LEASE, result.metrics[FASTEST], int(result.metrics[GRADIENTS_DONE]))
+        elif work.late is not Late.KEEP and work.counts not in (Counts.TRANSFER, *CONTROL):
+            self._stragglers.record(result.worker, work.kind, took_s)
         for slow in self._stragglers.find_stragglers(self._now_s()):
             self._launcher.avoid_node(slow)
 
@@ -462,7 +472,8 @@ class RemotePool:
         failures = [*([failure] if hung is None else []), *[waited] * len(lost)]
         ends: list[Event] = [*map(self._make_failure, lost, failures)]
         control = [item for item in self._outstanding.by_key.values() if item.worker == worker]
-        ends += [self._make_failure(item, waited if lost else failure) for item in control]
+        control.sort(key=lambda item: item.work.kind != LEASE)  # only one work item takes the blame
+        ends += map(self._make_failure, control, [waited if lost else failure, *[waited] * len(control)])
         return [*ends, Left(worker, cause)]
 
     def _fail_silent(self) -> list[Event]:
@@ -492,16 +503,17 @@ class RemotePool:
         events: list[Event] = [
             self._make_failure(item, Failure(Cause.TIMEOUT, "the worker did not answer in time")) for item in late
         ]
-        for item in late:
-            work, worker, attempt = item
-            if worker not in self._peers:
-                continue  # already removed for another overdue item
-            if self._launcher is None or self._peers[worker].site:
-                self._peers[worker].give_up((work.id, attempt))
-            else:
-                self._launcher.end(worker)
-                events += self._remove_peer(worker, Cause.TIMEOUT, f"it hung in {work.kind} {work.id}", item)
-        return events
+        return [*events, *(event for item in late for event in self._end_hung(item))]
+
+    def _end_hung(self, item: Assignment) -> list[Event]:
+        work, worker, attempt = item
+        if worker not in self._peers:
+            return []  # already removed for another overdue item
+        if self._launcher is None or self._peers[worker].site:
+            self._peers[worker].give_up((work.id, attempt))
+            return []
+        self._launcher.end(worker)
+        return self._remove_peer(worker, Cause.TIMEOUT, f"it hung in {work.kind} {work.id}", item)
 
     def _make_failure(self, assignment: Assignment, failure: Failure) -> Result:
         work, worker, attempt = assignment

@@ -34,10 +34,10 @@ class StragglerDetector:
         self._fastest_s: defaultdict[str, dict[str, float]] = defaultdict(dict)  # by kind of work, and by worker
         self._answers = Counter[tuple[str, str]]()
 
-    def record(self, worker: str, kind: str, duration_s: float) -> None:
+    def record(self, worker: str, kind: str, duration_s: float, results: int = 1) -> None:
         fastest_s = self._fastest_s[kind]
         fastest_s[worker] = min(duration_s, fastest_s.get(worker, duration_s))
-        self._answers[kind, worker] += 1
+        self._answers[kind, worker] += results
 
     def find_stragglers(self, now_s: float) -> Set[str]:
         """Return the stragglers since the last check. Empty except once per `CHECK_INTERVAL_S`."""

@@ -1,8 +1,8 @@
 """A worker as a member of the collective exchange: its replica and its control thread.
 
-The main thread computes gradients while the control thread reduces and steps. A late worker therefore blocks no one,
-and its replica is never stale. The model's parameters are views of the replica, so a step changes them under a late
-gradient, which is dropped anyway.
+The main thread computes gradients while the control thread, or a lease's thread, reduces and steps. A late worker
+therefore blocks no one, and its replica is never stale. The model's parameters are views of the replica, so a step
+changes them under a late gradient, which is dropped anyway.
 
 `Task.after_step` is the exception: it needs the model and the global RNGs, so the step waits for the main thread. A
 dropped gradient is then interrupted at its next micro-batch.
@@ -11,10 +11,11 @@ dropped gradient is then interrupted at its next micro-batch.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from math import inf
+from pathlib import Path
 from queue import SimpleQueue
 from threading import Event, RLock, Thread
 from time import perf_counter, sleep
@@ -30,19 +31,25 @@ from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import (
     AUDIT,
     LARGE_REPLICA_BYTES,
+    LEASE,
     RESIDENT,
     STOP_AFTER,
     Cause,
     Failure,
+    Late,
     Ref,
     Result,
     Work,
     make_resident_ref,
 )
+from ripieno.orchestrator.strategies.training.lease_messages import CONNECTED
+from ripieno.orchestrator.tensor_store.persistent_store import write_value
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
+from ripieno.orchestrator.worker_pools.export_storage import FOLDER
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
 from ripieno.orchestrator.worker_pools.worker_health_checks import HEARTBEATS_PER_LIMIT, get_silence_limit_s
 from ripieno.orchestrator.workers import injected_slowdown
+from ripieno.orchestrator.workers.lease_execution import LeaseLoop, Operations
 from ripieno.orchestrator.workers.work_item_execution import classify_error
 from ripieno.trainers import Context, Tensors, run_kind
 from ripieno.trainers.distributed import TRAINER
@@ -50,6 +57,7 @@ from ripieno.trainers.errors import ExchangeAborted, Interrupted, OverlapUnsafe
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import MeanGradient, average
 from ripieno.trainers.gradient_exchange.process_group import Group
+from ripieno.trainers.gradient_exchange.quorum_all_reduce import Pass, QuorumAllReduce
 from ripieno.trainers.gradient_exchange.rendezvous import (
     GatheredStore,
     Mailbox,
@@ -118,6 +126,8 @@ class Member:
         self._stepped: Any = None  # an event on that stream, after the latest step's kernels
         self._group, self._generation, self._mailbox = Group(context.device), 0, Mailbox()
         self._address = ""
+        self._leases: LeaseLoop | None = None  # of the current group
+        self._pass: tuple[QuorumAllReduce, Pass] | None = None  # the leased gradient on the main thread
         self._queue: SimpleQueue[ReceivedWork] = SimpleQueue()
         self._wake = Event()  # a blocking operation has ended, or newer control work has come
         self._thread = Thread(target=self._serve, name="control", daemon=True)
@@ -161,6 +171,24 @@ class Member:
             gradient.fail(failed := WorkFailed(classify_error(error)))
             raise failed from error
 
+    def _post_pass(self, votes: QuorumAllReduce, work: Work, own: Pass) -> None:
+        """Have the main thread compute a gradient of a lease."""
+
+        def compute() -> Metrics:
+            started_s, self._pass = perf_counter(), (votes, own)
+            try:
+                _, metrics = self.execute(work)
+            finally:
+                self._pass = None
+            delay_s = 0.0 if own.streamed else self._extra_s(work, perf_counter() - started_s)
+            return metrics if injected_slowdown.sleep(delay_s, self._session.interrupted) else {}
+
+        def run() -> None:
+            with suppress(WorkFailed, SharedMemoryFull):  # the lease reports it
+                votes.run(own, compute)
+
+        self._session.post_job(run, lambda: own.dropped and work.late is Late.INTERRUPT)
+
     def _audit(self, work: Work, version: int) -> Outcome:
         """Run an audit as ordinary work on a copy of the weights, which leaves the replica alone."""
         ref, params = Ref(f"{work.id}.audited"), {key: value for key, value in work.params.items() if key != RESIDENT}
@@ -179,14 +207,17 @@ class Member:
         return self._delays_step(gradient) or self._session.interrupted()
 
     def _compute_gradient(self, work: Work, weights: Tensors, gradient: LocalGradient, overlap: bool) -> Metrics:
-        received, started_s = self._session.current, perf_counter()
+        leased, started_s = self._pass, perf_counter()
         slowdown = injected_slowdown.Slowdown(self._slow_factor, lambda: gradient.dropped)
 
         def announce(metrics: Metrics) -> None:
             delay_s = self._extra_s(work, perf_counter() - started_s)
             if not injected_slowdown.sleep(delay_s, partial(self._delays_step, gradient)):
                 raise Interrupted(0, 1)
-            self._answer(received, ({}, metrics), started_s)
+            if leased is None:
+                self._answer(self._session.current, ({}, metrics), started_s)
+            else:
+                leased[0].announce(leased[1], metrics, gradient)
             slowdown.start()
 
         context = replace(self._context, interrupted=partial(self._is_interrupted, gradient)).for_work(work.id)
@@ -258,25 +289,88 @@ class Member:
             received, started_s = self._queue.get(), perf_counter()
             work = assignment_from_proto(received.assignment, self._session.worker).work
             try:
+                if work.kind == LEASE:
+                    metrics, failure, report = self._run_lease(work, work.params)
+                    self._answer(received, ({}, metrics), started_s, failure, report)
+                    continue
                 with intercept_exits(), self._use_stream(wait=work.kind not in PER_STEP):
                     outcome: Outcome | Failure = operations[work.kind](work, work.params)
             except BaseException as error:  # the user's optimizer may raise anything
-                outcome = (
-                    Failure(Cause.NO_ROOM, str(error)) if isinstance(error, SharedMemoryFull) else classify_error(error)
-                )
-            self._answer(received, outcome, started_s)
+                outcome = _classify(error)
+            if FOLDER in work.params and not isinstance(outcome, Failure):
+                store = partial(self._write_export, received, Path(str(work.params[FOLDER])), outcome, started_s)
+                Thread(target=store, name="store export", daemon=True).start()
+            else:
+                self._answer(received, outcome, started_s)
 
-    def _answer(self, received: ReceivedWork, outcome: Outcome | Failure, started_s: float) -> None:
-        attempt = received.assignment.attempt
-        outputs, metrics, failure = ({}, {}, outcome) if isinstance(outcome, Failure) else (*outcome, None)
-        duration_s = perf_counter() - started_s
-        result = Result(
-            attempt.work_id, attempt.attempt, self._session.worker, outputs, metrics, duration_s, 0.0, failure
-        )
+    def _write_export(self, received: ReceivedWork, folder: Path, outcome: Outcome, started_s: float) -> None:
+        """Write an export to the run's storage while training continues. If that is not possible, upload it."""
+        outputs, read = outcome[0], self._session.folder.read
+        try:
+            folder.mkdir(exist_ok=True)
+            written = {name: write_value(folder, ref, read(ref)) for name, ref in outputs.items()}
+        except (OSError, KeyError):
+            self._answer(received, outcome, started_s)
+            return
+        self._values.release(list(outputs.values()))
+        self._values.trim()
+        self._answer(received, ({}, {}), started_s, report=msgspec.msgpack.encode(written))
+
+    def _answer(
+        self,
+        received: ReceivedWork,
+        outcome: Outcome | Failure,
+        started_s: float,
+        failure: Failure | None = None,
+        report: bytes = b"",
+    ) -> None:
+        attempt, worker, duration_s = received.assignment.attempt, self._session.worker, perf_counter() - started_s
+        outputs, metrics, failure = ({}, {}, outcome) if isinstance(outcome, Failure) else (*outcome, failure)
+        result = Result(attempt.work_id, attempt.attempt, worker, outputs, metrics, duration_s, 0.0, failure, report)
         self._session.answer(received, result_to_proto(result))
 
-    def _block_on(self, operation: Callable[[Group], Any], timeout_s: float, *, wait: bool = True) -> Any:
-        """Run an operation on the group in a thread that is abandoned on a timeout or when newer work arrives."""
+    def _run_lease(self, work: Work, params: Any) -> tuple[Metrics, Failure | None, bytes]:
+        """Take a lease's steps, or only report the last ones. Steps before a failure still count."""
+        leases = self._leases
+        assert leases is not None
+        if "reports" in params:
+            return {}, None, leases.encode_report()
+
+        def run(group: Group) -> None:
+            with intercept_exits():
+                leases.run()
+
+        failure = None
+        try:
+            leases.prepare(work)
+            self._require_version(params["version"])
+            if self._group.size == 1:
+                run(self._group)
+            else:
+                self._block_on(run, params["timeout_s"], wait=False, since_s=lambda: leases.votes.voted_s)
+        except BaseException as error:
+            self._leave_group()
+            failure = _classify(leases.close() or error)
+        own_error = leases.finish()
+        self._replace_replica(self._replica, self._version)  # drops the gradients of an open step
+        own_failure = None if own_error is None else _classify(own_error)
+        is_intact = failure is None and not (own_failure and own_failure.cause is Cause.BAD_REPLY)
+        metrics = leases.metrics | ({CONNECTED: 1.0} if is_intact else {})
+        report = leases.encode_report() if self._group.rank == 0 else b""
+        return metrics, own_failure or failure, report
+
+    def _block_on(
+        self,
+        operation: Callable[[Group], Any],
+        timeout_s: float,
+        *,
+        wait: bool = True,
+        since_s: Callable[[], float] = float,
+    ) -> Any:
+        """Run an operation on the group in a thread that is abandoned on a timeout or when newer work arrives.
+
+        The timeout runs from the start, or from `since_s()` if that is later.
+        """
         group, ended = self._group, list[tuple[Any, BaseException | None]]()
 
         def run() -> None:
@@ -289,8 +383,9 @@ class Member:
             self._wake.set()
 
         Thread(target=run, name="exchange", daemon=True).start()
-        ends_s = perf_counter() + timeout_s
-        while not ended and self._queue.empty() and self._wake.wait(ends_s - perf_counter()):
+        started_s = perf_counter()
+        while not ended and self._queue.empty() and (idle_s := perf_counter() - max(started_s, since_s())) < timeout_s:
+            self._wake.wait(timeout_s - idle_s)
             self._wake.clear()
         late = ExchangeAborted(
             f"the other workers did not respond within {timeout_s:g} s; Ripieno retries a few times before giving up"
@@ -307,9 +402,10 @@ class Member:
 
     @contextmanager
     def _use_stream(self, *, wait: bool) -> Iterator[None]:
-        """On an accelerator, keep this thread's kernels from queueing behind those of a late gradient.
+        """On an accelerator, keep this thread's kernels from pathlib import Path
+        from queueing behind those of a late gradient.
 
-        The stream is reused, because torch caches memory per stream.
+                The stream is reused, because torch caches memory per stream.
         """
         device, stream = self._context.device, self._stream
         with nullcontext() if stream is None else torch.get_device_module(device).stream(stream):
@@ -351,7 +447,7 @@ class Member:
         if not self._address:
             self._address = find_own_address(Address.from_text(self._endpoint.address or "127.0.0.1:0").host)
             Thread(target=self._send_heartbeats, name="heartbeats", daemon=True).start()
-        return {}, describe_machine(self._context.device)
+        return {}, {**describe_machine(self._context.device), LEASE: 1.0}
 
     def _send_heartbeats(self) -> None:
         while True:
@@ -366,19 +462,29 @@ class Member:
         rank, size = members.index(self._session.worker), len(members)
         to_all, to_first = partial(self._session.relay, members), partial(self._session.relay, members[:1])
         gathered = GatheredStore(self._mailbox, self._generation, to_all, to_first, rank, size)
-        is_nccl = self._context.device.type == "cuda"  # only one of its ranks sets a key
-        store = RelayedStore(self._mailbox, self._generation, to_all) if is_nccl else gathered
+        relayed = RelayedStore(self._mailbox, self._generation, to_all)
+        self._leases = self._make_lease_loop(self._group)
         if self._context.device.type != "cpu":  # the previous stream may be stuck in an abandoned operation
             self._stream = torch.get_device_module(self._context.device).Stream() if size > 1 else None
 
         def connect(group: Group) -> list[tuple[int, int]]:
             unreachable = find_unreachable(gathered, rank, size, self._address) if size > 1 else []
             if not unreachable:
-                group.connect(store, rank, size, self._address)
+                group.connect(gathered, rank, size, self._address, relayed)
             return unreachable
 
         unreachable = self._block_on(connect, params["timeout_s"])
         return {}, {f"unreachable.{source}.{target}": 1.0 for source, target in unreachable if rank == 0}
+
+    def _make_lease_loop(self, group: Group) -> LeaseLoop:
+        votes = QuorumAllReduce(group, self._leases.votes if self._leases else None)
+        operations = Operations(
+            compute=partial(self._post_pass, votes),
+            reduce=lambda work: self._reduce(work, work.params, group)[1],
+            step=lambda work: self._step(work, work.params)[1],
+            confirms=self._context.device.type != "cpu",
+        )
+        return LeaseLoop(votes, operations)
 
     def _load(self, work: Work, params: Any) -> Outcome:
         self._replace_replica(None, -1)
@@ -414,7 +520,10 @@ class Member:
         )
         return {}, {"bytes_per_s": rate}
 
-    def _reduce(self, work: Work, params: Any) -> Outcome:
+    def _reduce(self, work: Work, params: Any, leased: Group | None = None) -> Outcome:
+        """Average the gradients. With `leased`, the caller is that group's thread, which may have been abandoned."""
+        if leased is not None:
+            leased.require_open()
         replica, self._mean = self._require_replica(params["version"]), None
         weights = replica.weights
         if any(work_id not in self._gradients for _, work_id in params["own"]):
@@ -435,12 +544,17 @@ class Member:
         reduce, self._mean_buffer = partial(reduce, out=self._mean_buffer), None
         if self._context.device.type != "cpu":
             reduce = partial(reduce, measure=replica.measure)
-        single = self._group.size == 1
-        self._mean = reduce(self._group) if single else self._block_on(reduce, params["timeout_s"], wait=False)
+        if leased is None and self._group.size > 1:
+            mean = self._block_on(reduce, params["timeout_s"], wait=False)
+        else:
+            mean = reduce(leased or self._group)
+        if leased is not None:
+            leased.require_open()
+        self._mean = mean
         metrics = {
             f"{name}.{i}": value for i, gradient in gradients.items() for name, value in gradient.metrics.items()
         }
-        metrics |= {name: value for name, value in self._mean.measured.items() if name in ("checksum", "copied")}
+        metrics |= {name: value for name, value in mean.measured.items() if name in ("checksum", "copied")}
         return {}, {**metrics, "gradient_bytes": float(weights[PARAMETERS].nbytes)}
 
     def _step(self, work: Work, params: Any) -> Outcome:
@@ -489,6 +603,10 @@ class Member:
         for name, value in outputs.items():
             self._values.put(refs[name], value)
         return refs, {}
+
+
+def _classify(error: BaseException) -> Failure:
+    return Failure(Cause.NO_ROOM, str(error)) if isinstance(error, SharedMemoryFull) else classify_error(error)
 
 
 def _get_model_arguments(work: Work) -> Mapping[str, Any]:

@@ -10,12 +10,13 @@ from typing import Any
 from safetensors import safe_open
 
 from ripieno.orchestrator.core.engine_interfaces import Values
-from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, RESIDENT, Ref, Work, make_resident_ref
+from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, LEASE, RESIDENT, Ref, Work, make_resident_ref
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.user_code.working_directory import isolate_user_code
 from ripieno.orchestrator.worker_pools.executor_interface import Execute
+from ripieno.orchestrator.workers.lease_execution import repeat_lease
 from ripieno.orchestrator.workers.model_loading import open_previous
 from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor, route_to_gang
 from ripieno.orchestrator.workers.work_item_execution import make_executor
@@ -106,7 +107,9 @@ def _with_resident_outputs(execute: Execute, values: Values) -> Execute:
         values.release(outputs.values())
         return renamed, metrics
 
-    return execute_and_rename
+    return lambda work: (
+        (repeat_lease(work, execute_and_rename, values), {}) if work.kind == LEASE else execute_and_rename(work)
+    )
 
 
 def read_model_arguments(model: Path) -> dict[str, Any]:

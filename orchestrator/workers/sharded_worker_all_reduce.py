@@ -8,12 +8,13 @@ from typing import Any
 
 from torch.distributed import TCPStore
 
-from ripieno.orchestrator.core.event_and_action_types import RESIDENT, Cause, Failure, Json, Work
+from ripieno.orchestrator.core.event_and_action_types import EXPORT, LEASE, RESIDENT, Cause, Failure, Json, Work
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.all_reduce_participant import ABORTED, Member, Outcome
 from ripieno.orchestrator.workers.local_rank_supervision import GangEnded
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
 from ripieno.trainers.distributed import RANKS, SHARDED, TRAINER
+from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.gradient_exchange.rendezvous import listen
 
 
@@ -46,18 +47,25 @@ class GangMember(Member):
             _, metrics = self._gang.execute(work._replace(params={**work.params, SHARDED: True}))
             return {}, {**metrics, RANKS: float(self._gang.ranks)}
 
-    def _forward(self, work: Work, extra_params: Mapping[str, Json] = {}) -> Outcome:
+    def _forward(self, work: Work, extra_params: Mapping[str, Json] = {}, leased: Group | None = None) -> Outcome:
         """Run control work on the ranks. A late gradient in progress stops at its next micro-batch."""
+
+        def is_aborted() -> bool:
+            is_superseded = work.kind != EXPORT and not self._queue.empty()  # the next lease follows an export at once
+            return is_superseded or (leased is not None and not leased.connected)
+
         self._reduce_waits = work.kind == "reduce"
         with self._busy:
-            self._reduce_waits, self._gang.interrupted = False, lambda: not self._queue.empty()
+            self._reduce_waits, self._gang.interrupted = False, is_aborted
+            if leased is not None:
+                leased.require_open()
             params = {**work.params, **extra_params, TRAINER: self._trainer, SHARDED: True}
             try:
                 return self._gang.execute(work._replace(params=params))
             except GangEnded as ended:  # the next work item restarts the gang
                 raise WorkFailed(Failure(Cause.BAD_REPLY, str(ended))) from ended
             except WorkFailed as failed:
-                if failed.failure.cause is Cause.NETWORK and not self._queue.empty():
+                if failed.failure.cause is Cause.NETWORK and is_aborted():
                     raise WorkFailed(ABORTED) from failed
                 raise
 
@@ -66,7 +74,7 @@ class GangMember(Member):
         self._trainer = params["gang"]
         _, metrics = self._forward(work)
         self._sharded = bool(metrics[SHARDED])
-        return {}, metrics
+        return {}, {**metrics, LEASE: 1.0}
 
     def _connect(self, work: Work, params: Any) -> Outcome:
         _, unreachable = super()._connect(work, params)
@@ -95,8 +103,11 @@ class GangMember(Member):
             return super()._transfer(work, params)
         return self._use_shards(work) if "to" in params else self._replace_shards(work, params["version"])
 
-    def _reduce(self, work: Work, params: Any) -> Outcome:
-        return self._use_shards(work) if self._sharded else super()._reduce(work, params)
+    def _reduce(self, work: Work, params: Any, leased: Group | None = None) -> Outcome:
+        return self._use_shards(work, leased) if self._sharded else super()._reduce(work, params, leased)
+
+    def _verify(self, work: Work, params: Any) -> Outcome:
+        return self._use_shards(work) if self._sharded else super()._verify(work, params)
 
     def _step(self, work: Work, params: Any) -> Outcome:
         if not self._sharded:
@@ -108,10 +119,10 @@ class GangMember(Member):
     def _export(self, work: Work, params: Any) -> Outcome:
         return self._use_shards(work) if self._sharded else super()._export(work, params)
 
-    def _use_shards(self, work: Work) -> Outcome:
+    def _use_shards(self, work: Work, leased: Group | None = None) -> Outcome:
         version: Any = work.params["version"]
         self._require_version(version)
-        return self._forward(work)
+        return self._forward(work, leased=leased)
 
     def _replace_shards(self, work: Work, version: int) -> Outcome:
         self._version = -1

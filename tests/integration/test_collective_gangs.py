@@ -85,7 +85,7 @@ def test_a_sharded_worker_is_killed_in_an_exchange_and_gets_its_shards_back_from
     processes, killed = LocalProcesses(get_fork_server()), []
 
     def kill(round_):
-        if round_ == 3 and not killed:
+        if round_ >= 3 and not killed:
             killed.append(os.kill(processes.pids()["worker-1"], signal.SIGKILL))
 
     train = {"workers": 3, "min_workers": 3, "batch_size": 6, "micro_batch_size": 1, "quorum": {"static": {"k": 2}}}

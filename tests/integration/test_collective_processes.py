@@ -15,10 +15,11 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 from ripieno.cluster.launchers import LocalProcesses
-from ripieno.orchestrator.core.event_and_action_types import RESIDENT, Cause, Left, Result
+from ripieno.orchestrator.core.event_and_action_types import Cause, Left, Result
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
+from ripieno.orchestrator.strategies.training.lease_messages import decode_report
 from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings
 from ripieno.trainers import Context, Split
@@ -28,7 +29,8 @@ from tests.support.digits_runs import StopAfter, digits_spec
 from tests.support.digits_task import Digits
 from tests.support.fork_server import get_fork_server
 
-WIDE = {"width": 800}  # enough parameters for several buckets, so that the exchange overlaps with backward
+WIDE = {"width": 800}  # enough parameters for the exchange to overlap with backward
+GENTLE = {"name": "sgd", "lr": 0.01}  # the default diverges on small batches of that model
 
 
 class Workers(LocalProcesses):
@@ -53,25 +55,26 @@ class Workers(LocalProcesses):
 
 
 class Watcher:
-    """Calls `on_reduce(round)` whenever an all-reduce has been decided, before it is sent to the workers."""
+    """Calls `on_lease(round)` with the first step of each lease, once it has been sent to the workers."""
 
-    def __init__(self, on_reduce=lambda round_: None):
-        self.on_reduce, self.works, self.results, self.left = on_reduce, {}, [], []
+    def __init__(self, on_lease=lambda round_: None):
+        self.on_lease, self.works, self.results, self.left = on_lease, {}, [], []
 
     def observe(self, batch, actions):
         self.results += [event for event in batch.events if isinstance(event, Result)]
         self.left += [event.worker for event in batch.events if isinstance(event, Left)]
         self.works |= {item.work.id: item.work for item in actions.submit}
-        for round_ in {item.work.round for item in actions.submit if item.work.kind == "reduce"}:
-            self.on_reduce(round_)
+        for round_ in {item.work.round for item in actions.submit if item.work.kind == "lease"}:
+            self.on_lease(round_)
 
     def answers(self, kind):
         return [result for result in self.results if not result.failure and self.works[result.work_id].kind == kind]
 
     def require_equal_replicas(self):
         by_version = {}
-        for result in self.answers("step"):
-            version = self.works[result.work_id].params["version"]
+        assert not any("differs" in result.metrics for result in self.results)
+        for result in (*self.answers("step"), *self.answers("verify")):
+            version = self.works[result.work_id].kind, self.works[result.work_id].params["version"]
             assert by_version.setdefault(version, result.metrics["checksum"]) == result.metrics["checksum"]
 
 
@@ -96,13 +99,13 @@ def test_overlapped_steps_survive_a_kill_and_a_freeze_with_the_bits_of_their_rep
     workers, frozen = Workers(), []
 
     def sabotage(round_):
-        if round_ == 3 and not watcher.left and "killed" not in frozen:
+        if round_ >= 3 and not watcher.left and "killed" not in frozen:
             frozen.append("killed")
             os.kill(workers.pids()["worker-1"], signal.SIGKILL)
-        elif round_ == 6 and len(frozen) == 1:
+        elif round_ >= 6 and len(frozen) == 1 and watcher.left:
             frozen.append(workers.pids()["worker-2"])
             os.kill(frozen[1], signal.SIGSTOP)
-        elif round_ == 7 and len(frozen) == 2:
+        elif len(frozen) == 2:
             frozen.append("thawed")
             os.kill(frozen[1], signal.SIGCONT)
 
@@ -117,9 +120,11 @@ def test_overlapped_steps_survive_a_kill_and_a_freeze_with_the_bits_of_their_rep
         for result in watcher.results
         if result.failure
     )
-    assert any(name.startswith("backward_s") for result in watcher.answers("reduce") for name in result.metrics)
+    assert any(
+        times.backward_s for result in watcher.results if result.report for times in decode_report(result.report).times
+    )
     assert len(watcher.answers("load")) == 1
-    assert not any(result.outputs for result in watcher.results if RESIDENT in watcher.works[result.work_id].params)
+    assert not any(result.outputs for result in watcher.results if watcher.works[result.work_id].kind == "lease")
 
 
 @pytest.mark.parametrize(
@@ -181,7 +186,7 @@ def test_a_corrupted_replica_is_repaired_from_a_peer_and_the_run_keeps_its_bits(
     outcome = start(spec, open_pool=workers.open_pool, observers=[watcher])
     assert marker.exists()
     checksums = {}
-    for result in watcher.answers("step"):
+    for result in watcher.answers("verify"):
         version = watcher.works[result.work_id].params["version"]
         checksums.setdefault(version, {})[result.worker] = result.metrics["checksum"]
     (wrong,) = (by_worker for by_worker in checksums.values() if len(set(by_worker.values())) > 1)
@@ -199,7 +204,7 @@ def test_a_missing_network_interface_is_reported_before_training(tmp_path):
     outcome = start(make_spec(tmp_path, workers=2), open_pool=workers.open_pool, observers=[watcher])
     assert outcome.outcome == "failed"
     assert "nowhere0" in outcome.reason
-    assert not watcher.answers("gradient")
+    assert not watcher.answers("lease")
 
 
 @pytest.mark.soak

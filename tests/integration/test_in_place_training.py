@@ -39,7 +39,7 @@ class Watcher:
         if not self.killed:
             self.exports -= {event.work_id for event in batch.events if isinstance(event, Result)}
             self.exports |= {item.work.id for item in actions.submit if "shard" in item.work.params}
-            computes = any(item.work.kind == "gradient" for item in actions.submit)
+            computes = any(item.work.kind in ("gradient", "lease") for item in actions.submit)
             self.computed_during_export |= computes and bool(self.exports)
             (folder,) = self.state.glob("r-*")
             done = {ref for event in batch.events if isinstance(event, Result) for ref in event.outputs.values()}

@@ -9,7 +9,7 @@ import pytest
 
 from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
-from tests.integration.test_collective_processes import WIDE, Watcher, Workers, make_spec, require_replay
+from tests.integration.test_collective_processes import GENTLE, WIDE, Watcher, Workers, make_spec, require_replay
 from tests.support.digits_task import MixedDigits
 
 
@@ -50,10 +50,18 @@ def test_the_others_take_steps_while_a_worker_hangs(tmp_path, stage, batch):
 
     def count_steps(number):
         meanwhile.update([number] if marker.exists() else [])
-        if len(meanwhile) == 4:
+        if len(meanwhile) == 4:  # every other step ends a lease
             marker.unlink(missing_ok=True)
 
-    options = {"model": WIDE, "max_steps": 24, "epochs": 9, "batch_size": 8, **batch}
+    options = {
+        "model": WIDE,
+        "optimizer": GENTLE,
+        "max_steps": 30,
+        "evaluate_every": {"rounds": 2},
+        "epochs": 9,
+        "batch_size": 8,
+        **batch,
+    }
     spec, watcher = make_spec(tmp_path, f"{__name__}:Stalling", quorum="dynamic", **options), Watcher(count_steps)
     spec = Spec.model_validate({**spec.model_dump(), "loader": {"num_workers": int(stage == "forward")}})
     outcome = start(spec, open_pool=Workers({"STALL": str(marker)}).open_pool, observers=[watcher])

@@ -16,7 +16,7 @@ def test_a_cases_code_hash_covers_core_strategy_quorum_pool_and_objective() -> N
     assert {
         "ripieno.orchestrator.core.state_machine",
         "ripieno.orchestrator.core.worker_slot_assignment",
-        "ripieno.orchestrator.verbs.train.strategy.sync_training",
+        "ripieno.orchestrator.strategies.training.sync_training",
         "ripieno.orchestrator.worker_pools.simulated_pool",
         "tests.unit.quorum.sgd_simulation",
     } <= behind.keys()

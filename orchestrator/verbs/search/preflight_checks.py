@@ -17,6 +17,7 @@ from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys
 from ripieno.orchestrator.strategies.batch_assignment import Blocks, count_blocks_per_epoch
+from ripieno.orchestrator.strategies.training.learning_rate_scaling import count_schedule_steps
 from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
 from ripieno.orchestrator.verbs.common.check_optimizer import find_invalid_option, find_optimizer_error
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun, get_distributed_trainer
@@ -24,7 +25,6 @@ from ripieno.orchestrator.verbs.search.constraint_validation import apply_constr
 from ripieno.orchestrator.verbs.search.spec_validation import is_valid_value
 from ripieno.orchestrator.verbs.search.unused_autohas_options import warn_of_unused_autohas_options
 from ripieno.orchestrator.verbs.train.preflight_checks import check_scheduler
-from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import count_schedule_steps
 from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options

@@ -10,6 +10,7 @@ from ripieno.orchestrator.result_files.result_writer_interface import FinishedRu
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.spec import Search, Spec, Train
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.strategies.training.sync_training import SyncTraining
 from ripieno.orchestrator.verbs.search import autohas_search_definition
 from ripieno.orchestrator.verbs.search.strategy.supernet_search import (
     DEFAULT_STEPS,
@@ -18,7 +19,6 @@ from ripieno.orchestrator.verbs.search.strategy.supernet_search import (
     split_decisions,
 )
 from ripieno.orchestrator.verbs.search.trial_settings_and_results import Method, get_search_section
-from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
 from ripieno.orchestrator.verbs.train.verb_definition import TRAIN
 from ripieno.trainers.models.reserved_kwarg_names import COVERING
 from ripieno.trainers.tasks.dataset_splits import Split

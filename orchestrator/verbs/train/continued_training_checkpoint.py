@@ -9,9 +9,9 @@ import torch
 
 from ripieno.orchestrator.journal.snapshots import from_json
 from ripieno.orchestrator.models.final_checkpoint import FinalCheckpoint
-from ripieno.orchestrator.verbs.train.strategy import SyncTrainingSettings
-from ripieno.orchestrator.verbs.train.strategy.continued_run_state import export_state
-from ripieno.orchestrator.verbs.train.strategy.training_state import State
+from ripieno.orchestrator.strategies.training import SyncTrainingSettings
+from ripieno.orchestrator.strategies.training.continued_run_state import export_state
+from ripieno.orchestrator.strategies.training.training_state import State
 from ripieno.trainers import Tensors
 from ripieno.trainers.operations.all_reduce_replica import join_names
 from ripieno.trainers.weights.worker_local_tensor_placeholder import is_remote_ref

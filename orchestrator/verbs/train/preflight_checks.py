@@ -13,10 +13,10 @@ from ripieno.orchestrator.spec.train_section import Schedule, Train
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.orchestrator.storage.run_folder import SHARED_ROOT_VARIABLE
 from ripieno.orchestrator.strategies.batch_assignment import UNBOUNDED, Blocks, count_blocks_per_epoch
+from ripieno.orchestrator.strategies.training.learning_rate_scaling import count_schedule_steps, resolve_percentages
 from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
 from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun, get_distributed_trainer
-from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import count_schedule_steps, resolve_percentages
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:

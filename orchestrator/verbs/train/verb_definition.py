@@ -25,12 +25,7 @@ from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.spec.train_section import MAX_EPOCHS
 from ripieno.orchestrator.strategies.batch_assignment import count_blocks_per_epoch
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
-from ripieno.orchestrator.text_formatting import format_amount, format_count
-from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
-from ripieno.orchestrator.verbs.common.verb_interface import Verb
-from ripieno.orchestrator.verbs.train.preflight_checks import check_train, plan_dry_run
-from ripieno.orchestrator.verbs.train.spec_validation import validate_train
-from ripieno.orchestrator.verbs.train.strategy import (
+from ripieno.orchestrator.strategies.training import (
     Checkpoints,
     Collective,
     CollectiveTraining,
@@ -38,12 +33,18 @@ from ripieno.orchestrator.verbs.train.strategy import (
     GlobalBatch,
     Lawa,
     LearningRate,
+    LeasedTraining,
     LocalSteps,
     OnPlateau,
     OverlappedTraining,
     SyncTraining,
     SyncTrainingSettings,
 )
+from ripieno.orchestrator.text_formatting import format_amount, format_count
+from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
+from ripieno.orchestrator.verbs.common.verb_interface import Verb
+from ripieno.orchestrator.verbs.train.preflight_checks import check_train, plan_dry_run
+from ripieno.orchestrator.verbs.train.spec_validation import validate_train
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.training_loop_options import StepOptions, TrainOptions, encode_options
 
@@ -74,8 +75,13 @@ def _build_strategy(spec: Spec) -> SyncTraining:
         in_place_parameters=IN_PLACE_PARAMETERS,
         skips_stalled=spec.behavior >= 3 and train.quorum.name != "full" and train.quorum.results != train.max_results,
         replaces_stalled=train.replaces_stalled,
+        quorum=train.quorum.name,
+        quorum_options=train.quorum.options.model_dump(),
+        seed=spec.seed,
+        hard_deadline_s=spec.times.hard_deadline_s,
+        audit_every=train.audit_every,
     )
-    return CollectiveTraining(settings, collective)
+    return (LeasedTraining if spec.behavior >= 3 else CollectiveTraining)(settings, collective)
 
 
 def _build_settings(spec: Spec) -> SyncTrainingSettings:

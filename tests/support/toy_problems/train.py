@@ -14,7 +14,7 @@ import torch
 from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import Late
 from ripieno.orchestrator.quorum import QUORUMS, make_quorum
-from ripieno.orchestrator.verbs.train.strategy import (
+from ripieno.orchestrator.strategies.training import (
     Checkpoints,
     EarlyStopping,
     GlobalBatch,

@@ -22,8 +22,8 @@ from ripieno.orchestrator.running import run_folder_creation as record
 from ripieno.orchestrator.running import run_lifecycle
 from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.strategies.training.sync_training import SyncTraining
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
 from tests.support.digits_runs import StopAfter, digits_spec, open_inline_pool
 
 OLD = CodeVersion("0.0.9", "0" * 64, get_code_version().computes)

@@ -11,7 +11,7 @@ import pytest
 from ripieno.orchestrator.core.event_and_action_types import Decision, Evidence, Late, Ref, Work
 from ripieno.orchestrator.quorum.round_time_estimates import RoundTimes
 from ripieno.orchestrator.quorum.round_time_monte_carlo import estimate_round_times
-from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
+from ripieno.orchestrator.strategies.training import SyncTraining, SyncTrainingSettings
 from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
 from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
 from tests.support.invariant_checking_core import CheckedCore

@@ -10,8 +10,8 @@ from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.event_and_action_types import Cause, Failure, Ref, Work
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.quorum import make_quorum
+from ripieno.orchestrator.strategies.training import SyncTraining, SyncTrainingSettings
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential
 from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool

@@ -15,8 +15,7 @@ from hypothesis import strategies as st
 from ripieno.orchestrator.core.event_and_action_types import Assignment, Cause, Late, Ref, Result, Row, Work
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.quorum import make_quorum
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.train.strategy import (
+from ripieno.orchestrator.strategies.training import (
     Checkpoints,
     EarlyStopping,
     Lawa,
@@ -24,14 +23,15 @@ from ripieno.orchestrator.verbs.train.strategy import (
     LocalSteps,
     SyncTraining,
 )
-from ripieno.orchestrator.verbs.train.strategy.early_stopping import BestVersion
-from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import (
+from ripieno.orchestrator.strategies.training.early_stopping import BestVersion
+from ripieno.orchestrator.strategies.training.learning_rate_scaling import (
     compute_lr_exponent,
     compute_lr_factor,
     list_range_test_ks,
 )
-from ripieno.orchestrator.verbs.train.strategy.reduce_lr_on_plateau import Plateau
-from ripieno.orchestrator.verbs.train.strategy.training_state import GROWTH_INTERVAL, LossScale
+from ripieno.orchestrator.strategies.training.reduce_lr_on_plateau import Plateau
+from ripieno.orchestrator.strategies.training.training_state import GROWTH_INTERVAL, LossScale
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, ShiftedExponential

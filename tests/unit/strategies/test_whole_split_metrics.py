@@ -18,6 +18,7 @@ from ripieno.orchestrator.searching.search_space import Float, Parameter, Space
 from ripieno.orchestrator.searching.searcher_interface import Scope
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
+from ripieno.orchestrator.strategies.training import SyncTraining, SyncTrainingSettings
 from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, Rounds
@@ -26,7 +27,6 @@ from ripieno.orchestrator.verbs.merge.strategy.best_merge_selection import Merge
 from ripieno.orchestrator.verbs.merge.strategy.merge_settings import MergeSettings, MethodChoice, Parents
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrialPlan
 from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.verbs.train.strategy import SyncTraining, SyncTrainingSettings
 from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.trainers import Context, Each, Split, Task

@@ -30,6 +30,7 @@ from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearch
 from ripieno.orchestrator.searching.searcher_interface import Searcher
 from ripieno.orchestrator.searching.trial_score import WORST, Scores, to_score
 from ripieno.orchestrator.strategies.model_evaluation import FinalEvaluation, read_split_sizes
+from ripieno.orchestrator.strategies.training.worker_requests import add_gang_trainer
 from ripieno.orchestrator.strategies.worker_metric_aggregation import select_hook_metrics
 from ripieno.orchestrator.strategies.worker_operation_request import START
 from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import Confirmation
@@ -42,7 +43,6 @@ from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training impo
     has_stepped,
 )
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, TrialTable
-from ripieno.orchestrator.verbs.train.strategy.worker_requests import add_gang_trainer
 
 
 class Phase(StrEnum):

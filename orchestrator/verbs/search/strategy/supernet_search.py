@@ -28,13 +28,13 @@ from ripieno.orchestrator.searching.autohas_policy_metrics import compute_policy
 from ripieno.orchestrator.searching.model_cost_limits import ModelCosts
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.space_discretization import Category, build_config
+from ripieno.orchestrator.strategies.training.sync_training import SyncTraining
+from ripieno.orchestrator.strategies.training.training_state import State as TrainingState
 from ripieno.orchestrator.verbs.search.strategy.autohas_base_strategy import FORWARD_COST, PolicySearch, compute_reward
 from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import (
     FinalSelection,
     FinalSelectionSettings,
 )
-from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
-from ripieno.orchestrator.verbs.train.strategy.training_state import State as TrainingState
 
 WARM_UP = 0.15  # share of the shared training before the architecture policy starts to learn
 TIED = 0.55  # share during which the two best options of each decision stay equally probable

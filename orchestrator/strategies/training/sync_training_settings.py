@@ -9,10 +9,12 @@ from typing import Any, Literal, TypeAlias
 
 from ripieno.orchestrator.core.event_and_action_types import Json, Late
 from ripieno.orchestrator.searching.trial_score import Mode
-from ripieno.orchestrator.verbs.train.strategy.reduce_lr_on_plateau import OnPlateau
+from ripieno.orchestrator.strategies.training.reduce_lr_on_plateau import OnPlateau
 
 Interval: TypeAlias = Mapping[str, float]
 """An interval, {"epochs": > 0} or {"rounds": >= 1}."""
+
+MIN_HANG_S, HANG_FACTOR = 60.0, 20.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +106,9 @@ class Collective:
         in_place_parameters: The model size from which a single worker uses it on any host.
         skips_stalled: Give up on a counted gradient whose backward pass stalls.
         replaces_stalled: Have other members compute the gradients of a global batch that the quorum did not wait for.
+        quorum: The name of the quorum that the members apply under a lease, with `quorum_options` and `seed`.
+        hard_deadline_s: The time after which a gradient counts as hung; None derives it from the steps so far.
+        audit_every: Steps between audits, if any.
     """
 
     always: bool = True
@@ -115,6 +120,15 @@ class Collective:
     in_place_parameters: int = 0
     skips_stalled: bool = False
     replaces_stalled: bool = False
+    quorum: str = "full"
+    quorum_options: Mapping[str, Any] = field(default_factory=dict)
+    seed: int = 0
+    hard_deadline_s: float | None = None
+    audit_every: int | None = None
+
+    def get_hang_s(self, longest_s: float) -> float:
+        """Return the time after which a gradient counts as hung, given the longest recent step or 0."""
+        return self.hard_deadline_s or max(MIN_HANG_S, HANG_FACTOR * (longest_s or MIN_HANG_S))
 
 
 @dataclass(frozen=True, slots=True)

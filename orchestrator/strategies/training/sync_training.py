@@ -15,12 +15,12 @@ from msgspec.structs import replace
 from ripieno.orchestrator.core.event_and_action_types import (
     ANY,
     NONE,
-    STEPS,
     Cause,
     Failure,
     Json,
     Model,
     Ref,
+    Result,
     Row,
     Work,
     WorkerAvailability,
@@ -29,16 +29,16 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.batch_assignment import UNBOUNDED, Blocks, count_blocks_per_epoch
 from ripieno.orchestrator.strategies.model_evaluation import read_split_sizes
+from ripieno.orchestrator.strategies.training import worker_requests
+from ripieno.orchestrator.strategies.training.continued_run_state import restore_state
+from ripieno.orchestrator.strategies.training.gradient_statistics import are_statistics_due, compute_signals
+from ripieno.orchestrator.strategies.training.learning_rate_scaling import compute_lr_exponent, list_range_test_ks
+from ripieno.orchestrator.strategies.training.prefetch_batch_assignment import choose_block
+from ripieno.orchestrator.strategies.training.sync_training_settings import GlobalBatch, SyncTrainingSettings
+from ripieno.orchestrator.strategies.training.training_state import EvaluatedVersion, Gradient, Phase, State
+from ripieno.orchestrator.strategies.training.validation_and_test_evaluation import Evaluations
 from ripieno.orchestrator.strategies.worker_metric_aggregation import select_hook_metrics
 from ripieno.orchestrator.strategies.worker_operation_request import FINAL_CHECKPOINT, START, WorkRequest
-from ripieno.orchestrator.verbs.train.strategy import worker_requests
-from ripieno.orchestrator.verbs.train.strategy.continued_run_state import restore_state
-from ripieno.orchestrator.verbs.train.strategy.gradient_statistics import are_statistics_due, compute_signals
-from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import compute_lr_exponent, list_range_test_ks
-from ripieno.orchestrator.verbs.train.strategy.prefetch_batch_assignment import choose_block
-from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import GlobalBatch, SyncTrainingSettings
-from ripieno.orchestrator.verbs.train.strategy.training_state import EvaluatedVersion, Gradient, Phase, State
-from ripieno.orchestrator.verbs.train.strategy.validation_and_test_evaluation import Evaluations
 
 WORKERS_FAILED = 3  # the run fails once this many different workers have failed on one block
 FAILURES = 8  # or one block has failed this often
@@ -326,13 +326,13 @@ class SyncTraining:
             return  # its round is over, and the block was already released
         # A worker that comes back computes the same block, so that loading ahead does not change the steps.
         keeper = completed.work.place.worker if failure.cause in RETRIED_CAUSES else ""
-        self._blame(state.blocks.release(completed.work.id, keeper), completed)
+        self._blame(state.blocks.release(completed.work.id, keeper), completed.result)
         if failure.cause in RETRIED_CAUSES:
             state.requested.pop(completed.work.place.worker, None)
 
-    def _blame(self, block: int, completed: WorkResult) -> None:
+    def _blame(self, block: int, result: Result) -> None:
         """Count a failure against the worker and the block. Raise RunFailed once the block must be the cause."""
-        state, worker, failure = self.state, completed.result.worker, completed.result.failure
+        state, worker, failure = self.state, result.worker, result.failure
         if failure is None or failure.cause in BLAMELESS_CAUSES:
             return
         if failure.cause in LOST:
@@ -372,18 +372,9 @@ class SyncTraining:
         """Return the counted gradients in order of work id. Mark their workers healthy and keep their inner state."""
         state, gradients = self.state, []
         for completed in sorted(counted, key=lambda completed: completed.work.id):
-            outputs, metrics = completed.result.outputs, completed.result.metrics
-            gradient = Gradient(
-                completed.work.id,
-                completed.work.place.worker,
-                outputs["gradient"],
-                metrics["samples"],
-                metrics.get("weight", metrics["samples"]),
-                metrics["loss"],
-                metrics["norm2"],
-                int(metrics.get(STEPS, 1)),
-                metrics.get("reach", 0.0),
-                metrics.get("loss_scale", state.scale.scale),
+            work, outputs, metrics = completed.work, completed.result.outputs, completed.result.metrics
+            gradient = Gradient.from_metrics(
+                work.id, work.place.worker, outputs["gradient"], metrics, state.scale.scale
             )
             gradients.append(gradient)
             state.suspects.pop(gradient.worker, None)
@@ -458,9 +449,11 @@ class SyncTraining:
         return bool(every and state.due(every, state.checkpointed, state.step))
 
     def _checkpoint(self) -> None:
+        if self._checkpoint_due:
+            self.state.checkpointed += 1
+            self._keep_checkpoint(self.state.step, self.state.current)
+
+    def _keep_checkpoint(self, step: int, weights: Ref) -> None:
         state, checkpoints = self.state, self.settings.checkpoints
-        if checkpoints is not None and self._checkpoint_due:
-            state.checkpointed += 1
-            state.checkpoints[state.step] = state.current
-            for step in list(state.checkpoints)[: -checkpoints.keep]:
-                del state.checkpoints[step]
+        assert checkpoints is not None
+        state.checkpoints = dict(sorted({**state.checkpoints, step: weights}.items())[-checkpoints.keep :])

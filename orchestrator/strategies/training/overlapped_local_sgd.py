@@ -21,9 +21,9 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkerAvailability,
     WorkResult,
 )
-from ripieno.orchestrator.verbs.train.strategy import worker_requests
-from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
-from ripieno.orchestrator.verbs.train.strategy.training_state import NextRound, PendingSend, Phase
+from ripieno.orchestrator.strategies.training import worker_requests
+from ripieno.orchestrator.strategies.training.sync_training import SyncTraining
+from ripieno.orchestrator.strategies.training.training_state import NextRound, PendingSend, Phase
 
 AFTER_TRAINING = (Phase.CHOICE, Phase.TEST, Phase.DONE)
 
@@ -102,7 +102,7 @@ class OverlappedTraining(SyncTraining):
             self._record_compression(completed)
         else:
             state.blocks.mark_unused(sent.blocks)
-            self._blame(sent.blocks[0].first, completed)
+            self._blame(sent.blocks[0].first, completed.result)
         if not state.sending:
             state.gradients.sort(key=lambda gradient: gradient.work_id)
             state.phase, state.phase_requested = Phase.AGGREGATE if state.gradients else Phase.GRADIENTS, False

@@ -6,6 +6,7 @@ The current step is `exchange.log[exchange.applied]`.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from statistics import median_low
 
 from ripieno.orchestrator.core.event_and_action_types import (
     RESIDENT,
@@ -17,20 +18,25 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
     make_resident_ref,
 )
-from ripieno.orchestrator.verbs.train.strategy.all_reduce_state import (
-    Answer,
+from ripieno.orchestrator.strategies.training.all_reduce_state import (
     Contribution,
     Exchange,
     InnerState,
     Snapshot,
 )
-from ripieno.orchestrator.verbs.train.strategy.process_group_membership import Requests
+from ripieno.orchestrator.strategies.training.process_group_membership import Requests
 
 SNAPSHOT_S, SNAPSHOT_SHARE, SNAPSHOT_STEPS = 30.0, 0.03, 2000
 """Default snapshot policy: the minimum interval, the maximum share of run time, and the log length that forces one."""
 
 MIN_STALL_S, STALL_FACTOR = 0.5, 3.0
 """A backward pass has stalled if it yields no bucket for this long, and this many times its expected duration."""
+
+TIMED_STEPS = 5
+"""The quorum gets the median times of this many steps, because a snapshot's upload can slow one down."""
+
+DECAY = 0.98
+"""Per step, of the longest durations from which timeouts are derived."""
 
 SUMMED = ("change_norm2", "step_norm2", "step_dot_gradient")
 
@@ -55,15 +61,14 @@ def add_resident_outputs(completed: WorkResult) -> WorkResult:
     )
 
 
-def combine_statistics(first: Answer, answers: Sequence[Answer]) -> dict[str, float]:
+def combine_statistics(first: Mapping[str, float], slices: Sequence[Mapping[str, float]]) -> dict[str, float]:
     """Return the metrics of a step, of which each member has computed the quorum's statistics on one slice."""
-    metrics = {name: value for name, value in first.metrics.items() if name not in SUMMED}
-    slices = [answer.metrics for answer in answers]
+    metrics = {name: value for name, value in first.items() if name not in SUMMED}
     rated = [part for part in slices if "slice_norm2" in part]
     if (total := sum(part["slice_norm2"] for part in rated)) > 0:
         pushed = sum(part["slice_norm2"] * part["effective_learning_rate"] for part in rated)
         metrics["effective_learning_rate"] = pushed / total
-    if len(slices) == first.metrics["members"] and all(SUMMED[0] in part for part in slices):
+    if len(slices) == first["members"] and all(SUMMED[0] in part for part in slices):
         metrics |= {name: sum(part[name] for part in slices) for name in SUMMED}
     return metrics
 
@@ -94,19 +99,39 @@ def request_reduce(exchange: Exchange, dtype: str, skips_stalled: bool = False) 
         by_worker[contribution.worker].append([position, contribution.work_id])
     requests: dict[str, dict[str, Json]] = {worker: {**common, "own": own} for worker, own in by_worker.items()}
     if skips_stalled and exchange.overlaps and len(contributions) > 1:
-        ratio = max(ratio for _, ratio in exchange.overlaps)  # a long batch has had a long forward pass
         for contribution in (item for item in contributions if RETRY not in item.params):
-            expected_s = max(exchange.slowest_backward_s, ratio * contribution.computed_s)
-            requests[contribution.worker]["stall_s"] = max(MIN_STALL_S, STALL_FACTOR * expected_s)
+            requests[contribution.worker]["stall_s"] = choose_stall_s(exchange, contribution.computed_s)
     return requests
+
+
+def choose_stall_s(exchange: Exchange, forward_s: float) -> float:
+    """Return the time after which a backward pass has stalled. A long batch has had a long forward pass."""
+    ratio = max(ratio for _, ratio in exchange.overlaps)
+    return max(MIN_STALL_S, STALL_FACTOR * max(exchange.slowest_backward_s, ratio * forward_s))
+
+
+def time_round(exchange: Exchange, forward_s: float, *, decays: bool) -> dict[str, float]:
+    """Record the times of a step. Return its tail as signals, if workers reported at the start of backward."""
+    tail_s, exchange.round_s = exchange.now_s - exchange.quorum_met_s, exchange.now_s - exchange.round_started_s
+    slowest_s = max(exchange.backward_s, default=0.0)
+    if decays:
+        exchange.slowest_backward_s = max(slowest_s, DECAY * exchange.slowest_backward_s)
+        exchange.longest_s *= DECAY
+    straggled = tail_s < 2 * slowest_s  # else the network, not a straggler's backward pass, decided the time
+    exchange.exchange_s = max(tail_s - (slowest_s - median_low(exchange.backward_s) if straggled else 0.0), 1e-6)
+    if not exchange.backward_s:
+        return {}
+    ratio = sum(exchange.backward_s) / len(exchange.backward_s) / max(forward_s, 1e-6)
+    exchange.overlaps = [*exchange.overlaps, (exchange.exchange_s, ratio)][-TIMED_STEPS:]
+    exchange.exchange_s, ratio = map(median_low, zip(*exchange.overlaps, strict=True))
+    return {"remaining_ratio": ratio, "exchange_s": exchange.exchange_s}
 
 
 def request_step(exchange: Exchange) -> tuple[Requests, Mapping[str, Ref]]:
     """Return the members' parameters, and the inputs from which a replay makes the same step."""
     step, members = exchange.log[exchange.applied], exchange.members.hosts
     assert step.params is not None
-    inputs = {"weights": exchange.weights, "state": exchange.rest}
-    inputs |= {
+    inputs = exchange.replica_inputs | {
         f"gradient.{position}": make_resident_ref(contribution.work_id, "gradient")
         for position, contribution in enumerate(step.contributions)
     }
@@ -164,7 +189,7 @@ def begin_snapshot(
     requests: list[tuple[str, Mapping[str, Json], Mapping[str, Ref]]] = []
     for rank, worker in enumerate(members):
         inner = {f"inner.{owner}": entry.ref for owner, entry in exchange.inner.items() if entry.worker == worker}
-        inputs = {"weights": exchange.weights, "state": exchange.rest, **inner}
+        inputs = exchange.replica_inputs | inner
         requests.append((worker, {"shard": [rank, len(members)], "inner": inner}, inputs))
     return snapshot, requests
 

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.core.event_and_action_types import NONE, Ref
+from ripieno.orchestrator.core.event_and_action_types import NONE, STEPS, Ref
 from ripieno.orchestrator.strategies.batch_assignment import Blocks, Span
 from ripieno.orchestrator.strategies.model_evaluation import Evaluation, FinalEvaluation
+from ripieno.orchestrator.strategies.training.all_reduce_state import Exchange
+from ripieno.orchestrator.strategies.training.early_stopping import BestVersion
+from ripieno.orchestrator.strategies.training.elastic_batch_size import BatchProgress
+from ripieno.orchestrator.strategies.training.reduce_lr_on_plateau import Plateau
+from ripieno.orchestrator.strategies.training.sync_training_settings import Interval
 from ripieno.orchestrator.strategies.worker_metric_aggregation import Traffic
-from ripieno.orchestrator.verbs.train.strategy.all_reduce_state import Exchange
-from ripieno.orchestrator.verbs.train.strategy.early_stopping import BestVersion
-from ripieno.orchestrator.verbs.train.strategy.elastic_batch_size import BatchProgress
-from ripieno.orchestrator.verbs.train.strategy.reduce_lr_on_plateau import Plateau
-from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import Interval
 
 INITIAL_SCALE = 2.0**16
 MAX_SCALE = 2.0**24
@@ -73,6 +73,15 @@ class Gradient(Struct):
     steps: int = 1
     reach: float = 0.0
     scale: float = 1.0  # the loss scale used
+
+    @classmethod
+    def from_metrics(cls, work_id: int, worker: str, ref: Ref, metrics: Mapping[str, float], scale: float) -> Gradient:
+        """Build a gradient from its work's metrics. `scale` is the loss scale that was requested."""
+        sizes = metrics["samples"], metrics.get("weight", metrics["samples"])
+        local = int(metrics.get(STEPS, 1)), metrics.get("reach", 0.0)
+        return cls(
+            work_id, worker, ref, *sizes, metrics["loss"], metrics["norm2"], *local, metrics.get("loss_scale", scale)
+        )
 
 
 class EvaluatedVersion(Struct):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from heapq import heapreplace
 from statistics import median_low
 
 from ripieno.orchestrator.core.event_and_action_types import (
@@ -18,23 +19,24 @@ from ripieno.orchestrator.core.event_and_action_types import (
     is_resident,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
-from ripieno.orchestrator.verbs.train.strategy import step_replay_log, worker_requests
-from ripieno.orchestrator.verbs.train.strategy.all_reduce_state import (
+from ripieno.orchestrator.strategies.batch_assignment import Span
+from ripieno.orchestrator.strategies.training import step_replay_log, worker_requests
+from ripieno.orchestrator.strategies.training.all_reduce_state import (
     Contribution,
     Exchange,
     InnerState,
     LoggedStep,
     Snapshot,
 )
-from ripieno.orchestrator.verbs.train.strategy.process_group_membership import ABSENT, Membership
-from ripieno.orchestrator.verbs.train.strategy.sync_training import SyncTraining
-from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import (
+from ripieno.orchestrator.strategies.training.process_group_membership import ABSENT, Membership
+from ripieno.orchestrator.strategies.training.sync_training import SyncTraining
+from ripieno.orchestrator.strategies.training.sync_training_settings import (
     Collective,
     GlobalBatch,
     SyncTrainingSettings,
 )
-from ripieno.orchestrator.verbs.train.strategy.training_state import Phase
+from ripieno.orchestrator.strategies.training.training_state import Phase
+from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
 
 OVERLAP_BYTES = 1 << 21  # smaller gradients fill only one or two buckets, too few to overlap
 
@@ -125,6 +127,11 @@ class ReplicaGradients(SyncTraining):
         if state.blocks.in_flight or not self._may_compute or not (holders := self._membership.list_holders()):
             return []
         holders = [worker for worker in holders if worker not in exchange.stalled] or holders
+        return [self._request_gradient(*part) for part in self._divide_global_batch(shared, holders)]
+
+    def _divide_global_batch(self, shared: GlobalBatch, holders: Sequence[str]) -> list[tuple[str, bool, list[int]]]:
+        """Return each gradient's worker, whether it is that worker's last, and the blocks to load ahead."""
+        state, exchange = self.state, self._exchange
         state.batches.num_workers = len(holders)
         default_s = min(exchange.gradient_s.values(), default=1.0)
         gradient_s = {worker: max(exchange.gradient_s.get(worker, default_s), 1e-6) for worker in holders}
@@ -133,21 +140,24 @@ class ReplicaGradients(SyncTraining):
             usual_s = median_low(gradient_s.values())
             planned_s = {worker: usual_s * max(round(time_s / usual_s), 1) for worker, time_s in gradient_s.items()}
         counts, chosen = dict.fromkeys(holders, 0), list[str]()
+        ends = sorted((planned_s[worker], rank, worker) for rank, worker in enumerate(holders))
         for _ in range(shared.round_up(len(holders))):
-            chosen.append(min(holders, key=lambda worker: (counts[worker] + 1) * planned_s[worker]))
-            counts[chosen[-1]] += 1
+            _, rank, worker = ends[0]
+            chosen.append(worker)
+            counts[worker] += 1
+            heapreplace(ends, ((counts[worker] + 1) * planned_s[worker], rank, worker))
         for worker in holders:
             if not counts[worker]:
                 exchange.gradient_s[worker] = 0.9 * gradient_s[worker]  # so that it is eventually timed again
         depth, expected = self.settings.prefetch, {worker: list[int]() for worker in holders}
         for worker, block in zip(chosen * (depth + 1), state.blocks.iter_unassigned(), strict=False):
             expected[worker].append(block)
-        requests = []
+        parts = []
         for worker in chosen:
             counts[worker] -= 1
             del expected[worker][0]
-            requests.append(self._request_gradient(worker, not counts[worker], expected[worker][:depth]))
-        return requests
+            parts.append((worker, not counts[worker], expected[worker][:depth]))
+        return parts
 
     def _request_gradient(self, worker: str, last: bool = True, upcoming: Sequence[int] = ()) -> Work:
         state, exchange = self.state, self._exchange
@@ -160,9 +170,27 @@ class ReplicaGradients(SyncTraining):
         if upcoming:
             params["upcoming"] = [divmod(block, state.blocks.per_epoch) for block in upcoming]
         inner = exchange.inner.get(worker)
-        worthwhile = exchange.gradient_bytes >= OVERLAP_BYTES and len(exchange.members.hosts) > 1
-        overlap = worthwhile and last and worker not in state.suspects  # count a suspect only once it succeeds
+        overlap = last and self._may_overlap(worker, len(exchange.members.hosts))
         return self._bind_to_replica(request._replace(params=params), inner, overlap)
+
+    def _may_overlap(self, worker: str, members: int) -> bool:
+        """A suspect's gradient is counted only once it has succeeded."""
+        return self._exchange.gradient_bytes >= OVERLAP_BYTES and members > 1 and worker not in self.state.suspects
+
+    def _describe_gradient(self, worker: str, blocks: Sequence[Span], overlap: bool = False) -> dict[str, Json]:
+        """Return the parameters of a gradient under a lease."""
+        state, settings = self.state, self.settings
+        request = worker_requests.request_gradient(settings, state, worker, blocks)
+        params = worker_requests.add_gang_trainer(request, settings.trainer).params
+        return {
+            **params,
+            "model": settings.model,
+            RESIDENT: {"version": state.step, "overlap": overlap, **self._gang_params},
+        }
+
+    @property
+    def _is_audit_due(self) -> bool:
+        return self.collective.audit_every is not None and self.state.step % self.collective.audit_every == 0
 
     def _bind_to_replica(self, request: WorkRequest, inner: InnerState | None, overlap: bool = False) -> Work:
         """Make a gradient or local steps use the worker's replica, and leave their outputs there."""
@@ -189,7 +217,7 @@ class ReplicaGradients(SyncTraining):
         if self.settings.shared is None or completed.work.id not in state.blocks.in_flight:
             super()._handle_gradient_failure(completed, failure)
             return
-        self._blame(state.blocks.in_flight[completed.work.id][0].first, completed)
+        self._blame(state.blocks.in_flight[completed.work.id][0].first, completed.result)
         exchange.lost.append(
             step_replay_log.make_contribution(completed)
         )  # recomputed, so that the step's batch is unchanged

@@ -9,7 +9,7 @@ from msgspec import Struct, field
 
 from ripieno.orchestrator.quorum.gradient_noise_estimation import estimate_gradient_norm2, estimate_variance
 from ripieno.orchestrator.quorum.loss_and_gradient_norms import Step
-from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import GlobalBatch
+from ripieno.orchestrator.strategies.training.sync_training_settings import GlobalBatch
 
 WINDOW_GRADIENTS = 1000.0  # in gradients
 

@@ -13,8 +13,8 @@ from ripieno.orchestrator.core.event_and_action_types import (
 )
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.model_evaluation import Evaluation, FinalEvaluation
-from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import SyncTrainingSettings
-from ripieno.orchestrator.verbs.train.strategy.training_state import EvaluatedVersion, Phase, State
+from ripieno.orchestrator.strategies.training.sync_training_settings import SyncTrainingSettings
+from ripieno.orchestrator.strategies.training.training_state import EvaluatedVersion, Phase, State
 
 
 class Evaluations:

@@ -6,12 +6,13 @@ The engine sends only control work, one batch at a time, and each batch ends bef
 
 No member steps before all have the mean, so a failure during `reduce` costs only that attempt. Steps since the last
 snapshot are logged. When no replica is left, as after a resume, the workers recompute them.
+
+Since behavior 3, new steps are taken under leases instead; see `LeasedTraining`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from statistics import median_low
 
 from msgspec.structs import replace
 
@@ -19,6 +20,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     CONTROL,
     EXPORT,
     JOIN,
+    LEASE,
     RESIDENT,
     Cause,
     Counts,
@@ -34,20 +36,21 @@ from ripieno.orchestrator.core.event_and_action_types import (
     make_resident_ref,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
-from ripieno.orchestrator.verbs.train.strategy import step_replay_log, worker_requests
-from ripieno.orchestrator.verbs.train.strategy.all_reduce_pending_gradients import ReplicaGradients
-from ripieno.orchestrator.verbs.train.strategy.all_reduce_state import (
+from ripieno.orchestrator.strategies.training import step_replay_log, worker_requests
+from ripieno.orchestrator.strategies.training.all_reduce_pending_gradients import ReplicaGradients
+from ripieno.orchestrator.strategies.training.all_reduce_state import (
+    UNKNOWN_CHECKSUM,
     Answer,
     Batch,
     Contribution,
     LoggedStep,
 )
-from ripieno.orchestrator.verbs.train.strategy.process_group_membership import ABSENT, Requests
-from ripieno.orchestrator.verbs.train.strategy.training_state import Phase
+from ripieno.orchestrator.strategies.training.process_group_membership import ABSENT, Requests
+from ripieno.orchestrator.strategies.training.training_state import Phase
+from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
 
 TRAINING = (Phase.GRADIENTS, Phase.AGGREGATE, Phase.EXPORT, Phase.JUDGEMENT)
-BLOCKING = ("connect", "transfer", "measure_link", "reduce")
+BLOCKING = ("connect", "transfer", "measure_link", "reduce", LEASE)
 """Batches whose members wait for each other."""
 
 BACKWARD_FAILURES = (Cause.USER_ERROR, Cause.NON_FINITE, Cause.OUT_OF_MEMORY, Cause.UNFIT, Cause.TIMEOUT)
@@ -59,13 +62,7 @@ STEP_ERRORS = 3
 FAILURES = 6
 """Failed batches without a step between them, after which the run ends."""
 
-TIMED_STEPS = 5
-"""The quorum gets the median times of this many steps, because a snapshot's upload can slow one down."""
-
 FIRST_TIMEOUT_S, MIN_TIMEOUT_S, TIMEOUT_FACTOR = 600.0, 20.0, 10.0
-
-DECAY = 0.98
-"""Per step, of the longest durations from which timeouts are derived."""
 
 
 class CollectiveTraining(ReplicaGradients):
@@ -157,6 +154,10 @@ class CollectiveTraining(ReplicaGradients):
             return self._next_batch()
         if exchange.applied < len(exchange.log):
             step = exchange.log[exchange.applied]
+            step.contributions = step.contributions or [
+                Contribution(number, "", "gradient", params, has_inner=False)
+                for number, params in enumerate(step.describe_gradients(state.blocks.per_epoch))
+            ]
             if not all(contribution.worker for contribution in step.contributions):
                 return self._recompute(step)
             dtype, skips_stalled = self.collective.dtype, self.collective.skips_stalled
@@ -272,16 +273,14 @@ class CollectiveTraining(ReplicaGradients):
             return
         if step and from_worker and failure.cause in BACKWARD_FAILURES:
             step.contributions.remove(from_worker[-1])  # only a member's last gradient is counted before it is finished
-            self._blame(self.state.blocks.release(from_worker[-1].id), completed)
+            self._blame(self.state.blocks.release(from_worker[-1].id), completed.result)
             if failure.cause is Cause.UNFIT:
                 self._membership.warn(f"{worker}: {failure.message}")
             return
         if first and batch.kind == "step" and failure.cause is Cause.USER_ERROR:
             failed = exchange.log[exchange.applied]  # counted per step, since earlier ones succeed again after a reload
             failed.errors += 1
-            if failed.errors >= STEP_ERRORS:
-                problem = f"the optimizer step failed {failed.errors} times, last on {worker}: {failure.message}"
-                raise RunFailed(problem, traceback=failure.traceback)
+            self._check_step_errors(failed.errors, worker, failure)
         if failure.cause not in (Cause.CANCELLED, Cause.NETWORK):
             self._membership.drop_failed(worker, failure, stepping=batch.kind == "step")
         if failure.cause in ABSENT:
@@ -294,6 +293,11 @@ class CollectiveTraining(ReplicaGradients):
                     f"the all-reduce of gradients (collective exchange) cannot continue: {problem}",
                     traceback=failure.traceback,
                 )
+
+    def _check_step_errors(self, errors: int, worker: str, failure: Failure) -> None:
+        if errors >= STEP_ERRORS:
+            problem = f"the optimizer step failed {errors} times, last on {worker}: {failure.message}"
+            raise RunFailed(problem, traceback=failure.traceback)
 
     def _skip_backward(self, step: LoggedStep, stalled: Contribution, failure: Failure) -> None:
         """Repeat the all-reduce without a counted gradient whose backward pass has stalled."""
@@ -353,10 +357,7 @@ class CollectiveTraining(ReplicaGradients):
         for position, gradient in enumerate(state.gradients):
             gradient.norm2 = metrics.get(f"norm2.{position}", gradient.norm2)
         self._use_blocks()
-        step.params = dict(
-            worker_requests.request_aggregate(settings, state, lawa=self._lawa_due(step=state.step + 1)).params
-        )
-        step.params["keep"] = settings.lawa.checkpoints - 1 if settings.lawa else 0
+        step.params = worker_requests.describe_replica_step(settings, state, self._lawa_due(step=state.step + 1))
         step.params["mean_norm2"] = metrics.get("mean_norm2")
         exchange.gradient_bytes = metrics.get("gradient_bytes", 0.0)
         exchange.backward_s = [value for name, value in metrics.items() if name.startswith("backward_s.")]
@@ -385,7 +386,7 @@ class CollectiveTraining(ReplicaGradients):
             contribution.worker = ""
         earlier, step.checksum = step.checksum, first.metrics["checksum"]
         if earlier is not None:
-            if earlier != step.checksum and self.collective.exact:
+            if earlier not in (step.checksum, UNKNOWN_CHECKSUM) and self.collective.exact:
                 self._membership.warn(
                     "repeating earlier training steps gave different weights than the first time, so training is not "
                     "deterministic. "
@@ -393,29 +394,11 @@ class CollectiveTraining(ReplicaGradients):
                 )
             state.weights_changed = True
             return ()
-        outputs = dict.fromkeys(("weights", "optimizer", "mean"), exchange.weights)
-        if step.params and {"ema", "lawa"} & step.params.keys():
-            outputs["average"] = exchange.weights
-        row = self._advance(outputs, step_replay_log.combine_statistics(first, answers))
-        self._time_round(step)
+        metrics = step_replay_log.combine_statistics(first.metrics, [answer.metrics for answer in answers])
+        row = self._advance(step.name_outputs(exchange.weights), metrics)
+        forward_s = sum(contribution.computed_s for contribution in step.contributions) / len(step.contributions)
+        state.signals |= step_replay_log.time_round(exchange, forward_s, decays=self.settings.follows_plan)
         return [row, *self._after_step()]
-
-    def _time_round(self, step: LoggedStep) -> None:
-        """Measure the round's tail for the quorum, where workers report at the start of backward."""
-        exchange = self._exchange
-        tail_s, exchange.round_s = exchange.now_s - exchange.quorum_met_s, exchange.now_s - exchange.round_started_s
-        slowest_s = max(exchange.backward_s, default=0.0)
-        if self.settings.follows_plan:
-            exchange.slowest_backward_s = max(slowest_s, DECAY * exchange.slowest_backward_s)
-            exchange.longest_s *= DECAY
-        straggled = tail_s < 2 * slowest_s  # else the network, not a straggler's backward pass, decided the time
-        exchange.exchange_s = max(tail_s - (slowest_s - median_low(exchange.backward_s) if straggled else 0.0), 1e-6)
-        if exchange.backward_s:
-            forward_s = sum(contribution.computed_s for contribution in step.contributions) / len(step.contributions)
-            ratio = sum(exchange.backward_s) / len(exchange.backward_s) / max(forward_s, 1e-6)
-            exchange.overlaps = [*exchange.overlaps, (exchange.exchange_s, ratio)][-TIMED_STEPS:]
-            exchange.exchange_s, ratio = map(median_low, zip(*exchange.overlaps, strict=True))
-            self.state.signals |= {"remaining_ratio": ratio, "exchange_s": exchange.exchange_s}
 
     # -- values for the engine --------------------------------------------------------------------------------------
 
@@ -449,8 +432,7 @@ class CollectiveTraining(ReplicaGradients):
     def _export_model(self) -> list[Work]:
         exchange = self._exchange
         worker = self._membership.list_holders()[0]
-        inputs = {"weights": exchange.weights, "state": exchange.rest}
-        return self._start(EXPORT, {worker: {"parts": self._parts_to_export()}}, inputs)
+        return self._start(EXPORT, {worker: {"parts": self._parts_to_export()}}, exchange.replica_inputs)
 
     def _load(self) -> list[Work]:
         """Load the snapshot on one member, which passes it to the others, and replay the log from its start."""

@@ -20,9 +20,8 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Ref,
 )
 from ripieno.orchestrator.strategies.batch_assignment import Span
-from ripieno.orchestrator.strategies.worker_operation_request import FINAL_CHECKPOINT, START, WorkRequest
-from ripieno.orchestrator.verbs.train.strategy.gradient_statistics import are_statistics_due, is_rate_due
-from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import (
+from ripieno.orchestrator.strategies.training.gradient_statistics import are_statistics_due, is_rate_due
+from ripieno.orchestrator.strategies.training.learning_rate_scaling import (
     compute_lr_factor,
     count_schedule_steps,
     has_percentages,
@@ -30,8 +29,9 @@ from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import (
     resolve_percentages,
     scale_lr_by_gain,
 )
-from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import SyncTrainingSettings
-from ripieno.orchestrator.verbs.train.strategy.training_state import Gradient, Phase, State
+from ripieno.orchestrator.strategies.training.sync_training_settings import SyncTrainingSettings
+from ripieno.orchestrator.strategies.training.training_state import Gradient, Phase, State
+from ripieno.orchestrator.strategies.worker_operation_request import FINAL_CHECKPOINT, START, WorkRequest
 
 RANGE_STEPS = 60
 ROUNDING = 1e-6  # in steps: the error of a sum of fractional steps
@@ -161,11 +161,20 @@ def request_aggregate(settings: SyncTrainingSettings, state: State, lawa: bool) 
     return WorkRequest("aggregate", inputs, params, Place(role=AGGREGATOR), Counts.REQUIRED)
 
 
+def describe_replica_step(settings: SyncTrainingSettings, state: State, lawa: bool) -> dict[str, Json]:
+    """Return the parameters of the optimizer step in the collective exchange."""
+    keep = settings.lawa.checkpoints - 1 if settings.lawa else 0
+    return {**request_aggregate(settings, state, lawa).params, "keep": keep}
+
+
 def place_evaluation(part: WorkRequest, state: State, settings: SyncTrainingSettings) -> WorkRequest:
     """Place an evaluation part: on the aggregator while single CPU workers train, and otherwise on any worker."""
+    return part if evaluates_on_workers(state, settings) else part.place_on_aggregator()
+
+
+def evaluates_on_workers(state: State, settings: SyncTrainingSettings) -> bool:
     waits = state.phase in (Phase.JUDGEMENT, Phase.CHOICE)
-    on_worker = waits or settings.trainer or settings.on_workers or state.exchange.alone
-    return part if on_worker else part.place_on_aggregator()
+    return bool(waits or settings.trainer or settings.on_workers or state.exchange.alone)
 
 
 def add_gang_trainer(request: WorkRequest, trainer: Mapping[str, Json] | None) -> WorkRequest:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from ripieno.orchestrator.strategies.training.sync_training_settings import SyncTrainingSettings
+from ripieno.orchestrator.strategies.training.training_state import State
 from ripieno.orchestrator.strategies.worker_metric_aggregation import MIN_STEP_LENGTH, weighted_mean
-from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import SyncTrainingSettings
-from ripieno.orchestrator.verbs.train.strategy.training_state import State
 
 SQUARES = ("norm2", "change_norm2")
 """Squared gradient norms, in (loss/weight)²."""

@@ -7,7 +7,10 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.core.event_and_action_types import NONE, Ref, make_resident_ref
+from ripieno.orchestrator.core.event_and_action_types import NONE, Ref, Result, make_resident_ref
+
+UNKNOWN_CHECKSUM = -1.0
+"""Stands for the checksum of a finished step that the members have not compared."""
 
 
 class Answer(Struct):
@@ -75,6 +78,38 @@ class LoggedStep(Struct):
     params: dict[str, Any] | None = None
     checksum: float | None = None
     errors: int = 0  # attempts in which a hook or the optimizer raised an exception
+    blocks: list[int] = []  # a leased step has these and `gradient` in place of contributions, until it is repeated
+    gradient: dict[str, Any] = {}  # the parameters that its gradients share
+
+    def describe_gradients(self, per_epoch: int) -> list[dict[str, Any]]:
+        """Return the parameters of a leased step's gradients."""
+        return [
+            {**self.gradient, "epoch": block // per_epoch, "block": block % per_epoch, "chance": block}
+            for block in self.blocks
+        ]
+
+    def name_outputs(self, weights: Ref) -> dict[str, Ref]:
+        """Return the step's outputs, all of which the replica's weights stand for."""
+        averages = {"ema", "lawa"} & (self.params or {}).keys()
+        return dict.fromkeys(("weights", "optimizer", "mean", *(["average"] if averages else [])), weights)
+
+
+class Lease(Struct):
+    """The engine's record of the current lease, and of the earlier ones of its process group."""
+
+    supported: bool = False  # the workers are processes that can train without the engine
+    generation: int = 0
+    taken: int = 0  # steps of that generation
+    started_s: float = 0.0
+    steps: dict[str, int] = {}  # member -> steps that it has taken
+    report: bytes = b""
+    reported_by: int = 0  # work id
+    failures: list[Result] = []
+    differs: bool = False  # a vote has found different weights
+    busy: list[str] = []  # members that were left computing a dropped gradient
+    step_errors: dict[int, int] = {}  # the latest step whose optimizer raised an exception -> how often
+    checkpoints: dict[int, int] = {}  # work id -> step, of checkpoints that are being uploaded
+    failed_in: int = 0  # the generation of the latest such exception
 
 
 class InnerState(Struct):
@@ -132,6 +167,12 @@ class Exchange(Struct, rename={"requested": "asked"}):
     slowest_backward_s: float = 0.0  # decaying maximum of those times
     stalled: list[str] = []  # members that get no more work in this step of a fixed global batch
     warnings: list[str] = []
+    lease: Lease = field(default_factory=Lease)
+
+    @property
+    def replica_inputs(self) -> dict[str, Ref]:
+        """The inputs from which a replay gets the current replica."""
+        return {"weights": self.weights, "state": self.rest}
 
     def refs(self) -> Iterator[Ref]:
         """Yield the references that may still be used."""

@@ -9,7 +9,7 @@ from statistics import median
 from typing import TypeAlias
 
 from ripieno.orchestrator.core.event_and_action_types import HOST, Cause, Failure, Json, WorkerAvailability, WorkResult
-from ripieno.orchestrator.verbs.train.strategy.all_reduce_state import Answer, Exchange
+from ripieno.orchestrator.strategies.training.all_reduce_state import Answer, Exchange
 
 Requests: TypeAlias = Mapping[str, Mapping[str, Json]]
 """The parameters of a batch, by worker."""

@@ -15,9 +15,9 @@ from msgspec.structs import asdict
 
 from ripieno.orchestrator.core.event_and_action_types import NONE, Ref
 from ripieno.orchestrator.strategies.batch_assignment import CLOSE, Span
-from ripieno.orchestrator.verbs.train.strategy.learning_rate_scaling import has_percentages
-from ripieno.orchestrator.verbs.train.strategy.sync_training_settings import Interval, SyncTrainingSettings
-from ripieno.orchestrator.verbs.train.strategy.training_state import EvaluatedVersion, State
+from ripieno.orchestrator.strategies.training.learning_rate_scaling import has_percentages
+from ripieno.orchestrator.strategies.training.sync_training_settings import Interval, SyncTrainingSettings
+from ripieno.orchestrator.strategies.training.training_state import EvaluatedVersion, State
 
 Part = TypeVar("Part", bound=Struct)
 Value = TypeVar("Value")

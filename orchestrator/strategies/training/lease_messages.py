@@ -1,0 +1,74 @@
+"""The terms of a lease and the report of its steps. Reports are journaled, so their fields need defaults to change."""
+
+from __future__ import annotations
+
+import zlib
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from ripieno.orchestrator.core.event_and_action_types import ClosedRound, DecisionRecord, GradientTimes, Row
+from ripieno.orchestrator.strategies.training.all_reduce_state import LoggedStep
+from ripieno.orchestrator.strategies.training.sync_training_settings import Collective, SyncTrainingSettings
+from ripieno.orchestrator.strategies.training.training_state import State
+
+ID_BITS = 32
+"""The work inside lease n has the ids from (n + 1) << 32 on, which no other work has."""
+
+CONNECTED, DIFFERS, FAILED_STEP = "connected", "differs", "failed_step"
+"""Metrics of a lease: the process group still works, a vote found different weights, the optimizer step that raised."""
+
+
+class Terms(Struct):
+    """What the members need to train without the engine.
+
+    Attributes:
+        members: The workers, in order of rank.
+        busy: The members that are still computing a gradient which an earlier lease dropped.
+        steps: The most steps to take.
+        seconds: The time after which the step in progress is the last.
+    """
+
+    settings: SyncTrainingSettings
+    collective: Collective
+    state: State
+    members: list[str]
+    busy: list[str]
+    steps: int
+    seconds: float
+
+
+class Report(Struct):
+    """What happened in a lease. Times are seconds since it began.
+
+    Attributes:
+        state: The state after the last step.
+        steps: How to repeat each step.
+        ranks: The number of processes of a multi-process worker, else 0.
+        blocks: Each member's block in the last step that was begun.
+        reduce_s: The time of each step's all-reduce.
+    """
+
+    state: State
+    steps: list[LoggedStep] = []
+    rows: list[Row] = []
+    decided: list[DecisionRecord] = []
+    closed: list[ClosedRound] = []
+    times: list[GradientTimes] = []
+    ranks: int = 0
+    blocks: dict[str, int] = {}
+    reduce_s: list[float] = []
+
+
+def encode_message(message: Terms | Report) -> bytes:
+    """Serialize terms or a report. Consecutive steps differ little, so compression leaves a few numbers of each."""
+    return zlib.compress(msgspec.msgpack.encode(message, enc_hook=dict), 1)
+
+
+def decode_terms(data: bytes) -> Terms:
+    return msgspec.msgpack.decode(zlib.decompress(data), type=Terms)
+
+
+def decode_report(data: Any) -> Report:
+    return msgspec.msgpack.decode(zlib.decompress(data), type=Report)
