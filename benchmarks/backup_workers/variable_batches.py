@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -35,13 +34,11 @@ class Record:
     """An observer of one run. `saved` is the share of time that its summary says it saved."""
 
     rounds: list[ClosedRound] = field(default_factory=list)
-    computed: Counter[object] = field(default_factory=Counter)
     losses: dict[int, float] = field(default_factory=dict)
     saved: float = 0.0
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.rounds += actions.closed
-        self.computed.update(item.work.params["chance"] for item in actions.submit if item.work.kind == "gradient")
         self.losses |= {r.step: r.metrics["validation_loss"] for r in actions.rows if "validation_loss" in r.metrics}
 
     @property
@@ -90,9 +87,8 @@ def _measure_gpt(report: Report, run: Callable[..., Record], seeds: range) -> No
 def _compare(report: Report, case: str, pairs: list[list[Record]]) -> float:
     speedups = [ours.batches_per_s / full.batches_per_s for full, ours in pairs]
     error = max(100 * abs(ours.saved - 1 + 1 / speedup) for (_, ours), speedup in zip(pairs, speedups, strict=True))
-    most = max(max(ours.computed.values()) for _, ours in pairs)
     row = {"speed": fmean(speedups), "speed, worst seed": min(speedups), "error of time saved": error}
-    report.rows.append({"batches": case, **row, "most computations of a batch": most})
+    report.rows.append({"batches": case, **row})
     report.targets.append(Target(f"error of time saved in points, {case}", error, 10, "lower"))
     return fmean(speedups)
 

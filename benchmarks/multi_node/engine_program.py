@@ -36,9 +36,11 @@ class StepLog:
                 self._workers.add(event.worker)
             elif isinstance(event, Left):
                 self._workers.discard(event.worker)
-        for row in actions.rows:
+        zero_s, lines = time.monotonic() - batch.now_s, []
+        for time_s, row in actions.time_rows(batch.now_s):
             if "waited_for" in row.metrics:
-                print(time.monotonic(), int(row.metrics["waited_for"]), len(self._workers), file=self._file, flush=True)
+                lines.append(f"{zero_s + time_s} {row.metrics['waited_for']:.0f} {len(self._workers)}\n")
+        print(end="".join(lines), file=self._file, flush=True)
 
 
 def main(spec_file: str, steps_file: str, *overrides: str) -> int:

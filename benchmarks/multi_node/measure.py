@@ -10,13 +10,14 @@ figures are medians over their trials. Parts, of which `--part` takes one or sev
     step       equal workers: step time, bytes, peak memory. Engine traffic includes Ray's own on the head's link.
     straggler  one host computes three times as long: samples per second that steps used.
     faults     all processes of a host get SIGSTOP, later SIGKILL, halfway through an exchange: time to the next step.
+    unlimited  the step of equal workers on links without a rate limit.
     bytes      the busiest link at 2 and 8 hosts, and with two workers a host.
     memory     the engine's peak resident set over a whole run, at 1 and 50 million parameters.
     peers      torchft and Ripieno's central exchange, in the parts step, straggler and faults.
     simulate   `ripieno simulate` against the parts step and straggler.
     projection `ripieno simulate` for larger clusters, which needs no hosts.
 
-`--quick` has one trial of fewer steps, and 1 million parameters for `bytes`; it leaves out `peers` unless asked.
+`--quick` has one trial of fewer steps. Its default parts are step, straggler, faults and simulate.
 """
 
 from __future__ import annotations
@@ -57,7 +58,8 @@ from benchmarks.testbed import Hosts, find_missing_requirement
 
 BITS_PER_S = 1e9
 PHASES = ("step", "straggler", "faults")
-PARTS = (*PHASES, "bytes", "memory", "peers", "simulate", "projection")
+PARTS = (*PHASES, "unlimited", "bytes", "memory", "peers", "simulate", "projection")
+QUICK_PARTS = (*PHASES, "simulate")
 COLUMNS = {"step": (STEP, SAMPLES, LINK, ENGINE, MEMORY), "straggler": (SLOW_SAMPLES,), "faults": (FREEZE, KILL)}
 LAYOUTS = ((2, 1), (4, 2), (8, 1))  # (hosts, workers per host); in this order, only the first leaves Ray nodes unused
 ENGINE_SIZES = (1_000_000, 50_000_000)
@@ -82,7 +84,7 @@ class System(NamedTuple):
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
-    parts = part.split(",") if part else [name for name in PARTS if not (quick and name == "peers")]
+    parts = part.split(",") if part else list(QUICK_PARTS if quick else PARTS)
     if unknown := [name for name in parts if name not in PARTS]:
         raise SystemExit(f"multi_node has no part {unknown[0]!r}. Its parts: {', '.join(PARTS)}.")
     if parts == ["projection"]:
@@ -100,6 +102,8 @@ def measure(*, quick: bool, part: str = "") -> Report:
         rows = _compare(cluster, job, parts, repetitions, lengths)
         report.rows += rows.values()
         report.targets += _list_targets(rows, _choose_phases(parts))
+        if "unlimited" in parts:
+            _measure_unlimited(report, cluster, job, repetitions, lengths)
         if "memory" in parts:
             _measure_engine_memory(report, cluster)
         if "bytes" in parts:
@@ -173,6 +177,7 @@ def _list_targets(rows: Mapping[str, Mapping[str, Any]], phases: Collection[str]
         yield Target(
             "step / overlapped DDP's, no straggler, quorum full", compare(OURS_FULL, STEP, OVERLAPPED), 1.15, "lower"
         )
+        yield Target("step / overlapped DDP's, no straggler", compare(OURS, STEP, OVERLAPPED), 1.05, "lower")
         yield Target("peak memory of a worker / a DDP rank's", compare(OURS, MEMORY), 1.4, "lower")
     if "straggler" in phases:
         yield Target(
@@ -184,6 +189,18 @@ def _list_targets(rows: Mapping[str, Mapping[str, Any]], phases: Collection[str]
     if "faults" in phases:
         yield Target("next step after SIGKILL of a host, s", _number(rows[OURS], KILL), 1.5, "lower")
         yield Target("next step after SIGSTOP of a host, s", _number(rows[OURS], FREEZE), 2.5, "lower")
+
+
+def _measure_unlimited(report: Report, cluster: Cluster, job: Job, repetitions: int, lengths: Lengths) -> None:
+    for host in cluster.hosts:
+        host.limit_rate(None)
+    starts = partial(cluster.run_ripieno, job), partial(cluster.run_peer, job, OVERLAPPED)
+    pairs = [[_number(run_trial(start, job, ["step"], lengths), STEP) for start in starts] for _ in range(repetitions)]
+    for host in cluster.hosts:
+        host.limit_rate(BITS_PER_S)
+    ours, ddp = map(median, zip(*pairs, strict=True))
+    report.rows.append({"links": "no limit", "Ripieno's step, s": ours, "overlapped DDP's step, s": ddp})
+    report.targets.append(Target("step / overlapped DDP's, no link limit", ours / ddp, 1.15, "lower"))
 
 
 def _measure_layouts(report: Report, cluster: Cluster, job: Job) -> None:

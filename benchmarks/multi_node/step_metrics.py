@@ -27,9 +27,10 @@ def compute_samples_per_s(steps: Sequence[Step]) -> float:
 
 def compute_link_bytes(steps: Sequence[Step], host: int) -> tuple[float, float]:
     """Return the bytes that a host received and sent in a step: medians, so snapshots do not count."""
-    intervals = list(pairwise(step.traffic[host] for step in steps))
-    received = median(after.received - before.received for before, after in intervals)
-    return received, median(after.sent - before.sent for before, after in intervals)
+    readings = {id(step.traffic): (number, step.traffic[host]) for number, step in enumerate(steps)}.values()
+    intervals = [(before, after, last - first) for (first, before), (last, after) in pairwise(readings)]
+    received = median((after.received - before.received) / count for before, after, count in intervals)
+    return received, median((after.sent - before.sent) / count for before, after, count in intervals)
 
 
 def compute_busiest_link_bytes(steps: Sequence[Step]) -> float:

@@ -15,6 +15,7 @@ from benchmarks.multi_node.model_and_data import SLOWDOWN
 from benchmarks.testbed import Host, Hosts, Traffic
 
 POLL_S = 0.01
+FRESH_S = 0.1  # a step this recent can open a window
 PATIENCE_S = 180.0
 
 
@@ -33,7 +34,7 @@ class Step(NamedTuple):
         time_s: Time on the monotonic clock, which all hosts share.
         gradients: Number of gradients averaged.
         workers: Number of workers connected.
-        traffic: Each host's counters, read up to POLL_S later.
+        traffic: Each host's counters, read up to POLL_S after it was logged. The steps of a lease share them.
     """
 
     time_s: float
@@ -74,11 +75,14 @@ class Training:
             time.sleep(POLL_S)
 
     def record_steps(self, count: int) -> Sequence[Step]:
-        """Wait for `count` + 1 further steps, which bound `count` whole intervals, and return them."""
+        """Wait for further steps that bound at least `count` intervals and end with a lease, and return them."""
         self._read_steps()
-        first = len(self.steps)
+        known = len(self.steps)
+        if not self.steps or self.steps[-1].time_s < time.monotonic() - FRESH_S:
+            self.wait_until(lambda: len(self.steps) > known, "a step")
+        first = len(self.steps) - 1
         self.wait_until(lambda: len(self.steps) > first + count, f"{count} steps")
-        return self.steps[first : first + count + 1]
+        return self.steps[first:]
 
     def wait_for_workers(self, count: int) -> None:
         """Wait for a step during which exactly `count` workers are connected."""

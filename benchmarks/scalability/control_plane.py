@@ -8,19 +8,22 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import process_time
+from typing import cast
 
 import psutil
 import torch
 
 from benchmarks.harness import Report, Target
 from benchmarks.scalability import stub_workers
+from benchmarks.scalability.member_loop import measure_member_s
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Ref, Work
+from ripieno.orchestrator.core.event_and_action_types import LEASE, STEPS, TERMS, Actions, EventBatch, Ref, Result, Work
 from ripieno.orchestrator.html_report.report import write_report
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.running.run_lifecycle import resume, start
@@ -28,26 +31,29 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
-from ripieno.orchestrator.worker_pools.simulated_pool import VirtualPool
+from ripieno.orchestrator.worker_pools.simulated_pool import Reply, VirtualPool
 
-WARM_UP, VIRTUAL_WORKERS = 3, 8
+WARM_UP, STEPS_TIMED, VIRTUAL_WORKERS = 255, 700, 8  # leases reach their full length during the warm-up
 
 
 class StepLimit:
-    """An observer and stop signal that reads the CPU clock and counts the requests after each step."""
+    """An observer and stop signal that reads the CPU clock and counts the requests after each lease."""
 
     def __init__(self, steps: int) -> None:
-        self._steps, self.requests, self.resident_bytes = steps, 0, 0
-        self.marks: list[tuple[float, int]] = []
+        self._steps, self._taken, self.resident_bytes = steps, 0, 0
+        self._requests = Counter[bool]()
+        self.marks: list[tuple[float, float, float, float]] = []  # steps, CPU time, lease requests, other requests
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
-        self.requests += len(actions.submit)
-        self.marks += [(process_time(), self.requests)] * len(actions.closed)
+        self._requests.update(item.work.kind == LEASE for item in actions.submit)
+        self._taken += len(actions.closed)
+        if actions.closed and self._taken >= WARM_UP:
+            self.marks.append((self._taken, process_time(), self._requests[True], self._requests[False]))
         if self():
             self.resident_bytes = psutil.Process().memory_info().rss
 
     def __call__(self) -> bool:
-        return len(self.marks) >= self._steps
+        return self._taken >= self._steps
 
     def notify(self, callback: Callable[[], None]) -> None:
         """Do nothing: the engine polls the signal."""
@@ -56,13 +62,13 @@ class StepLimit:
 def measure_control_plane(*, quick: bool) -> Report:
     report = Report("scalability", {"quick": quick, "part": "control_plane", "virtual workers": VIRTUAL_WORKERS})
     with TemporaryDirectory() as state:
-        _, short, long = (_measure_growth(state, steps) for steps in ((5, 50, 500) if quick else (5, 500, 5000)))
+        _, short, long = (_measure_growth(state, steps) for steps in ((5, 500, 5000) if quick else (5, 5000, 50_000)))
         costs = [_measure_step(state, workers) for workers in ((4, 64) if quick else (4, 64, 512))]
     report.rows += [*costs, short, long]
     largest = costs[-1]
     report.targets += [
         Target(f"engine CPU per step, {largest['workers']} workers, ms", largest["CPU per step, ms"], 10, "lower"),
-        Target("engine round trips per step", largest["round trips"], 0, "lower"),
+        Target("engine round trips inside a step", largest["round trips"], 0, "lower"),
         *(Target(f"{name}, 10 × the steps", long[name] / short[name], 1.5, "lower") for name in list(long)[1:]),
     ]
     return report
@@ -91,19 +97,34 @@ def _measure_step(state: str, workers: int) -> dict[str, float]:
         print(pool.endpoint.to_json(), file=process.stdin, flush=True)
         return pool
 
-    steps = max(8, 1024 // workers)
     with ExitStack() as stack:
-        limit = StepLimit(WARM_UP + 1 + steps)
+        limit = StepLimit(WARM_UP + STEPS_TIMED)
         start(_make_spec(state, workers, 1e6), open_pool=open_pool, observers=[limit], stop=limit)
-    cpu_s, requests = (last - first for first, last in zip(limit.marks[WARM_UP], limit.marks[-1], strict=True))
-    return {"workers": workers, "CPU per step, ms": 1e3 * cpu_s / steps, "round trips": requests / steps / workers}
+    steps, cpu_s, leases, others = (last - first for first, last in zip(limit.marks[0], limit.marks[-1], strict=True))
+    costs = {"CPU per step, ms": 1e3 * cpu_s / steps, "CPU per lease, ms": 1e3 * cpu_s * workers / leases}
+    costs |= {f"member, {name}, ms": 1e3 * measure_member_s(workers, name) for name in ("full", "dynamic")}
+    return {
+        "workers": workers,
+        "steps per lease": steps * workers / leases,
+        **costs,
+        "round trips": others / steps / workers,
+    }
+
+
+class _LeasingPool(VirtualPool):
+    leases = stub_workers.Leases()
+
+    def _answer(self, due: Reply) -> Result:
+        result, work = super()._answer(due), due.assignment.work
+        report = self.leases.report(cast(bytes, work.params[TERMS])) if TERMS in work.params else b""
+        return result._replace(report=report, metrics={STEPS: self.leases.steps}) if work.kind == LEASE else result
 
 
 def _open_virtual_pool(started: Started, spec: Spec, values: SharedFolder) -> VirtualPool:
     def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         return _store_outputs(values, work.id, work.kind), stub_workers.invent_metrics(work.kind, work.params)
 
-    return VirtualPool(VIRTUAL_WORKERS, execute, latency=Latency(Constant(0.25)))
+    return _LeasingPool(VIRTUAL_WORKERS, execute, latency=Latency(Constant(0.01), by_kind={LEASE: Constant(2.1)}))
 
 
 def _measure_growth(state: str, steps: int) -> dict[str, float]:

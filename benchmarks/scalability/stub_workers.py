@@ -6,6 +6,7 @@ import asyncio
 import secrets
 import sys
 from collections.abc import Mapping
+from random import Random
 from typing import Any
 
 import grpc
@@ -13,10 +14,27 @@ import msgspec
 
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.cluster.worker_connections.grpc_settings import PROTOCOL, SERVER_NAME, read_host_token
+from ripieno.orchestrator.core.event_and_action_types import (
+    FASTEST,
+    GRADIENTS_DONE,
+    LEASE,
+    STEPS,
+    TERMS,
+    ClosedRound,
+    Decision,
+    DecisionRecord,
+)
+from ripieno.orchestrator.strategies.training.lease_messages import decode_terms, encode_message
+from ripieno.orchestrator.strategies.training.lease_steps import LeaseSteps
+from ripieno.orchestrator.workers.lease_timings import TimesLog
 from ripieno.protos import ripieno_pb2 as pb
 from ripieno.protos.ripieno_pb2_grpc import SessionsStub
+from ripieno.trainers.gradient_exchange.quorum_all_reduce import Gradient
 
 OUTPUTS = {"init": ("weights", "optimizer"), "export": ("shard",)}
+
+STEP_S = 0.15
+"""About the step of GPT-2 on 512 GPUs. It decides how many steps a lease has."""
 
 
 def invent_metrics(kind: str, params: Mapping[str, Any]) -> dict[str, float]:
@@ -24,11 +42,36 @@ def invent_metrics(kind: str, params: Mapping[str, Any]) -> dict[str, float]:
     return {
         "init": {"train_samples": 1e12, "validation_samples": 0.0, "test_samples": 0.0},
         "gradient": {"loss": 1.0, "norm2": 1.0, "samples": 1.0},
+        "join": {LEASE: 1.0},
         "step": {"norm2": 0.5, "learning_rate": 0.1, "checksum": 0.0, "members": params.get("size", 0)},
     }.get(kind, {})
 
 
-async def _answer(engine: SessionCredentials, name: str) -> None:
+class Leases:
+    """Invents the report of a lease whose steps take STEP_S each, with the code that members use."""
+
+    def __init__(self) -> None:
+        self.steps = 0
+
+    def report(self, encoded: bytes) -> bytes:
+        plan = LeaseSteps(terms := decode_terms(encoded))
+        size, report, draw = len(terms.members), plan.report, Random(terms.state.step)
+        times, metrics = TimesLog(terms.members, size), invent_metrics("gradient", {})
+        while not report.steps or not (plan.needs_engine or len(report.steps) * STEP_S >= terms.seconds):
+            opened_s, number = len(report.steps) * STEP_S, plan.state.step + 1
+            plan.open_step(())
+            plan.finish_step(plan.commit(((block, metrics) for block in plan.jobs), ()), invent_metrics("step", {}))
+            for rank, block in enumerate(plan.jobs):
+                ready_s = draw.uniform(0.4, 0.5) * STEP_S
+                times.add(rank, Gradient(block, number, 0.0, ready_s, metrics), opened_s + ready_s, is_late=False)
+            report.decided.append(DecisionRecord(number, size, size, size, Decision(size, f"all {size} present")))
+            report.closed.append(ClosedRound(number, opened_s, opened_s + STEP_S / 2, opened_s + STEP_S, *[size] * 4))
+            report.reduce_s.append(STEP_S / 2)
+        report.times, self.steps = times.finish(plan.state.step, 0.0, {}), len(report.steps)
+        return encode_message(plan.close())
+
+
+async def _answer(engine: SessionCredentials, name: str, leases: Leases, ended: asyncio.Barrier) -> None:
     settings = {"ssl_target_name_override": SERVER_NAME, "use_local_subchannel_pool": 1, "enable_http_proxy": 0}
     tls = grpc.ssl_channel_credentials(engine.certificate.encode())
     channel = grpc.aio.secure_channel(engine.address, tls, [(f"grpc.{key}", value) for key, value in settings.items()])
@@ -39,14 +82,19 @@ async def _answer(engine: SessionCredentials, name: str) -> None:
     async for message in stream:
         for work in message.assignments.items:
             reply = pb.FromWorker(epoch=message.epoch, result=pb.Result(attempt=work.attempt))
-            reply.result.metrics.update(invent_metrics(work.kind, msgspec.msgpack.decode(work.params)))
+            reply.result.metrics.update(invent_metrics(work.kind, params := msgspec.msgpack.decode(work.params)))
+            if work.kind == LEASE:
+                reply.result.report = leases.report(params[TERMS]) if TERMS in params else b""
+                await ended.wait()
+                reply.result.metrics.update({STEPS: leases.steps, GRADIENTS_DONE: leases.steps, FASTEST: STEP_S / 2})
             reply.result.outputs.update({key: f"{work.attempt.work_id}.{key}" for key in OUTPUTS.get(work.kind, ())})
             await stream.write(reply)
 
 
 async def _serve(engine: SessionCredentials, workers: int) -> None:
     names = ["aggregator-0", *(f"worker-{number}" for number in range(workers))]
-    await asyncio.gather(*(_answer(engine, name) for name in names), return_exceptions=True)
+    leases, ended = Leases(), asyncio.Barrier(workers)
+    await asyncio.gather(*(_answer(engine, name, leases, ended) for name in names), return_exceptions=True)
 
 
 if __name__ == "__main__":

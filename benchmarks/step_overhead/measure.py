@@ -3,7 +3,7 @@
 In both, n processes each compute a gradient, the gradients are averaged, and SGD with momentum updates everyone's
 weights; the final models are compared. Ripieno runs its whole engine on local processes, with quorum `full`, the
 journal on and tracking off. `ours` uses the default exchange, which is central on one host; `collective` sets
-`train.exchange: collective`.
+`train.exchange: collective`, and `bfloat16` also gives up exact sums.
 
 overhead = step time - time of forward and backward alone, with n processes running at once on the same cores
 
@@ -43,7 +43,7 @@ TARGETS = {"0.1M": 0.6, "1M": 0.6, "10M": 0.9}  # ours / DDP, 4 processes
 STEPS = {"0.1M": 200, "1M": 80, "10M": 16}  # steps per window
 QUICK_STEPS = {"0.1M": 60, "1M": 25, "10M": 6}
 REPETITIONS, QUICK_REPETITIONS = 7, 3
-SIDES = ("compute", "ddp", "ours", "collective")
+SIDES = ("compute", "ddp", "ours", "collective", "bfloat16")
 
 Windows = Mapping[str, Sequence[float]]  # seconds per step, by system and repetition
 
@@ -71,6 +71,8 @@ def measure(*, quick: bool) -> Report:
                 if processes == max(PROCESSES):
                     name = f"overhead / DDP's overhead at {size} parameters, {processes} processes"
                     report.targets.append(Target(name, row["ours / DDP"], TARGETS[size], "lower"))
+                name = f"all-reduce overhead / DDP's at {size} parameters, {processes} processes"
+                report.targets.append(Target(name, row["collective / DDP"], 1.5, "lower"))
         for size in WIDTHS:
             report.rows.append(_stages(size, max(PROCESSES), steps[size], servers.ours))
     return report
@@ -87,8 +89,11 @@ def _side_by_side(size: str, processes: int, steps: int, repetitions: int, serve
             Ddp(folder, size, processes, samples, servers.ddp) as ddp,
             Ours(folder, size, processes, samples, servers.ours) as ours,
             Ours(folder, size, processes, samples, servers.ours, exchange="collective") as collective,
+            Ours(
+                folder, size, processes, samples, servers.ours, exchange="collective", exchange_dtype="bfloat16"
+            ) as half,
         ):
-            engines = {"ours": ours, "collective": collective}
+            engines = {"ours": ours, "collective": collective, "bfloat16": half}
             ddp.window("compute", WARM_UP)
             for _ in range(repetitions):
                 for side in shuffled.sample(SIDES, len(SIDES)):
@@ -103,11 +108,10 @@ def _side_by_side(size: str, processes: int, steps: int, repetitions: int, serve
 def _row(size: str, processes: int, windows: Windows, difference: float) -> dict[str, Any]:
     overheads = {
         side: [(step - compute) * 1e3 for step, compute in zip(windows[side], windows["compute"], strict=True)]
-        for side in ("ours", "collective", "ddp")
+        for side in SIDES[1:]
     }
-    ratios, collective_ratios = (
-        [ours / ddp for ours, ddp in zip(overheads[side], overheads["ddp"], strict=True)]
-        for side in ("ours", "collective")
+    ratios, collective_ratios, half_ratios = (
+        [ours / ddp for ours, ddp in zip(overheads[side], overheads["ddp"], strict=True)] for side in SIDES[2:]
     )
     return {
         "parameters": size,
@@ -121,6 +125,7 @@ def _row(size: str, processes: int, windows: Windows, difference: float) -> dict
         "ours / DDP, range": _range(ratios),
         "collective, ms": statistics.median(overheads["collective"]),
         "collective / DDP": statistics.median(collective_ratios),
+        "bfloat16 / DDP": statistics.median(half_ratios),
         "difference of models": difference,
     }
 

@@ -10,17 +10,18 @@ from math import isnan, nan
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
-from typing import Self
+from typing import Self, cast
 
 from benchmarks.step_overhead.task import BATCH_SIZE, OPTIMIZER, SAMPLES, SEED, WARM_UP, WIDTHS
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.launchers import LocalProcesses, Member, Watcher
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.engine_interfaces import Observer, Pool
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Joined
+from ripieno.orchestrator.core.event_and_action_types import TERMS, Actions, Assignment, EventBatch, Joined
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.strategies.training.lease_messages import decode_terms, encode_message
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 
@@ -66,6 +67,36 @@ class Windows:
         self._left = self._steps + WARM_UP if self._steps else -1
 
 
+class LeasedWindows(Windows):
+    """Windows of an all-reduce. Its workers do not wait for the engine, so leases are cut to end with a window."""
+
+    def wrap(self, pool: Pool) -> Pool:
+        submit = pool.submit
+        pool.submit = lambda assignments: submit([self._shorten(item) for item in assignments])  # type: ignore[method-assign]
+        self._end = 0
+        return pool
+
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
+        if actions.closed and actions.closed[-1].round == self._end:
+            self._finish()  # no lease has followed at once
+
+    def _finish(self) -> None:
+        self._taken_s.put(time.perf_counter() - self._started_s)
+        self._steps = self.asked.get()
+        self._end = self._end + WARM_UP + self._steps if self._steps else 1 << 60
+
+    def _shorten(self, item: Assignment) -> Assignment:
+        if TERMS not in item.work.params:
+            return item
+        terms = decode_terms(cast(bytes, item.work.params[TERMS]))
+        if (step := terms.state.step) == self._end:
+            self._finish()
+        if step == (first := self._end - self._steps):
+            self._started_s = time.perf_counter()
+        terms.steps = min(terms.steps, (first if step < first else self._end) - step)
+        return item._replace(work=item.work._replace(params={**item.work.params, TERMS: encode_message(terms)}))
+
+
 class Ours:
     """A run in a thread. `wrap` wraps its pool, and `entry` replaces its workers' entry point unless it is ""."""
 
@@ -81,6 +112,7 @@ class Ours:
         wrap: Wrap = lambda pool: pool,
         entry: str = "",
         exchange: str = "auto",
+        exchange_dtype: str = "int32",
     ) -> None:
         os.environ[SAMPLES] = str(samples)  # read by the workers and by this process
         self._spec = Spec.model_validate(
@@ -92,6 +124,7 @@ class Ours:
                     "batch_size": BATCH_SIZE,
                     "quorum": "full",
                     "exchange": exchange,
+                    "exchange_dtype": exchange_dtype,
                     "optimizer": {"name": "sgd", **OPTIMIZER},
                     "epochs": 1.0,
                     "model": {"width": WIDTHS[size]},
@@ -102,6 +135,9 @@ class Ours:
             }
         )
         self._windows, self._fork_server = Windows(workers), fork_server
+        if exchange == "collective":
+            self._windows = leased = LeasedWindows(workers)
+            wrap = leased.wrap
         self._observers, self._wrap, self._entry = [*observers, self._windows], wrap, entry
         self._outcome: Outcome | None = None
         self._thread = Thread(target=self._run)
