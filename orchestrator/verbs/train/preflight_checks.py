@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -28,6 +29,16 @@ def check_train(spec: Spec, context: Context | None) -> Iterator[Violation]:
     """Run the preflight checks of `train`. Cost: loads the training data if there is a schedule to step through."""
     assert spec.train is not None
     train = spec.train
+    if (
+        spec.behavior >= 3
+        and train.quorum.name == "dynamic"
+        and train.waits_for_retries
+        and train.quorum.options.model_dump()["loss_floor"]
+    ):
+        logging.getLogger("ripieno").warning(
+            "warning: train.quorum.dynamic.loss_floor has no effect while steps wait for retries. Remove it, or set "
+            "train.wait_for_retries: false."
+        )
     yield from check_optimizer_section(("train", "optimizer"), train.optimizer)
     if train.outer_optimizer is not None:
         yield from check_optimizer_section(("train", "outer_optimizer"), train.outer_optimizer)
