@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import traceback
 from collections.abc import Callable, Sequence
@@ -50,8 +51,11 @@ class CallbackRunner:
                 self._call("on_evaluation", dict(row.metrics))
 
     def report_checkpoint(self, path: str) -> None:
-        """Call `on_checkpoint`."""
+        """Call `on_checkpoint`, with the step of the file, which training may have passed."""
+        latest, named = self._step, re.search(r"/step-(\d+)\.safetensors$", path)
+        self._step = int(named[1]) if named else latest
         self._call("on_checkpoint", path)
+        self._step = latest
 
     def report_end(self, ending: RunEnd, summary: Summary, stopped_by: str = "") -> None:
         """Call `on_end`. Add the journaled stop request and the callbacks' errors to the run's summary."""

@@ -66,7 +66,8 @@ class FullQuorumEstimate:
     now_s: float = 0.0
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
-        self.now_s = batch.now_s
+        if actions.leased or LEASED_ID not in self.running:  # only a lease can tell that its gradient is still running
+            self.now_s = batch.now_s
         for event in batch.events:
             if isinstance(event, Result) and event.work_id in self.running:
                 self._record_result(event)

@@ -179,11 +179,12 @@ class Point(NamedTuple):
 def make_points(entry: Entry, started_ms: int) -> Iterator[Point]:
     """Yield the metrics of an entry's rows, closed rounds and span. `started_ms` is the run's start in Unix time."""
     timestamp_ms = started_ms + round(entry.now_s * 1000)
+    by_step = {closed.round: started_ms + round(closed.closed_s * 1000) for closed in entry.closed}  # differ in a lease
     for row in entry.rows:
         for name, value in row.metrics.items():
-            yield Point(sanitize_name(name), float(value), timestamp_ms, row.step)
+            yield Point(sanitize_name(name), float(value), by_step.get(row.step, timestamp_ms), row.step)
     for name, value, step in _iter_round_metrics(entry):
-        yield Point(name, value, timestamp_ms, step)
+        yield Point(name, value, by_step[step], step)
     if entry.span is not None:
         for name, value in _iter_span_metrics(entry.span):
             yield Point(sanitize_name(name), value, timestamp_ms, entry.span.step)

@@ -5,8 +5,10 @@ from statistics import fmean
 
 import pytest
 
+from ripieno.orchestrator.core.event_and_action_types import Actions, ClosedRound, EventBatch, GradientTimes
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.run_statistics import Summary
+from ripieno.orchestrator.summary.time_saved import FullQuorumEstimate
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
@@ -148,3 +150,11 @@ def test_a_large_federated_client_counts_in_every_other_round(options, counted):
     events = run_event_loop(build_core(spec), Pool(4, LocalTask(spec).execute(MemoryValues())))
     clients = [str(work.params.get("client")) for _, actions in events for work, _, _ in actions.completed]
     assert clients.count("0") == counted
+
+
+def test_the_final_evaluation_does_not_count_as_time_of_a_leased_straggler():
+    leased = [GradientTimes("fast", 1, 1.0, 1.0, False, 1, 1.0), GradientTimes("slow", 1, 1.0, 1.0, True)]
+    estimate = FullQuorumEstimate()
+    estimate.observe(EventBatch(1.0, ()), Actions(closed=[ClosedRound(1, 0.0, 1.0, 1.0, 1, 2, 2, 1)], leased=leased))
+    estimate.observe(EventBatch(60.0, ()), Actions())
+    assert estimate.estimate().full_s == 1.0
