@@ -200,6 +200,11 @@ class WorkerSession:
                 return self._is_job_interrupted()
             return self._latest is not None and self._ledger.is_unwanted(self._latest)
 
+    def is_cancelled(self, received: ReceivedWork) -> bool:
+        """Return the same for a control item."""
+        with self._changed:
+            return self._ledger.is_unwanted(received)
+
     def damage(self, name: str) -> str:
         """Return why the download of a value failed, or ""."""
         with self._changed:

@@ -31,7 +31,7 @@ class Strategy(Protocol):
     """A verb's ask/tell logic. Pure: it sees references, metrics and names, never tensors, clocks, files or Ray.
 
     One that can end early also has `stop()`. The core calls it once, for `EventBatch.stop`; the strategy then finishes
-    as soon as it has a model. One that grants leases has `record_lease(actions)`, which is called after each `tell`.
+    as soon as it has a model. One that grants leases has `add_actions(actions)`, called once per event batch.
     """
 
     state: Any
@@ -87,9 +87,6 @@ class Quorum(Protocol):
 
         Called at a round's first result, and again when membership changes or one of its work items is given up. Some
         present workers may never get work, so a round also ends when all requested results have arrived.
-
-        Under a lease, each worker has a copy of the quorum and calls it once per step. The timings and the memory then
-        start afresh whenever the process group is rebuilt.
 
         Args:
             evidence: State of the round and recent timings. At least one worker is present.

@@ -87,7 +87,7 @@ class Core:
     ) -> None:
         self.common_inputs = common_inputs or {}
         self.strategy, self.quorum, self.preparation = strategy, quorum, preparation or {}
-        self._record_lease = getattr(strategy, "record_lease", lambda actions: None)
+        self._add_actions = getattr(strategy, "add_actions", lambda actions: None)
         tracker = FailureTracker(independent)
         self.state = State(seed, min_workers, workers, patience_s, patience_ends_s=patience_s, failure_tracker=tracker)
         self.state.history.tails_s = [] if whole_rounds else None
@@ -125,7 +125,6 @@ class Core:
                 due, state.due = state.due, []
                 state.actions.completed.extend(due)
                 state.actions.rows.extend(strategy.tell(due))
-                self._record_lease(state.actions)
             self._ask()
             settle_rounds(state, strategy, self.quorum, requested=True)
             if not state.due:
@@ -135,6 +134,7 @@ class Core:
                 "the run cannot continue: its algorithm keeps requesting work that no worker can take. "
                 "This is an internal error (or a plug-in's); please report it"
             )
+        self._add_actions(state.actions)
         for round_ in list(state.rounds.values()):
             if not round_.required and (round_.met or not (round_.pending or round_.counted)):
                 close(state, round_)

@@ -26,7 +26,12 @@ _EVENTS: tuple[tuple[type[Event], msgspec.msgpack.Decoder[Any]], ...] = (
     ),
     (Joined, msgspec.msgpack.Decoder(Joined)),
     (Left, msgspec.msgpack.Decoder(Left)),
-    (Result, msgspec.msgpack.Decoder(Result)),  # with a report
+    (
+        Result,  # with a report
+        msgspec.msgpack.Decoder(
+            tuple[int, int, str, dict[str, str], dict[str, _Number], _Number, _Number, Failure | None, bytes]
+        ),
+    ),
 )
 
 

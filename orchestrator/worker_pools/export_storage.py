@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 import msgspec
 import structlog
 
-from ripieno.orchestrator.core.event_and_action_types import EXPORT, Assignment, Cause, Failure, Ref, Result
+from ripieno.orchestrator.core.event_and_action_types import EXPORT, Assignment, Cause, Failure, Ref, Result, Work
 from ripieno.orchestrator.errors import RipienoError
 
 log = structlog.get_logger(__name__)
@@ -38,6 +39,12 @@ class ExportStorage:
         if work.kind != EXPORT or "shard" not in work.params or not self.folder:
             return assignment
         return assignment._replace(work=work._replace(params={**work.params, FOLDER: self.folder}))
+
+    def remove_files(self, work: Work) -> None:
+        """Delete what an export has written, once its result will not come."""
+        with suppress(OSError):
+            for file in Path(self.folder).glob(f"{work.id}.*") if self.folder and work.kind == EXPORT else ():
+                file.unlink()
 
     def store(self, result: Result) -> Result:
         """Return the result to report for an export. Blocks; may be called from any thread."""

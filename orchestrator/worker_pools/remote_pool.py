@@ -317,6 +317,8 @@ class RemotePool:
         self._server.close()
         if self._launcher is not None:
             self._launcher.close()
+        for item in list(self._outstanding.by_key.values()):
+            self.exports.remove_files(item.work)
 
     def prepare_drain(self) -> Callable[[], bool]:
         """Have the engine take a snapshot; see `Watcher`."""
@@ -518,6 +520,7 @@ class RemotePool:
     def _make_failure(self, assignment: Assignment, failure: Failure) -> Result:
         work, worker, attempt = assignment
         self._outstanding.remove((work.id, attempt))
+        self.exports.remove_files(work)
         return Result(work.id, attempt, worker, {}, {}, 0.0, self._now_s(), failure)
 
     def _now_s(self) -> float:

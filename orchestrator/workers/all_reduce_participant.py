@@ -290,7 +290,7 @@ class Member:
             work = assignment_from_proto(received.assignment, self._session.worker).work
             try:
                 if work.kind == LEASE:
-                    metrics, failure, report = self._run_lease(work, work.params)
+                    metrics, failure, report = self._run_lease(received, work, work.params)
                     self._answer(received, ({}, metrics), started_s, failure, report)
                     continue
                 with intercept_exits(), self._use_stream(wait=work.kind not in PER_STEP):
@@ -329,7 +329,7 @@ class Member:
         result = Result(attempt.work_id, attempt.attempt, worker, outputs, metrics, duration_s, 0.0, failure, report)
         self._session.answer(received, result_to_proto(result))
 
-    def _run_lease(self, work: Work, params: Any) -> tuple[Metrics, Failure | None, bytes]:
+    def _run_lease(self, received: ReceivedWork, work: Work, params: Any) -> tuple[Metrics, Failure | None, bytes]:
         """Take a lease's steps, or only report the last ones. Steps before a failure still count."""
         leases = self._leases
         assert leases is not None
@@ -342,7 +342,7 @@ class Member:
 
         failure = None
         try:
-            leases.prepare(work)
+            leases.prepare(work, partial(self._session.is_cancelled, received))
             self._require_version(params["version"])
             if self._group.size == 1:
                 run(self._group)
@@ -402,10 +402,9 @@ class Member:
 
     @contextmanager
     def _use_stream(self, *, wait: bool) -> Iterator[None]:
-        """On an accelerator, keep this thread's kernels from pathlib import Path
-        from queueing behind those of a late gradient.
+        """On an accelerator, keep this thread's kernels from queueing behind those of a late gradient.
 
-                The stream is reused, because torch caches memory per stream.
+        The stream is reused, because torch caches memory per stream.
         """
         device, stream = self._context.device, self._stream
         with nullcontext() if stream is None else torch.get_device_module(device).stream(stream):

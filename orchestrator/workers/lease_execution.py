@@ -94,8 +94,9 @@ class LeaseLoop:
         self._lr_ratio, self._has_stepped = 0.0, False
         self._running_s: dict[int, float] = {}  # the age of each rank's dropped gradient
 
-    def prepare(self, work: Work) -> None:
-        """Forget the previous lease."""
+    def prepare(self, work: Work, is_cancelled: Callable[[], bool] = bool) -> None:
+        """Forget the previous lease. The new one ends with the first step that begins after it is cancelled."""
+        self._is_cancelled = is_cancelled
         self._work, self._plan, self.metrics = work, None, {STEPS: 0.0}
         self._started_s = self.votes.voted_s = perf_counter()
         self.votes.stopping, self.votes.failed = False, None
@@ -160,6 +161,7 @@ class LeaseLoop:
             votes.open_step(state.step + 1)
             votes.hang_s = collective.get_hang_s(state.exchange.longest_s)
             votes.stopping = votes.opened_s + state.exchange.round_s - self._started_s >= plan.terms.seconds
+            votes.stopping |= self._is_cancelled()
             plan.open_step(busy)
             self._start_gradients(plan, plan.jobs)
         active = len({job.worker for job in plan.jobs.values()})
@@ -202,14 +204,11 @@ class LeaseLoop:
         votes, state, name = self.votes, plan.state, plan.collective.quorum
         if name in FIXED_QUORUMS:
             return quorum.decide(state.step + 1, active, (), {})
-        # Other quorums may rely on being asked after a round's first result.
-        votes.poll(int(name != "dynamic" or not self._has_stepped), self._note)
-        if (
-            name == "dynamic"
-            and plan.settings.waits_for_retries
-            and (decision := quorum.recall(state.step + 1, active))
-        ):
+        if votes.ballots and (decision := quorum.recall(state.step + 1, active, votes.ballots[0].note)):
             return decision
+        votes.note = self._note
+        # A first step's deadline depends on its first result, and the other quorums expect one.
+        votes.poll(int(name != "dynamic" or not self._has_stepped))
         signals: dict[str, float] = {}
         if self._note:
             notes, self._note, (gradients, metrics) = [ballot.note for ballot in votes.ballots], {}, self._last
@@ -223,7 +222,9 @@ class LeaseLoop:
             signals |= {key: notes[0][key] for key in ("remaining_ratio", "exchange_s") if key in notes[0]}
         with self._change():
             self._record_late(quorum)
-        return quorum.decide(state.step + 1, active, votes.ballots, signals)
+        decision = quorum.decide(state.step + 1, active, votes.ballots, signals)
+        votes.note = quorum.validity if name == "dynamic" and plan.settings.waits_for_retries else {}
+        return decision
 
     def _make_work(self, plan: LeaseSteps, kind: str, params: Mapping[str, Json]) -> Work:
         common = {name: self._work.params[name] for name in ("model", "timeout_s")}

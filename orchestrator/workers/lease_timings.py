@@ -19,7 +19,7 @@ from ripieno.orchestrator.core.round_lifecycle import ROUNDS
 from ripieno.orchestrator.core.state_machine_state import ROUND_TRIPS, TAILS, History
 from ripieno.trainers.gradient_exchange.quorum_all_reduce import Ballot, Counted, Gradient
 
-MEMBERS_PER_STEP, KEEP_S = 16, 0.2
+MEMBERS_PER_STEP, KEEP_S = 16, 1.0
 """A decision costs milliseconds, and more for each member. It is kept for longer if steps are short or members many."""
 
 RECORDS_PER_STEP = 16
@@ -37,14 +37,13 @@ class GroupQuorum:
         self._memory: Json = None
         self._opened_s, self._waited_for = 0.0, 0
         self._kept: Decision | None = None
-        self._kept_until, self._active, self._step_s = 0, 0, KEEP_S
+        self._step_s = KEEP_S
+        self.validity: dict[str, float] = {}  # of the last decision
 
-    def recall(self, step: int, active: int) -> Decision | None:
-        """Return the last decision if it may be used again. It may not after a deadline or a probe."""
-        kept = self._kept
-        if kept is None or step >= self._kept_until or active != self._active or self._waited_for < kept.wait_for:
-            return None
-        return None if kept.wait_for + len(kept.backups) == active - 1 else kept
+    def recall(self, step: int, active: int, validity: Mapping[str, float]) -> Decision | None:
+        """Return the last decision if it still holds by the `validity` of rank 0, which all members know."""
+        holds = step < validity.get("until", 0) and active == validity["active"]
+        return self._kept if holds and self._waited_for >= validity["wait_for"] else None
 
     def advance(self, met_s: float, tail_s: float) -> None:
         """Move the clock past a step that waited `met_s` for its gradients and took `tail_s` more."""
@@ -76,9 +75,11 @@ class GroupQuorum:
             raise ValueError(f"the quorum must wait for 1 to {active} gradients, but returned {decision.wait_for}")
         self._memory = decision.memory
         deadline_s = None if decision.deadline_s is None else decision.deadline_s - opened_s
-        self._kept, self._active = decision._replace(deadline_s=deadline_s, memory=None), active
+        self._kept = decision._replace(deadline_s=deadline_s, memory=None)
         steps = max(ceil(active / MEMBERS_PER_STEP), int(KEEP_S / self._step_s))
-        self._kept_until = step + min(steps, len(history.rounds))
+        is_probe = decision.wait_for + len(decision.backups) == active - 1
+        until = step + (0 if is_probe else min(steps, len(history.rounds) // 2))
+        self.validity = {"until": until, "active": active, "wait_for": decision.wait_for}
         return self._kept
 
     def record_step(self, step: int, counted: Counted, retries: Container[int]) -> None:

@@ -76,7 +76,9 @@ def list_events(records):
 
 def count_gradients(records):
     return sum(
-        isinstance(event, Result) and {"loss", "norm2"} <= event.metrics.keys() for event in list_events(records)
+        event.metrics.get("gradients", {"loss", "norm2"} <= event.metrics.keys())
+        for event in list_events(records)
+        if isinstance(event, Result)
     )
 
 

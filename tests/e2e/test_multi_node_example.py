@@ -36,7 +36,7 @@ def read_events(folder: Path) -> list[Event]:
 
 
 def count_gradients(folder: Path) -> int:
-    return sum(isinstance(event, Result) and {"loss", "norm2"} <= event.metrics.keys() for event in read_events(folder))
+    return sum(int(event.metrics.get("gradients", 0)) for event in read_events(folder) if isinstance(event, Result))
 
 
 def choose_victim(hosts: Hosts) -> Host:

@@ -105,7 +105,7 @@ def test_overlapped_steps_survive_a_kill_and_a_freeze_with_the_bits_of_their_rep
         elif round_ >= 6 and len(frozen) == 1 and watcher.left:
             frozen.append(workers.pids()["worker-2"])
             os.kill(frozen[1], signal.SIGSTOP)
-        elif len(frozen) == 2:
+        elif len(frozen) == 2 and any(one.failure and one.failure.cause is Cause.SILENT for one in watcher.results):
             frozen.append("thawed")
             os.kill(frozen[1], signal.SIGCONT)
 

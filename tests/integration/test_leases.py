@@ -11,7 +11,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from ripieno import Callback
 from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.strategies.training import leased_training
 from ripieno.orchestrator.strategies.training.lease_messages import decode_report
 from ripieno.orchestrator.worker_pools.export_storage import ExportStorage
 from ripieno.orchestrator.workers.all_reduce_participant import Member
@@ -170,10 +172,13 @@ def test_workers_write_their_shards_if_they_can_and_a_resume_reads_them(tmp_path
     class StopAfterShards(StopAfterRounds):
         def observe(self, batch, actions):
             self.left -= sum("shard" in completed.result.outputs for completed in actions.completed)
+            if self.left > 0 and any("shard" in item.work.params for item in actions.submit):
+                time.sleep(0.5)  # training pauses after its lease, so that it does not end before the writes
 
     options = {**FIXED, "epochs": 3, "evaluate_every": {"epochs": 9}}
     spec, stop, watcher = make_spec(tmp_path, times={"snapshot_s": 0.02}, **options), StopAfterShards(6), Watcher()
     first = start(spec, open_pool=Workers().open_pool, observers=[stop], stop=stop)
+    assert first.outcome == "interrupted"
     assert (written[0], written[-1]) == (storage != "missing", storage == "shared")
     done = resume(first.folder, open_pool=Workers().open_pool, observers=[watcher])
     assert "shard.2" in watcher.works[watcher.answers("load")[0].work_id].inputs
@@ -188,6 +193,26 @@ def test_a_straggler_is_reported_and_no_batch_is_discarded_twice(tmp_path):
     assert max(Counter((tmp_path / "_compute_gradient").read_text().split()).values()) == 2
     assert next(worker.late for worker in outcome.workers if worker.worker == "worker-2") > 0
     assert outcome.time_saved is not None
+
+
+def test_a_request_to_stop_ends_the_lease_in_progress(tmp_path, monkeypatch):
+    class StopAtEvaluation(Callback):
+        def on_evaluation(self, run, metrics):
+            run.stop()
+
+    monkeypatch.setattr(leased_training, "LEASE_S", 30.0)
+    workers = Workers({"FAULTS": json.dumps({"worker-0": ("_compute_gradient", "pause")}), "MARKERS": str(tmp_path)})
+    spec = make_spec(tmp_path, f"{__name__}:Faulty", batch_size=2, optimizer=GENTLE, evaluate_every={"rounds": 80})
+    outcome = start(spec, open_pool=workers.open_pool, callbacks=[StopAtEvaluation()])
+    assert 80 < outcome.rounds < 160
+    require_replay(outcome)
+
+
+def test_a_checkpoint_that_is_lost_with_its_worker_is_replaced_by_a_later_one(tmp_path):
+    checkpoints, times = {"every": {"rounds": 12}}, {"snapshot_s": 1000.0}
+    outcome, _ = train(tmp_path, {"worker-0": ("_export", "SIGKILL")}, times, checkpoints=checkpoints, **FIXED)
+    assert [file.stem for file in outcome.folder.glob("checkpoints/*")] == ["step-00000013"]
+    assert "12" in dict(outcome.rows)["warning"]
 
 
 def test_a_run_of_the_last_release_keeps_its_protocol(tmp_path):

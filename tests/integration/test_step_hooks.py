@@ -175,7 +175,7 @@ def test_replicas_in_processes_stay_equal_with_late_gradients_and_a_kill(tmp_pat
     workers, killed = Workers(), []
 
     def kill(round_):
-        if round_ == 3 and not killed:
+        if round_ >= 3 and not killed:
             killed.append(os.kill(workers.pids()["worker-1"], signal.SIGKILL))
 
     watcher = Watcher(kill)
@@ -183,6 +183,7 @@ def test_replicas_in_processes_stay_equal_with_late_gradients_and_a_kill(tmp_pat
     spec = make_spec(tmp_path, DROPPING, train=train, sparse={**SPARSE, "parameters": ["4.weight"]})
     outcome = start(spec, open_pool=workers.open_pool, observers=[watcher])
     assert outcome.outcome == "done", outcome.reason
+    assert killed
     watcher.require_equal_replicas()
     assert replay(outcome.folder).weights_sha256 == outcome.weights_sha256
 

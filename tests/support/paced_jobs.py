@@ -38,7 +38,12 @@ class Machine:
 
     def count_results(self, run="job"):
         batches = (record for record in self.read_records(run) if isinstance(record, EventBatch))
-        return sum(isinstance(event, Result) for batch in batches for event in batch.events)
+        return sum(
+            event.metrics.get("gradients", 1)
+            for batch in batches
+            for event in batch.events
+            if isinstance(event, Result)
+        )
 
 
 def finish(job, code=0):

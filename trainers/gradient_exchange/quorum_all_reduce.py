@@ -126,6 +126,7 @@ class QuorumAllReduce:
         checksum: Of this member's weights, if known. Every vote compares it.
         hang_s: The time limit of new passes, even dropped ones. A member that exceeds it raises `BackwardTimeout`.
         stopping: Set it on one member, and all have it set after the next vote. A failed pass sets it too.
+        note: Numbers that this member's ballots carry to the others.
         failed: The latest pass that failed while a step waited for it.
         ballots: Those of the latest vote, by rank.
         voted_s: When that vote ended, by `perf_counter`.
@@ -137,6 +138,7 @@ class QuorumAllReduce:
     def __init__(self, group: Group, previous: QuorumAllReduce | None = None) -> None:
         self.group, self.hang_s, self.stopping = group, inf, False
         self.checksum: float | None = None
+        self.note: Mapping[str, float] = {}
         self.failed: Pass | None = None
         self.ballots: list[Ballot] = []
         self.late: list[tuple[int, Gradient]] = []
@@ -183,9 +185,9 @@ class QuorumAllReduce:
             gradient.may_withdraw = True
             own.metrics, own.streamed, own.ready_s = dict(metrics), gradient, perf_counter()
 
-    def poll(self, wait_for: int, note: Mapping[str, float]) -> None:
+    def poll(self, wait_for: int) -> None:
         """Vote until this many members are ready, which may be 0. It gives all the same facts to choose a rule from."""
-        self._vote_until_met(Rule(wait_for, awaits_retries=False), self.group.size, note)
+        self._vote_until_met(Rule(wait_for, awaits_retries=False), self.group.size)
 
     def reduce(
         self,
@@ -265,7 +267,7 @@ class QuorumAllReduce:
                 withdrawn.append(own)
         return withdrawn
 
-    def _vote_until_met(self, rule: Rule, active: int, note: Mapping[str, float] = {}) -> None:
+    def _vote_until_met(self, rule: Rule, active: int) -> None:
         is_backup = self.group.rank in rule.backups
         is_needed, wait_s = not is_backup and rule.wait_for >= active - len(rule.backups), 0.0
         while True:
@@ -275,7 +277,7 @@ class QuorumAllReduce:
                 wait_s = rule.deadline_s - elapsed_s
             with self._changed:
                 self._changed.wait_for(lambda: not self._list_pending(), min(wait_s, MAX_SILENCE_S))
-            self._vote(rule, note)
+            self._vote(rule)
             if _is_met(self.ballots):
                 return
             wait_s = poll_s
@@ -283,9 +285,9 @@ class QuorumAllReduce:
     def _list_pending(self) -> list[Pass]:
         return [own for own in self._passes if own.is_pending]
 
-    def _vote(self, rule: Rule, note: Mapping[str, float] = {}, withdrawn: Sequence[Pass] = ()) -> None:
+    def _vote(self, rule: Rule, withdrawn: Sequence[Pass] = ()) -> None:
         with self._changed:
-            ballot = self._fill_ballot(rule, note, withdrawn)
+            ballot = self._fill_ballot(rule, withdrawn)
         self.ballots = list(map(_decode, self.group.gather(msgspec.msgpack.encode(ballot))))
         self.voted_s = perf_counter()
         self.late += [(rank, gradient) for rank, other in enumerate(self.ballots) for gradient in other.late]
@@ -294,7 +296,7 @@ class QuorumAllReduce:
             self.checksum = None
             raise ReplicasDiffer("the workers have different weights")
 
-    def _fill_ballot(self, rule: Rule, note: Mapping[str, float], withdrawn: Sequence[Pass]) -> Ballot:
+    def _fill_ballot(self, rule: Rule, withdrawn: Sequence[Pass]) -> Ballot:
         now_s, running = perf_counter(), None if self._running and self._running.ended else self._running
         busy_s = now_s - running.started_s if running and running.started_s else 0.0
         if running and busy_s > running.hang_s:
@@ -323,7 +325,7 @@ class QuorumAllReduce:
             at_least=rule.at_least,
             checksum=self.checksum,
             stopping=self.stopping or self.failed is not None,
-            note=note,
+            note=self.note,
         )
 
 

@@ -108,8 +108,10 @@ class Lease(Struct):
     differs: bool = False  # a vote has found different weights
     busy: list[str] = []  # members that were left computing a dropped gradient
     step_errors: dict[int, int] = {}  # the latest step whose optimizer raised an exception -> how often
-    checkpoints: dict[int, int] = {}  # work id -> step, of checkpoints that are being uploaded
     failed_in: int = 0  # the generation of the latest such exception
+    checkpoints: dict[int, int] = {}  # work id -> step, of checkpoints that are being uploaded
+    lost_checkpoint: bool = False  # such an upload has failed, so training waits for the next one
+    cancelled: bool = False
 
 
 class InnerState(Struct):

@@ -53,6 +53,9 @@ LEASE_S, LEASE_S_PER_MEMBER, MAX_LEASE_S = 2.0, 0.04, 30.0
 MAX_STEPS, MAX_GRADIENTS = 1000, 1 << 17
 """Limits of a lease that keep its report within one message."""
 
+BUILT_IN_QUORUMS = ("full", "static", "dynamic", "dbw", "rate", "adasync")
+"""A plug-in may be installed only on the engine's host."""
+
 REPORTED = ("step", "blocks", "in_time", "suspects", "lateness", "scale", "batches", "signals", "averages", "kept")
 TIMED = ("gradient_s", "gradient_bytes", "longest_s", "round_s", "exchange_s", "overlaps", "slowest_backward_s")
 """The fields of `State` and of `Exchange` that the members update."""
@@ -62,26 +65,42 @@ class LeasedTraining(CollectiveTraining):
     """`CollectiveTraining` whose new steps are taken under leases.
 
     The base class forms the group, takes snapshots and repeats logged steps. It also runs the rounds that need the
-    engine anyway: those of local SGD and of a supernet search, and those of pools that compute in its own process.
+    engine anyway: those of local SGD, a supernet search, a plug-in quorum, and pools that compute in its own process.
     """
 
-    _unrecorded: tuple[Report, float] | None = None  # a report and its start, between `tell` and `record_lease`
+    _unrecorded: tuple[Report, float] | None = None  # a report and its start, between `tell` and `add_actions`
 
     @property
     def _grants_leases(self) -> bool:
         return self._active and self._exchange.lease.supported and not (self.settings.local or self.extend_gradient)
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
+        lease = self._exchange.lease
         for work, result, _ in results:
-            self._exchange.lease.supported |= work.kind == JOIN and LEASE in result.metrics
-            if step := self._exchange.lease.checkpoints.pop(work.id, 0):
-                self.state.checkpointed -= result.failure is not None  # it is due again after the next step
+            if work.kind == JOIN and result.failure is None:
+                lease.supported = LEASE in result.metrics and self.collective.quorum in BUILT_IN_QUORUMS
+            if step := lease.checkpoints.pop(work.id, 0):
+                if result.failure is not None:
+                    self._membership.warn(
+                        f"the checkpoint of step {step} is replaced by a later one: {result.failure.message}"
+                    )
+                    self.state.checkpointed, lease.lost_checkpoint = self.state.checkpointed - 1, True
                 for weights in result.outputs.values():
                     self._keep_checkpoint(step, weights)
         return super().tell([completed for completed in results if completed.work.kind != RECEIVE])
 
-    def record_lease(self, actions: Actions) -> None:
-        """Add the rounds of a lease that has just been reported, on the engine's clock."""
+    @property
+    def _is_lease_in_the_way(self) -> bool:
+        exchange = self._exchange
+        drains = self.is_saving_worker_state and exchange.next_snapshot is None
+        return self.state.stopping or self.stopped_early or drains or bool(exchange.members.waiting)
+
+    def add_actions(self, actions: Actions) -> None:
+        """Cancel a lease that should end early, and add the rounds of one that has ended, on the engine's clock."""
+        batch, lease = self._exchange.batch, self._exchange.lease
+        if batch and batch.kind == LEASE and not lease.cancelled and self._is_lease_in_the_way:
+            actions.cancel.append(min(batch.in_flight))  # that member's next vote tells the others
+            lease.cancelled = True
         if self._unrecorded is None:
             return
         (report, started_s), self._unrecorded = self._unrecorded, None
@@ -114,7 +133,8 @@ class LeasedTraining(CollectiveTraining):
         state, exchange, evaluations = self.state, self._exchange, self._evaluations
         if exchange.lease.checkpoints:  # one upload at a time
             return []
-        if not self._grants_leases or exchange.alone or not self._checkpoint_due:
+        is_retry, exchange.lease.lost_checkpoint = exchange.lease.lost_checkpoint, False
+        if not self._grants_leases or is_retry or exchange.alone or not self._checkpoint_due:
             return super()._export_model()
         if evaluations.is_training_over or state.due(self.settings.evaluate_every, state.evaluations, state.step):
             return super()._export_model()
@@ -154,7 +174,8 @@ class LeasedTraining(CollectiveTraining):
         if lease.generation != exchange.members.generation:
             lease.generation, lease.taken = exchange.members.generation, 0
         gradients = settings.shared.max_gradients if settings.shared else len(members)
-        steps = min(1 + lease.taken, MAX_STEPS, MAX_GRADIENTS // gradients)
+        lease.cancelled = self._is_lease_in_the_way
+        steps = 1 if lease.cancelled else min(1 + lease.taken, MAX_STEPS, MAX_GRADIENTS // gradients)
         seconds = choose_lease_s(len(members))
         if self.collective.snapshot_s:
             seconds = min(seconds, self.collective.snapshot_s)

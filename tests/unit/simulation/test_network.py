@@ -57,7 +57,7 @@ def test_every_round_is_longer_by_the_exchange_time(tmp_path: Path, exchange: st
     exchange_s, _ = estimate_exchange(spec, Assumptions(**given), 1e5, 0.5)
     assert exchange_s > 1
     assert row.finish_s == pytest.approx(
-        row.rounds * (0.5 + exchange_s + estimate_control(spec, Assumptions(**given))[0])
+        row.rounds * (0.5 + exchange_s + estimate_control(spec, Assumptions(**given), 0.5 + exchange_s)[0])
     )
 
 
