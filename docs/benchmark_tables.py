@@ -252,9 +252,17 @@ TABLES: Mapping[str, Callable[[], str]] = {
          "Delay by a 4 s stall, s": "stall, s"},
         "sooner",
     ),
+    "hosts_unlimited": Table(
+        "multi_node", "multi_node",
+        {"Links": "links", "Ripieno's step, s": "Ripieno's step, s", "DDP, overlapped": "overlapped DDP's step, s"},
+        "links",
+    ),
     "control_step": Table(
         "scalability --part control_plane", "control_plane",
-        {"Workers": "workers", "Engine CPU per step, ms": "CPU per step, ms"}, "workers",
+        {"Workers": "workers", "Steps per lease": "steps per lease", "Engine per lease, ms": "CPU per lease, ms",
+         "Engine per step, ms": "CPU per step, ms", "Worker per step, `full`, ms": "member, full, ms",
+         "`dynamic`, ms": "member, dynamic, ms"},
+        "workers",
     ),
     "control_growth": Table(
         "scalability --part control_plane", "control_plane",
@@ -262,7 +270,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "steps",
     ),
     "hosts_projection": Table(
-        "multi_node --part projection", "multi_node_projection",
+        "multi_node --part projection", "multi_node",
         {"Parameters": "parameters", "Nodes": "nodes", "Gradient, s": "mean gradient, s",
          "Collective step, s": "collective step, s", "Central step, s": "central step, s"},
         "collective step, s", source="Simulated",
@@ -270,9 +278,14 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "step_overhead": Table(
         "step_overhead", "step_overhead",
         {"Parameters": "parameters", "Workers": "processes", "Compute, ms": "compute, ms", "Ripieno, ms": "ours, ms",
-         "DDP, ms": "DDP, ms", "Ratio": "ours / DDP", "Range": "ours / DDP, range",
-         "Ratio, collective": lambda row: row.get("collective / DDP")},
+         "DDP, ms": "DDP, ms", "Ratio": "ours / DDP", "Range": "ours / DDP, range"},
         "ours / DDP",
+    ),
+    "step_all_reduce": Table(
+        "step_overhead --quick", "step_overhead_quick",
+        {"Parameters": "parameters", "Workers": "processes", "Ripieno, ms": "collective, ms", "DDP, ms": "DDP, ms",
+         "Ratio, exact": "collective / DDP", "Ratio, bfloat16": "bfloat16 / DDP"},
+        "collective / DDP",
     ),
     "step_stages": Table(
         "step_overhead", "step_overhead",

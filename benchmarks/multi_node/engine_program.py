@@ -29,6 +29,7 @@ class StepLog:
 
     def __init__(self, file: TextIO) -> None:
         self._file, self._workers = file, set[str]()
+        self._before = 0  # workers when the reported steps began
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         for event in batch.events:
@@ -39,8 +40,11 @@ class StepLog:
         zero_s, lines = time.monotonic() - batch.now_s, []
         for time_s, row in actions.time_rows(batch.now_s):
             if "waited_for" in row.metrics:
-                lines.append(f"{zero_s + time_s} {row.metrics['waited_for']:.0f} {len(self._workers)}\n")
+                lines.append(
+                    f"{zero_s + time_s} {row.metrics['waited_for']:.0f} {self._before or len(self._workers)}\n"
+                )
         print(end="".join(lines), file=self._file, flush=True)
+        self._before = len(self._workers) if actions.starts_rounds else self._before
 
 
 def main(spec_file: str, steps_file: str, *overrides: str) -> int:

@@ -59,6 +59,19 @@ class StepLimit:
         """Do nothing: the engine polls the signal."""
 
 
+class SnapshotLimit(StepLimit):
+    """Stops at the first snapshot after the limit, so that every resume has equally many steps to repeat."""
+
+    _saved = False
+
+    def observe(self, batch: EventBatch, actions: Actions) -> None:
+        self._saved = any("shard" in completed.result.outputs for completed in actions.completed)
+        super().observe(batch, actions)
+
+    def __call__(self) -> bool:
+        return self._saved and super().__call__()
+
+
 def measure_control_plane(*, quick: bool) -> Report:
     report = Report("scalability", {"quick": quick, "part": "control_plane", "virtual workers": VIRTUAL_WORKERS})
     with TemporaryDirectory() as state:
@@ -128,7 +141,7 @@ def _open_virtual_pool(started: Started, spec: Spec, values: SharedFolder) -> Vi
 
 
 def _measure_growth(state: str, steps: int) -> dict[str, float]:
-    first, second, spec = StepLimit(steps), StepLimit(1), _make_spec(state, VIRTUAL_WORKERS, 30.0)
+    first, second, spec = SnapshotLimit(steps), StepLimit(1), _make_spec(state, VIRTUAL_WORKERS, 30.0)
     folder = start(spec, open_pool=_open_virtual_pool, observers=[first], stop=first).folder
     started_s = process_time()
     resume(folder, open_pool=_open_virtual_pool, observers=[second], stop=second)
