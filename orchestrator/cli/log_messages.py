@@ -47,6 +47,7 @@ SENTENCES = {
     "backup_damaged": "part of the backup of {run} is lost",
     "run_superseded": "another job has continued {run}, so its outdated folder was moved to {folder}",
     "checkpoint_not_written": "could not write the checkpoint {file}",
+    "storage_not_shared": "the snapshot shard that {worker} wrote is not in the storage of the run",
     "checkpoints_not_listed": "could not update the list of checkpoints",
     "not_written": "could not write {what}",
     "mlflow_run_missing": "MLflow did not create the run within {waited_s} s",

@@ -45,6 +45,7 @@ EXAMPLES = [
     errors.ScheduleInvalid("CosineLR", "unknown"),
     errors.ExchangeAborted("connection reset"),
     errors.BackwardTimeout("no progress for 10 s"),
+    errors.ReplicasDiffer("the workers have different weights"),
     errors.OverlapUnsafe("layer.weight"),
     errors.Interrupted(3, 8),
     errors.NonFinite("loss", 1, 2),
