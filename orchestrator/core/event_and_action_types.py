@@ -59,7 +59,7 @@ JOIN, EXPORT = "join", "export"
 
 LEASE, TERMS, REPORT = "lease", "lease_terms", "lease_report"
 """LEASE is control work in which the members take many steps. The first member's parameter TERMS is a copy of the
-strategy's state, and is left out of the decision hash. With `Result.report` as REPORT, the work can be repeated."""
+strategy's state, and is left out of the decision hash. REPORT is `Result.report` in base64, to repeat the work."""
 
 GRADIENTS_DONE, FASTEST, FAILED_BLOCK = "gradients", "fastest_s", "failed_block"
 """Metrics of a lease: the member's finished gradients, the shortest time of one, and the block of one that failed."""

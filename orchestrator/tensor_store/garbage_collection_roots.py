@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Iterator
 from itertools import chain
 
@@ -41,7 +42,7 @@ def make_reproducible(work: Work, result: Result) -> Work:
     It has the number of steps and ranks that were actually used, and omits inputs that the worker lacked.
     """
     if result.report:
-        return work._replace(params={"model": work.params["model"], REPORT: result.report})
+        return work._replace(params={"model": work.params["model"], REPORT: b64encode(result.report).decode()})
     text = {STOP_AFTER: STEPS} if STOP_AFTER in work.params else {}
     text |= {RANKS: RANKS} if TRAINER in work.params else {}
     found = {param: int(result.metrics[metric]) for param, metric in text.items() if metric in result.metrics}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from base64 import b64decode
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -321,7 +322,7 @@ class LeaseLoop:
 
 def repeat_lease(work: Work, execute: Execute, values: Values) -> Mapping[str, Ref]:
     """Compute the replica after a lease from the one before it, one gradient at a time. Return its references."""
-    report, ids = decode_report(work.params[REPORT]), count((work.id + 1) << ID_BITS)
+    report, ids = decode_report(b64decode(str(work.params[REPORT]))), count((work.id + 1) << ID_BITS)
     common = {name: ref for name, ref in work.inputs.items() if not is_resident(ref)}
     replica = {name: work.inputs[name] for name in ("weights", "state")}
     ranks: dict[str, Any] = {RANKS: report.ranks} if report.ranks else {}

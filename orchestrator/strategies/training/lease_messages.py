@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import zlib
-from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -70,5 +69,5 @@ def decode_terms(data: bytes) -> Terms:
     return msgspec.msgpack.decode(zlib.decompress(data), type=Terms)
 
 
-def decode_report(data: Any) -> Report:
+def decode_report(data: bytes) -> Report:
     return msgspec.msgpack.decode(zlib.decompress(data), type=Report)
