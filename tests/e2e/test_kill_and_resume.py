@@ -112,7 +112,10 @@ def have_exited(processes: list[psutil.Process]) -> bool:
 
 def _lives(process: psutil.Process) -> bool:
     with suppress(psutil.NoSuchProcess):
-        return process.status() != psutil.STATUS_ZOMBIE and not " ".join(process.cmdline()).strip().endswith("Agent")
+        with suppress(psutil.ZombieProcess):
+            if process.status() != psutil.STATUS_ZOMBIE:
+                return not " ".join(process.cmdline()).strip().endswith("Agent")
+        return process.num_threads() > 1  # a zombie keeps its locks until its other threads have ended
     return False
 
 
