@@ -11,6 +11,15 @@ from msgspec import Struct
 from ripieno.orchestrator.core.event_and_action_types import ANY, CONTROL, OPTIONAL, PREPARE, Cause, Counts, Failure
 from ripieno.orchestrator.core.worker_slot_assignment import Attempt
 
+TIMEOUT_FACTOR = 20.0
+"""A work item counts as hung after this multiple of the longest duration of its kind so far."""
+
+MIN_TIMEOUT_S = 60.0
+"""Minimum time before any work item counts as hung."""
+
+FIRST_TIMEOUT_FACTOR = 20.0
+"""Extra timeout factor for work that started before any result of its kind, since sites' data sizes vary widely."""
+
 
 class RetryRule(NamedTuple):
     attempts: float  # maximum failures of one work item with this cause

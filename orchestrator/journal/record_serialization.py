@@ -68,7 +68,7 @@ def encode(record: Record) -> bytes:
     Cost: 1.5 µs for a batch of 8 results.
     """
     if isinstance(record, EventBatch):
-        events = [
+        events = [  # a Result without a report keeps the eight fields that every release reads
             (_REPORT_TAG, event) if type(event) is Result and event.report else (_EVENT_TAGS[type(event)], event[:8])
             for event in record.events
         ]

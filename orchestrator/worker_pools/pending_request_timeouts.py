@@ -8,20 +8,12 @@ from heapq import heappop, heappush
 from typing import TypeAlias
 
 from ripieno.orchestrator.core.event_and_action_types import CONTROL, Assignment
+from ripieno.orchestrator.core.retry_policy import FIRST_TIMEOUT_FACTOR, MIN_TIMEOUT_S, TIMEOUT_FACTOR
 
 Key: TypeAlias = tuple[int, int]  # work id, attempt
 
-TIMEOUT_FACTOR = 20.0
-"""A work item counts as hung after this multiple of the longest duration of its kind so far."""
-
 DECAY = 0.999
 """The longest duration of a gradient shrinks by this factor with each result, so that one stall is forgotten."""
-
-MIN_TIMEOUT_S = 60.0
-"""Minimum time before any work item counts as hung."""
-
-FIRST_TIMEOUT_FACTOR = 20.0
-"""Extra timeout factor for work that started before any result of its kind, since sites' data sizes vary widely."""
 
 
 class OutstandingAssignments:

@@ -32,6 +32,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Work,
     is_resident,
 )
+from ripieno.orchestrator.core.retry_policy import MIN_TIMEOUT_S
 from ripieno.orchestrator.quorum import make_quorum
 from ripieno.orchestrator.quorum.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.strategies.training import step_replay_log
@@ -45,7 +46,6 @@ from ripieno.orchestrator.strategies.training.lease_messages import (
     encode_message,
 )
 from ripieno.orchestrator.strategies.training.lease_steps import LeaseSteps
-from ripieno.orchestrator.strategies.training.sync_training_settings import MIN_HANG_S
 from ripieno.orchestrator.strategies.training.training_state import Gradient
 from ripieno.orchestrator.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.workers.lease_timings import GroupQuorum, TimesLog
@@ -61,7 +61,7 @@ SLICED = ("slice_norm2", "effective_learning_rate", *step_replay_log.SUMMED)
 
 
 class Operations(NamedTuple):
-    """What a lease needs from its worker.
+    """The worker's operations that a lease calls.
 
     Attributes:
         compute: Queues a gradient for the compute thread.
@@ -123,7 +123,7 @@ class LeaseLoop:
     def close(self) -> BaseException | None:
         """Wait for an optimizer step in progress, and allow no further one. Return its error, if any."""
         self._closed = True
-        if not self._changing.acquire(timeout=(limit_s := min(max(self.votes.hang_s, MIN_HANG_S), TIMEOUT_MAX))):
+        if not self._changing.acquire(timeout=(limit_s := min(max(self.votes.hang_s, MIN_TIMEOUT_S), TIMEOUT_MAX))):
             return BackwardTimeout(
                 f"the optimizer step has taken over {limit_s:.3g} s; check it and the task for hangs"
             )

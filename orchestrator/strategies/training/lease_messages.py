@@ -20,7 +20,7 @@ CONNECTED, DIFFERS, FAILED_STEP = "connected", "differs", "failed_step"
 
 
 class Terms(Struct):
-    """What the members need to train without the engine.
+    """The settings, training state and limits of a lease.
 
     Attributes:
         members: The workers, in order of rank.
@@ -39,7 +39,7 @@ class Terms(Struct):
 
 
 class Report(Struct):
-    """What happened in a lease. Times are seconds since it began.
+    """The steps, metrics and timings of a lease. Times are seconds since it began.
 
     Attributes:
         state: The state after the last step.

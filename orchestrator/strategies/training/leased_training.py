@@ -90,7 +90,7 @@ class LeasedTraining(CollectiveTraining):
         return super().tell([completed for completed in results if completed.work.kind != RECEIVE])
 
     @property
-    def _is_lease_in_the_way(self) -> bool:
+    def _should_end_lease(self) -> bool:
         exchange = self._exchange
         drains = self.is_saving_worker_state and exchange.next_snapshot is None
         return self.state.stopping or self.stopped_early or drains or bool(exchange.members.waiting)
@@ -98,7 +98,7 @@ class LeasedTraining(CollectiveTraining):
     def add_actions(self, actions: Actions) -> None:
         """Cancel a lease that should end early, and add the rounds of one that has ended, on the engine's clock."""
         batch, lease = self._exchange.batch, self._exchange.lease
-        if batch and batch.kind == LEASE and not lease.cancelled and self._is_lease_in_the_way:
+        if batch and batch.kind == LEASE and not lease.cancelled and self._should_end_lease:
             actions.cancel.append(min(batch.in_flight))  # that member's next vote tells the others
             lease.cancelled = True
         if self._unrecorded is None:
@@ -174,7 +174,7 @@ class LeasedTraining(CollectiveTraining):
         if lease.generation != exchange.members.generation:
             lease.generation, lease.taken = exchange.members.generation, 0
         gradients = settings.shared.max_gradients if settings.shared else len(members)
-        lease.cancelled = self._is_lease_in_the_way
+        lease.cancelled = self._should_end_lease
         steps = 1 if lease.cancelled else min(1 + lease.taken, MAX_STEPS, MAX_GRADIENTS // gradients)
         seconds = choose_lease_s(len(members))
         if self.collective.snapshot_s:

@@ -8,13 +8,12 @@ from math import ceil
 from typing import Any, Literal, TypeAlias
 
 from ripieno.orchestrator.core.event_and_action_types import Json, Late
+from ripieno.orchestrator.core.retry_policy import FIRST_TIMEOUT_FACTOR, MIN_TIMEOUT_S, TIMEOUT_FACTOR
 from ripieno.orchestrator.searching.trial_score import Mode
 from ripieno.orchestrator.strategies.training.reduce_lr_on_plateau import OnPlateau
 
 Interval: TypeAlias = Mapping[str, float]
 """An interval, {"epochs": > 0} or {"rounds": >= 1}."""
-
-MIN_HANG_S, HANG_FACTOR = 60.0, 20.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +127,9 @@ class Collective:
 
     def get_hang_s(self, longest_s: float) -> float:
         """Return the time after which a gradient counts as hung, given the longest recent step or 0."""
-        return self.hard_deadline_s or max(MIN_HANG_S, HANG_FACTOR * (longest_s or MIN_HANG_S))
+        return self.hard_deadline_s or max(
+            MIN_TIMEOUT_S, TIMEOUT_FACTOR * longest_s or FIRST_TIMEOUT_FACTOR * MIN_TIMEOUT_S
+        )
 
 
 @dataclass(frozen=True, slots=True)
