@@ -89,6 +89,12 @@ OPTIONAL = "optional"
 RETRY = "retry_of"
 """A parameter of quorum work whose data has missed a quorum before: the id of that work. Its round waits for it."""
 
+CHECKPOINT = "checkpoint"
+"""The input and output with the files that an objective function saved. It is stored before its result is journaled."""
+
+NO_TIMEOUT_S = 1e9
+"""The `Work.timeout_s` of work that may take any time."""
+
 THRESHOLD = "least"
 """A work parameter: the threshold that the metric must reach for the worker to return its outputs."""
 
@@ -217,7 +223,7 @@ class Result(NamedTuple):
     Attributes:
         computed_s: Duration on the worker's clock.
         received_s: Arrival time on the pool's clock.
-        report: The encoded steps of a lease, from one of its members.
+        report: The encoded steps of a lease, from one of its members, or the parameters of an Optuna trial.
     """
 
     work_id: int
@@ -258,6 +264,7 @@ class EventBatch(NamedTuple):
         decisions: The decision hash before this batch, as journaled; "" if unknown or nothing was decided yet.
         stop: Who asked the run to end early, and why; normally "".
         drain: A node of the run is about to be removed, so state that only workers hold should be saved.
+        choices: The journaled choices that were made for this batch, by kind; see `journaled_choices`.
     """
 
     now_s: float
@@ -265,6 +272,7 @@ class EventBatch(NamedTuple):
     decisions: str = ""
     stop: str = ""
     drain: bool = False
+    choices: Mapping[str, Sequence[Json]] = {}
 
 
 class WorkResult(NamedTuple):

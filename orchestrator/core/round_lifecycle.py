@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from math import inf
+from typing import Any
 
 from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
@@ -17,6 +18,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Late,
     Work,
 )
+from ripieno.orchestrator.core.journaled_choices import QUORUM, recall
 from ripieno.orchestrator.core.state_machine_state import TAILS, Round, State
 
 ROUNDS = 50  # closed rounds whose arrival times are kept
@@ -108,6 +110,8 @@ def _decide(round_: Round, state: State, strategy: Strategy, quorum: Quorum) -> 
         history.retries,
     )
     decision = quorum.decide(Evidence(number, round_.opened_s, now_s, eligible, present, arrived, *shown))
+    if decision.memory is not None or decision.deadline_s is not None:  # it rests on estimates
+        decision = _recall_decision(decision)
     assert 1 <= decision.wait_for <= present, (decision, present)
     state.memory = decision.memory
     round_.deadline_s = inf if decision.deadline_s is None else decision.deadline_s
@@ -115,6 +119,17 @@ def _decide(round_: Round, state: State, strategy: Strategy, quorum: Quorum) -> 
     state.actions.decided.append(round_.decided)
     state.log_event("decided", number, decision.wait_for, present, decision.why)
     return round_.decided
+
+
+def _recall_decision(decision: Decision) -> Decision:
+    """Return the journaled decision, if there is one. The quorum's memory is too large to journal in every round."""
+    wait_for, _, deadline_s, at_least, memory, rings, backups, strict = decision
+    computed: list[Any] = [wait_for, deadline_s, at_least, bool(rings), list(backups), bool(strict)]
+    if (journaled := recall(QUORUM, lambda: computed)) == computed:
+        return decision
+    wait_for, deadline_s, at_least, rings, backups, strict = journaled
+    note = "" if wait_for == decision.wait_for else f"as journaled; here the quorum would choose {decision.wait_for}: "
+    return Decision(wait_for, note + decision.why, deadline_s, at_least, memory, rings, tuple(backups), strict)
 
 
 def _reach_quorum(round_: Round, state: State, decided: DecisionRecord) -> None:

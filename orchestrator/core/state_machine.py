@@ -26,6 +26,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Work,
     WorkerAvailability,
 )
+from ripieno.orchestrator.core.journaled_choices import REPEAT, Choices, active_choices
 from ripieno.orchestrator.core.retry_policy import FailureTracker
 from ripieno.orchestrator.core.round_lifecycle import accept_work, close, settle_rounds
 from ripieno.orchestrator.core.state_machine_state import State
@@ -85,7 +86,7 @@ class Core:
         whole_rounds: bool = True,
         common_inputs: Mapping[str, Ref] | None = None,
     ) -> None:
-        self.common_inputs = common_inputs or {}
+        self.common_inputs, self.choices = common_inputs or {}, Choices()
         self.strategy, self.quorum, self.preparation = strategy, quorum, preparation or {}
         self._add_actions = getattr(strategy, "add_actions", lambda actions: None)
         tracker = FailureTracker(independent)
@@ -99,6 +100,14 @@ class Core:
         Raises:
             RunFailed: The run cannot continue. A replay raises it at the same batch.
         """
+        self.choices.begin(batch.choices)
+        token = active_choices.set(self.choices)
+        try:
+            return self._handle(batch)
+        finally:
+            active_choices.reset(token)
+
+    def _handle(self, batch: EventBatch) -> Actions:
         state, placement, strategy = self.state, self.state.placement, self.strategy
         assert batch.now_s >= state.now_s, "the pool's clock went backward"
         state.now_s, state.actions = batch.now_s, Actions()
@@ -107,6 +116,9 @@ class Core:
             getattr(strategy, "stop", lambda: None)()
         if batch.drain:
             getattr(strategy, "save_worker_state", lambda: None)()
+        if REPEAT in batch.choices:
+            self.choices.unverified.clear()
+            getattr(strategy, "repeat_trials", lambda trials: None)(batch.choices[REPEAT])
         for event in batch.events:
             if isinstance(event, Result):
                 handle_result(state, event)

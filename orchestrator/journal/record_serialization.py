@@ -41,6 +41,7 @@ class _StoredBatch(msgspec.Struct, array_like=True, gc=False):
     decisions: str = ""  # absent in the first release
     stop: str = ""  # written only if set
     drain: bool = False  # likewise
+    choices: dict[str, list[Any]] = {}  # likewise
 
 
 _BATCH_TAG, _REPORT_TAG = 0, 3
@@ -73,7 +74,7 @@ def encode(record: Record) -> bytes:
             for event in record.events
         ]
         fields = (record.now_s, events, record.decisions)
-        rare = (record.stop, True) if record.drain else (record.stop,) if record.stop else ()
+        rare = record[3:] if record.choices else record[3:5] if record.drain else (record.stop,) if record.stop else ()
         return _encoder.encode((_BATCH_TAG, fields + rare))
     return _encoder.encode((_RECORD_TAGS[type(record)], record))
 
@@ -91,7 +92,7 @@ def decode(data: bytes | memoryview) -> Record:
     fields = decoder.decode(body)
     if tag == _BATCH_TAG:
         events = tuple([_decode_event(*event) for event in fields.events])
-        return EventBatch(fields.now_s, events, fields.decisions, fields.stop, fields.drain)
+        return EventBatch(fields.now_s, events, fields.decisions, fields.stop, fields.drain, fields.choices)
     return kind._make(fields)
 
 

@@ -14,17 +14,65 @@ from ripieno.orchestrator.core.event_and_action_types import (
     ClosedRound,
     DecisionRecord,
     EventBatch,
+    Result,
     Row,
 )
+from ripieno.orchestrator.core.journaled_choices import CONFIG, POLICY
 from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed
 from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_version
+from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Kept, Record, Resumed, Snapshot, Started
-from ripieno.orchestrator.journal.snapshots import RestorePoint, from_json
+from ripieno.orchestrator.journal.snapshots import RestorePoint, Snapshots, from_json
 from ripieno.orchestrator.replay.lost_tensor_recomputation import Lineage
 from ripieno.orchestrator.replay.stored_run_reader import read_replayable
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tensor_store.garbage_collection_roots import iter_unfinished_work
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
+
+
+def build_replay_core(spec: Spec, files: RunFolder) -> Core:
+    """Build a core for a stored run's journal. Release 0.1.0 kept a search's configurations only in its snapshots."""
+    if spec.search is None or spec.behavior >= 3 or not files.snapshots.is_dir():
+        return build_core(spec)
+    return _build_core_with(spec, next(Snapshots(files.snapshots).points(JournalReader(files.journal, files.run))))
+
+
+def _build_core_with(spec: Spec, newest: RestorePoint) -> Core:
+    core = build_core(spec)
+    if spec.search is not None and spec.behavior < 3:
+        match newest.state:
+            case [_, [_, {"configs": list(configs)}, *_]]:  # the core's state, then the strategy's and its searcher's
+                core.choices.stored_configs = configs
+    return core
+
+
+def _handle_journaled(core: Core, batch: EventBatch) -> Actions:
+    actions = core.handle(batch)
+    core.choices.is_inexact |= not batch.choices and (CONFIG in core.choices.made or POLICY in core.choices.made)
+    return actions
+
+
+def _follow_decisions(core: Core, record: EventBatch | Ended) -> bool:
+    """Return True if the core's decisions so far are those that the record's hash covers.
+
+    If configurations had to be sampled again, their values may differ. The same work on the same workers then suffices,
+    and the core adopts the recorded hash.
+    """
+    if record.decisions in ("", core.state.decisions):
+        return True
+    if not core.choices.is_inexact:
+        return False
+    if isinstance(record, Ended) and record.outcome == "done" and not core.finished:
+        return False
+    for event in record.events if isinstance(record, EventBatch) else ():
+        if isinstance(event, Result):
+            attempt = core.state.placement.attempts.get(event.work_id)
+            if attempt is not None and attempt.number == event.attempt and attempt.worker != event.worker:
+                return False
+    core.state.decisions = record.decisions
+    core.choices.unverified |= core.choices.sampled
+    return True
 
 
 def drop_retried_failures(records: Iterable[Record], *, continuing: bool = False) -> Iterator[Record]:
@@ -66,10 +114,10 @@ def replay_actions(
 
 def replay_batch(core: Core, batch: EventBatch, code: CodeVersion) -> Actions:
     """Pass one event batch, written by `code`, to the core and return its actions. Raises as `replay_actions`."""
-    if batch.decisions not in ("", core.state.decisions):
+    if not _follow_decisions(core, batch):
         raise DecisionMismatch(core.state.batches_handled, str(code), str(get_code_version()))
     try:
-        return core.handle(batch)
+        return _handle_journaled(core, batch)
     except RunFailed:
         raise
     except Exception as error:
@@ -133,7 +181,7 @@ def replay_metric_rows(
 
     Cost: one replay of the decisions.
     """
-    earliest, core = points[-1], build_core(spec)
+    earliest, core = points[-1], _build_core_with(spec, points[0])
     if earliest.state is not None:
         load_snapshot(core, earliest)
     try:
@@ -209,15 +257,15 @@ class ReplayCheck:
                 )
             elif isinstance(record, Ended | Resumed):
                 self.ended = record if isinstance(record, Ended) else None
-        if self.ended is not None and self.ended.decisions != self.core.state.decisions:
+        if self.ended is not None and not _follow_decisions(self.core, self.ended):
             self.differing.append(DECISIONS_DIFFER)
 
     def _check_batch(self, batch: EventBatch) -> None:
-        if batch.decisions not in ("", self.core.state.decisions):
+        if not _follow_decisions(self.core, batch):
             self.differing.append(f"journal entry {self.core.state.batches_handled}: {DECISIONS_DIFFER}")
             return
         try:
-            actions = self.core.handle(batch)
+            actions = _handle_journaled(self.core, batch)
         except RunFailed as failed:
             self.failed = failed
             self._show(batch, NO_ACTIONS)
@@ -247,7 +295,9 @@ def replay_decisions(folder: Path) -> Iterator[DecisionRecord | ClosedRound]:
     """
     run = read_replayable(folder)
     try:
-        for _, actions in replay_actions(build_core(run.spec), run.journal.records(), run.started.code):
+        for _, actions in replay_actions(
+            build_replay_core(run.spec, run.files), run.journal.records(), run.started.code
+        ):
             yield from actions.decided
             yield from actions.closed
     except RunFailed:

@@ -13,10 +13,9 @@ from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.errors import DecisionMismatch, RunFailed
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed
 from ripieno.orchestrator.journal.snapshots import Snapshots
-from ripieno.orchestrator.replay.journal_replay import load_snapshot, replay_batch
+from ripieno.orchestrator.replay.journal_replay import build_replay_core, load_snapshot, replay_batch
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun
 from ripieno.orchestrator.verbs.registry import get_verb
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -74,7 +73,7 @@ class JournalFollower(Generic[T]):
         return get_verb(self._run.spec).tables(self._run.spec, self._core.strategy) if self._replays else {}
 
     def _begin(self) -> None:
-        self._core, self.observer = build_core(self._run.spec), self._observe()
+        self._core, self.observer = build_replay_core(self._run.spec, self._run.files), self._observe()
         self._code, self._records = self._run.started.code, None
         # _newest: position of the last event batch, if only end records follow it
         self._position, self._newest, self._failed = 0, -1, False

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
 from ripieno.orchestrator.environment.environment_activation import activate_for_reading
 from ripieno.orchestrator.errors import BadInput, JournalDamaged
-from ripieno.orchestrator.journal.records import Record
-from ripieno.orchestrator.replay.journal_replay import ReplayCheck
+from ripieno.orchestrator.replay.journal_replay import ReplayCheck, build_replay_core
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, list_stage_folders, read_run
-from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.safe_file_writes import private_files
 from ripieno.orchestrator.summary.registration_outcome import apply_stage_registrations
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome, save_outcome
@@ -20,7 +17,6 @@ from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport, 
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
 from ripieno.orchestrator.tracking.tracking_outcome import apply_report
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 WRITER_TIMEOUT_S = 120.0  # per message to a busy writer process
 TIMEOUT_S = 600.0  # for the writer to finish after the last message
@@ -77,7 +73,7 @@ def _send_missing(run: RecordedRun) -> TrackingReport:
     left_out = _explain_unreplayable(run)
     tracker = Tracker.catch_up(started, files.path, get_destination(spec, files, started), WRITER_TIMEOUT_S)
     if not left_out:
-        ReplayCheck(build_core(spec), [tracker]).run(journal.records())
+        ReplayCheck(build_replay_core(spec, files), [tracker]).run(journal.records())
     final = load_final(files.path) or FinalRecord("interrupted")
     report = tracker.finish(final, TIMEOUT_S)
     _update_outcomes(run, report)
@@ -106,7 +102,7 @@ def _update_outcomes(run: RecordedRun, report: TrackingReport) -> None:
 def _explain_unreplayable(run: RecordedRun) -> str:
     """Return why the training metrics cannot be derived from the journal, or ""."""
     try:
-        if not run.journal.is_first_release() and _replays_identically(run.spec, run.journal.records()):
+        if not run.journal.is_first_release() and _replays_identically(run):
             return ""
     except JournalDamaged:
         if run.spec.keep_journal == "all":
@@ -118,8 +114,8 @@ def _explain_unreplayable(run: RecordedRun) -> str:
     )
 
 
-def _replays_identically(spec: Spec, records: Iterable[Record]) -> bool:
+def _replays_identically(run: RecordedRun) -> bool:
     """Return whether this code reproduces the run's decisions."""
-    compared = ReplayCheck(build_core(spec))
-    compared.run(records)
+    compared = ReplayCheck(build_replay_core(run.spec, run.files))
+    compared.run(run.journal.records())
     return not compared.differing

@@ -24,7 +24,7 @@ from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.models.streaming_merge_plan import build_merge_plan, compute_merge_digest
 from ripieno.orchestrator.replay.dataset_change_detection import find_changed_splits
-from ripieno.orchestrator.replay.journal_replay import ReplayCheck, register_checksums
+from ripieno.orchestrator.replay.journal_replay import ReplayCheck, build_replay_core, register_checksums
 from ripieno.orchestrator.replay.lost_tensor_recomputation import Lineage
 from ripieno.orchestrator.replay.stored_run_reader import (
     find_model_folder,
@@ -44,7 +44,6 @@ from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.predict.batch_inference import Prediction
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.workers.python_hash_seed import ensure_hash_seed
@@ -74,7 +73,7 @@ def replay(folder: Path) -> ReplayResult:
     load_outcome(files.path)  # raises if the journal lost its end record
     if spec.of_files:
         return _replay_file_merge(files, spec, journal)
-    core = build_core(spec)
+    core = build_replay_core(spec, files)
     devices, exact = DeviceLog(spec), spec.exact
     comparison = ReplayCheck(core, [devices])
     with use_original_directory(started):

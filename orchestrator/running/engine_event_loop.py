@@ -1,4 +1,4 @@
-"""The engine's event loop: journals each event batch before handling it, takes snapshots and frees unused values."""
+"""The engine's event loop: journals each event batch before acting on it, takes snapshots and frees unused values."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Ref,
     Result,
 )
+from ripieno.orchestrator.core.journaled_choices import REPEAT
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.journal.records import Kept, Snapshot
 from ripieno.orchestrator.journal.snapshots import to_json
@@ -256,9 +257,10 @@ class Engine:
         if refs:
             self.journal.append(Kept(self.values.checksums(refs)))
         self._loaded.update(find_loaded_refs(self.core, batch))
-        self.journal.append(batch._replace(decisions=self.core.state.decisions))
+        if unverified := self.core.choices.unverified:
+            batch = batch._replace(choices={REPEAT: [[*item] for item in unverified.items()]})
         try:
-            actions = self.core.handle(batch)
+            actions = self._decide(batch)
         except RunFailed:
             if self.statistics:
                 self.statistics.observe(batch, NO_ACTIONS)
@@ -268,6 +270,15 @@ class Engine:
             self._evict(shards)
         self._reload_inputs(actions.submit)
         return actions
+
+    def _decide(self, batch: EventBatch) -> Actions:
+        """Let the core, which has no effects, handle a batch. Journal the batch with its choices as one record."""
+        decisions = self.core.state.decisions
+        try:
+            return self.core.handle(batch)
+        finally:
+            choices = {**batch.choices, **self.core.choices.made}
+            self.journal.append(EventBatch(batch.now_s, batch.events, decisions, batch.stop, batch.drain, choices))
 
     def _find_unreproducible(self, batch: EventBatch) -> list[Ref]:
         """Return outputs that a resume cannot recompute, because they depend on state kept on a remote worker."""

@@ -14,14 +14,18 @@ from ripieno.orchestrator.journal.code_version import get_code_version
 from ripieno.orchestrator.journal.records import Ended
 from ripieno.orchestrator.journal.snapshots import RestorePoint
 from ripieno.orchestrator.replay.dataset_change_detection import find_changed_splits
-from ripieno.orchestrator.replay.journal_replay import register_checksums, require_same_decisions, restore
+from ripieno.orchestrator.replay.journal_replay import (
+    build_replay_core,
+    register_checksums,
+    require_same_decisions,
+    restore,
+)
 from ripieno.orchestrator.replay.lost_tensor_recomputation import Recomputation
 from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.running.run_folder_creation import describe_this_machine, end_journal
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
 from ripieno.orchestrator.tracking import Tracker
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.worker_process_setup import GPU
 from ripieno.trainers import find_changed_sources
@@ -35,6 +39,7 @@ DEVICE_CHANGED_NOTE = (
     "rounding and random numbers differ between devices, so the weights will differ from those of an uninterrupted "
     "run, and `ripieno replay` will not be able to verify the weights"
 )
+TASK_RESAMPLED_NOTE = "their scores so far belong to the original values"
 DATA_CHANGED_NOTE = "the run continues with the changed data, so `ripieno replay` may not reproduce the run's weights"
 
 _log = structlog.get_logger()
@@ -64,13 +69,16 @@ def restore_core(run: OpenRun, tracker: Tracker | None) -> tuple[Core, Recomputa
 
 def _restore_from(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker | None) -> tuple[Core, Recomputation]:
     """Restore the core from `points[0]`, the newest of the given points."""
-    point, core = points[0], build_core(run.spec)
+    point, core = points[0], build_replay_core(run.spec, run.files)
     if tracker:
         _backfill_tracker(run, points, tracker)
     run.values.register_checksums({**run.started.given, **point.checksums})
     try:
         records = register_checksums(run.journal.records(point.since), run.values)
         lineage = restore(core, records, point, run.started.code, [tracker] if tracker else [])
+        if unverified := core.choices.unverified:
+            note = TASK_RESAMPLED_NOTE if run.spec.task else "those that had ended run again"
+            _log.warning("trials_resampled", first=min(unverified), last=max(unverified), so=note)
         if run.spec.task and (splits := find_changed_splits(core, run.local())):
             _log.warning("data_changed", splits=", ".join(splits), so=DATA_CHANGED_NOTE)
         needed = {ref for ref in find_live_refs(core) if not is_resident(ref)}  # workers recompute the resident ones
@@ -101,7 +109,9 @@ def recover_optimizer_state(run: OpenRun, executor: DirectExecutor, lost: Collec
     live, problem = {*map(Ref, run.shared.names()), *lost}, ""
     for point in run.snapshots.points(run.journal):
         try:
-            lineage = restore(build_core(run.spec), run.journal.records(point.since), point, run.started.code)
+            lineage = restore(
+                build_replay_core(run.spec, run.files), run.journal.records(point.since), point, run.started.code
+            )
             return recompute(lineage.plan(lost, run.values), executor, live, "the aggregator")
         except (ValueMissing, JournalDamaged) as error:
             problem = problem or str(error)
@@ -119,7 +129,7 @@ def _backfill_tracker(run: OpenRun, points: Sequence[RestorePoint], tracker: Tra
         return
     records = islice(run.journal.records(since.since), until.since - since.since)
     try:
-        restore(build_core(run.spec), records, since, run.started.code, [tracker])
+        restore(build_replay_core(run.spec, run.files), records, since, run.started.code, [tracker])
     except JournalDamaged:
         tracker.note_missing(TRUNCATED_NOTE)
 

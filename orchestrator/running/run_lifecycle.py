@@ -21,7 +21,7 @@ from ripieno.orchestrator.journal.code_version import get_code_version
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed
 from ripieno.orchestrator.models.previous_stage_artifacts import resolve_previous
-from ripieno.orchestrator.replay.journal_replay import ReplayCheck
+from ripieno.orchestrator.replay.journal_replay import ReplayCheck, build_replay_core
 from ripieno.orchestrator.replay.mlflow_sync import retry_registration
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_replayable, require_folders, require_records
 from ripieno.orchestrator.running.callback_runner import CallbackRunner
@@ -372,7 +372,7 @@ def _build_end_record(run: OpenRun, ending: RunEnd, core: Core, reason: str = ""
 def _summarize_whole_run(run: OpenRun, ending: RunEnd, session_summary: Summary) -> Summary:
     """Summarize the whole run from its journal, including the part that earlier engines ran."""
     try:
-        return summarize_journal(run.spec, run.journal.records())
+        return summarize_journal(run.spec, run.journal.records(), build_replay_core(run.spec, run.files))
     except JournalDamaged:
         if run.spec.keep_journal == "all":
             raise
@@ -387,10 +387,10 @@ def _start_tracker(run: OpenRun, fork_server: ForkServer | None) -> Tracker | No
     return Tracker.start(run.started, run.files.path, destination, fork_server)
 
 
-def summarize_journal(spec: Spec, records: Iterable[Record]) -> Summary:
+def summarize_journal(spec: Spec, records: Iterable[Record], core: Core | None = None) -> Summary:
     """Replay a whole journal into a summary. Cost: about 50 µs per result, plus repeating each decision."""
     summary = Summary()
-    ReplayCheck(build_core(spec), [summary], summary.failovers.observe_record).run(records)
+    ReplayCheck(core or build_core(spec), [summary], summary.failovers.observe_record).run(records)
     return summary
 
 

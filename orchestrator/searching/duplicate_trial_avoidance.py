@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from itertools import islice
 from typing import Protocol, TypeAlias
 
 import msgspec
 
 from ripieno.orchestrator.core.event_and_action_types import Json
+from ripieno.orchestrator.core.journaled_choices import recall_config
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
 from ripieno.orchestrator.searching.space_discretization import get_combination
 
 MODEL_ATTEMPTS = 3  # attempts with the model-based sampler before falling back to uniform sampling
 WARM_START_TRIALS = 3  # best configurations of an earlier search, which are tried first
-MAX_ATTEMPTS = 1000  # attempts to find a new configuration before accepting a duplicate
+MAX_ATTEMPTS = 1000  # attempts to find a new configuration by sampling
 MAX_ENUMERATED = 100_000  # largest space that is enumerated to count the feasible configurations
 
 _key = msgspec.json.Encoder(order="sorted").encode
@@ -41,45 +42,63 @@ class Proposals:
     """
 
     def __init__(self, scope: Scope, draw: Sampler) -> None:
-        self.trials = _count_trials(scope)
         self._scope, self._draw = scope, draw
-        self._keys: set[bytes] = set()
-        known = sorted(scope.known, key=lambda record: -(record.score or 0.0))
-        self._best = list({_key(record.config): record.config for record in known}.values())[:WARM_START_TRIALS]
+        known = [] if scope.is_extension else sorted(scope.known, key=lambda record: -(record.score or 0.0))
+        best = islice(drop_duplicates(record.config for record in known), WARM_START_TRIALS)
+        self._first = list(drop_duplicates([*scope.queued, *best]))
+        self._tried = set(map(_key, scope.tried)).difference(map(_key, self._first))
+        self._keys, self._started = set(self._tried), 0
+        self.trials = self._count_trials()
 
-    def next(self, started: Configs, history: Sequence[TrialRecord] = ()) -> int | None:
+    def next(self, started: Configs, list_history: Callable[[], Sequence[TrialRecord]] = tuple) -> int | None:
         """Start a trial and return its number; None once all trials have started."""
         trial = len(started)
         if trial == self.trials:
             return None
-        if len(self._keys) != trial:  # the searcher's state was replaced
-            self._keys = set(map(_key, started))
-        config = started[-1] if started else {}
-        for attempt in range(MAX_ATTEMPTS):
-            sampled = dict(self._sample_config(trial, attempt, history))
-            if self._scope.space.allows(sampled):
-                config = sampled
-                if _key(config) not in self._keys:
-                    break
-        assert config, "no sampled configuration satisfies the constraints"
-        self._keys.add(_key(config))
-        started.append(config)
+        if self._started != trial:  # the searcher's state was replaced
+            self._keys = self._tried.union(map(_key, started))
+        started.append(recall_config(trial, lambda: dict(self._sample_new(started, list_history()))))
+        self._keys.add(_key(started[-1]))
+        self._started = trial + 1
         return trial
 
-    def _sample_config(self, trial: int, attempt: int, history: Sequence[TrialRecord]) -> Config:
-        if trial < len(self._best) and not attempt:
-            return self._best[trial]
-        draw = self._draw if attempt < MODEL_ATTEMPTS else sample_uniform
-        return draw(self._scope, trial, attempt, history)
+    def _sample_new(self, started: Configs, history: Sequence[TrialRecord]) -> Config:
+        scope, trial = self._scope, len(started)
+        if trial < len(self._first):
+            return self._first[trial]
+        config: Config = started[-1] if started else {}
+        for attempt in range(MAX_ATTEMPTS):
+            draw = self._draw if attempt < MODEL_ATTEMPTS else sample_uniform
+            sampled = draw(scope, len(scope.tried) + trial, attempt, history)
+            if scope.space.allows(sampled):
+                config = sampled
+                if _key(config) not in self._keys:
+                    return config
+        if scope.space.size <= MAX_ENUMERATED:
+            config = next(self._enumerate(self._keys), config)
+        assert config, "no sampled configuration satisfies the constraints"
+        return config
+
+    def _count_trials(self) -> int:
+        """Return the number of trials that can have distinct, new configurations."""
+        scope, space = self._scope, self._scope.space
+        if space.size <= MAX_ENUMERATED and (space.constraints or self._tried):
+            return sum(1 for _ in islice(self._enumerate(self._tried), scope.trials))
+        return int(min(scope.trials, max(0, space.size - len(self._tried))))
+
+    def _enumerate(self, excluded: Set[bytes]) -> Iterator[Config]:
+        space = self._scope.space
+        every = (get_combination(space.parameters, number, MAX_ENUMERATED) for number in range(int(space.size)))
+        return (config for config in every if space.allows(config) and _key(config) not in excluded)
 
 
-def _count_trials(scope: Scope) -> int:
-    """Return the number of trials that can have distinct configurations."""
-    space = scope.space
-    if space.size > MAX_ENUMERATED or not space.constraints:
-        return int(min(scope.trials, space.size))
-    every = (get_combination(space.parameters, number, MAX_ENUMERATED) for number in range(int(space.size)))
-    return sum(1 for _ in islice(filter(space.allows, every), scope.trials))
+def drop_duplicates(configs: Iterable[Config], tried: Iterable[Config] = ()) -> Iterator[Config]:
+    """Yield each configuration once, unless it is in `tried`."""
+    keys = set(map(_key, tried))
+    for config in configs:
+        if (key := _key(config)) not in keys:
+            keys.add(key)
+            yield config
 
 
 def sample_uniform(scope: Scope, trial: int, attempt: int = 0, history: Sequence[TrialRecord] = ()) -> Config:

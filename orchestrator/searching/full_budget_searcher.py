@@ -36,7 +36,7 @@ class FullBudgetSearcher:
             A segment that trains it for all epochs, or None if all trials have started.
         """
         state = self.state
-        history = self._list_history() if self._model_based else ()
+        history = self._list_history if self._model_based else tuple
         if (trial := self._proposals.next(state.configs, history)) is None:
             return None
         state.scores.append(None)

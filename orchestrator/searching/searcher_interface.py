@@ -70,6 +70,9 @@ class Scope:
         trials: Maximum number of trials, >= 1.
         epochs: Maximum epochs per trial, > 0.
         known: Results of an earlier search, for a warm start.
+        tried: Configurations of an earlier search, which should not be repeated.
+        queued: Configurations to try first.
+        is_extension: The earlier search's trials are part of this one, so not even its best are tried again.
     """
 
     space: Space
@@ -77,6 +80,9 @@ class Scope:
     trials: int
     epochs: float
     known: tuple[TrialRecord, ...] = ()
+    tried: tuple[Config, ...] = ()
+    queued: tuple[Config, ...] = ()
+    is_extension: bool = False
 
     def config(self, trial: int, attempt: int = 0) -> Config:
         """Sample a configuration uniformly, as a function of the seed and the arguments.

@@ -94,7 +94,7 @@ class Brackets:
             if self._can_promote(rung):
                 _, trial = rung.waiting.pop(0)
                 return self._make_segment(trial, number + 1)
-        proposal = self._proposals.next(state.configs, self._list_history() if self._model_based else ())
+        proposal = self._proposals.next(state.configs, self._list_history if self._model_based else tuple)
         if proposal is None:
             return None
         bracket = min(range(len(self._shares)), key=lambda number: (state.sizes[number] / self._shares[number], number))

@@ -8,8 +8,10 @@ from itertools import chain
 
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.event_and_action_types import (
+    CHECKPOINT,
     EXPORT,
     LARGE_REPLICA_BYTES,
+    LEASE,
     MISSING_INPUT,
     REPORT,
     RESIDUAL,
@@ -41,7 +43,7 @@ def make_reproducible(work: Work, result: Result) -> Work:
 
     It has the number of steps and ranks that were actually used, and omits inputs that the worker lacked.
     """
-    if result.report:
+    if result.report and work.kind == LEASE:
         return work._replace(params={"model": work.params["model"], REPORT: b64encode(result.report).decode()})
     text = {STOP_AFTER: STEPS} if STOP_AFTER in work.params else {}
     text |= {RANKS: RANKS} if TRAINER in work.params else {}
@@ -67,7 +69,9 @@ def find_root_refs(core: Core) -> set[Ref]:
 def _find_referenced(core: Core) -> set[Ref]:
     inputs = (work.inputs.values() for work in iter_unfinished_work(core))
     undelivered = (
-        completed.result.outputs.values() for completed in _iter_undelivered(core) if completed.work.irreplaceable
+        completed.result.outputs.values()
+        for completed in _iter_undelivered(core)
+        if completed.work.irreplaceable or CHECKPOINT in completed.result.outputs
     )
     return set(core.strategy.list_live_refs()).union(core.common_inputs.values(), *inputs, *undelivered)
 
@@ -88,11 +92,11 @@ def find_irreplaceable_refs(core: Core, batch: EventBatch) -> list[Ref]:
 
 
 def find_exported_refs(core: Core, batch: EventBatch) -> list[Ref]:
-    """Return the outputs in an event batch that were exported from worker replicas, and so are in no snapshot."""
+    """Return the outputs in an event batch that come from a worker's replica or trial, and so are in no snapshot."""
     return [
         ref
         for work, result in _iter_current_results(core, batch)
-        if work.kind == EXPORT
+        if work.kind == EXPORT or CHECKPOINT in result.outputs
         for ref in result.outputs.values()
     ]
 

@@ -59,7 +59,10 @@ class CmaSampler:
         parameters = scope.space.parameters
         if self._distribution is None or len(history) < self._trials_used:
             self._trials_used = self._restarts = 0
-            self._begin([MIDDLE] * count_dimensions(parameters), self._population)
+            mean: Sequence[float] = [MIDDLE] * count_dimensions(parameters)
+            if scope.is_extension and scope.known:
+                mean = encode_config(parameters, max(scope.known, key=lambda record: record.score or 0.0).config)
+            self._begin(mean, self._population)
         while (end := self._trials_used + self._distribution.population_size) <= len(history):
             generation = history[self._trials_used : end]
             if any(trial_record.score is None for trial_record in generation):

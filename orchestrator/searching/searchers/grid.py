@@ -11,6 +11,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from ripieno.orchestrator.searching.duplicate_trial_avoidance import drop_duplicates
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
@@ -38,8 +39,10 @@ class Grid(FullBudgetSearcher):
             ),
         ] = 3,
     ) -> None:
-        self._configs = list(islice(_iterate_grid(scope, values), scope.trials))
-        super().__init__(replace(scope, trials=len(self._configs)), self._get_grid_point, model_based=False)
+        points = drop_duplicates(_iterate_grid(scope, values), (*scope.tried, *scope.queued))
+        self._configs = [*drop_duplicates(scope.queued), *islice(points, scope.trials)][: scope.trials]
+        scope = replace(scope, trials=len(self._configs), tried=(), queued=())
+        super().__init__(scope, self._get_grid_point, model_based=False)
 
     def _get_grid_point(self, scope: Scope, trial: int, attempt: int, history: Sequence[TrialRecord]) -> Config:
         """Return the trial's grid point; a `Sampler` without duplicates."""

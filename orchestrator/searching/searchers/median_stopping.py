@@ -74,7 +74,7 @@ class Median:
         if state.waiting:
             trial = state.waiting.pop(0)
         elif (
-            proposal := self._proposals.next(state.configs, self._list_history() if self._model_based else ())
+            proposal := self._proposals.next(state.configs, self._list_history if self._model_based else tuple)
         ) is None:
             return None
         else:

@@ -14,6 +14,7 @@ from warnings import catch_warnings
 from msgspec import Meta, Struct
 
 from ripieno.orchestrator.core.event_and_action_types import Json
+from ripieno.orchestrator.core.journaled_choices import CONFIG, recall
 from ripieno.orchestrator.searching.search_space import Choice, Config, Domain, Float, Int, Space
 from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment
 from ripieno.orchestrator.searching.successive_halving_brackets import BUDGET_TOLERANCE
@@ -108,7 +109,8 @@ class Pbt:
         self._scope, self._quantile, self._resample = scope, quantile, resample
         self._model_based = explore == "gp"
         self._interval = scope.epochs / 5 if interval is None else interval
-        self.state = State([Member(dict(scope.config(trial))) for trial in range(scope.trials)])
+        configs = [*scope.queued, *map(scope.config, range(len(scope.queued), scope.trials))]
+        self.state = State([Member(dict(config)) for config in configs])
 
     def next(self) -> Segment | None:
         members = self.state.members
@@ -118,6 +120,7 @@ class Pbt:
         trial = min(waiting, key=lambda trial: (members[trial].epochs, trial))
         member = members[trial]
         source = self._choose_source(trial, Random(f"{self._scope.seed} turn {trial} {member.segments}"))
+        member.config = recall(CONFIG, lambda: member.config)
         start = 0.0 if source is None else source.epochs
         end = max(member.epochs, start) + self._interval
         member.end = self._scope.epochs if end > self._scope.epochs * (1 - BUDGET_TOLERANCE) else end

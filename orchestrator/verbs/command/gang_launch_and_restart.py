@@ -11,6 +11,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     COMMAND,
     FIND_PORT,
     GRACE,
+    NO_TIMEOUT_S,
     TERMINATE,
     WORKER,
     Cause,
@@ -28,7 +29,6 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.errors import RunFailed
 
 FINISHED = "command/finished_nodes"
-NO_TIMEOUT_S = 1e9
 MAX_LOSSES, HEALTHY_S = 10, 600.0
 """The run fails after losing a worker MAX_LOSSES times in a row, each within HEALTHY_S of a start."""
 

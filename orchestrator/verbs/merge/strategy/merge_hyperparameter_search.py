@@ -67,7 +67,7 @@ class OptionSearch:
             TrialRecord(entry.searched, score(entry.rounds[0]) if n < known else None)
             for n, entry in enumerate(started)
         ]
-        trial = self._proposals.next(configs, history)
+        trial = self._proposals.next(configs, lambda: history)
         return None if trial is None else configs[trial]
 
     def find_eliminated(self, started: Sequence[MergeEntry], round_: int, score: Score) -> Iterator[MergeEntry]:
