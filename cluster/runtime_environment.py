@@ -64,3 +64,10 @@ class RunEnvironment:
     def relocate(self, path: Sequence[str]) -> Sequence[str]:
         """Return the engine's `sys.path` with this actor's folder of the packages."""
         return [self.find_packages() if folder == self.packages else folder for folder in path]
+
+
+def build_search_path() -> str:
+    """Return a command's PATH: the run's packages and this interpreter's folder come first."""
+    packages = RunEnvironment.get_active().packages
+    folders = [packages and f"{packages}/bin", str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]
+    return os.pathsep.join(filter(None, folders))

@@ -31,14 +31,14 @@ def main() -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, SIGNALS)
     outer = os.getpid()
-    _become_subreaper()
+    become_subreaper()
     if inner := os.fork():
         os.close(status)
         _forward_signals(inner, owner)
-        _kill_descendants()
+        kill_descendants()
         return
     os.setsid()  # a signal to the outer process's group must not end both
-    _become_subreaper()
+    become_subreaper()
     try:
         command = _spawn(arguments)
     except OSError as error:
@@ -48,7 +48,7 @@ def main() -> None:
         os.write(status, b"0\n")
         code = _supervise(command, outer, grace_s)
     finally:
-        _kill_descendants()
+        kill_descendants()
     os.write(status, b"%d %d\n" % (-signal.SIGKILL if code is None else code, code is None))
 
 
@@ -74,7 +74,7 @@ def _spawn(arguments: list[str]) -> int:
     return command
 
 
-def _become_subreaper() -> None:
+def become_subreaper() -> None:
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_CHILD_SUBREAPER) failed")
 
@@ -118,7 +118,7 @@ def _supervise(command: int, outer: int, grace_s: float) -> int | None:
     return code
 
 
-def _kill_descendants() -> None:
+def kill_descendants() -> None:
     """Kill children until none is left. The children of each one that dies are adopted and killed next."""
     while True:
         try:

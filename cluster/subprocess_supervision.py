@@ -141,6 +141,7 @@ class SupervisedCommand:
 
     def _read_output(self) -> None:
         pending, delivered_s = {"stdout": b"", "stderr": b""}, time.monotonic()
+        shown: dict[str, bytes] = {}  # an unfinished line that was delivered, and must not be repeated if it is final
         with selectors.PollSelector() as selector:
             for stream in pending:
                 selector.register(getattr(self._reaper, stream), selectors.EVENT_READ, stream)
@@ -151,11 +152,13 @@ class SupervisedCommand:
                 for key, _ in ready:
                     stream, chunk = key.data, os.read(key.fd, 1 << 16)
                     *lines, rest = (pending[stream] + chunk).split(b"\n")
+                    if lines and shown.pop(stream, None) == lines[0]:
+                        del lines[0]
                     if (last_return := rest.rfind(b"\r", 0, -1)) >= 0:
                         rest = rest[last_return + 1 :]
                         if time.monotonic() - delivered_s >= REDRAW_S:
                             lines.append(rest)
-                            delivered_s = time.monotonic()
+                            shown[stream], delivered_s = rest, time.monotonic()
                     if not chunk:
                         selector.unregister(key.fileobj)
                     if rest and (not chunk or len(rest) > MAX_LINE_BYTES):

@@ -13,7 +13,7 @@ from ripieno.lazy_exports import import_export
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.client.controller_client import Client
-    from ripieno.orchestrator.search_objectives.trial_api import Trial, TrialStopped, get_trial, report
+    from ripieno.orchestrator.search_objectives.trial_api import Trial, TrialStopped, get_checkpoint, get_trial, report
     from ripieno.orchestrator.searching import Choice, Float, Int, Option
     from ripieno.orchestrator.spec import Spec
     from ripieno.orchestrator.user_code.callback_api import Callback, RunHandle
@@ -55,6 +55,7 @@ __all__ = [
     "Trial",
     "TrialStopped",
     "Weighted",
+    "get_checkpoint",
     "get_trial",
     "load",
     "log_file",

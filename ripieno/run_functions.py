@@ -41,7 +41,7 @@ def _preserve_process_state() -> Iterator[None]:
     from ripieno.trainers import get_importing_module
 
     spawned = getattr(multiprocessing.current_process(), "_inheriting", False)
-    objective = sys.modules.get("ripieno.orchestrator.search_objectives.objective_function_runner")
+    objective = sys.modules.get("ripieno.orchestrator.search_objectives.objective_loading")
     if (
         module := (objective and "".join(objective.loading))
         or get_importing_module()

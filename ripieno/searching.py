@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import warnings
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from datetime import datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
-from ripieno.run_functions import run
+from ripieno.run_functions import STATE, run
 
 if TYPE_CHECKING:
+    import optuna
     import pyarrow as pa
 
     from ripieno.orchestrator.summary.run_outcome_types import Outcome
@@ -34,13 +38,67 @@ class SearchResult:
     trials: pa.Table
     outcome: Outcome
 
+    @classmethod
+    def load(cls, run: str, *, state: Path | str = STATE) -> SearchResult:
+        """Read the result of a finished search, such as one from `ripieno run`.
+
+        Args:
+            run: The run's ID, a unique prefix of it, or "last".
+            state: The state folder.
+
+        Returns:
+            The result. Its `best_config` has labels in place of Python objects.
+
+        Raises:
+            NoSuchRun: No search matches.
+            RunFailed: The search has not finished.
+        """
+        from ripieno.orchestrator.errors import RunFailed
+        from ripieno.orchestrator.storage.run_lookup import find_run
+        from ripieno.orchestrator.storage.uris import require_path
+        from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+
+        folder = find_run(require_path("state", state), run, "search").resolve()
+        if (outcome := load_outcome(folder)) is None:
+            raise RunFailed(f"the search {folder.name} has not finished. Wait for it, or resume it")
+        return _read_result(outcome)
+
+    @property
+    def best_checkpoint(self) -> Path | None:
+        """The folder with the last checkpoint that the best trial reported in this run, if any."""
+        from ripieno.orchestrator.storage.run_folder import RunFolder
+
+        folder = RunFolder(self.outcome.folder).locate_trial_checkpoint(int(self.outcome.tags["ripieno.chosen_trial"]))
+        return folder if folder.is_dir() else None
+
+    def to_optuna(self, storage: str | None = None, study_name: str | None = None) -> optuna.Study:
+        """Convert the trials to an Optuna study, for Optuna's plots and dashboard.
+
+        Args:
+            storage: A database URL such as "sqlite:///optuna.db". By default, the study is in memory.
+            study_name: By default, the run's ID.
+
+        Returns:
+            The study. Stopped trials are PRUNED, and other metrics are user attributes.
+
+        Raises:
+            optuna.exceptions.DuplicatedStudyError: The storage has a study of that name.
+        """
+        from ripieno.orchestrator.replay.stored_run_reader import read_run
+        from ripieno.orchestrator.verbs.search.earlier_search import read_trials
+        from ripieno.orchestrator.verbs.search.results.optuna_study import convert_to_study
+
+        files, _, started, _ = read_run(self.outcome.folder)
+        began = datetime.fromisoformat(started.started_at).astimezone().replace(tzinfo=None)
+        return convert_to_study(*read_trials(files), began, storage=storage, study_name=study_name or files.run)
+
     def __repr__(self) -> str:
         return f"SearchResult(run={self.outcome.run!r}, best_value={self.best_value}, best_config={self.best_config})"
 
 
 def search(
-    objective: Callable[[dict[str, Any]], Any] | str | Sequence[str],
-    space: Mapping[str, Any],
+    objective: Callable[[Any], Any] | str | Sequence[str],
+    space: Mapping[str, Any] | None = None,
     *,
     ray_address: str | None = None,
     **options: Any,
@@ -51,8 +109,9 @@ def search(
         objective: A function that takes a configuration and returns metrics, its name as `module:function`, or a
             command as a list of arguments. A function from a script or notebook, a closure or a partial is pickled with
             the values that it uses, and stored with the run.
-        space: The range of each parameter, as in `search.space`.
-        ray_address: As for `run`.
+        space: The range of each parameter, as in `search.space`. For a function, it may also hold any Python values,
+            constants, nested dicts and Ray Tune's ranges. Without it, the function receives an Optuna trial.
+        ray_address: host:port of a Ray cluster, or "local" for this machine. Default: `RAY_ADDRESS`, if it is set.
         **options: Other keys of the `search` section, such as `metric`, `trials`, `method` and `workers` (default: 1),
             and top-level keys of a spec, such as `resources`, `seed` and `tracking`.
 
@@ -62,33 +121,37 @@ def search(
     Raises:
         SpecInvalid: An option or the objective is invalid. Nothing was started.
         BadInput: The function cannot be pickled.
-        RunFailed: No trial is usable, or more failed than `max_failed_trials` allows.
+        RunFailed: Most trials failed, or more than `max_failed_trials` allows.
     """
+    from ripieno.orchestrator.search_objectives.python_values import DecodingObjective, PythonValues
     from ripieno.orchestrator.spec import Spec
 
     shared = {key: options.pop(key) for key in Spec.model_fields if key in options and key not in ("search", "command")}
+    values, address = PythonValues(), ray_address or os.environ.get("RAY_ADDRESS") or "local"
+    section = {"workers": 1, **options, "space": values.encode_space({} if space is None else space)}
+    if isinstance(queued := options.get("enqueue"), list | tuple):
+        section["enqueue"] = [values.encode_config(item) if isinstance(item, Mapping) else item for item in queued]
     with TemporaryDirectory(prefix="ripieno-") as folder:
-        if callable(objective):
-            target: dict[str, Any] = {"objective": _pickle_function(objective, Path(folder))}
+        if callable(objective) or (isinstance(objective, str) and values.is_needed):
+            name = getattr(getattr(objective, "func", objective), "__name__", type(objective).__name__)
+            function: Any = DecodingObjective(objective, values) if values.is_needed else objective
+            name = objective.rpartition(":")[2] if isinstance(objective, str) else name
+            section["objective"] = _pickle_function(function, name, Path(folder))
         else:
-            target = {"objective": objective} if isinstance(objective, str) else {"command": list(objective)}
-        section = {"workers": 1, **options, **target, "space": _to_declaration(space)}
-        return _read_result(run({**shared, "search": section}, ray_address=ray_address))
+            section |= {"objective": objective} if isinstance(objective, str) else {"command": list(objective)}
+        result = _read_result(run({**shared, "search": section}, ray_address=None if address == "local" else address))
+    if warning := dict(result.outcome.rows).get("warning"):
+        warnings.warn(warning, stacklevel=2)
+    return replace(result, best_config=values.decode_config(result.best_config))
 
 
-def _to_declaration(space: Any) -> Any:
-    from ripieno.orchestrator.searching.space_parsing import to_plain_declaration
-
-    return to_plain_declaration(space) if isinstance(space, Mapping) else space
-
-
-def _pickle_function(function: Callable[..., Any], folder: Path) -> str:
+def _pickle_function(function: Callable[..., Any], name: str, folder: Path) -> str:
     """Write a function to a file and return its path. One that workers can import is stored as a reference."""
     import cloudpickle
 
     from ripieno.orchestrator.errors import ObjectiveNotPicklable
 
-    name = re.sub(r"\W", "", getattr(getattr(function, "func", function), "__name__", type(function).__name__))
+    name = re.sub(r"\W", "", name)
     file = folder / f"{name[:100] or 'objective'}.pkl"
     try:
         file.write_bytes(cloudpickle.dumps(function))

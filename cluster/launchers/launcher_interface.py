@@ -69,7 +69,8 @@ class Member:
         restarts: Limit on consecutive restarts. Use inf if its work items may be what kills it.
         engine: The host:port that it connects to, if any. On a cluster, it starts only on a node that can reach it.
         evictable: On a drain it is not killed, but gets DRAIN_SIGNAL and exits with an error when it is ready. The
-            evictable members on other nodes get SIGTERM at the same time.
+            evictable members on other nodes get SIGTERM at the same time, unless it is `independent` of them.
+        grace_s: Additional time to exit by itself when the launcher closes.
     """
 
     name: str
@@ -83,6 +84,8 @@ class Member:
     restarts: float = RESTARTS
     engine: str = ""
     evictable: bool = False
+    independent: bool = False
+    grace_s: float = 0.0
 
 
 class Watcher(Protocol):

@@ -34,10 +34,12 @@ class LocalProcesses:
         self._fork_server = fork_server
         self._lock = Lock()
         self._stop_events: dict[str, Event] = {}  # by member; set when it is no longer wanted
+        self._grace_s = 0.0
         self._children: dict[str, tuple[int, Child]] = {}  # by member: process id and handle
         self._threads: list[Thread] = []
 
     def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:
+        self._grace_s = max((member.grace_s for member in members), default=0.0)
         with self._lock:
             for name in self._stop_events.keys() - {member.name for member in members}:
                 self._stop_events.pop(name).set()
@@ -77,7 +79,7 @@ class LocalProcesses:
         return False  # this process would have died with the node
 
     def close(self) -> None:
-        last_s = time.monotonic() + CLOSE_S
+        last_s = time.monotonic() + CLOSE_S + self._grace_s
         with self._lock:
             for stop in self._stop_events.values():
                 stop.set()

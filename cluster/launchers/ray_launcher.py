@@ -168,7 +168,8 @@ class RayLauncher:
         if self._thread is not None:
             self._thread.join(10 * POLL_S)
             if started := [call_ref for call_ref, launch in self._running.items() if launch.get_nodes()]:
-                ray.wait(started, num_returns=len(started), timeout=CLOSE_S)
+                grace_s = max(launch.allocation.member.grace_s for launch in self._running.values())
+                ray.wait(started, num_returns=len(started), timeout=CLOSE_S + grace_s)
             for launch in self._running.values():
                 launch.kill()
             for actor in self._shared:
@@ -386,7 +387,7 @@ class RayLauncher:
     def _report_drain(self, launch: Launch, watcher: Watcher) -> None:
         log.warning("node_draining", member=launch.allocation.member.name, node=_format_nodes(launch.get_nodes()))
         self._noticed.add(launch.id)
-        if launch.allocation.member.evictable:
+        if launch.allocation.member.evictable and not launch.allocation.member.independent:
             for other in (other for other in self._running.values() if not self._is_draining(other)):
                 other.actors[0].send_signal.remote(other.id, int(signal.SIGTERM))
         elif prepare := getattr(watcher, "prepare_drain", None):

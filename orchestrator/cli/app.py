@@ -24,6 +24,7 @@ from ripieno.orchestrator.cli.external_program_arguments import (
     Cpus,
     Gpus,
     Nodes,
+    NoRankVariables,
     Processes,
     Retries,
     TrailingCommand,
@@ -176,9 +177,13 @@ def run(
     cpus: Cpus = None,
     processes: Processes = None,
     retries: Retries = None,
+    no_rank_variables: NoRankVariables = False,
 ) -> None:
     """Run a spec or a command on this machine, or on the Ray cluster at RAY_ADDRESS."""
-    overrides = [*make_command_overrides(context, spec, nodes, gpus, cpus, processes, retries), *(overrides or ())]
+    overrides = [
+        *make_command_overrides(context, spec, nodes, gpus, cpus, processes, retries, no_rank_variables),
+        *(overrides or ()),
+    ]
     if resume and name is None:
         raise typer.BadParameter("--resume needs --name to identify the run to resume.")
     from ripieno.orchestrator.cli.log_config import log_to_stderr

@@ -44,6 +44,12 @@ Retries = Annotated[
     int | None,
     typer.Option("--retries", metavar="N", min=0, rich_help_panel=PANEL, help="Restarts after a failure. Default: 0."),
 ]
+NoRankVariables = Annotated[
+    bool,
+    typer.Option(
+        "--no-rank-variables", rich_help_panel=PANEL, help="Run a single process without RANK and WORLD_SIZE."
+    ),
+]
 
 
 class TrailingCommand(PlainSwitchCommand):
@@ -73,8 +79,10 @@ def make_command_overrides(
     cpus: float | None,
     processes: int | None,
     retries: int | None,
+    no_rank_variables: bool = False,
 ) -> list[str]:
     """Return the overrides for the command after `--`, if there is one. Raises typer.BadParameter."""
+    switches = ["command.rank_variables=false"] if no_rank_variables else []
     if not (words := context.meta.get(ARGUMENTS)):
         example = f"{context.command_path} --gpus 2 -- python train.py"
         if words is not None:
@@ -86,7 +94,7 @@ def make_command_overrides(
                 f"--nodes, --gpus, --cpus, --nproc-per-node and --retries need a command after --, such as: {example}. "
                 "To change a spec, use --set."
             )
-        return []
+        return switches
     if spec is not None and nodes is None and (gpus, cpus) != (None, None):
         raise typer.BadParameter(
             "--gpus and --cpus are totals over all nodes, so they need --nodes when a SPEC is given. Add --nodes N."
@@ -109,7 +117,7 @@ def make_command_overrides(
         "resources.per_worker.cpu": default_cpus if cpus is None else cpus / (nodes or 1),
         "resources.placement": "spread" if spec is None and (nodes or 1) > 1 else None,
     }
-    return [f"{key}={json.dumps(value)}" for key, value in values.items() if value is not None]
+    return [f"{key}={json.dumps(value)}" for key, value in values.items() if value is not None] + switches
 
 
 def make_tracking_overrides() -> list[str]:

@@ -13,6 +13,7 @@ from ripieno.orchestrator.cli.external_program_arguments import (
     Cpus,
     Gpus,
     Nodes,
+    NoRankVariables,
     Processes,
     Retries,
     make_command_overrides,
@@ -50,6 +51,7 @@ def submit(
     cpus: Cpus = None,
     processes: Processes = None,
     retries: Retries = None,
+    no_rank_variables: NoRankVariables = False,
     no_local_checks: Annotated[
         bool,
         typer.Option(
@@ -60,7 +62,7 @@ def submit(
 ) -> None:
     """Queue a spec or a command with the controller and watch it."""
     overrides = [
-        *make_command_overrides(context, spec, nodes, gpus, cpus, processes, retries),
+        *make_command_overrides(context, spec, nodes, gpus, cpus, processes, retries, no_rank_variables),
         *([] if priority is None else [f"schedule.priority={priority}"]),
         *(overrides or ()),
     ]

@@ -38,10 +38,10 @@ MLFLOW_FILES = ("mlflow.db", "mlartifacts")
 
 REFERENCE = re.compile(rf"(?P<kind>(run|search|start):)?(?P<run>{RUN_NAME_PATTERN.pattern})(?P<top>/top:\d+)?")
 MODEL_KEYS = ("start", "sources", "base", "previous")
-RUN_KEYS = {"continues": "train", "start_from": "search"}
+RUN_KEYS = {"continues": "train", "start_from": "search", "extends": "search"}
 """Keys whose value is a run's name, with the verb of that run."""
 
-FREE_FORM_KEYS = ("model", "space", "environment", "command")
+FREE_FORM_KEYS = ("model", "space", "enqueue", "environment", "command")
 
 
 @dataclass(frozen=True, slots=True)

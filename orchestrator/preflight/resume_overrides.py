@@ -29,10 +29,12 @@ def override_resources(spec: Spec, overrides: Sequence[str]) -> Spec:
         why = (
             f"{names[override]}: cannot change after the run has started. Only keys under `{RESOURCES}` can be changed."
         )
+        if spec.search is not None and names[override].startswith("search."):
+            why += " To add trials, run the changed spec with --set search.extends=RUN."
         problems.append(Problem(f"--set {override}", (names[override],), why))
     for violation in () if problems else run_guarded(spec.given[:1], validate_spec, changed):
         keys = violation.paths[0]
         problems.append(Problem(source.place(keys), keys, collapse_lines(violation.message)))
     if problems:
         raise SpecInvalid(source.sort_problems(problems))
-    return changed
+    return changed.model_copy(update={"search": spec.search})  # a dump lacks its inherited trials

@@ -21,6 +21,11 @@ from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.core.engine_interfaces import Observer, Pool
 from ripieno.orchestrator.core.event_and_action_types import ADDRESS, FIND_PORT, PREPARE, Cause, Failure, Ref, Work
 from ripieno.orchestrator.errors import BadInput, RipienoError
+from ripieno.orchestrator.external_programs.environment import (
+    CommandSettings,
+    build_environments,
+    expand_arguments,
+)
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.check_environment import check_user_code, check_without_task
@@ -44,11 +49,6 @@ from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
-from ripieno.orchestrator.workers.external_program_environment import (
-    CommandSettings,
-    build_environments,
-    expand_arguments,
-)
 from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.workers.search_trial_worker import make_debug_executor
 from ripieno.orchestrator.workers.work_item_execution import classify_error

@@ -17,6 +17,7 @@ from ripieno.orchestrator.replay.run_diff import diff_json
 from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.running.last_run_lookup import resolve_last
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.search_section import DEFAULT_TRIALS, MAX_TRIALS
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.verbs.registry import get_verb
 
@@ -31,7 +32,7 @@ bit-exact results, and its behavior version.
 """
 
 RESOLVED_KEYS = re.compile(
-    r"(keep_journal|(compress|merge|predict)\.model|predict\.labels|merge\.(base|sources)|search\.(known|start_from)"
+    r"(keep_journal|(compress|merge|predict)\.model|predict\.labels|merge\.(base|sources)|search\.(known|start_from|extends)"
     r"|federate\.local\.privacy\.before)\b"
 )
 """Spec keys that `Verb.resolved` fills in from other runs."""
@@ -81,6 +82,13 @@ def find_existing_run(spec: Spec, name: str) -> Path | None:
     if not has_started(files):
         return None
     stored, requested = (resolve_last(item, before=name) for item in (read_run(files.path).spec, spec))
+    if (old := stored.search) and (new := requested.search):
+        had_other_default = stored.behavior < 3 and (old.trials, new.trials) == (DEFAULT_TRIALS, MAX_TRIALS)
+        trials = old.trials if had_other_default else new.trials
+        extends = old.extends if new.extends == "last" else new.extends
+        requested = requested.model_copy(
+            update={"search": new.model_copy(update={"trials": trials, "extends": extends})}
+        )
     has_inputs = True
     try:
         requested = requested if requested.previous == stored.previous else resolve_previous(requested)

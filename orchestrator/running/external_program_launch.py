@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -13,13 +14,19 @@ import structlog
 from ripieno.cluster.launchers import Member
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.core.event_and_action_types import WORKER
+from ripieno.orchestrator.external_programs.environment import (
+    MLFLOW_VARIABLES,
+    SQLITE,
+    CommandSettings,
+    locate_checkpoints,
+)
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.run_folder import RunFolder, locate_command_checkpoints
+from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tracking.run_id_file import load_identity
-from ripieno.orchestrator.workers.external_program_environment import SQLITE, CommandSettings
 from ripieno.orchestrator.workers.external_program_worker import ENTRY
 from ripieno.orchestrator.workers.resource_reservations import get_worker_resources
+from ripieno.orchestrator.workers.worker_launch import describe_members
 
 MLFLOW_WAIT_S = 45.0
 """Longest wait for the MLflow run, whose ID the command needs when it starts."""
@@ -32,10 +39,13 @@ def describe_command_members(
 ) -> Sequence[Member]:
     """Describe the workers of a command, once its MLflow run exists or `stopped` is set."""
     command, files = spec.command, RunFolder(Path(spec.state).resolve() / started.run)
-    assert command is not None
-    checkpoints = locate_command_checkpoints(spec.storage, files).removeprefix("file://")
+    if command is None:  # a search, whose command may have been pointed to another MLflow server or experiment
+        uri, *others = map(os.environ.get, MLFLOW_VARIABLES)
+        logs_elsewhere = uri not in (None, spec.tracking.uri) or any(others)
+        tracking = {} if logs_elsewhere else _make_tracking_variables(spec, files, stopped)
+        return describe_members(started, spec, endpoint, tracking)
+    checkpoints = locate_checkpoints(spec.storage, files)
     if "://" not in checkpoints:
-        checkpoints = str(Path(checkpoints).absolute())
         with suppress(OSError):  # the workers report this error
             Path(checkpoints).mkdir(parents=True, exist_ok=True)
     settings = CommandSettings(
@@ -51,6 +61,7 @@ def describe_command_members(
         folder=started.folder,
         checkpoints=checkpoints,
         tracking=_make_tracking_variables(spec, files, stopped),
+        rank_variables=command.rank_variables,
     )
     nodes = [msgspec.structs.replace(settings, name=f"{WORKER}-{number}") for number in range(command.workers)]
     return [

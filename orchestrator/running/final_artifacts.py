@@ -97,7 +97,10 @@ def finish_failed_run(run: OpenRun, core: Core | None, failed: RunFailed, writer
     if core is not None and core.strategy.model is not None and core.strategy.final_metrics is not None:
         with ending.tolerate_failure("the model"):
             write_model(run, ending, core.strategy, writer)
-            ending.reason += f"\n{MODEL_SAVED_NOTE}"
+            if run.spec.search is not None and core.finished:  # most of its trials failed
+                write_results(run, ending, core.strategy, writer)
+            else:
+                ending.reason += f"\n{MODEL_SAVED_NOTE}"
     elif core is not None and not run.spec.task:  # record a command's exit code or an objective's trials
         write_results(run, ending, core.strategy, writer)
     return ending

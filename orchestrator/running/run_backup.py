@@ -79,7 +79,7 @@ def back_up_run(
     try:
         journal.close_segment()
         uploader = retry_storage(
-            uri, lambda: _Uploader(uri, files, journal, lease, has_command=bool(spec.command)), wait_s, stopped
+            uri, lambda: _Uploader(uri, files, journal, lease, _list_direct_parts(spec)), wait_s, stopped
         )
         write_durably(files.backup, [msgspec.json.encode(BackupRecord(lease.name, location, complete=False))])
         try:
@@ -101,11 +101,17 @@ def back_up_run(
         lease.release()
 
 
+def _list_direct_parts(spec: Spec) -> Sequence[str]:
+    """Return the parts that need no upload: those in a shared folder, or those that a command's nodes upload."""
+    has_command = spec.command or (spec.search and spec.search.command)
+    return PARTS if has_command or not is_object_store(str(spec.storage)) else ()
+
+
 class _Uploader(Backup):
     """A thread that uploads the newest state of the run's folder. Nothing accumulates during an outage."""
 
     def __init__(
-        self, uri: str, files: RunFolder, writer: FileJournal, lease: StorageLease, *, has_command: bool
+        self, uri: str, files: RunFolder, writer: FileJournal, lease: StorageLease, direct: Sequence[str]
     ) -> None:
         self._writer = writer
         self._uri, self._files, self._lease, self._pinned = uri, files, lease, RunFolder(files.path / PINNED)
@@ -113,8 +119,7 @@ class _Uploader(Backup):
         JournalBackup(journal, files.journal, files.snapshots, read_backup_record(files).fence).require_current()
         self._journal = JournalBackup(journal, self._pinned.journal, self._pinned.snapshots, get_fence(lease.name))
         self._storage, self._mirror = storage, FolderMirror(self._pinned.path, storage)
-        # A shared folder is written directly, and a command's nodes upload their own checkpoints.
-        self._direct = PARTS if has_command or not is_object_store(uri) else ()
+        self._direct = direct
         self._adopt_stored_parts(storage)
         self._changed, self._requested, self._uploaded, self._closed = Condition(), 0, 0, False
         self._error: Exception | None = None

@@ -51,9 +51,12 @@ def create_run_folder(spec: Spec, name: str | None, *, is_stage: bool = False) -
 
 def build_start_record(spec: Spec, run: str, parent: str = "", gpu: str = "") -> Started:
     """Build the first record of a new run's journal. `gpu` is the name of the workers' GPU, if it is known."""
+    stored = spec.model_dump(mode="json")
+    if spec.search is not None and spec.search.inherited_trials:
+        stored["search"]["inherited_trials"] = spec.search.inherited_trials
     return Started(
         run,
-        spec.model_dump(mode="json"),
+        stored,
         spec.sha256,
         get_code_commit(),
         describe_this_machine(name_device(spec, gpu)),

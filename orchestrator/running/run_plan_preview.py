@@ -11,6 +11,7 @@ from math import prod
 from pathlib import Path
 
 from ripieno.cluster.forkserver import ForkServer
+from ripieno.cluster.runtime_environment import build_search_path
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.errors import NoPlace, RunFailed
@@ -25,7 +26,6 @@ from ripieno.orchestrator.summary.run_outcome_types import Plan
 from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.workers.external_program_environment import build_search_path
 from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.workers.ray_prestart import Prestart
 from ripieno.orchestrator.workers.resource_reservations import list_initial_resources

@@ -1,25 +1,25 @@
 """The loop that loads an objective function, and then runs the trials that a worker sends.
 
 The worker sends a `FunctionSource` and gets `Loaded` or `Failed`. For each trial it then sends `Start`, answers every
-`Report` with whether the trial continues, and gets `Returned` or `Failed`.
+`Report` with a `Verdict`, and gets `Returned` or `Failed`. `Restored` and `Details` need no answer.
 """
 
 from __future__ import annotations
 
-import importlib
-import inspect
 import os
-import pickle
 import re
 import sys
 import traceback
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, closing, suppress
 from multiprocessing.connection import Connection
+from pathlib import Path
 from threading import Lock
-from typing import Any, NamedTuple
+from typing import IO, Any, Literal, NamedTuple, TypeAlias
 
+from ripieno.orchestrator.search_objectives.objective_loading import ObjectiveInvalid, load_function
 from ripieno.orchestrator.search_objectives.trial_api import (
+    UNNAMED,
     Report,
     Trial,
     TrialLink,
@@ -29,33 +29,43 @@ from ripieno.orchestrator.search_objectives.trial_api import (
     report,
     thread_link,
 )
-from ripieno.orchestrator.text_formatting import did_you_mean
-from ripieno.run_logging import log_scope
+from ripieno.orchestrator.search_objectives.trial_forking import TrialForks
+from ripieno.run_logging.log_functions import write_strings
+from ripieno.run_logging.scope import get_scope, log_to
 
-loading: list[str] = []
-"""The module that this process is importing for its objective, if any."""
-
-
-class FunctionSource(NamedTuple):
-    """An objective: `module:function` on the import path, or a pickled callable."""
-
-    name: str
-    pickled: bytes = b""
+Verdict: TypeAlias = Literal["continue", "prune", "stop"]
 
 
 class Start(NamedTuple):
+    """A trial, with the folder of the checkpoint to continue from, and the history for an Optuna objective."""
+
     trial: Trial
     config: dict[str, Any]
+    checkpoint: str = ""
+    study: Mapping[str, Any] | None = None
 
 
 class Loaded(NamedTuple):
-    pass
+    """The objective is ready. If there is an `obstacle` to forking, the process runs only one trial."""
+
+    obstacle: str = ""
+
+
+class Restored(NamedTuple):
+    """The trial has asked for its checkpoint."""
+
+
+class Details(NamedTuple):
+    """Additions to the fields of the trial's `TrialDetails`."""
+
+    fields: dict[str, dict[str, Any]]
 
 
 class Returned(NamedTuple):
-    """The end of a trial, with the metrics that it returned."""
+    """The end of a trial, with the metrics that it returned. It is `pruned` if it raised `optuna.TrialPruned`."""
 
     metrics: dict[str, float]
+    pruned: bool = False
 
 
 class Failed(NamedTuple):
@@ -63,16 +73,13 @@ class Failed(NamedTuple):
     traceback: str = ""
 
 
-class ObjectiveInvalid(Exception):
-    """The objective does not exist or has the wrong signature."""
-
-
 def serve(connection: Connection) -> None:
     """Serve one worker until it closes the connection."""
     with connection, suppress(EOFError, ConnectionError):
         source = connection.recv()
+        forks = TrialForks() if source.isolate else None
         try:
-            function = _load_function(source)
+            function = load_function(source)
         except BaseException as error:
             failed = _describe_error(error)
             frames = re.findall(r'File "([^<].*)", (line \d+)', failed.traceback)[:1]
@@ -80,90 +87,109 @@ def serve(connection: Connection) -> None:
                 failed._replace(message=failed.message + "".join(f" ({', '.join(frame)})" for frame in frames))
             )
             return
-        connection.send(Loaded())
+
+        def run_trial() -> Returned | Failed:
+            return _RunningTrial(connection.recv(), connection).run(function)
+
+        connection.send(loaded := Loaded(forks.prepare() if forks else ""))
+        if forks and not loaded.obstacle:
+            forks.serve(run_trial, connection.send)
+            return
+        folder = Path.cwd()
         while True:
-            connection.send(_run_trial(function, connection.recv(), connection))
+            result = run_trial()
+            os.chdir(folder)
+            connection.send(result)
 
 
-def _load_function(source: FunctionSource) -> Callable[[dict[str, Any]], Any]:
-    loading.append(source.name.partition(":")[0])
-    try:
-        function: Callable[..., Any] = pickle.loads(source.pickled) if source.pickled else _import_function(source.name)
-    finally:
-        loading.pop()
-    if isinstance(function, type) or not callable(function) or inspect.iscoroutinefunction(function):
-        raise ObjectiveInvalid(
-            "the objective must be a function, and not a class or an async function. Write def objective(config), "
-            "which returns metrics"
-        )
-    try:
-        inspect.signature(function).bind({})
-    except TypeError as error:
-        raise ObjectiveInvalid(
-            f"the objective must take one argument, the configuration ({error}). Write def objective(config)"
-        ) from None
-    except ValueError:  # native functions may have no signature
-        pass
-    return function
+class _RunningTrial:
+    """One call of the objective, and its side of the connection."""
 
+    def __init__(self, start: Start, connection: Connection) -> None:
+        self._start, self._connection, self._config = start, connection, dict(start.config)
+        self._lock, self._pid, self._scope, self._outer = Lock(), os.getpid(), ExitStack(), get_scope()
+        self._is_running, self._has_logged = True, False
 
-def _import_function(path: str) -> Any:
-    module_name, _, name = path.partition(":")
-    try:
-        module = importlib.import_module(module_name)
-    except ModuleNotFoundError as error:
-        if error.name is None or not f"{module_name}.".startswith(f"{error.name}."):
-            raise  # a dependency of the user's module is missing
-        raise ObjectiveInvalid(
-            f"there is no module {error.name!r} in the project or among the installed packages. "
-            "Correct search.objective, or install the module"
-        ) from None
-    if not hasattr(module, name):
-        raise ObjectiveInvalid(f"{module_name} has no {name!r}{did_you_mean(name, vars(module))}".rstrip("."))
-    return getattr(module, name)
+    def run(self, function: Callable[[Any], Any]) -> Returned | Failed:
+        link = TrialLink(self._start.trial, self._deliver, self._restore)
+        thread_link.set(link)
+        process_links.append(link)
+        try:
+            self._enter_scope()
+            result = function(self._start.config) if self._start.study is None else self._call_optuna(function, link)
+            if isinstance(result, Generator):
+                result = _report_all(result)
+            return Returned({} if result is None else parse_report(result).metrics)
+        except TrialStopped:
+            return Returned({})
+        except BaseException as error:
+            if isinstance(error, getattr(sys.modules.get("optuna"), "TrialPruned", ())):
+                return Returned({}, pruned=True)
+            failed = _describe_error(error)
+            print(f"trial {link.trial.number} failed:\n{failed.traceback or failed.message}".rstrip(), file=sys.stderr)
+            return failed
+        finally:
+            if os.getpid() != self._pid:  # a fork of the objective must not serve trials
+                os._exit(0)
+            with self._lock:
+                self._is_running = False
+                if self._has_logged:
+                    write_strings("params", self._config, unless_set=True)
+                self._scope.close()
+            process_links.remove(link)
 
+    def _call_optuna(self, function: Callable[[Any], Any], link: TrialLink) -> Any:
+        from ripieno.orchestrator.search_objectives.optuna_trial import LinkedTrial
 
-def _run_trial(function: Callable[[dict[str, Any]], Any], start: Start, connection: Connection) -> Returned | Failed:
-    lock, pid, scope, running = Lock(), os.getpid(), ExitStack(), True
+        def record(fields: dict[str, dict[str, Any]]) -> None:
+            self._config |= fields.get("config", {})
+            self._send(Details(fields))
 
-    def enter_scope() -> None:
-        scope.close()
-        scope.enter_context(log_scope(prefix=f"trial-{start.trial.number}"))
+        assert self._start.study is not None
+        result = function(LinkedTrial(link, self._start.study, self._start.config, record))
+        if not isinstance(result, list | tuple):
+            return result
+        if len(result) != len(names := [UNNAMED, *self._start.study["objectives"]]):
+            raise ObjectiveInvalid(
+                f"the objective returned {len(result)} values instead of {len(names)}. The first is search.metric; "
+                "name the others in search.objectives"
+            )
+        return dict(zip(names, result, strict=True))
 
-    def deliver(reported: Report) -> None:
-        nonlocal running
-        if os.getpid() != pid:
+    def _enter_scope(self) -> None:
+        self._scope.close()
+        if self._outer is not None and (destination := self._outer.destination) is not None:
+
+            def log(record: Mapping[str, Any], file: IO[bytes] | None) -> None:
+                self._has_logged |= file is None
+                destination(record, file)
+
+            self._scope.enter_context(log_to(log, f"trial-{self._start.trial.number}/"))
+
+    def _deliver(self, reported: Report) -> bool:
+        return self._send(reported) == "prune"
+
+    def _restore(self) -> Path | None:
+        if not self._start.checkpoint:
+            return None
+        self._send(Restored())
+        return Path(self._start.checkpoint)
+
+    def _send(self, message: Report | Restored | Details) -> Verdict:
+        """Send a message, and wait for the verdict on a report. Raises TrialStopped."""
+        if os.getpid() != self._pid:
             raise RuntimeError("ripieno.report was called in a subprocess; call it in the objective's own process")
-        with lock:
-            if running:
-                connection.send(reported)
-                running = connection.recv()
-                enter_scope()  # in a debug run, other trials and work items have entered their own scopes meanwhile
-            if not running:
-                raise TrialStopped
-
-    link = TrialLink(start.trial, deliver)
-    thread_link.set(link)
-    process_links.append(link)
-    try:
-        enter_scope()
-        result = function(start.config)
-        if isinstance(result, Generator):
-            result = _report_all(result)
-        return Returned({} if result is None else parse_report(result).metrics)
-    except TrialStopped:
-        return Returned({})
-    except BaseException as error:
-        failed = _describe_error(error)
-        print(f"trial {start.trial.number} failed:\n{failed.traceback or failed.message}".rstrip(), file=sys.stderr)
-        return failed
-    finally:
-        if os.getpid() != pid:  # a fork of the objective must not serve trials
-            os._exit(0)
-        with lock:
-            running = False
-            scope.close()
-        process_links.remove(link)
+        verdict: Verdict = "stop"
+        with self._lock:
+            if self._is_running:
+                with suppress(EOFError, ConnectionError):  # the worker has stopped the trial
+                    self._connection.send(message)
+                    verdict = self._connection.recv() if isinstance(message, Report) else "continue"
+                self._enter_scope()  # in a debug run, other trials and work items have entered their scopes meanwhile
+            self._is_running = verdict != "stop"
+        if verdict == "stop":
+            raise TrialStopped
+        return verdict
 
 
 def _report_all(generator: Generator[Any, None, Any]) -> Any:

@@ -1,4 +1,4 @@
-"""Functions for a running objective: `report` and `get_trial`."""
+"""Functions for a running objective: `report`, `get_checkpoint` and `get_trial`."""
 
 from __future__ import annotations
 
@@ -48,17 +48,19 @@ class Trial:
 
 
 class Report(NamedTuple):
-    """Validated metrics, with their step if one was given."""
+    """Validated metrics, with their step and checkpoint folder if those were given."""
 
     metrics: dict[str, float]
     step: float | None = None
+    checkpoint: str = ""
 
 
 class TrialLink(NamedTuple):
-    """A function's trial, and the callable that delivers its reports."""
+    """A function's trial. `deliver` sends a report, and returns True if an Optuna objective should be pruned."""
 
     trial: Trial
-    deliver: Callable[[Report], None]
+    deliver: Callable[[Report], bool]
+    restore: Callable[[], Path | None]
 
 
 thread_link: ContextVar[TrialLink | None] = ContextVar("trial", default=None)
@@ -68,23 +70,42 @@ process_links: list[TrialLink] = []
 """The trials that this process runs, for the threads that an objective starts."""
 
 
-def report(metrics: Metrics, step: float | None = None) -> None:
+def report(metrics: Metrics, step: float | None = None, *, checkpoint: str | os.PathLike[str] | None = None) -> None:
     """Report intermediate metrics of the running trial, which may stop it early. Outside a search, do nothing.
 
     Args:
         metrics: Numbers by name, or the value of `search.metric` alone.
         step: The trial's progress, such as its epoch. Default: the entry "step" of `metrics`, or else one more than the
             previous step, from 1.
+        checkpoint: A folder with the trial's state after this step, for `get_checkpoint`. It is copied before the call
+            returns.
 
     Raises:
         TrialStopped: The search has stopped this trial. Let it propagate.
-        ValueError: A metric or the step is not a number.
+        ValueError: A metric or the step is not a number, or the checkpoint is not a folder.
     """
     parsed = parse_report(metrics, step)
     if link := _find_link():
-        link.deliver(parsed)
+        folder = getattr(checkpoint, "path", checkpoint)  # Ray Tune's Checkpoint has a path
+        if folder is not None and not (isinstance(folder, str | os.PathLike) and folder and Path(folder).is_dir()):
+            raise ValueError(
+                f"the checkpoint {folder!r:.80} is not a folder. Save your files in one, and pass its path"
+            )
+        link.deliver(parsed._replace(checkpoint=str(Path(folder).absolute())) if folder else parsed)
     elif TRIAL_VARIABLE in os.environ:
+        if checkpoint is not None:
+            raise ValueError("a command cannot report a checkpoint. Save it in the folder $RIPIENO_CHECKPOINT_DIR")
         print(f"\n{METRICS_PREFIX} {json.dumps({**parsed.metrics, STEP: parsed.step})}", flush=True)
+
+
+def get_checkpoint() -> Path | None:
+    """Look up the checkpoint from which the running trial of a function should continue.
+
+    Returns:
+        A copy of the last folder that the trial passed to `report` before it was interrupted or paused or, with `pbt`,
+        of a better trial's. None if the trial starts from scratch.
+    """
+    return link.restore() if (link := _find_link()) else None
 
 
 def get_trial() -> Trial | None:

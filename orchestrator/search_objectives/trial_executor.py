@@ -2,33 +2,43 @@
 
 from __future__ import annotations
 
+import io
 import os
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from math import inf, isfinite
+from pathlib import Path
+from shutil import rmtree
+from tempfile import mkdtemp
 from threading import Lock
 from time import monotonic
 from typing import Any
+from zipfile import ZIP_STORED, ZipFile
+
+import msgspec
 
 from ripieno.cluster.text_sanitizing import MAX_MESSAGE_CHARS, MAX_REASON_CHARS, sanitize_text
-from ripieno.orchestrator.core.event_and_action_types import Cause, Failure, Ref, Work
-from ripieno.orchestrator.search_objectives.objective_function_runner import Failed, FunctionSource, Returned
+from ripieno.cluster.zip_archives import extract_files, zip_files
+from ripieno.orchestrator.core.event_and_action_types import CHECKPOINT, Cause, Failure, Ref, Work
+from ripieno.orchestrator.external_programs.environment import CommandSettings
+from ripieno.orchestrator.search_objectives.command_process import CommandProcess, CommandTrial
+from ripieno.orchestrator.search_objectives.function_process import FunctionProcess, LoadFailed
+from ripieno.orchestrator.search_objectives.objective_function_runner import Details, Failed, Restored, Returned, Start
+from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
 from ripieno.orchestrator.search_objectives.trial_api import METRICS_PREFIX, UNNAMED, Report, Trial
-from ripieno.orchestrator.search_objectives.trial_processes import (
-    CommandProcess,
-    FunctionProcess,
-    LoadFailed,
-    build_arguments,
-)
 from ripieno.orchestrator.searching.objective_function_trial_requests import (
     ENDED,
     METRIC,
+    PICKLE,
     POINT,
+    PRUNED,
     SECONDS,
     STOP_TRIAL,
     thin_points,
 )
-from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.worker_pools.executor_interface import MetricsWithReport, WorkFailed
 
 MAX_METRICS = 1000
 LONGEST_WAIT_S = 3600.0
@@ -42,31 +52,45 @@ class ObjectiveSettings:
 
     Attributes:
         function: The spec's `search.objective`, or "" for a command.
-        parameters: All names in the search space.
+        command: The settings that a command's trials share. With 0 ranks, a trial gets one for each of its GPUs.
         bare_numbers: A number without a name counts as `metric`.
         max_step: A trial that reports a later step is over.
         folders: Folders that the worker adds to its import path, which a function's process inherits.
         folder: The working directory, if it exists on the worker's host.
         trials_folder: The parent of the trials' own folders.
+        sampler: See `FunctionSource`.
     """
 
     function: str
-    command: tuple[str, ...]
-    parameters: tuple[str, ...]
+    command: CommandSettings | None
     metric: str
     bare_numbers: bool
     max_step: float
     folders: tuple[str, ...]
     folder: str
     trials_folder: str
+    reuse_processes: bool
+    sampler: str
+    grace_s: float
 
 
 @dataclass(slots=True)
 class _Running:
-    """A started trial. `metrics` has the latest value of each, and `points` those of the main metric not yet sent."""
+    """A started trial. `metrics` has the latest value of each, and `points` those of the main metric not yet sent.
+
+    Attributes:
+        resume: The parameter `resume`, until the trial asks for its checkpoint, which is in `checkpoint_copy`.
+        saved: The folder of a checkpoint that it has just reported.
+        details: The fields of `TrialDetails` that were not yet sent.
+    """
 
     number: int
     process: FunctionProcess | CommandProcess
+    resume: tuple[float, dict[str, float], bool] | None = None
+    checkpoint_copy: str = ""
+    saved: str = ""
+    details: dict[str, dict[str, Any]] = field(default_factory=dict)
+    is_pruned: bool = False
     started_s: float = field(default_factory=monotonic)
     step: float = 0.0
     metrics: dict[str, float] = field(default_factory=dict)
@@ -77,14 +101,19 @@ class ObjectiveExecutor:
     """Runs the items of `searching.objective_function_trial_requests`. Different trials may run on different threads.
 
     Args:
-        read_pickle: Returns the pickled function that a work item has as its input.
+        read, write: Load and store the bytes of a work item's input or output.
         in_process: Run functions on threads of this process, for debugging.
     """
 
     def __init__(
-        self, settings: ObjectiveSettings, read_pickle: Callable[[Ref], bytes], *, in_process: bool = False
+        self,
+        settings: ObjectiveSettings,
+        read: Callable[[Ref], bytes],
+        write: Callable[[Ref, bytes], None],
+        *,
+        in_process: bool = False,
     ) -> None:
-        self._settings, self._read_pickle, self._in_process = settings, read_pickle, in_process
+        self._settings, self._read, self._write, self._in_process = settings, read, write, in_process
         self._running: dict[int, _Running] = {}
         self._idle: list[FunctionProcess] = []
         self._idle_lock = Lock()
@@ -98,47 +127,81 @@ class ObjectiveExecutor:
                 self._end(stopped, stop=True)
             if work.kind == STOP_TRIAL:
                 return {}, {}
-            self._running[number] = _Running(number, self._start(work))
+            self._running[number] = self._start(work)
         if (trial := self._running.get(number)) is None:
             raise WorkFailed(
                 Failure(Cause.PREEMPTED, "the trial was lost when its worker restarted; Ripieno runs it again")
             )
+        if "prune" in params and isinstance(trial.process, FunctionProcess):
+            trial.process.verdict = "prune"
         failure, ended = self._advance(
             trial, params["until"] or inf, params["wait_s"] or inf, params["timeout_s"] or inf
         )
-        metrics = {SECONDS: monotonic() - trial.started_s, ENDED: float(ended)}
+        outputs = {CHECKPOINT: Ref(f"{work.id}.{CHECKPOINT}")} if trial.saved else {}
+        if outputs and (failure := self._store_checkpoint(trial, outputs[CHECKPOINT])):
+            self._end(number, stop=True, failed=True)
+        metrics = MetricsWithReport({SECONDS: monotonic() - trial.started_s, ENDED: float(ended)})
         metrics |= {f"{METRIC}{name}": value for name, value in trial.metrics.items()}
         metrics |= {f"{POINT}{step!r}": value for step, value in trial.points}
-        trial.points.clear()
+        metrics |= {PRUNED: 1.0} if trial.is_pruned else {}
+        metrics.report = msgspec.msgpack.encode(trial.details) if trial.details else b""
+        trial.points, trial.details, trial.saved = [], {}, ""
         if failure is not None:
             raise WorkFailed(failure, metrics)
-        return {}, metrics
+        return outputs, metrics
 
     def close(self) -> None:
-        """End all processes."""
+        """End all processes. Commands get their grace period at the same time."""
+        for trial in list(self._running.values()):
+            if isinstance(trial.process, CommandProcess):
+                trial.process.terminate()
         for number in list(self._running):
             self._end(number, stop=True)
         while self._idle:
             self._idle.pop().close()
 
-    def _start(self, work: Work) -> FunctionProcess | CommandProcess:
+    def _start(self, work: Work) -> _Running:
         params: Mapping[str, Any] = work.params
-        settings, environment = self._settings, _build_environment(params)
-        trial = Trial(params["trial"], f"{settings.trials_folder}/{params['trial']}")
+        settings, number, config = self._settings, params["trial"], dict(params["config"])
+        if settings.command:
+            ranks = settings.command.ranks or len(params.get("gpus", ())) or 1
+            launch = CommandTrial(number, config, _build_environment(params, ranks), ranks, settings.grace_s)
+            return _Running(number, CommandProcess(settings.command, settings.trials_folder, launch))
+        environment, copy = _build_environment(params), ""
         try:
-            if settings.command:
-                arguments = build_arguments(settings.command, params["config"], settings.parameters)
-                return CommandProcess(arguments, trial, environment)
-            if (process := self._take_idle(environment)) is None:
-                pickled = b"".join(map(self._read_pickle, work.inputs.values()))
-                source = FunctionSource(settings.function, pickled)
-                process = FunctionProcess(source, environment, in_process=self._in_process)
+            if CHECKPOINT in work.inputs:
+                copy = mkdtemp(prefix="ripieno-checkpoint-")
+                extract_files(ZipFile(io.BytesIO(self._read(work.inputs[CHECKPOINT]))), Path(copy))
+            process = self._take_idle(environment) or self._start_function(work, environment)
         except (LoadFailed, OSError) as error:
+            rmtree(copy, ignore_errors=True)
             failed = error.failed if isinstance(error, LoadFailed) else Failed(str(error))
             message = f"the objective cannot be started: {failed.message}"
             raise WorkFailed(_to_failure(Cause.UNFIT, failed._replace(message=message))) from None
-        process.start(trial, dict(params["config"]))
+        process.start(Start(Trial(number, f"{settings.trials_folder}/{number}"), config, copy, params.get("study")))
+        return _Running(number, process, params.get("resume"), copy)
+
+    def _start_function(self, work: Work, environment: Mapping[str, str]) -> FunctionProcess:
+        settings, pickled = self._settings, self._read(work.inputs[PICKLE]) if PICKLE in work.inputs else b""
+        isolate = not (settings.reuse_processes or self._in_process)
+        source = FunctionSource(settings.function, pickled, isolate, settings.sampler)
+        process = FunctionProcess(source, environment, in_process=self._in_process)
+        if process.obstacle:
+            _explain_slow_start(process.obstacle)
         return process
+
+    def _store_checkpoint(self, trial: _Running, ref: Ref) -> Failure | None:
+        if trial.resume and trial.resume[2]:
+            reason = "the objective did not load its checkpoint, which pbt needs. Start from ripieno.get_checkpoint()"
+            return Failure(Cause.UNFIT, reason)
+        folder = Path(trial.saved)
+        try:
+            files = sorted(str(file.relative_to(folder)) for file in folder.rglob("*") if file.is_file())
+            archive = zip_files(folder, files, ZIP_STORED)
+        except (OSError, ValueError) as error:
+            return _to_failure(Cause.USER_ERROR, Failed(f"the checkpoint cannot be read: {error}"))
+        self._write(ref, archive)
+        return None
 
     def _take_idle(self, environment: Mapping[str, str]) -> FunctionProcess | None:
         """Return an idle process with this environment. If there is none, end the others to free their memory."""
@@ -152,14 +215,19 @@ class ObjectiveExecutor:
             process.close()
         return None
 
-    def _end(self, number: int, *, stop: bool) -> None:
+    def _end(self, number: int, *, stop: bool, failed: bool = False) -> None:
         if (trial := self._running.pop(number, None)) is None:
             return
         if stop:
             trial.process.stop()
-        if isinstance(trial.process, FunctionProcess) and trial.process.alive:
-            with self._idle_lock:
-                self._idle.append(trial.process)
+        if trial.checkpoint_copy:
+            rmtree(trial.checkpoint_copy, ignore_errors=True)
+        if isinstance(process := trial.process, FunctionProcess) and process.alive:
+            if failed if self._settings.reuse_processes else process.obstacle or self._in_process:
+                process.close()
+            else:
+                with self._idle_lock:
+                    self._idle.append(process)
 
     def _advance(self, trial: _Running, until: float, wait_s: float, timeout_s: float) -> tuple[Failure | None, bool]:
         """Run a trial until step `until`, its end, or for `wait_s`. Return its failure, and whether it has ended."""
@@ -167,31 +235,43 @@ class ObjectiveExecutor:
         deadline_s = min(monotonic() + wait_s, overdue_s)
         while True:
             message = trial.process.receive(min(deadline_s - monotonic(), LONGEST_WAIT_S))
-            if isinstance(message, Failed):
-                self._end(trial.number, stop=isinstance(trial.process, CommandProcess))
-                return _to_failure(Cause.USER_ERROR, message), True
-            if isinstance(message, Returned):
-                self._end(trial.number, stop=False)
-                return self._merge_metrics(trial, message.metrics) or self._require_metric(trial), True
-            if message is not None:
-                if (step := self._find_step(trial, message)) is not None and step > self._settings.max_step:
-                    self._end(trial.number, stop=True)
-                    return self._require_metric(trial), True
-                if failure := self._merge_metrics(trial, message.metrics):
-                    self._end(trial.number, stop=True)
+            match message:
+                case Failed() | Failure():
+                    self._end(trial.number, stop=isinstance(trial.process, CommandProcess), failed=True)
+                    return _to_failure(Cause.USER_ERROR, message) if isinstance(message, Failed) else message, True
+                case Returned(metrics, pruned):
+                    trial.is_pruned = pruned
+                    failure = None if pruned else self._merge_metrics(trial, metrics) or self._require_metric(trial)
+                    self._end(trial.number, stop=False, failed=failure is not None)
                     return failure, True
-                if step is not None:
-                    trial.step = step
-                    trial.points.append((step, trial.metrics[self._settings.metric]))
-                    thin_points(trial.points)
-                    if step >= until:
-                        return None, False
+                case Restored() if trial.resume:
+                    trial.step, trial.metrics, trial.resume = trial.resume[0], dict(trial.resume[1]), None
+                case Details(fields):
+                    for name, additions in fields.items():
+                        trial.details.setdefault(name, {}).update(additions)
+                case Report():
+                    if outcome := self._take_report(trial, message, until):
+                        return outcome
             if monotonic() >= overdue_s:
-                self._end(trial.number, stop=True)
+                self._end(trial.number, stop=True, failed=True)
                 reason = f"timeout: the trial did not end within {timeout_s:g} s; times.hard_deadline_s sets this limit"
                 return Failure(Cause.USER_ERROR, reason), True
             if monotonic() >= deadline_s:
                 return None, False
+
+    def _take_report(self, trial: _Running, report: Report, until: float) -> tuple[Failure | None, bool] | None:
+        """Record a report. If it ends the work item, return as `_advance`."""
+        is_over = (step := self._find_step(trial, report)) is not None and step > self._settings.max_step
+        failure = self._require_metric(trial) if is_over else self._merge_metrics(trial, report.metrics)
+        if is_over or failure:
+            self._end(trial.number, stop=True, failed=failure is not None)
+            return failure, True
+        trial.saved = report.checkpoint
+        if step is not None:
+            trial.step = step
+            trial.points.append((step, trial.metrics[self._settings.metric]))
+            thin_points(trial.points)
+        return (None, False) if trial.saved or (step is not None and step >= until) else None
 
     def _find_step(self, trial: _Running, report: Report) -> float | None:
         """Return the step of a report, or None if it lacks the search's metric."""
@@ -232,13 +312,22 @@ class ObjectiveExecutor:
         return _to_failure(Cause.UNFIT, Failed(f"the objective did not report the metric {metric}. {fix}"))
 
 
-def _build_environment(params: Mapping[str, Any]) -> dict[str, str]:
+@cache
+def _explain_slow_start(obstacle: str) -> None:
+    print(
+        f"Importing the objective {obstacle}, so each trial imports it again. To start trials faster, move that code "
+        "into the function.",
+        file=sys.stderr,
+    )
+
+
+def _build_environment(params: Mapping[str, Any], ranks: int = 1) -> dict[str, str]:
     """Return the variables that confine a trial to its share of the worker's cores and GPUs."""
     if "cpu" not in params:
         return {}
     visible = os.environ.get(VISIBLE_GPUS, "").split(",")
     gpus = ",".join(visible[index] if any(visible) else str(index) for index in params["gpus"])
-    return {**dict.fromkeys(THREAD_VARIABLES, str(max(1, int(params["cpu"])))), VISIBLE_GPUS: gpus}
+    return {**dict.fromkeys(THREAD_VARIABLES, str(max(1, int(params["cpu"]) // ranks))), VISIBLE_GPUS: gpus}
 
 
 def _to_failure(cause: Cause, failed: Failed) -> Failure:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from ripieno.orchestrator.searching.duplicate_trial_avoidance import Configs, Proposals, Sampler
+from ripieno.orchestrator.searching.samplers import ModelBasedSampler
 from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment, TrialRecord
 from ripieno.orchestrator.searching.trial_score import WORST
 
@@ -27,7 +28,9 @@ class FullBudgetSearcher:
         """Use the sampler `draw`, which receives the history only if `model_based` is set."""
         self._scope, self._model_based = scope, model_based
         self._proposals = Proposals(scope, draw)
-        self.state = State()
+        self.state = self._listed = State()
+        self._select = draw.select if isinstance(draw, ModelBasedSampler) else lambda history: range(len(history))
+        self._needed, self._seen = list[int](), 0  # what the sampler needs of the first `_seen` trials of `_listed`
 
     def next(self) -> Segment | None:
         """Start the next trial.
@@ -84,5 +87,9 @@ class FullBudgetSearcher:
 
     def _list_history(self) -> list[TrialRecord]:
         state = self.state
-        trials = zip(state.configs, state.scores, strict=True)
-        return [TrialRecord(config, score, state.others.get(trial, ())) for trial, (config, score) in enumerate(trials)]
+        if state is not self._listed:
+            self._listed, self._needed, self._seen = state, [], 0
+        trials = [*self._needed, *range(self._seen, len(state.configs))]
+        history = [TrialRecord(state.configs[n], state.scores[n], state.others.get(n, ())) for n in trials]
+        self._needed, self._seen = [trials[index] for index in self._select(history)], len(state.configs)
+        return history

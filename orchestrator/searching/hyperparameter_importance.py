@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from math import ceil
+from statistics import median_low
 from typing import NamedTuple
 
 import optuna
 
 from ripieno.orchestrator.searching.optuna_adapter import build_study, silence_optuna
-from ripieno.orchestrator.searching.search_space import Choice, Config, Domain, Float, Parameter, Space
+from ripieno.orchestrator.searching.search_space import Choice, Float, Parameter, Space
 from ripieno.orchestrator.searching.searcher_interface import TrialRecord
 
 MIN_TRIALS = 10  # finished trials needed for an estimate
-FANOVA_TRIALS, TREES = 100, 16  # fANOVA's cost is quadratic: 300 trials and 64 trees take seconds
+TREES, DEPTH = 16, 7  # fANOVA's cost is quadratic in the number of leaves
 
 
 class Importance(NamedTuple):
@@ -30,20 +30,17 @@ def compute_importances(space: Space, history: Sequence[TrialRecord]) -> Mapping
     The result is empty if too few trials have finished or all scores are equal.
     Source: Watanabe et al. 2023, arXiv:2304.10255 (PED-ANOVA); Hutter et al. 2014 (fANOVA); optuna.importance. Ours:
         fANOVA sees log ranges on a log scale.
-    Cost: half a second, mostly for fANOVA, which uses at most `FANOVA_TRIALS` trials.
+    Cost: about a second, plus a second for each 10,000 trials.
     """
     scored = [record for record in history if record.score is not None]
-    if len(scored) < MIN_TRIALS or len({record.score for record in scored}) == 1:
+    if not space.parameters or len(scored) < MIN_TRIALS or len({record.score for record in scored}) == 1:
         return {}
     best = _evaluate_importances(optuna.importance.PedAnovaImportanceEvaluator(), space, scored)
-    unit_space = Space(
-        tuple(Parameter(parameter.name, _normalize_domain(parameter.domain)) for parameter in space.parameters)
-    )
-    spread = scored[:: ceil(len(scored) / FANOVA_TRIALS)]
+    positions = {parameter.name: _list_positions(parameter, scored) for parameter in space.parameters}
     overall = _evaluate_importances(
-        optuna.importance.FanovaImportanceEvaluator(n_trees=TREES, seed=0),
-        unit_space,
-        [record._replace(config=_normalize_config(space, record.config)) for record in spread],
+        optuna.importance.FanovaImportanceEvaluator(n_trees=TREES, max_depth=DEPTH, seed=0),
+        Space(tuple(Parameter(name, Float(0.0, 1.0)) for name in positions)),
+        [TrialRecord({name: positions[name][n] for name in positions}, item.score) for n, item in enumerate(scored)],
     )
     return {name: Importance(share, overall[name]) for name, share in best.items()}
 
@@ -56,13 +53,14 @@ def _evaluate_importances(
     return {name: float(share) for name, share in shares.items()}
 
 
-def _normalize_domain(domain: Domain) -> Domain:
-    return Choice.of(*range(len(domain.options))) if isinstance(domain, Choice) else Float(0.0, 1.0)
-
-
-def _normalize_config(space: Space, config: Config) -> Config:
-    """Map each value to its position in its range, from 0 to 1, and each option to its index."""
-    return {
-        name: domain.index(config[name]) if isinstance(domain, Choice) else domain.place(config[name])
-        for name, domain in ((parameter.name, parameter.domain) for parameter in space.parameters)
-    }
+def _list_positions(parameter: Parameter, history: Sequence[TrialRecord]) -> list[float]:
+    """Map each trial's value to [0, 1]. Options are ordered by median score, so that shallow trees can split them."""
+    positions = [parameter.domain.place(record.config[parameter.name]) for record in history]
+    if not isinstance(parameter.domain, Choice):
+        return positions
+    scores: dict[float, list[float]] = {}
+    for position, record in zip(positions, history, strict=True):
+        scores.setdefault(position, []).append(record.score or 0.0)
+    order = sorted(scores, key=lambda position: median_low(scores[position]))
+    ranks = {position: (rank + 0.5) / len(order) for rank, position in enumerate(order)}
+    return [ranks[position] for position in positions]

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+from msgspec import Struct
+
 RUN_TRIAL = "objective"
 """Run a trial until it reports a step, ends, or has run for a while. Parameters:
 
@@ -12,6 +16,11 @@ RUN_TRIAL = "objective"
     wait_s: The time after which the work item ends although the trial runs on, or None.
     timeout_s: The time since its start after which the trial is killed, or None.
     cpu, gpus: If present, its cores, and the indices of its GPUs among the worker's.
+    resume: With the input CHECKPOINT: its step, the metrics at that step, and whether the trial must load it.
+    study: For an Optuna objective; see `optuna_objective_study`.
+    prune: If present, an Optuna objective's `should_prune` returns True from now on.
+
+A report with a checkpoint ends the work item, whose output CHECKPOINT is then a ZIP file.
 """
 
 STOP_TRIAL = "stop_objective"
@@ -20,10 +29,25 @@ STOP_TRIAL = "stop_objective"
 ENDED, SECONDS = "ended", "seconds"
 """Metrics of a result: 1 if the trial is over, and the time since its start."""
 
+PRUNED = "pruned"
+"""A metric of the last result of a trial that raised `optuna.TrialPruned`."""
+
+PICKLE = "objective"
+"""Name of the input that holds a pickled function."""
+
 METRIC, POINT = "metric.", "point."
 """Prefixes of a result's metrics: the objective's latest values by name, and the main metric's new values by step."""
 
 MAX_POINTS = 1000
+
+
+class TrialDetails(Struct):
+    """The `Result.report` of an Optuna objective: new parameters, and distributions and user attributes as JSON."""
+
+    config: dict[str, Any] = {}
+    distributions: dict[str, str] = {}
+    attributes: dict[str, str] = {}
+    requests: dict[str, bool] = {}  # "stop" after `trial.study.stop()`
 
 
 def thin_points(points: list[tuple[float, float]]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -11,7 +12,7 @@ from typing import Any
 import optuna
 from optuna.distributions import BaseDistribution, CategoricalDistribution, FloatDistribution, IntDistribution
 from optuna.samplers import BaseSampler
-from optuna.storages import InMemoryStorage
+from optuna.storages import BaseStorage, InMemoryStorage
 from optuna.trial import FrozenTrial, Trial, TrialState
 from scipy.special import log_ndtr, ndtr
 
@@ -40,7 +41,7 @@ def silence_optuna() -> Iterator[None]:
 def use_scipy_cdfs() -> Iterator[None]:
     """Let Optuna use SciPy's normal CDFs inside this context only, which halves TPE's time.
 
-    The results differ from Optuna's own in the last digits, so stored searches need these to replay.
+    The results differ from Optuna's own in the last digits, so searches of release 0.1.0 need these.
     """
     functions = getattr(sys.modules.get("optuna.samplers._tpe._truncnorm"), "__dict__", {})  # private, so optional
     with _CDF_LOCK:
@@ -74,7 +75,7 @@ def speed_up_space_inference(sampler: BaseSampler, study: optuna.Study) -> None:
     """
     ended = study.get_trials(deepcopy=False, states=(TrialState.COMPLETE,))
     examples = list({tuple(trial.params): trial for trial in ended}.values())
-    small_study = optuna.create_study(directions=study.directions, storage=_HistoryStorage(examples))
+    small_study = optuna.create_study(directions=study.directions, storage=HistoryStorage(examples))
     infer = sampler.infer_relative_search_space
     sampler.infer_relative_search_space = lambda study, trial: infer(small_study, trial)  # type: ignore[method-assign]
 
@@ -89,11 +90,16 @@ def build_study(space: Space, history: Sequence[TrialRecord], sampler: BaseSampl
         for number, record in enumerate(history, start=1)
     ]
     return optuna.create_study(
-        directions=["maximize"] * len(worst_scores), sampler=sampler, storage=_HistoryStorage(trials)
+        directions=["maximize"] * len(worst_scores), sampler=sampler, storage=HistoryStorage(trials)
     )
 
 
-class _HistoryStorage(InMemoryStorage):
+def to_scalar(option: Any) -> Any:
+    """Return a JSON value as an option that Optuna can store."""
+    return json.dumps(option) if isinstance(option, list | dict) else option
+
+
+class HistoryStorage(InMemoryStorage):
     """Storage for one study in which the given trials precede its own trial 0. Nothing is copied."""
 
     def __init__(self, trials: Sequence[FrozenTrial]) -> None:
@@ -103,6 +109,8 @@ class _HistoryStorage(InMemoryStorage):
     def get_all_trials(self, study_id: int, deepcopy: bool = True, states: Any = None) -> list[FrozenTrial]:
         stored = super().get_all_trials(study_id, deepcopy, states)
         return [*(trial for trial in self._trials if states is None or trial.state in states), *stored]
+
+    get_best_trial = BaseStorage.get_best_trial  # looks at all trials
 
 
 def _make_frozen_trial(

@@ -78,16 +78,24 @@ class ModelBasedSampler:
         seed = Random(f"{scope.seed} draw {trial}{f' {attempt}' if attempt else ''}").getrandbits(32)
         return self._suggest(scope.space, truncate_history(history, self._newest), seed)
 
+    def select(self, history: Sequence[TrialRecord]) -> list[int]:
+        """Return the indices of the trials that this sample or a later one may use."""
+        return _select_trials(history, max(self._newest, self._startup))
+
 
 def truncate_history(history: Sequence[TrialRecord], newest: int) -> Sequence[TrialRecord]:
     """Select the best, newest and running trials, in start order. With several objectives, add the Pareto front."""
+    return [history[number] for number in _select_trials(history, newest)]
+
+
+def _select_trials(history: Sequence[TrialRecord], newest: int) -> list[int]:
     ended = [number for number, record in enumerate(history) if record.score is not None]
     best = set(nsmallest(BEST, ended, key=lambda number: (-(history[number].score or 0.0), number)))
     best |= compute_pareto_front(
         {number: (item.score or 0.0, *item.others) for number, item in enumerate(history) if item.others}
     ).keys()
     running = [number for number, record in enumerate(history) if record.score is None]
-    return [history[number] for number in sorted({*best, *ended[-newest:], *running})]
+    return sorted({*best, *ended[-newest:], *running})
 
 
 def make_tpe_sampler(startup: int, candidates: int = CANDIDATES) -> Sampler:

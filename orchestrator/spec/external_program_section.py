@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import PurePath
 from typing import Any, ClassVar
 
@@ -21,6 +22,14 @@ LAUNCHERS = {
     "mpiexec": False,
 }
 """Programs and modules that start the ranks themselves, and whether each finds the other nodes by our variables."""
+
+
+def find_launcher(args: Sequence[str]) -> str:
+    """Return the key of `LAUNCHERS` that a command starts, or ""."""
+    words: Sequence[str] = [PurePath(args[0]).name]
+    if words[0].startswith("python") and "-m" in args[1:3]:
+        words = args[args.index("-m") + 1 :][:1]
+    return next((word for word in words if word in LAUNCHERS), "")
 
 
 class Command(VerbSection):
@@ -54,6 +63,11 @@ class Command(VerbSection):
     grace_s: float = Field(
         default=30.0, ge=0, le=540, description="seconds from SIGTERM to SIGKILL when the program is stopped"
     )
+    rank_variables: bool = Field(
+        default=True,
+        description="set RANK, WORLD_SIZE and the other variables of torchrun. With false, a single process runs as it "
+        "would in a shell",
+    )
 
     # These keys of other verbs describe a Task's model, so a command rejects them.
     min_workers: ClassVar[None] = None  # type: ignore[misc]
@@ -82,10 +96,7 @@ class Command(VerbSection):
     @property
     def launcher(self) -> str:
         """The key of `LAUNCHERS` that the command starts, or ""."""
-        words = [PurePath(self.args[0]).name]
-        if words[0].startswith("python") and "-m" in self.args[1:3]:
-            words = self.args[self.args.index("-m") + 1 :][:1]
-        return next((word for word in words if word in LAUNCHERS), "")
+        return find_launcher(self.args)
 
     def count_ranks(self, node: PerWorker) -> int:
         """Return the number of ranks on each node, whether Ripieno or a launcher starts them."""

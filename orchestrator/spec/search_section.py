@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import inf
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, JsonValue, field_validator, model_validator
+from pydantic.json_schema import SkipJsonSchema
 
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space_discretization import build_config, discretize
@@ -23,6 +24,10 @@ from ripieno.trainers.model_execution_options import Precision
 
 MAX_TRIALS_PER_WORKER = 64
 """Limit on the trials that share a worker by `trial_resources`."""
+
+DEFAULT_TRIALS, MAX_TRIALS = 27, 100_000
+OPEN_ENDED_METHODS = ("random", "sobol", "asha", "hyperband", "median", "tpe", "gp", "cma_es", "nsga2")
+"""Methods that need not know the number of trials, and so can go on until a budget is spent."""
 
 
 @add_choices({**SEARCHERS, "autohas": AutohasOptions})
@@ -86,7 +91,8 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
         default=None,
         min_length=1,
         description="function whose hyperparameters are searched, as an alternative to a Task class. Write it as "
-        "package.module:function. The function takes a configuration and returns metrics",
+        "package.module:function. The function takes a configuration and returns metrics. Without search.space, it "
+        "takes an Optuna trial",
     )
     command: list[str] | None = Field(
         default=None,
@@ -98,8 +104,10 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
     )
     workers: Workers = Field(description="number of worker processes that run trials in parallel")
     space: dict[str, JsonValue] = Field(
+        default={},
         description="the hyperparameters to search. With a task, each key is model.NAME, optimizer.NAME, batch_size or "
         "clip_norm. Each value is {float: [low, high]}, {log: [low, high]}, {int: [low, high]} or {choice: [a, b, …]}"
+        ". Required, except for an Optuna objective",
     )
     constraints: list[str] = Field(
         default=[],
@@ -115,11 +123,11 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
         "{parameters: min}. The names can be parameters, flops, latency_s, seconds or any metric of the task",
     )
     trials: int = Field(
-        default=27,
+        default=DEFAULT_TRIALS,
         ge=1,
-        le=100_000,
+        le=MAX_TRIALS,
         description="maximum number of trials. With `method: pbt` (population-based training), it is the population "
-        "size",
+        "size. If it is not set, a grid is searched in full, and a search with a budget goes on until that is spent",
     )
     epochs: float = Field(
         default=1.0,
@@ -158,7 +166,7 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
         ge=0,
         le=100_000,
         description="number of trials that may raise an exception, crash or run out of memory before the whole "
-        "search fails. Default: the search fails only if no trial is usable",
+        "search fails. Default: the search fails if most trials do",
     )
     precision: Precision = PRECISION
     optimizer: Optimizer = Field(
@@ -211,6 +219,19 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
         description="earlier search whose results guide this search (a warm start). Give the run's name or "
         "mlflow:RUN_ID",
     )
+    extends: str | None = Field(
+        default=None,
+        min_length=1,
+        description="finished search to which this one adds search.trials new trials. Give the run's name or "
+        "mlflow:RUN_ID. Its trials are part of the result, and none is repeated",
+    )
+    enqueue: list[dict[str, JsonValue]] = Field(
+        default=[],
+        max_length=1000,
+        description="configurations to try first, such as [{optimizer.lr: 0.1}]. Missing hyperparameters are sampled",
+    )
+    # The encoded trials of `extends` or `start_from`. Ripieno sets it, and stores it only in the journal.
+    inherited_trials: SkipJsonSchema[str] = Field(default="", exclude=True, repr=False)
     known: list[KnownTrial] = Field(
         default=[],
         max_length=300,
@@ -241,12 +262,44 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
         description="CPU cores and GPUs for each trial, if trials run your own function or command. A worker then runs "
         "as many trials at once as fit into resources.per_worker. Default: one trial per worker",
     )
+    reuse_processes: bool = Field(
+        default=False,
+        description="run a function's trials one after another in the same process. This saves milliseconds per trial, "
+        "but a trial sees whatever earlier ones changed",
+    )
+    argument_style: Literal["options", "flags", "hydra"] = Field(
+        default="options",
+        description="how hyperparameters are appended to search.command. `options` gives --NAME=VALUE, `flags` also "
+        "gives --NAME for true and nothing for false, and `hydra` gives NAME=VALUE",
+    )
+    processes: Annotated[int, Field(ge=1, le=1024)] | Literal["per_gpu"] | None = Field(
+        default=None,
+        description="copies of search.command that a trial starts on each host, with the variables of torchrun. "
+        "Default: per_gpu on several hosts, and otherwise one copy without those variables",
+    )
+    grace_s: float = Field(
+        default=5.0, ge=0, le=540, description="seconds from SIGTERM to SIGKILL when search.command is stopped"
+    )
 
     @model_validator(mode="before")
     @classmethod
+    def _derive_defaults(cls, value: Any) -> Any:
+        if not isinstance(value, dict):
+            return value
+        if value.get("objective") and not value.get("space"):  # the defaults of optuna.create_study
+            method = "tpe" if value.get("objectives") else {"median": {"propose": "tpe"}}
+            value = {"method": method, **({} if "metric" in value else {"mode": "min"}), **value}
+        given = value.get("method", "asha")
+        name = next(iter(given), "") if isinstance(given, Mapping) else getattr(given, "name", given)
+        has_budget = any(map(value.get, ("budget_s", "budget_steps", "budget_gpu_s")))
+        if name == "grid" or (has_budget and name in OPEN_ENDED_METHODS):
+            value = {"trials": MAX_TRIALS, **value}
+        return cls._name_bare_metric(value)
+
+    @classmethod
     def _name_bare_metric(cls, value: Any) -> Any:
         """Let an objective's bare number count as the metric, which `mode` allows, if the user named either of them."""
-        if not isinstance(value, dict) or not (value.get("objective") or value.get("command")):
+        if not (value.get("objective") or value.get("command")):
             return value
         if "metric" not in value:
             return {**value, "metric": "value"} if value.get("mode") else value
@@ -264,6 +317,16 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
     def pickled(self) -> bool:
         """True if `objective` is a file that `ripieno.search` wrote."""
         return (self.objective or "").endswith(".pkl")
+
+    @property
+    def is_optuna(self) -> bool:
+        """True if `objective` takes an Optuna trial, with which it defines the space."""
+        return bool(self.objective) and not self.space
+
+    @property
+    def sampler(self) -> str:
+        """The name of the method's way to choose configurations."""
+        return str(getattr(self.method.options, "propose", self.method.name)).replace("evenly", "random")
 
     @property
     def max_step(self) -> float:

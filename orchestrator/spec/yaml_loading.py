@@ -18,6 +18,7 @@ from ripieno.orchestrator.spec.validation_errors import (
     format_value,
     truncate_text,
 )
+from ripieno.orchestrator.spec.wandb_sweep import LOCATIONS, SweepReader, is_sweep
 from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.trainers.yaml_reader import UnreadableYaml, parse_yaml, read_text
 from ripieno.uri_detection import describe_uri
@@ -62,7 +63,7 @@ class Source:
 
 
 def read_file(file: Path) -> Source:
-    """Read a spec from a YAML or JSON file.
+    """Read a spec from a YAML or JSON file, which may be a W&B sweep configuration.
 
     Raises:
         SpecInvalid: The file cannot be read or parsed.
@@ -80,7 +81,16 @@ def read_file(file: Path) -> Source:
     if not isinstance(parsed.data, dict):
         description = "empty" if parsed.data is None else f"{format_value(parsed.data)}, not a mapping"
         raise _make_read_error(f"{file}:1", f"is {description}. A minimal spec has {MINIMAL_SPEC}.")
-    return parsed
+    return _translate_sweep(parsed) if is_sweep(parsed.data) else parsed
+
+
+def _translate_sweep(sweep: Source) -> Source:
+    reader = SweepReader(sweep.data)
+    if problems := [Problem(sweep.place(keys), keys, collapse_lines(message)) for keys, message in reader.problems]:
+        raise SpecInvalid(sweep.sort_problems(problems))
+    locations: dict[Keys, str] = {("search", ours): sweep.place((theirs,)) for ours, theirs in LOCATIONS.items()}
+    locations |= {("search", "space", name): sweep.place(("parameters", name)) for name in sweep.data["parameters"]}
+    return Source(reader.spec, {(): sweep.place(()), **locations}, sweep.problems)
 
 
 def apply_overrides(source: Source, overrides: Sequence[str]) -> Source:

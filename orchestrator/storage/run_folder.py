@@ -83,6 +83,10 @@ class RunFolder:
         """Checkpoints written during the run."""
         return self.path / "checkpoints"
 
+    def locate_trial_checkpoint(self, trial: int) -> Path:
+        """Return the folder with the last checkpoint that one of a function's best trials reported."""
+        return self.path / "trials" / str(trial) / "last_checkpoint"
+
     @property
     def model(self) -> Path:
         return self.path / "model.safetensors"

@@ -15,9 +15,9 @@ def redact_credentials(text: str) -> str:
 
 
 def redact_spec(value: Json) -> Json:
-    """Apply `redact_credentials` to every string in a JSON value."""
+    """Apply `redact_credentials` to every string in a spec, and leave out the trials that a search inherits."""
     if isinstance(value, Mapping):
-        return {name: redact_spec(inner) for name, inner in value.items()}
+        return {name: redact_spec(inner) for name, inner in value.items() if name != "inherited_trials"}
     if isinstance(value, list | tuple):
         return [redact_spec(inner) for inner in value]
     return redact_credentials(value) if isinstance(value, str) else value

@@ -194,9 +194,12 @@ class Writer:
                 self._try("the registry entry", lambda: self._register(run, name, started.run, folder))
         if not self._has_spec:
             self._try("spec.json", lambda: run.upload_spec(started))
-        self._try("what the task logged", lambda: _send_user_records(records, inf))
-        if children := final.children:
+        if children := final.children:  # the best trials must not wait for the records of thousands of others
+            with contextlib.suppress(Exception):  # tried again below
+                _send_user_records(records, 5 * USER_RECORDS_S)
             self._try("the nested runs", lambda: _log_children(run, children, started.paths, self._zero_ms))
+            records.trials.refresh()
+        self._try("what the task logged", lambda: _send_user_records(records, inf))
         parents = [*final.parents, *(ParentRun(run.run_id, child.key) for child in final.children if child.model)]
         if final.splits or parents:
             self._try("the datasets and parent models", lambda: _log_inputs(run, started, folder, final, parents))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import posixpath
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -18,9 +19,11 @@ from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS, read_record
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
+from ripieno.orchestrator.tracking.nested_mlflow_runs import TrialRuns
 
 PROGRESS = "mlflow-logged.json"
 RECORDS_PER_BATCH = 1000
+TRIALS_PER_BATCH = 50
 METRICS_PER_REQUEST = 1000
 RESERVED_TAGS = ("ripieno.", "mlflow.parentRunId", "mlflow.user", "mlflow.source.")
 MAX_NAMES_SHOWN = 5
@@ -35,6 +38,7 @@ class UserRecords:
 
     def __init__(self, run: MlflowRun, folder: Path) -> None:
         self._run, self._folder, self._offset = run, folder, 0
+        self.trials = TrialRuns(run)
         self.rejected: dict[str, None] = {}
         with suppress(OSError, ValueError, KeyError, TypeError):
             self._offset = int(json.loads((folder / PROGRESS).read_bytes())[run.run_id])
@@ -44,15 +48,15 @@ class UserRecords:
         records, offset = read_records(self._folder, self._offset, RECORDS_PER_BATCH)
         if offset == self._offset:
             return False
-        points = [
-            Point(sanitize_name(name), value, record["ms"], record["step"])
-            for record in records
-            for name, value in record.get("metrics", {}).items()
-        ]
-        for start in range(0, len(points), METRICS_PER_REQUEST):
-            self._send("metrics", partial(self._run.log, points[start : start + METRICS_PER_REQUEST]))
-        self._send_params([pair for record in records for pair in record.get("params", {}).items()])
-        self._send_tags({name: value for record in records for name, value in record.get("tags", {}).items()})
+        by_child: dict[str, list[Mapping[str, Any]]] = {}
+        for number, record in enumerate(records):
+            if len(by_child) == TRIALS_PER_BATCH:
+                records, offset = read_records(self._folder, self._offset, number)
+                break
+            by_child.setdefault(record.get("child", ""), []).append(record)
+        for child, logged in by_child.items():
+            started_ms = logged[0].get("ms") or time.time_ns() // 1_000_000
+            self._send_values(self.trials.open(child, started_ms) if child else self._run, logged)
         for name in dict.fromkeys(record["file"] for record in records if "file" in record):
             path, folder = str(self._folder / ARTIFACTS / name), posixpath.dirname(name) or None
             self._send(name, partial(self._run.client.log_artifact, self._run.run_id, path, folder))
@@ -67,22 +71,37 @@ class UserRecords:
             f"MLflow did not accept these logged items: {', '.join(names)}. Training is not affected." if names else ""
         )
 
-    def _send_params(self, pairs: Sequence[tuple[str, str]]) -> None:
-        known = self._run.client.get_run(self._run.run_id).data.params if pairs else {}
-        new: dict[str, str] = {}
-        for name, value in ((sanitize_name(name), value) for name, value in pairs):
-            if (known[name] if name in known else new.setdefault(name, value)) != value:
-                self.rejected[f"a second value of the parameter {name}"] = None
-        self._send_strings("params", [Param(*pair) for pair in new.items()])
+    def _send_values(self, run: MlflowRun, records: Sequence[Mapping[str, Any]]) -> None:
+        points = [
+            Point(sanitize_name(name), value, record["ms"], record["step"])
+            for record in records
+            for name, value in record.get("metrics", {}).items()
+        ]
+        for start in range(0, len(points), METRICS_PER_REQUEST):
+            self._send("metrics", partial(run.log, points[start : start + METRICS_PER_REQUEST]))
+        self._send_params(run, [record for record in records if "params" in record])
+        self._send_tags(run, {name: value for record in records for name, value in record.get("tags", {}).items()})
 
-    def _send_tags(self, tags: Mapping[str, str]) -> None:
+    def _send_params(self, run: MlflowRun, records: Sequence[Mapping[str, Any]]) -> None:
+        known = run.client.get_run(run.run_id).data.params if records else {}
+        new: dict[str, str] = {}
+        for record in records:
+            for name, value in ((sanitize_name(name), value) for name, value in record["params"].items()):
+                first = known[name] if name in known else new.setdefault(name, value)
+                if first != value and not record.get("unless_set"):
+                    self.rejected[f"a second value of the parameter {name}"] = None
+        self._send_strings(run, "params", [Param(*pair) for pair in new.items()])
+
+    def _send_tags(self, run: MlflowRun, tags: Mapping[str, str]) -> None:
         tags = {sanitize_name(name): value for name, value in tags.items()}
         self.rejected |= {f"the reserved tag {name}": None for name in tags if name.startswith(RESERVED_TAGS)}
-        self._send_strings("tags", [RunTag(*pair) for pair in tags.items() if not pair[0].startswith(RESERVED_TAGS)])
+        self._send_strings(
+            run, "tags", [RunTag(*pair) for pair in tags.items() if not pair[0].startswith(RESERVED_TAGS)]
+        )
 
-    def _send_strings(self, kind: str, items: Sequence[Any]) -> None:
+    def _send_strings(self, run: MlflowRun, kind: str, items: Sequence[Any]) -> None:
         if items:
-            self._send(kind, partial(self._run.client.log_batch, self._run.run_id, synchronous=True, **{kind: items}))
+            self._send(kind, partial(run.client.log_batch, run.run_id, synchronous=True, **{kind: items}))
 
     def _send(self, description: str, request: Callable[[], object]) -> None:
         """Make a request. One that can never succeed must not hold up the later ones."""

@@ -18,6 +18,16 @@ ONLY_OUTPUTS = "only_outputs"
 """Work parameter with the names of the outputs to store. They all go to the engine, and the others are dropped."""
 
 
+class MetricsWithReport(dict[str, float]):
+    """The metrics of a work item whose result also has a `Result.report`."""
+
+    report = b""
+
+
+def get_report(metrics: Mapping[str, float]) -> bytes:
+    return metrics.report if isinstance(metrics, MetricsWithReport) else b""
+
+
 class WorkFailed(RipienoError):
     """An attempt at a work item failed. The pool turns this into a failed Result, with the `metrics` so far."""
 

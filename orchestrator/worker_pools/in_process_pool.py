@@ -17,7 +17,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Left,
     Result,
 )
-from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
+from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed, get_report
 
 POOL_ENDED = Failure(
     Cause.PREEMPTED, "the run was interrupted during this computation; no action is needed, as the run has resumed"
@@ -80,13 +80,13 @@ class InlinePool:
             self._cancelled.discard(work.id)
             failure = Failure(Cause.CANCELLED, "cancelled")
             return Result(work.id, attempt, worker, {}, {}, 0.0, started_s, failure)
+        error: Failure | None = None
         try:
             outputs, metrics = self._execute(work)
-        except WorkFailed as error:
-            ended_s = self._now_s()
-            return Result(work.id, attempt, worker, {}, error.metrics, ended_s - started_s, ended_s, error.failure)
-        ended_s = self._now_s()
-        return Result(work.id, attempt, worker, outputs, metrics, ended_s - started_s, ended_s)
+        except WorkFailed as failed:
+            outputs, metrics, error = {}, failed.metrics, failed.failure
+        ended_s, report = self._now_s(), get_report(metrics)
+        return Result(work.id, attempt, worker, outputs, metrics, ended_s - started_s, ended_s, error, report)
 
     def _now_s(self) -> float:
         return self._clock() - self._started_s

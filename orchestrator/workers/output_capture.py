@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import faulthandler
 import json
 import os
@@ -69,7 +70,10 @@ def _send(record: Mapping[str, Any], file: IO[bytes] | None) -> None:
 @cache
 def _connect(pid: int) -> tuple[OutputConnection, Lock]:
     """Return this process's connection. A forked DataLoader worker must not share its parent's."""
-    return OutputConnection(os.environ[OUTPUT_ENV], os.environ.get(SOURCE_ENV, f"process-{pid}")), Lock()
+    connection = OutputConnection(os.environ[OUTPUT_ENV], os.environ.get(SOURCE_ENV, f"process-{pid}"))
+    # An exit could reset the connection and lose the last records.
+    atexit.register(lambda: connection.close() if os.getpid() == pid else None)
+    return connection, Lock()
 
 
 def _skip_breakpoint(*_: object, **__: object) -> None:

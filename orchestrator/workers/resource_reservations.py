@@ -27,8 +27,8 @@ def get_wait_limit_s(spec: Spec) -> float:
 
 
 def count_worker_hosts(spec: Spec) -> int:
-    """Return the number of hosts per worker. Only a gang can span several."""
-    return spec.resources.per_worker.hosts if spec.trainer else 1
+    """Return the number of hosts per worker. Only a gang or a searched command can span several."""
+    return spec.resources.per_worker.hosts if spec.trainer or (spec.search and spec.search.command) else 1
 
 
 def get_worker_resources(spec: Spec) -> ResourceRequest:

@@ -5,26 +5,37 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
+import sys
+import time
 import weakref
 from bdb import BdbQuit
 from collections import deque
 from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
+from math import inf
 from pathlib import Path
+from queue import SimpleQueue
 from socket import gethostname
+from threading import Event, Thread
 
 import msgspec
-from safetensors.numpy import load
+import numpy as np
+from safetensors.numpy import load, save
 
-from ripieno.cluster.worker_connections import WorkerSession
+from ripieno.cluster.peer_host_connections import accept_peers
+from ripieno.cluster.worker_connections import SessionCredentials, WorkerSession
 from ripieno.orchestrator.core.engine_interfaces import Values
-from ripieno.orchestrator.core.event_and_action_types import HOST, Ref, Work
+from ripieno.orchestrator.core.event_and_action_types import HOST, Cause, Ref, Work
+from ripieno.orchestrator.external_programs.environment import CommandSettings, locate_checkpoints, prepare_node
 from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.search_objectives.command_process import run_for_first_host
 from ripieno.orchestrator.search_objectives.trial_executor import ObjectiveExecutor, ObjectiveSettings
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
-from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec import Search, Spec
+from ripieno.orchestrator.spec.external_program_section import find_launcher
+from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings, serve_work
@@ -32,37 +43,80 @@ from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings, serve_
 ENTRY = "ripieno.orchestrator.workers.search_trial_worker:serve"
 """Entry point for a launcher's `Member`. It takes the result of `encode_argument`."""
 
+PEER_ENTRY = "ripieno.orchestrator.workers.search_trial_worker:serve_peer"
+"""Entry point for the other hosts of a worker, with the same argument."""
 
-def build_objective_settings(spec: Spec, started: Started) -> ObjectiveSettings:
-    search = spec.search
+POLL_S = 0.1
+
+
+def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str, str] = {}) -> ObjectiveSettings:
+    search, files = spec.search, RunFolder(Path(started.folder, spec.state, started.run))
     assert search is not None
     return ObjectiveSettings(
         search.objective or "",
-        tuple(search.command or ()),
-        tuple(parameter.name for _, parameter in walk_parameters(read_space(search.space)[0])),
+        _build_command_settings(spec, search, files, started.folder, tracking) if search.command else None,
         search.metric,
         search.mode is not None,
-        search.max_step,
+        inf if search.is_optuna else search.max_step,
         (*started.paths, started.folder),
         started.folder,
-        str(Path(started.folder, spec.state, started.run, "trials")),
+        str(files.path / "trials"),
+        search.reuse_processes,
+        search.sampler if search.is_optuna else "",
+        search.grace_s,
     )
 
 
-def encode_argument(worker: WorkerSettings, spec: Spec, started: Started) -> str:
+def _build_command_settings(
+    spec: Spec, search: Search, files: RunFolder, folder: str, tracking: Mapping[str, str]
+) -> CommandSettings:
+    args, per_worker = search.command or [], spec.resources.per_worker
+    launches = bool(find_launcher(args))
+    is_distributed = bool(search.processes or per_worker.hosts > 1 or launches)
+    ranks = search.processes if isinstance(search.processes, int) else 1
+    if is_distributed and not isinstance(search.processes, int):
+        ranks = 0 if search.trial_resources else max(1, int(per_worker.gpu) // per_worker.hosts)
+    return CommandSettings(
+        endpoint=SessionCredentials(files.run, "", "", ""),
+        name="",
+        args=args,
+        nodes=per_worker.hosts,
+        ranks=ranks,
+        launches=launches,
+        retries=0,
+        threads=max(1, spec.threads // (per_worker.hosts * (ranks or 1))),
+        seed=spec.seed,
+        folder=folder,
+        checkpoints=locate_checkpoints(spec.storage, files),
+        tracking=tracking,
+        rank_variables=is_distributed,
+        parameters=[parameter.name for _, parameter in walk_parameters(read_space(search.space)[0])],
+        argument_style=search.argument_style
+        if spec.behavior >= 3 or search.argument_style != "options"
+        else "verbatim",
+    )
+
+
+def encode_argument(worker: WorkerSettings, spec: Spec, started: Started, tracking: Mapping[str, str]) -> str:
     assert spec.search is not None
     threads = spec.search.trials_per_worker if spec.search.trial_resources else 1
-    return json.dumps([worker.to_json(), msgspec.to_builtins(build_objective_settings(spec, started)), threads])
+    objective = msgspec.to_builtins(build_objective_settings(spec, started, tracking))
+    return json.dumps([worker.to_json(), objective, threads])
 
 
 def make_debug_executor(spec: Spec, started: Started, values: Values) -> Execute:
     """Return an executor that runs a function on a thread of this process, so that `breakpoint()` stops in it."""
     add_import_paths(*started.paths)
 
-    def read_pickle(ref: Ref) -> bytes:
+    def read(ref: Ref) -> bytes:
         return b"".join(tensor.numpy().tobytes() for tensor in values.get(ref).values())
 
-    executor = ObjectiveExecutor(build_objective_settings(spec, started), read_pickle, in_process=True)
+    def write(ref: Ref, data: bytes) -> None:
+        import torch
+
+        values.put(ref, {"bytes": torch.frombuffer(bytearray(data), dtype=torch.uint8)})
+
+    executor = ObjectiveExecutor(build_objective_settings(spec, started), read, write, in_process=True)
 
     def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         try:
@@ -79,6 +133,62 @@ def make_debug_executor(spec: Spec, started: Started, values: Values) -> Execute
 
 def serve(argument: str) -> None:
     """Connect to the engine and run trials until it disconnects. Raises as `WorkerSession.take`."""
+    worker, objective, threads = _prepare_host(argument)
+    ends: SimpleQueue[BaseException | None] = SimpleQueue()
+    is_ending = Event()
+    signal.signal(signal.SIGUSR1, lambda *_: ends.put(SystemExit(1)))  # the launcher's DRAIN_SIGNAL
+
+    def read(ref: Ref) -> bytes:
+        return b"".join(array.tobytes() for array in load(bytes(session.folder.read(ref))).values())
+
+    def write(ref: Ref, data: bytes) -> None:
+        session.folder.write(ref, [save({"bytes": np.frombuffer(data, np.uint8)})])
+
+    def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
+        try:
+            if not is_ending.is_set():
+                return executor.execute(work)
+        except WorkFailed as error:
+            if error.failure.cause is not Cause.LOST_NODE and not is_ending.is_set():
+                raise
+        sys.exit(1)  # without an answer; the launcher restarts the worker on all its hosts
+
+    def work() -> None:
+        try:
+            deque(serve_work(session, execute, worker.extra_s), maxlen=0)
+            ends.put(None)
+        except BaseException as error:
+            ends.put(error)
+
+    with (
+        WorkerSession(
+            worker.endpoint, worker.name, slots=worker.slots, labels={HOST: gethostname()}, share=worker.share
+        ) as session,
+        closing(ObjectiveExecutor(objective, read, write)) as executor,
+    ):
+        for _ in range(threads):
+            Thread(target=work, name="trials", daemon=True).start()
+        while ends.empty() and not session.ended:
+            time.sleep(POLL_S)
+        is_ending.set()
+        if session.ended:
+            session.take()
+        elif error := ends.get():
+            raise error
+
+
+def serve_peer(argument: str) -> None:
+    """Run this host's ranks of each trial, until the launcher ends this process."""
+    worker, objective, _ = _prepare_host(argument)
+    assert objective.command is not None
+    with socket.socket(fileno=os.dup(0)) as listener:
+        for connection in accept_peers(listener, worker.endpoint.secret):
+            with connection, suppress(EOFError, OSError):
+                run_for_first_host(connection, objective.command, objective.trials_folder)
+
+
+def _prepare_host(argument: str) -> tuple[WorkerSettings, ObjectiveSettings, int]:
+    """Enter the working directory, and return the settings with folders that exist here."""
     worker_json, objective_data, threads = json.loads(argument)
     worker, objective = WorkerSettings.from_json(worker_json), msgspec.convert(objective_data, ObjectiveSettings)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the engine handles Ctrl-C
@@ -88,19 +198,7 @@ def serve(argument: str) -> None:
         # This node works in a copy of the project. Creating the original's path would make it look present.
         objective = replace(objective, trials_folder=str(Path.cwd() / "trials"))
     add_import_paths(*objective.folders)
-
-    def read_pickle(ref: Ref) -> bytes:
-        return b"".join(array.tobytes() for array in load(bytes(session.folder.read(ref))).values())
-
-    def work() -> None:
-        deque(serve_work(session, executor.execute, worker.extra_s), maxlen=0)
-
-    with (
-        closing(ObjectiveExecutor(objective, read_pickle)) as executor,
-        WorkerSession(
-            worker.endpoint, worker.name, slots=worker.slots, labels={HOST: gethostname()}, share=worker.share
-        ) as session,
-    ):
-        pool = ThreadPoolExecutor(threads, thread_name_prefix="trials")
-        # The first loop to end, by an error or because the engine has left, ends the process and with it all trials.
-        next(as_completed([pool.submit(work) for _ in range(threads)])).result()
+    if objective.command is not None:
+        command = msgspec.structs.replace(objective.command, endpoint=worker.endpoint)
+        objective = replace(objective, command=prepare_node(command))
+    return worker, objective, threads

@@ -53,6 +53,9 @@ from ripieno.orchestrator.workers.worker_process_setup import GPU, TaskSettings
 
 log = structlog.get_logger(__name__)
 
+UPLOAD_S = 60.0
+"""Time for uploading the last checkpoints of a searched command that was stopped."""
+
 Resize: TypeAlias = Callable[[int], None]
 """A callable that starts or stops workers to reach the given count."""
 
@@ -188,8 +191,10 @@ def find_own_host(address: str | None) -> str:
     return "" if ip_address(local_host).is_loopback else local_host  # loopback means that Ray has a single machine
 
 
-def describe_members(started: Started, spec: Spec, endpoint: SessionCredentials) -> Sequence[Member]:
-    """Describe the processes to launch: any aggregator, then each worker."""
+def describe_members(
+    started: Started, spec: Spec, endpoint: SessionCredentials, tracking: Mapping[str, str] = {}
+) -> Sequence[Member]:
+    """Describe the processes to launch: any aggregator, then each worker. A searched command gets `tracking`."""
     first, max_workers = spec.section.initial_worker_count, 0 if spec.served else spec.section.max_worker_count
     needs = get_worker_resources(spec)
     slow = spec.inject.slow
@@ -210,6 +215,7 @@ def describe_members(started: Started, spec: Spec, endpoint: SessionCredentials)
                 needs,
                 needed=number < first,
                 hosts=count_worker_hosts(spec),
+                tracking=tracking,
             )
             for number in range(max_workers)
         ),
@@ -224,11 +230,17 @@ def _describe_member(
     *,
     needed: bool = True,
     hosts: int = 1,
+    tracking: Mapping[str, str] = {},
 ) -> Member:
     environment = build_worker_environment(spec, started.hash_seed)
-    if spec.searches_objective:
-        argument = search_trial_worker.encode_argument(settings, spec, started)
-        return Member(settings.name, search_trial_worker.ENTRY, argument, needs, environment, needed)
+    if spec.search is not None and spec.searches_objective:
+        argument = search_trial_worker.encode_argument(settings, spec, started, tracking)
+        member = Member(settings.name, search_trial_worker.ENTRY, argument, needs, environment, needed, hosts)
+        if not spec.search.command:
+            return member
+        grace_s = spec.search.grace_s + (UPLOAD_S if spec.storage else 0.0)
+        peer_entry = search_trial_worker.PEER_ENTRY
+        return replace(member, peer_entry=peer_entry, evictable=True, independent=True, grace_s=grace_s)
     device = GPU if needs.gpu else "cpu"
     training = TaskSettings(
         spec.task,

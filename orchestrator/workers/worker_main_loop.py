@@ -38,7 +38,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Work,
 )
 from ripieno.orchestrator.storage.run_folder import SHARED_PREFIX
-from ripieno.orchestrator.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
+from ripieno.orchestrator.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed, get_report
 from ripieno.orchestrator.worker_pools.latency_models import Pareto, hash_to_uniform
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
 from ripieno.orchestrator.workers.injected_slowdown import Slowdown, sleep
@@ -182,11 +182,12 @@ def _execute_assignment(assignment: Assignment, execute: Execute) -> Result:
         outputs, metrics = execute(work)
     except WorkFailed as error:
         return _make_failed_result(assignment, error.failure, time.perf_counter() - started_s)._replace(
-            metrics=error.metrics
+            metrics=error.metrics, report=get_report(error.metrics)
         )
     except SharedMemoryFull as full:
         return _make_failed_result(assignment, Failure(Cause.NO_ROOM, str(full)), time.perf_counter() - started_s)
-    return Result(work.id, attempt, worker, outputs, metrics, time.perf_counter() - started_s, NOT_RECEIVED_S)
+    computed_s = time.perf_counter() - started_s
+    return Result(work.id, attempt, worker, outputs, metrics, computed_s, NOT_RECEIVED_S, None, get_report(metrics))
 
 
 def _find_deferred(work: Work, result: Result) -> list[Ref]:

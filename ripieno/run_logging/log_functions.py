@@ -111,15 +111,15 @@ def log_file(path: str | os.PathLike[str], name: str | None = None) -> None:
 def write_metrics(metrics: Mapping[str, SupportsFloat], step: int, timestamp_ms: int) -> None:
     """Send metrics to the present destination."""
     if (scope := _get_live_scope()) is not None:
-        values = {_qualify(scope, name): _to_float(name, value) for name, value in metrics.items()}
+        values = {str(name)[:MAX_NAME_CHARS]: _to_float(name, value) for name, value in metrics.items()}
         _write_mapping(scope, "metrics", values, METRICS_PER_RECORD, step=int(step), ms=timestamp_ms)
 
 
-def write_strings(kind: str, values: Mapping[str, object]) -> None:
-    """Send "params" or "tags" to the present destination."""
+def write_strings(kind: str, values: Mapping[str, object], **fields: bool) -> None:
+    """Send "params" or "tags" to the present destination, with additional fields of the record."""
     if (scope := _get_live_scope()) is not None:
-        strings = {_qualify(scope, name): str(value)[:MAX_VALUE_CHARS] for name, value in values.items()}
-        _write_mapping(scope, kind, strings, STRINGS_PER_RECORD)
+        strings = {str(name)[:MAX_NAME_CHARS]: str(value)[:MAX_VALUE_CHARS] for name, value in values.items()}
+        _write_mapping(scope, kind, strings, STRINGS_PER_RECORD, **fields)
 
 
 def write_file(name: str, contents: IO[bytes]) -> None:
@@ -144,14 +144,9 @@ def _get_live_scope() -> Scope | None:
 
 def _write_mapping(scope: Scope, kind: str, values: Mapping[str, object], per_record: int, **fields: int) -> None:
     assert scope.destination is not None
-    items = list(values.items())
+    items, child = list(values.items()), {"child": scope.prefix[:-1]} if scope.prefix else {}
     for start in range(0, len(items), per_record):
-        scope.destination({kind: dict(items[start : start + per_record]), **fields}, None)
-
-
-def _qualify(scope: Scope, name: object) -> str:
-    """Prefix a name, unless it is one of MLflow's own tags."""
-    return (str(name) if str(name).startswith("mlflow.") else f"{scope.prefix}{name}")[:MAX_NAME_CHARS]
+        scope.destination({kind: dict(items[start : start + per_record]), **child, **fields}, None)
 
 
 def _to_float(name: str, value: Any) -> float:

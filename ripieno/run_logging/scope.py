@@ -23,7 +23,7 @@ class Scope:
 
     Attributes:
         destination: None discards them.
-        prefix: The folder of their names, such as a trial's, with a trailing slash; or "".
+        prefix: A trial's name with a trailing slash, or "". It is the folder of files and the nested run of the rest.
         step: The default step of metrics.
     """
 
@@ -40,10 +40,10 @@ def get_scope() -> Scope | None:
     return next(reversed(_scopes), None)
 
 
-def log_to(destination: Destination | None) -> AbstractContextManager[None]:
+def log_to(destination: Destination | None, prefix: str = "") -> AbstractContextManager[None]:
     """Send logging calls, including MLflow's, to this destination within the block."""
     _redirect_mlflow()
-    return _enter(Scope(destination))
+    return _enter(Scope(destination, prefix))
 
 
 def mute_logging() -> AbstractContextManager[None]:
@@ -57,7 +57,7 @@ def contain_logging() -> AbstractContextManager[None]:
 
 
 def log_scope(prefix: str = "", step: int | None = None) -> AbstractContextManager[None]:
-    """Put the names logged within the block into the folder `prefix`, and set the default step."""
+    """Assign what is logged within the block to the trial named `prefix`, and set the default step."""
     if (outer := get_scope()) is None or outer.destination is None:
         return nullcontext()
     folder = f"{outer.prefix}{prefix}/" if prefix else outer.prefix

@@ -17,13 +17,17 @@ from msgspec import structs
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.engine_processes import LocalEngines
 from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.core.event_and_action_types import EventBatch
 from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders, read_run
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_folder_creation import describe_this_machine
 from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR
+from ripieno.orchestrator.verbs.search.earlier_search import read_trials
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.trainers import make_deterministic
 from tests.compat.public_surface import invoke
 from tests.compat.stored_releases import (
+    ALL,
     RELEASES,
     SECOND,
     THIRD,
@@ -34,6 +38,7 @@ from tests.compat.stored_releases import (
     list_runs,
     read_json,
 )
+from tests.integration.test_search_on_another_machine import change_samplers
 from tests.support.fork_server import get_fork_server
 
 BEHAVIORS = {SECOND: 1, THIRD: 2}
@@ -53,10 +58,11 @@ def is_same_machine(release: str, folder: Path) -> bool:
     return same_cpu and read_run(folder).started.fingerprint == describe_this_machine()
 
 
-def skip_if_rounding_differs(release: str, folder: Path) -> None:
-    make_deterministic(1)  # the thread count is part of the machine
-    if folder.name.startswith(("tpe", "ray-function", "supernet")) and not is_same_machine(release, folder):
-        pytest.skip("the journal does not hold this search's suggestions, which depend on the CPU and the libraries")
+def has_exact_hashes(folder: Path) -> bool:
+    """A replay tolerates other hashes in a release's search, so this compares them itself."""
+    run = read_run(folder)
+    core, batches = build_core(run.spec), [record for record in run.journal.records() if isinstance(record, EventBatch)]
+    return all(core.state.decisions == batch.decisions and core.handle(batch) for batch in batches)
 
 
 def check_replay(release: str, folder: Path) -> None:
@@ -69,13 +75,13 @@ def check_replay(release: str, folder: Path) -> None:
         assert replayed.decisions or read_run(part).spec.command
         assert replayed.weights_sha256 or folder.name.startswith(WITHOUT_MODEL)
         if is_same_machine(release, part):
+            assert not read_run(part).spec.search or has_exact_hashes(part)
             assert replayed.weights_sha256 == replayed.journalled_sha256
 
 
 @pytest.mark.parametrize(("release", "name"), FINISHED)
 def test_a_finished_run_shows_its_decisions_and_replays(unpack: Unpack, release: str, name: str) -> None:
     folder = unpack(release, name) / name
-    skip_if_rounding_differs(release, folder)
     assert read_run(folder).spec.behavior == BEHAVIORS[release]
     assert all(span["why"] for span in read_json("show", name, "--why"))
     check_replay(release, folder)
@@ -84,7 +90,6 @@ def test_a_finished_run_shows_its_decisions_and_replays(unpack: Unpack, release:
 @pytest.mark.parametrize(("release", "name"), INTERRUPTED)
 def test_an_interrupted_run_resumes(unpack: Unpack, release: str, name: str) -> None:
     folder = unpack(release, name) / name
-    skip_if_rounding_differs(release, folder)
     assert read_json("show", name, "--why")
     if name.startswith("frozen"):
         make_deterministic(1)  # the thread count is part of the machine
@@ -93,6 +98,29 @@ def test_an_interrupted_run_resumes(unpack: Unpack, release: str, name: str) -> 
     assert read_json("resume", name)[-1]["outcome"] == "done"
     assert {read_run(part).spec.behavior for part in list_stage_folders(folder)} == {BEHAVIORS[release]}
     check_replay(release, folder)
+
+
+@pytest.mark.parametrize("name", ["tpe", "tpe-killed", "ray-function"])
+def test_a_stored_search_opens_with_a_sampler_that_suggests_other_values(unpack: Unpack, monkeypatch, name) -> None:
+    folder = unpack(THIRD, name) / name
+    stored = json.loads(max((folder / "snapshots").iterdir()).read_text())["state"][1][1]["configs"]
+    change_samplers(monkeypatch)
+    assert read_json("show", name, "--why")
+    assert read_json("resume", name)[-1]["outcome"] == "done"
+    assert [trial.config for trial in read_trials(read_run(folder).files)[1]][: len(stored)] == stored
+    assert not replay(folder).differing
+
+
+@pytest.mark.parametrize("release", ALL)
+def test_a_stored_search_is_extended(unpack: Unpack, release: str) -> None:
+    folder = unpack(release, "search") / "search"
+    shutil.copy(folder / "spec.json", "spec.json")
+    invoke("run", "spec.json", "--name", "more", "--set", "search.extends=search")
+    old, new = (
+        [trial.config for trial in read_trials(read_run(run).files)[1]] for run in (folder, folder.with_name("more"))
+    )
+    assert new[: len(old)] == old
+    assert len(set(map(str, new))) == len(new) > len(old)
 
 
 def test_warnings_about_a_moved_run_stay_out_of_the_json(unpack: Unpack, release: str) -> None:

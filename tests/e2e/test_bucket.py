@@ -108,11 +108,16 @@ def test_the_same_command_continues_a_killed_run_on_an_empty_disk(s3, make_machi
 
 
 @pytest.mark.soak
-def test_a_commands_checkpoints_follow_it_to_an_empty_disk(s3, make_machine, tmp_path):
+@pytest.mark.parametrize("trial", ["", *soak_only("trial-0/")])
+def test_a_commands_checkpoints_follow_it_to_an_empty_disk(s3, make_machine, tmp_path, trial):
     spec = {"task": None, "times": None, "command": {"args": [sys.executable, "-c", SCRIPT, "{checkpoint_dir}"]}}
+    if trial:
+        command = [sys.executable, "-c", SCRIPT + "\nprint('RIPIENO_METRICS 1')", "{checkpoint_dir}"]
+        search = {"command": command, "space": {"x": {"choice": [1]}}, "mode": "min", "workers": 1}
+        spec = {"task": None, "times": {"snapshot_s": 1}, "search": search}
     first, second = (make_machine(name, **spec) for name in ("first", "second"))
     first.pace.touch()
-    key = f"{tmp_path.name}/job/checkpoints/nested/starts"
+    key = f"{tmp_path.name}/job/checkpoints/{trial}nested/starts"
     with first.start(*RUN) as job:
         wait_for(job, lambda: s3.list_keys(key))
     rmtree(first.folder)

@@ -26,7 +26,7 @@ from tests.unit.test_docs import MANUAL, ROOT, blocks
 
 EXAMPLES = {
     named[1]: block.text
-    for page in ("objectives.md", "migrating.md")
+    for page in ("objectives.md", "command-search.md", "migrating.md")
     for block in blocks(MANUAL / page)
     if (named := re.match(r"# (\S+)\n", block.text))
 }
@@ -85,8 +85,9 @@ def test_no_finished_trial_runs_again_after_the_engine_is_killed(tmp_path):
     children = client.search_runs([parent.info.experiment_id], f"tags.mlflow.parentRunId = '{parent.info.run_id}'")
     best = sorted((row for row in rows if row["rank"]), key=lambda row: row["rank"])
     assert parent.data.metrics["best_loss"] == best[0]["value"]
-    assert [parent.data.metrics[f"trial-{row['trial']}/x"] for row in rows[6:]] == [row["config.x"] for row in rows[6:]]
-    assert {child.data.metrics["loss"] for child in children} == {row["value"] for row in best}
+    logged = {child.info.run_name: child.data.metrics for child in children}
+    assert [logged[f"trial {row['trial']}"]["x"] for row in rows[6:]] == [row["config.x"] for row in rows[6:]]
+    assert {metrics["loss"] for metrics in logged.values() if "loss" in metrics} == {row["value"] for row in best}
     run_ripieno(tmp_path, "replay", "last")
     run_ripieno(tmp_path, "report", "last")
 
@@ -110,6 +111,21 @@ def test_an_asha_search_tunes_a_command(project):
     assert [row["value"] for row in rows] == pytest.approx(
         [(1 - 2 * row["config.lr"]) ** (2 * row["epochs"]) for row in rows]
     )
+
+
+@pytest.mark.soak
+def test_the_program_of_a_sweep_logs_to_nested_runs(tmp_path):
+    script = "import sys, mlflow, ripieno\nmlflow.log_param('x', sys.argv[1])\nripieno.report(int(sys.argv[1][4:]))"
+    (tmp_path / "fit.py").write_text(script)
+    sweep = "{program: fit.py, method: grid, metric: {name: score, goal: maximize}, parameters: {x: {min: 1, max: 2}}}"
+    (tmp_path / "sweep.yaml").write_text(sweep)
+    run_ripieno(tmp_path, "run", "sweep.yaml")
+    outcome, rows = read_result(tmp_path)
+    client = MlflowClient(outcome.tracking_uri)
+    query = f"tags.mlflow.parentRunId = '{outcome.mlflow_run_id}' AND tags.ripieno.trial LIKE '%'"
+    children = client.search_runs([client.get_run(outcome.mlflow_run_id).info.experiment_id], query)
+    logged = {int(child.data.tags["ripieno.trial"]): child.data.params["x"] for child in children}
+    assert (logged, outcome.metrics) == ({row["trial"]: f"--x={row['config.x']}" for row in rows}, {"best_score": 2})
 
 
 @pytest.mark.soak

@@ -1,17 +1,24 @@
 """Searches over functions and commands on real worker processes, with every kind of trial failure."""
 
+import json
 import sys
+from collections import Counter
+from pathlib import Path
 
 import psutil
 import pyarrow as pa
 import pytest
+from mlflow import MlflowClient
 
+import ripieno
+from ripieno.cluster.launchers.launcher_interface import DRAIN_SIGNAL
 from ripieno.cluster.launchers.local_launcher import LocalProcesses
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.workers.worker_launch import open_remote_pool
+from tests.support.digits_runs import StopAfter
 from tests.support.fork_server import get_fork_server
-from tests.support.search_objectives import read_notes
+from tests.support.search_objectives import descend, read_notes
 
 SCRIPT = """
 import os, signal, subprocess, sys, time
@@ -30,14 +37,21 @@ if case != "silent":
 """
 
 
+def open_pool(*given):
+    return open_remote_pool(*given, LocalProcesses(get_fork_server()))
+
+
 @pytest.fixture
 def search(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
-    def run(section, **top):
+    def run(section, stop=None, observers=(), **top):
         section = {"workers": 2, "metric": "loss", "method": "grid", **section}
         spec = Spec.model_validate({"search": section, "tracking": {"enabled": False}, **top})
-        outcome = start(spec, open_pool=lambda *given: open_remote_pool(*given, LocalProcesses(get_fork_server())))
+        outcome = start(spec, open_pool=open_pool, stop=stop, observers=[stop] if stop else observers)
+        if stop:
+            assert outcome.outcome == "interrupted"
+            outcome = resume(outcome.folder, open_pool=open_pool)
         return outcome, pa.ipc.open_file(outcome.folder / "results" / "trials.arrow").read_all().to_pylist()
 
     return run
@@ -111,3 +125,109 @@ def test_trials_share_a_worker_by_their_own_resources(search, tmp_path):
         assert len(gpus) == int(entry["threads"]) == rows[entry["trial"]]["config.cpus"]
         taken = [gpu for held in running.values() for gpu in held]
         assert len(taken) == len(set(taken))
+
+
+def test_a_preempted_function_continues_from_its_checkpoint(search, tmp_path):
+    section = {"objective": "tests.support.search_objectives:descending", "space": {"x": {"choice": [0.2, 0.4]}}}
+    _, rows = search(section, stop=StopAfter(6))
+    for row in rows:
+        assert row["points"] == [{"epochs": n, "value": descend([row["config.x"]] * n)} for n in range(1, 10)]
+    assert len(read_notes(tmp_path)) <= 2 * 9 + 2, "each trial repeats at most the step in progress"
+
+
+@pytest.mark.parametrize("shared", [{}, {"trial_resources": {"cpu": 0.5}}])
+def test_pbt_copies_the_checkpoints_of_a_function(search, shared):
+    section = {"objective": "tests.support.search_objectives:descending", "space": {"x": {"float": [0.01, 1]}}}
+    outcome, rows = search({**section, "method": {"pbt": {"interval": 2}}, "trials": 4, "epochs": 9, **shared})
+    folders = [outcome.folder / f"trials/{row['trial']}/last_checkpoint" for row in rows]
+    schedules = [json.loads((folder / "state/rates").read_text()) for folder in folders]
+    assert [(row["epochs"], row["value"]) for row in rows] == [(9, descend(rates)) for rates in schedules]
+    assert len({rates[0] for rates in schedules}) < 4, "some trials have a common ancestor"
+    assert any(len(set(rates)) > 1 for rates in schedules)
+    assert ripieno.SearchResult.load("last").best_checkpoint == folders[[row["rank"] for row in rows].index(1)]
+
+
+def test_each_trial_logs_to_a_nested_run_under_the_same_names(search):
+    section = {"objective": "tests.support.search_objectives:held", "keep": 2}
+    outcome, rows = search({**section, "space": {name: {"float": [0, 1]} for name in "xy"}}, tracking={})
+    client = MlflowClient(outcome.tracking_uri)
+    parent = client.get_run(outcome.mlflow_run_id)
+    children = client.search_runs([parent.info.experiment_id], f"tags.mlflow.parentRunId = '{parent.info.run_id}'")
+    assert not [name for name in parent.data.metrics if name.rpartition("/")[2] == "x"]
+    assert sorted((run.info.run_name, run.data.metrics["x"], float(run.data.params["y"])) for run in children) == [
+        (f"trial {row['trial']}", row["config.x"], row["config.y"]) for row in rows
+    ]
+    assert Counter((run.info.status, "loss" in run.data.metrics) for run in children) == {
+        ("FINISHED", True): 2,
+        ("FINISHED", False): 7,
+    }
+
+
+RESUMING = """
+import os, pathlib, signal, sys, time
+saved = pathlib.Path(sys.argv[1], "saved")
+assert "RANK" not in os.environ and sys.argv[1] == os.environ["RIPIENO_CHECKPOINT_DIR"]
+def save(*_):
+    time.sleep(3)
+    saved.write_text(sys.argv[2])
+    sys.exit()
+if not saved.exists():
+    signal.signal(signal.SIGTERM, save)
+    saved.with_name("pid").write_text(str(os.getpid()))
+    saved.with_name("pid").rename("waiting-" + sys.argv[2])
+    time.sleep(600)
+print("usage: prints RIPIENO_METRICS lines")
+print("\\r 50%|#  | 1/2\\r100%|###| 2/2", end="")
+print("RIPIENO_METRICS", saved.read_text())
+"""
+
+
+class StopOnceWaiting(StopAfter):
+    def __call__(self):
+        return len(list(Path().glob("waiting-*"))) == 2
+
+
+def test_a_preempted_command_gets_its_grace_period_and_its_own_checkpoint_folder(search):
+    section = {"command": ["python", "-c", RESUMING, "{checkpoint_dir}", "{x}"], "grace_s": 60}
+    _, rows = search({**section, "space": {"x": {"choice": [1, 2]}}}, StopOnceWaiting(0), times={"hard_deadline_s": 60})
+    assert sorted((row["config.x"], row["value"]) for row in rows) == [(1, 1), (2, 2)]
+
+
+def test_a_command_on_a_draining_worker_saves_its_checkpoint_and_starts_again(search, tmp_path):
+    class Drain:
+        def observe(self, batch, actions):
+            for file in tmp_path.glob("waiting-*"):
+                worker = psutil.Process(int(file.read_text())).parents()[2]  # above the two reapers
+                worker.send_signal(DRAIN_SIGNAL)
+                file.unlink()
+
+    section = {"command": ["python", "-c", RESUMING, "{checkpoint_dir}", "{x}"], "grace_s": 60, "workers": 1}
+    outcome, (row,) = search({**section, "space": {"x": {"choice": [7]}}}, observers=[Drain()])
+    assert (row["value"], outcome.faults.left) == (7, 1)
+
+
+DISTRIBUTED = """
+import os, sys
+x, rank = int(sys.argv[1]), int(os.environ["RANK"])
+if x == 0 and rank == 1:
+    sys.exit("bad rank")
+import torch, torch.distributed as dist
+dist.init_process_group("gloo")
+dist.all_reduce(total := torch.tensor(x * (rank + 1)))
+print("RIPIENO_METRICS", total.item() + 100 * rank)
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.parametrize(("hosts", "processes"), [(1, 2), (2, None)])
+def test_a_trial_of_a_command_has_several_ranks(search, hosts, processes):
+    section = {"command": ["python", "-c", DISTRIBUTED, "{x}"], "workers": 1, "processes": processes}
+    section |= {"space": {"x": {"choice": [0, 5]}}, "enqueue": [{"x": 0}]}
+    _, (failed, done) = search(section, resources={"per_worker": {"cpu": 2, "hosts": hosts}})
+    assert "bad rank" in failed["cause"]
+    assert done["points"] == [{"epochs": 1, "value": 15}]
+
+
+def test_equal_scores_get_a_warning(search):
+    outcome, _ = search({"command": ["sh", "-c", "echo RIPIENO_METRICS 1; : {x}"], "space": {"x": {"int": [1, 3]}}})
+    assert "warning" in dict(outcome.rows)

@@ -158,6 +158,14 @@ def test_a_callback_stops_the_search_of_a_function_that_logs():
     assert (outcome.folder / "artifacts/trial-0/x.txt").exists()
 
 
+def test_a_single_process_can_run_without_the_variables_of_a_process_group():
+    words = ("--no-rank-variables", "--set", "tracking.enabled=false", "--", "sh", "-c", "env > seen")
+    assert invoke("run", "--nodes", 2, *words).exit_code == 2
+    assert invoke("run", "--debug", *words).exit_code == 0
+    names = {line.partition("=")[0] for line in Path("seen").read_text().splitlines()}
+    assert names & {"RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "RIPIENO_SEED"} == {"RIPIENO_SEED"}
+
+
 def test_a_command_is_debugged_as_one_rank():
     script = "echo $WORLD_SIZE $PPID > seen; exit 3"
     result = invoke("run", "--debug", "--nodes", 2, "--set", "tracking.enabled=false", "--", "sh", "-c", script)

@@ -38,7 +38,12 @@ _joins = st.builds(Joined, text, st.integers(1, 9), text, st.dictionaries(text, 
 _leaves = st.builds(Left, text, st.sampled_from(Cause))
 _events: st.SearchStrategy[Event] = results | _joins | _leaves
 
-event_batches: st.SearchStrategy[EventBatch] = st.builds(EventBatch, _floats, st.lists(_events, max_size=3).map(tuple))
+event_batches: st.SearchStrategy[EventBatch] = st.builds(
+    EventBatch,
+    _floats,
+    st.lists(_events, max_size=3).map(tuple),
+    choices=st.dictionaries(text, st.lists(json_values, max_size=2), max_size=2),
+)
 records: st.SearchStrategy[Record] = (
     event_batches
     | st.builds(

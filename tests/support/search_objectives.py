@@ -2,10 +2,12 @@
 
 import ctypes
 import json
+import math
 import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
@@ -83,3 +85,44 @@ def held(config):
     while ripieno.get_trial().number >= 6 and Path("hold").exists():
         time.sleep(0.02)
     iterative(config)
+
+
+def descending(config):
+    """Gradient descent on x², which saves each step and the rates that led to it."""
+    checkpoint = ripieno.get_checkpoint()
+    rates = json.loads((checkpoint / "state/rates").read_text()) if checkpoint else []
+    while len(rates) < 9:
+        rates.append(config["x"])
+        note(step=len(rates))
+        with tempfile.TemporaryDirectory() as folder:
+            Path(folder, "state").mkdir()
+            Path(folder, "state/rates").write_text(json.dumps(rates))
+            ripieno.report({"loss": descend(rates)}, checkpoint=folder)
+
+
+def descend(rates):
+    return math.prod(1 - rate / 2 for rate in rates)
+
+
+def forgetful(config):
+    for step in range(1, 10):
+        with tempfile.TemporaryDirectory() as folder:
+            ripieno.report({"loss": 1 / step}, checkpoint=folder)
+
+
+def fragile(config):
+    if config["x"] < config["y"]:
+        raise ValueError("common" if ripieno.get_trial().number % 5 else "rare")
+    return config["x"]
+
+
+def quitting(config):
+    for step in range(1, 101):
+        yield 1 / step if config["x"] else 9.0
+        if not config["x"]:
+            return
+
+
+def counted(config):
+    note()
+    return compute_loss(config, 1)

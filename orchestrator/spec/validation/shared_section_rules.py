@@ -181,7 +181,8 @@ def validate_resources(spec: Spec) -> Iterator[Violation]:
 def _validate_multi_host(spec: Spec) -> Iterator[Violation]:
     per_worker, keys = spec.resources.per_worker, (*PER_WORKER, "hosts")
     hosts, ranks = per_worker.hosts, count_ranks(per_worker)
-    if spec.trainer is None and not any(stage.trainer for stage in spec.then):
+    has_command = spec.search is not None and spec.search.command
+    if spec.trainer is None and not has_command and not any(stage.trainer for stage in spec.then):
         fix = (
             f"Set {spec.verb}.trainer: fsdp, or remove hosts." if spec.verb in MULTI_PROCESS_VERBS else "Remove hosts."
         )

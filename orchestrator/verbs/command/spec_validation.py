@@ -49,6 +49,9 @@ def validate_command(spec: Spec) -> Iterator[Violation]:
             "with python instead; Ripieno runs one copy per GPU, as torchrun does."
         )
         yield reject(ARGS, why, ("command", "workers"))
+    if not command.rank_variables and (ranks := command.workers * command.count_ranks(spec.resources.per_worker)) > 1:
+        why = f"is false, but the command has {ranks} ranks, which need them. Use one node and --nproc-per-node 1."
+        yield reject(("command", "rank_variables"), why)
     for key in ("variables", "secrets"):
         for name in getattr(spec.environment, key):
             if RANK_VARIABLES.fullmatch(name):

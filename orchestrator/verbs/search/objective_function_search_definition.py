@@ -12,10 +12,11 @@ from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.core.event_and_action_types import GIVEN, Ref
 from ripieno.orchestrator.quorum import First
 from ripieno.orchestrator.result_files.result_writer_interface import Pairs
-from ripieno.orchestrator.searching.duplicate_trial_avoidance import Proposals, sample_uniform
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
+from ripieno.orchestrator.searching.objective_function_trial_requests import PICKLE
 from ripieno.orchestrator.searching.pruners import HalvingPruner, MedianPruner, Pruner
 from ripieno.orchestrator.searching.samplers import SAMPLERS
+from ripieno.orchestrator.searching.searcher_adapter import adapt_searcher
 from ripieno.orchestrator.searching.searcher_interface import Searcher
 from ripieno.orchestrator.searching.searchers.asha_and_hyperband import plan_brackets
 from ripieno.orchestrator.searching.trial_resources import TrialResources
@@ -24,28 +25,29 @@ from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_count, format_task
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
+from ripieno.orchestrator.verbs.search.earlier_search import build_scope, count_trials, resolve_earlier_search
 from ripieno.orchestrator.verbs.search.objective_function_search_results import (
     build_objective_tables,
+    list_warnings,
     write_objective_results,
 )
 from ripieno.orchestrator.verbs.search.objective_validation import check_objective_search, validate_objective_search
 from ripieno.orchestrator.verbs.search.strategy.objective_function_search import (
-    ObjectiveSearchSettings,
     ObjectiveTrials,
 )
+from ripieno.orchestrator.verbs.search.strategy.objective_search_state import ObjectiveSearchSettings
+from ripieno.orchestrator.verbs.search.strategy.optuna_objective_study import OptunaStudy
 from ripieno.orchestrator.verbs.search.trial_settings_and_results import get_search_section
 from ripieno.orchestrator.verbs.search.verb_definition import (
-    build_scope,
+    build_limits,
     build_searcher,
     describe_space,
-    resolve_warm_start,
+    describe_trial_count,
+    limit_goal,
 )
 
 if TYPE_CHECKING:
     from ripieno.trainers import Tensors
-
-PICKLE = "objective"
-"""Name of the run's input that holds a pickled function, and of its one tensor."""
 
 
 def _build_strategy(spec: Spec) -> ObjectiveTrials:
@@ -60,15 +62,19 @@ def _build_strategy(spec: Spec) -> ObjectiveTrials:
         per_worker=search.trials_per_worker,
         resources=TrialResources(share.cpu, share.gpu, per_worker.cpu, per_worker.gpu) if share else None,
         timeout_s=spec.times.hard_deadline_s,
-        budget_s=search.budget_s or inf,
-        budget_steps=search.budget_steps or inf,
-        budget_gpu_s=search.budget_gpu_s or inf,
-        gpus=per_worker.gpu,
-        patience=search.patience or 0,
-        may_fail=inf if search.max_failed_trials is None else search.max_failed_trials,
+        keep=search.keep,
+        needs_checkpoints=search.method.name == "pbt",
+        legacy=spec.behavior < 3,
+        **build_limits(spec),
     )
-    pruner = _build_pruner(search)
-    return ObjectiveTrials(settings, build_searcher(spec) if pruner is None else _build_sampler(spec), pruner)
+    pruner, first = _build_pruner(search), len(settings.earlier)
+    if search.is_optuna:
+        options = search.method.options.model_dump(include={"startup", "candidates", "population"})
+        sampler = {"name": search.sampler, **options}
+        study = OptunaStudy(build_scope(spec), sampler, search.direction, search.objectives, first)
+        return ObjectiveTrials(settings, study, pruner)
+    searcher = build_searcher(spec) if pruner is None else _build_sampler(spec)
+    return ObjectiveTrials(settings, adapt_searcher(searcher, first), pruner)
 
 
 def _build_pruner(search: Search) -> Pruner | None:
@@ -100,13 +106,10 @@ def _read_pickle(spec: Spec) -> Mapping[str, Tensors]:
     return {PICKLE: {PICKLE: torch.frombuffer(bytearray(Path(str(search.objective)).read_bytes()), dtype=torch.uint8)}}
 
 
-def _count_trials(spec: Spec) -> int:
-    return Proposals(build_scope(spec), sample_uniform).trials
-
-
 def _get_goal(spec: Spec) -> Goal:
-    shown = ("stopped_early", "failed", f"best_{get_search_section(spec).metric}")
-    return Goal("trials", _count_trials(spec), "trials", "finishing the last trials", shown, rounds=False)
+    search = get_search_section(spec)
+    shown, trials = ("stopped_early", "failed", f"best_{search.metric}"), count_trials(search, build_scope(spec))
+    return limit_goal(spec, Goal("trials", trials, "trials", "finishing the last trials", shown, rounds=False))
 
 
 def _describe(spec: Spec) -> Pairs:
@@ -116,7 +119,7 @@ def _describe(spec: Spec) -> Pairs:
     return [
         ("command", command) if command else ("objective", format_task(spec.model_dump())),
         ("workers", f"{search.workers}"),
-        ("search", f"{search.method}, {format_count(search.trials, 'trials')}{steps}"),
+        ("search", f"{search.method}, {describe_trial_count(spec, steps)}"),
         ("chosen by", f"{'highest' if search.direction == 'max' else 'lowest'} {search.metric}"),
         *describe_space(search),
     ]
@@ -135,7 +138,8 @@ OBJECTIVE_SEARCH = Verb(
     load_inputs=_read_pickle,
     results=write_objective_results,
     tables=build_objective_tables,
-    resolved=resolve_warm_start,
+    resolved=resolve_earlier_search,
+    warnings=list_warnings,
     validate=validate_objective_search,
     preflight=lambda spec, context: check_objective_search(spec),
     dry_run=_plan_dry_run,

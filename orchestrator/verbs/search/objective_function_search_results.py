@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import io
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from heapq import nsmallest
 from typing import TYPE_CHECKING
+from zipfile import ZipFile
 
+from ripieno.cluster.zip_archives import extract_files
 from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.objective_function_trial_requests import SECONDS
-from ripieno.orchestrator.searching.searcher_interface import TrialRecord
-from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import ChildRun
@@ -33,7 +33,10 @@ from ripieno.orchestrator.verbs.search.trial_settings_and_results import (
 if TYPE_CHECKING:
     import pyarrow as pa
 
-IMPORTANCE_TRIALS = 2000  # larger searches are subsampled
+
+def list_warnings(strategy: Strategy) -> Sequence[str]:
+    assert isinstance(strategy, ObjectiveTrials)
+    return strategy.progress.warnings
 
 
 def build_objective_tables(spec: Spec, strategy: Strategy) -> Mapping[str, pa.Table]:
@@ -46,19 +49,27 @@ def build_objective_tables(spec: Spec, strategy: Strategy) -> Mapping[str, pa.Ta
 
 def write_objective_results(finished: FinishedRun) -> Results:
     """Write the table and the plots of a search that is done or has failed."""
-    from ripieno.orchestrator.searching.hyperparameter_importance import compute_importances
-    from ripieno.orchestrator.verbs.search.results.tables import SearchObjectives, write_importance, write_trial_files
+    from ripieno.orchestrator.verbs.search.results.tables import (
+        SearchObjectives,
+        estimate_importance,
+        write_importance,
+        write_trial_files,
+    )
 
     strategy, search, folder = finished.strategy, get_search_section(finished.spec), finished.files.results
     assert isinstance(strategy, ObjectiveTrials)
     state, rows = strategy.progress, _build_rows(strategy, search.keep)
     folder.mkdir(exist_ok=True)
-    write_trial_files(rows, SearchObjectives(search.metric, search.direction, search.objectives), state.best, folder)
-    history = [TrialRecord(trial.config, trial.score) for trial in state.trials.values() if trial.score > WORST]
-    write_importance(
-        compute_importances(read_space(search.space)[0], history[:: 1 + len(history) // IMPORTANCE_TRIALS]), folder
-    )
     best = sorted((row for row in rows if row.rank), key=lambda row: row.rank or 0)
+    for row in best:
+        if saved := state.checkpoints.get(row.trial):
+            (data,) = finished.values.get(saved.ref).values()
+            target = finished.files.locate_trial_checkpoint(row.trial)
+            target.mkdir(parents=True, exist_ok=True)
+            extract_files(ZipFile(io.BytesIO(data.numpy().tobytes())), target)
+    objectives = SearchObjectives(search.metric, search.direction, search.objectives)
+    write_trial_files(rows, objectives, best[0].trial if best else -1, folder)
+    write_importance(estimate_importance(search, list(state.trials.values())), folder)
     tags = {"ripieno.chosen_trial": str(best[0].trial), "ripieno.chosen": json.dumps(best[0].config)} if best else {}
     children = [_build_child_run(row, search.metric) for row in best]
     return Results(
@@ -68,10 +79,7 @@ def write_objective_results(finished: FinishedRun) -> Results:
 
 def _build_rows(strategy: ObjectiveTrials, keep: int) -> list[TrialRow]:
     state = strategy.progress
-    usable = (
-        number for number, trial in state.trials.items() if trial.score > WORST and trial.status is not Status.RUNNING
-    )
-    ranks = {number: rank for rank, number in enumerate(nsmallest(keep, usable, key=strategy.rank), start=1)}
+    ranks = {number: rank for rank, number in enumerate(strategy.list_best(keep), start=1)}
     return [
         TrialRow(
             trial=number,
@@ -91,6 +99,8 @@ def _build_rows(strategy: ObjectiveTrials, keep: int) -> list[TrialRow]:
             },
             on_front=number in state.front,
             metrics=trial.others,
+            distributions=trial.distributions,
+            attributes=trial.attributes,
         )
         for number, trial in state.trials.items()
     ]
@@ -116,6 +126,16 @@ def _summarize(strategy: ObjectiveTrials, rows: Sequence[TrialRow], best: Sequen
         for row in best[:1]
         for pair in (("chosen", f"trial {row.trial}, {metric} {row.value:.4g}"), ("", format_config(row.config)))
     ]
+    values = [row.value for row in rows if row.value is not None]
+    if len(values) > 1 and len(set(values)) == 1:
+        chosen.append(
+            (
+                "warning",
+                f"all {len(values):,} trials have the same {metric}; check that the hyperparameters reach your code",
+            )
+        )
+    if strategy.settings.earlier:
+        counts += f"; {len(rows) - len(strategy.settings.earlier):,} of them new"
     return [
         ("trials", f"{len(rows):,}: {counts}{f'; ended by {state.ended_by}' if state.ended_by else ''}"),
         *(("" if number else "failed trials", cause) for number, cause in enumerate(causes)),

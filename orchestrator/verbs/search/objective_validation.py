@@ -11,17 +11,21 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from ripieno.orchestrator.search_objectives.objective_function_runner import FunctionSource
-from ripieno.orchestrator.search_objectives.trial_processes import (
+from ripieno.cluster.runtime_environment import build_search_path
+from ripieno.orchestrator.external_programs.arguments import (
+    BUILT_IN,
     PLACEHOLDER,
-    FunctionProcess,
-    LoadFailed,
-    get_program_path,
+    READS_ARGUMENTS,
+    find_script,
+    list_placeholders,
 )
+from ripieno.orchestrator.search_objectives.function_process import FunctionProcess, LoadFailed
+from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
 from ripieno.orchestrator.searching.search_space import Space
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.spec import Search, Spec
+from ripieno.orchestrator.spec.external_program_section import LAUNCHERS, find_launcher
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
 from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.orchestrator.verbs.search.constraint_validation import (
@@ -29,8 +33,9 @@ from ripieno.orchestrator.verbs.search.constraint_validation import (
     find_syntax_error,
     warn_of_unknown_choices,
 )
-from ripieno.orchestrator.verbs.search.preflight_checks import check_warm_start
-from ripieno.orchestrator.verbs.search.spec_validation import validate_sampling
+from ripieno.orchestrator.verbs.search.preflight_checks import check_earlier_search
+from ripieno.orchestrator.verbs.search.spec_validation import COMMAND_KEYS, validate_population, validate_sampling
+from ripieno.orchestrator.verbs.search.strategy.optuna_objective_study import SAMPLERS
 from ripieno.orchestrator.verbs.search.trial_settings_and_results import get_search_section
 
 OBJECTIVE: Keys = ("search", "objective")
@@ -45,14 +50,19 @@ SPEC_KEYS = frozenset((
 SEARCH_KEYS = frozenset((
     "objective", "command", "space", "constraints", "method", "metric", "mode", "objectives", "trials", "epochs",
     "budget_s", "budget_steps", "budget_gpu_s", "patience", "max_failed_trials", "start_from", "known", "keep",
-    "workers", "min_workers", "prefetch", "trial_resources",
+    "workers", "min_workers", "prefetch", "trial_resources", "extends", "enqueue", "inherited_trials",
+    "reuse_processes", *COMMAND_KEYS,
 ))
 # fmt: on
 """The keys that apply without a Task. All others must keep their defaults."""
 
-NEED_WEIGHTS = ("pbt", "autohas")
-NEED_LENGTH = ("hyperband", "successive_halving")
-PRUNING = ("asha", "hyperband", "median", "successive_halving")
+NEED_LENGTH = ("hyperband", "successive_halving", "pbt")
+PRUNING = ("asha", "hyperband", "median", "successive_halving", "pbt")
+NEED_SPACE = {
+    "constraints": "Raise optuna.TrialPruned instead",
+    "known": "Use search.enqueue",
+    "start_from": "Use search.extends",
+}
 IMPORT_PATH = re.compile(r"\w+(\.\w+)*:\w+")
 
 
@@ -68,6 +78,13 @@ def validate_objective_search(spec: Spec) -> Iterator[Violation]:
     if search.mode is None and infer_direction(search.metric) is None:
         why = f"is not set, and the name {search.metric} does not show whether higher is better. Set it to max or min."
         yield reject(("search", "mode"), why, ("search", "metric"))
+    for key in ("reuse_processes",) if search.command else COMMAND_KEYS:
+        if getattr(search, key) != Search.model_fields[key].default:
+            yield reject(("search", key), f"applies only to search.{'objective' if search.command else 'command'}.")
+    for key, fix in NEED_SPACE.items() if search.is_optuna else ():
+        if getattr(search, key):
+            yield reject(("search", key), f"needs search.space, which an Optuna objective lacks. {fix}.")
+    yield from _validate_launch(spec, search, space) if search.command else ()
     yield from _validate_method(search)
     yield from _validate_trial_resources(spec, search, space)
 
@@ -95,15 +112,43 @@ def _validate_target(search: Search, space: Space) -> Iterator[Violation]:
         if "\0" in argument or not (number or argument.strip()):
             yield reject((*COMMAND, number), f"is {argument!r}, which is blank or contains a NUL character. Remove it.")
         for name in PLACEHOLDER.findall(argument) if PLACEHOLDER.fullmatch(argument.rpartition("=")[2]) else ():
-            if name not in names:
+            if name not in (*names, *BUILT_IN):
                 yield reject(
                     (*COMMAND, number), f"uses {{{name}}}, which is not in search.space{did_you_mean(name, names)}"
                 )
 
 
+def _validate_launch(spec: Spec, search: Search, space: Space) -> Iterator[Violation]:
+    command, hosts = search.command or [], ("resources", "per_worker", "hosts")
+    unplaced = sorted({parameter.name for _, parameter in walk_parameters(space)} - list_placeholders(command))
+    script = find_script(command) if spec.behavior >= 3 else None
+    if script is not None and unplaced and not READS_ARGUMENTS.search(command[script]):
+        why = (
+            f"is a shell script that would never receive {', '.join(unplaced)}. Write {{{unplaced[0]}}} where its "
+            'value belongs, or "$@" for all values as options.'
+        )
+        yield reject((*COMMAND, script), why)
+    if spec.resources.per_worker.hosts > 1 and search.trial_resources:
+        yield reject(("search", "trial_resources"), "cannot divide a worker that has several hosts. Remove it.", hosts)
+    if spec.resources.per_worker.hosts > 1 and not LAUNCHERS.get(launcher := find_launcher(command), True):
+        yield reject(
+            COMMAND, f"uses {launcher}, which cannot find the other hosts. Start the script with python.", hosts
+        )
+
+
 def _validate_method(search: Search) -> Iterator[Violation]:
     name = search.method.name
-    if name in NEED_WEIGHTS:
+    if search.is_optuna and search.sampler not in SAMPLERS:
+        why = (
+            f"uses {search.sampler}, which needs search.space. An Optuna objective works with {', '.join(SAMPLERS)}, "
+            "asha, hyperband and median."
+        )
+        yield reject(METHOD, why)
+    elif name == "pbt" and search.command:
+        yield reject(METHOD, "is pbt, which needs the checkpoints of a function or a Task. Use asha or tpe.")
+    elif name == "pbt":
+        yield from validate_population(search)
+    elif name == "autohas":
         yield reject(METHOD, f"is {name}, which shares weights between trials and so needs a Task. Use asha or tpe.")
     if name in NEED_LENGTH and search.max_step == inf:
         why = (
@@ -155,18 +200,19 @@ def check_objective_search(spec: Spec) -> Iterator[Violation]:
     if not faults:
         space = apply_constraints(spec, space)
         warn_of_unknown_choices(space)
-        if search.start_from is not None:
-            yield from check_warm_start(spec, search, space)
+    yield from check_earlier_search(spec, search)
     if any(_validate_target(search, space)) or spec.environment.image:  # this process is outside the image
         return
     if search.command:
         program = search.command[0]
-        if not PLACEHOLDER.search(program) and shutil.which(program, os.X_OK, get_program_path()) is None:
+        if not PLACEHOLDER.search(program) and shutil.which(program, os.X_OK, build_search_path()) is None:
             fix = f"Start it as [python, {program}]" if program.endswith(".py") else "List each argument separately"
             yield reject(COMMAND, f"starts with {program!r}, which is not an executable program. {fix}.")
     elif search.objective:
         try:
             pickled = Path(search.objective).read_bytes() if search.pickled else b""
-            FunctionProcess(FunctionSource(search.objective, pickled), {}).close()
+            FunctionProcess(
+                FunctionSource(search.objective, pickled, sampler=search.sampler if search.is_optuna else ""), {}
+            ).close()
         except (LoadFailed, OSError) as error:
             yield reject(OBJECTIVE, f"is {search.objective}, which cannot be used: {error}".rstrip(".?") + ".")

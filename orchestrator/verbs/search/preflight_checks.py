@@ -9,6 +9,7 @@ from dataclasses import replace
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
+from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.searching.search_space import Space
 from ripieno.orchestrator.searching.space_discretization import cover_options, discretize
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
@@ -22,7 +23,8 @@ from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
 from ripieno.orchestrator.verbs.common.check_optimizer import find_invalid_option, find_optimizer_error
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun, get_distributed_trainer
 from ripieno.orchestrator.verbs.search.constraint_validation import apply_constraints, warn_of_unknown_choices
-from ripieno.orchestrator.verbs.search.spec_validation import is_valid_value
+from ripieno.orchestrator.verbs.search.earlier_search import build_scope, count_trials, resolve_earlier_search
+from ripieno.orchestrator.verbs.search.spec_validation import is_valid_value, validate_sampling
 from ripieno.orchestrator.verbs.search.unused_autohas_options import warn_of_unused_autohas_options
 from ripieno.orchestrator.verbs.train.preflight_checks import check_scheduler
 from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
@@ -93,22 +95,26 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
         yield from check_scheduler("search", schedule, search.optimizer, steps - 1)
     if context is not None:
         yield from check_search_models(context.task, get_trial_defaults(search), space)
-    if search.start_from is not None:
-        yield from check_warm_start(spec, search, space)
+    yield from check_earlier_search(spec, search)
     if search.start is not None:
         yield from check_start(spec, search.start, context)
 
 
-def check_warm_start(spec: Spec, search: Search, space: Space) -> Iterator[Violation]:
-    from ripieno.orchestrator.errors import RipienoError
-    from ripieno.orchestrator.verbs.search.warm_start import load_earlier_trials
-
+def check_earlier_search(spec: Spec, search: Search) -> Iterator[Violation]:
+    """Check that the trials of `extends` or `start_from` can be used, and leave something to try."""
+    if not (search.extends or search.start_from) or any(validate_sampling(spec)):
+        return
+    keys = ("search", "extends" if search.extends else "start_from")
     try:
-        load_earlier_trials(spec, search, space)
+        scope = build_scope(resolve_earlier_search(spec))
+        if search.is_optuna or count_trials(search, scope):
+            return
+        why = (
+            f"{search.extends} has tried every configuration; widen search.space, or list failed ones in search.enqueue"
+        )
     except RipienoError as error:
-        keys = ("search", "start_from")
         why = str(error).removeprefix(f"{format_keys(keys)}: ")
-        yield Violation((keys, ("search", "space")), f"{format_keys(keys)}: {why}" + "." * (why[-1] not in ".?"))
+    yield Violation((keys, ("search", "space")), f"{format_keys(keys)}: {why}" + "." * (why[-1] not in ".?"))
 
 
 def plan_dry_run(spec: Spec) -> StageDryRun:

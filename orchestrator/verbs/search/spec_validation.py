@@ -20,7 +20,8 @@ from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation.distributed_backend_rules import validate_trial_trainer
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
 from ripieno.orchestrator.text_formatting import did_you_mean
-from ripieno.orchestrator.verbs.search.constraint_validation import validate_constraints
+from ripieno.orchestrator.verbs.search.constraint_validation import apply_constraints, validate_constraints
+from ripieno.orchestrator.verbs.search.earlier_search import complete_config
 
 AUTOHAS: Keys = ("search", "method", "autohas")
 
@@ -29,6 +30,8 @@ SPACE: Keys = ("search", "space")
 
 SHORT_RUN_OPTIONS = ("updates", "late", "renew", "share_steps", "group_by", "warm_up", "confident")
 """Options that apply only to short runs, not to a supernet."""
+
+COMMAND_KEYS = ("argument_style", "processes", "grace_s")
 
 NO_WARM_START = ("grid", "pbt", "autohas")
 
@@ -55,7 +58,7 @@ def validate_search(spec: Spec) -> Iterator[Violation]:
     if search.start is not None:
         yield from _validate_start(search, space)
     if search.method.name == "pbt":
-        yield from _validate_pbt(search, search.method.options.quantile, space)
+        yield from _validate_pbt(search, space)
     if search.folds is not None:
         yield from _validate_folds(search)
     if search.trial_resources is not None:
@@ -64,6 +67,13 @@ def validate_search(spec: Spec) -> Iterator[Violation]:
             "class, each worker runs one trial at a time, so set resources.per_worker instead."
         )
         yield reject(("search", "trial_resources"), why)
+    for key in ("reuse_processes", *COMMAND_KEYS):
+        if getattr(search, key) != Search.model_fields[key].default:
+            target = "command" if key in COMMAND_KEYS else "objective"
+            yield reject(("search", key), f"applies only to search.{target}, not to a Task. Remove it.")
+    if search.extends and search.confirm is None:
+        why = "is null, but an earlier trial can win an extended search only by being retrained. Remove search.confirm."
+        yield reject(("search", "confirm"), why, ("search", "extends"))
 
 
 def validate_sampling(spec: Spec) -> Iterator[Violation]:
@@ -71,8 +81,12 @@ def validate_sampling(spec: Spec) -> Iterator[Violation]:
     search = spec.search
     assert search is not None
     space, faults = read_space(search.space)
-    yield from (reject((*SPACE, *fault.keys), fault.why) for fault in faults)
-    yield from validate_constraints(spec, space)
+    if not search.is_optuna and "space" not in search.model_fields_set:
+        yield Violation((SPACE,), "search.space: missing")
+    elif not search.is_optuna:
+        yield from (reject((*SPACE, *fault.keys), fault.why) for fault in faults)
+        yield from validate_constraints(spec, space)
+    yield from _validate_growth(spec, search, None if faults else space)
     if search.budget_gpu_s is not None and not spec.resources.per_worker.gpu:
         why = "has no effect, because the workers have no GPUs. Use search.budget_s or search.budget_steps."
         yield reject(("search", "budget_gpu_s"), why, ("resources", "per_worker"))
@@ -90,6 +104,31 @@ def validate_sampling(spec: Spec) -> Iterator[Violation]:
             )
             yield reject(("search", "known", number, "config"), why, ("search", "space"))
     yield from _validate_objectives(search)
+
+
+def _validate_growth(spec: Spec, search: Search, space: Space | None) -> Iterator[Violation]:
+    """Validate `extends` and `enqueue`."""
+    name, searcher = search.method.name, SEARCHERS.get(search.method.name)
+    follows_scope = isinstance(searcher, type) and (
+        issubclass(searcher, FullBudgetSearcher) or searcher.__module__.startswith("ripieno.")
+    )
+    for key in ("extends", "enqueue"):
+        if getattr(search, key) and (not follows_scope or (key, name) == ("extends", "pbt")):
+            why = f"is not supported by {name}. Remove it, or set search.method to asha."
+            yield reject(("search", key), why, ("search", "method"))
+    if search.extends and search.start_from:
+        yield reject(("search", "extends"), "cannot be combined with search.start_from. Remove one of them.")
+    if len(search.enqueue) > search.trials:
+        why = f"has {len(search.enqueue)} configurations, but search.trials is {search.trials}. Raise search.trials."
+        yield reject(("search", "enqueue"), why, ("search", "trials"))
+    if space is not None and search.enqueue:
+        space = apply_constraints(spec, space)
+        for number, config in enumerate(search.enqueue):
+            if not complete_config(space, config, f"{spec.seed} queued {number}"):
+                why = (
+                    f"is {config}, which lies outside search.space or its constraints. Correct it, or widen the space."
+                )
+                yield reject(("search", "enqueue", number), why, SPACE)
 
 
 def _validate_schedule(search: Search, space: Space) -> Iterator[Violation]:
@@ -171,7 +210,11 @@ def _validate_budgets(search: Search) -> Iterator[Violation]:
         yield reject(("search", "trials"), why, ("search", "method"))
     if search.confirm is None or search.autohas is not None:  # autohas runs trials only to confirm
         return
-    if "confirm" in search.model_fields_set and (top := search.confirm.top) > (trials := search.trials):
+    if (
+        "confirm" in search.model_fields_set
+        and not search.extends
+        and (top := search.confirm.top) > (trials := search.trials)
+    ):
         why = f"is {top} but search.trials is {trials}. Use top <= {trials}, or trials >= {top}."
         yield reject(("search", "confirm", "top"), why, ("search", "trials"))
 
@@ -217,7 +260,7 @@ def is_valid_value(name: str, value: object) -> bool:
     return number and not isinstance(value, bool) and float(str(value)) > 0
 
 
-def _validate_pbt(search: Search, quantile: float, space: Space) -> Iterator[Violation]:
+def _validate_pbt(search: Search, space: Space) -> Iterator[Violation]:
     """Validate population-based training, which copies weights and optimizer state between members."""
     for path, parameter in walk_parameters(space):
         keys, why = (*SPACE, *path), ""
@@ -227,6 +270,11 @@ def _validate_pbt(search: Search, quantile: float, space: Space) -> Iterator[Vio
             why = "cannot be searched by pbt, which copies optimizer state between trials"
         if why:
             yield reject(keys, f"{why}. Remove it, or use method: asha.", ("search", "method"))
+    yield from validate_population(search)
+
+
+def validate_population(search: Search) -> Iterator[Violation]:
+    quantile = search.method.options.quantile
     if quantile and int(quantile * search.trials + 1e-9) == 0:
         minimum = ceil(1 / quantile)
         why = (

@@ -66,6 +66,7 @@ def build_trial_settings(spec: Spec) -> TrialPlan:
         deadline=adaptive_timeout,
         folds=search.folds or 0,
         send_epochs=spec.behavior >= 2,
+        patient=spec.behavior >= 3,
     )
 
 

@@ -4,32 +4,38 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from math import inf, prod
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from ripieno.orchestrator.core.event_and_action_types import WORKER, Json
 from ripieno.orchestrator.quorum import First
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
-from ripieno.orchestrator.searching.duplicate_trial_avoidance import Proposals, sample_uniform
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.search_space import Choice, Domain
-from ripieno.orchestrator.searching.searcher_interface import Scope, Searcher, TrialRecord
+from ripieno.orchestrator.searching.searcher_adapter import adapt_searcher
+from ripieno.orchestrator.searching.searcher_interface import Searcher
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.searchers.population_based_training import Pbt
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
-from ripieno.orchestrator.searching.trial_score import to_score
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.search_section import Search
+from ripieno.orchestrator.spec.search_section import MAX_TRIALS, Search
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_amount, format_count, format_progress
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.search.autohas_search_definition import AUTOHAS
-from ripieno.orchestrator.verbs.search.constraint_validation import add_constraints
+from ripieno.orchestrator.verbs.search.earlier_search import (
+    build_scope,
+    count_trials,
+    list_extended_trials,
+    resolve_earlier_search,
+)
 from ripieno.orchestrator.verbs.search.preflight_checks import check_search, get_trial_defaults, plan_dry_run
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import TrialRow, format_config_value
 from ripieno.orchestrator.verbs.search.spec_validation import uses_supernet, validate_search
 from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
+from ripieno.orchestrator.verbs.search.strategy.search_limits import BUDGET_USED
 from ripieno.orchestrator.verbs.search.supernet_search_definition import SUPERNET
 from ripieno.orchestrator.verbs.search.trial_settings_and_results import (
     Method,
@@ -47,24 +53,47 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 
 
-def build_scope(spec: Spec) -> Scope:
-    """Build the searcher's scope."""
+def build_limits(spec: Spec) -> dict[str, Any]:
+    """Return the fields of `SearchLimits`."""
     search = get_search_section(spec)
-    space, _ = read_space(search.space)
-    known = tuple(TrialRecord(config.config, to_score(config.value, search.direction)) for config in search.known)
-    return Scope(add_constraints(spec, space), spec.seed, search.trials, search.epochs, known)
+    return {
+        "budget_s": search.budget_s or inf,
+        "budget_steps": search.budget_steps or inf,
+        "budget_gpu_s": search.budget_gpu_s or inf,
+        "gpus": spec.resources.per_worker.gpu,
+        "patience": search.patience or 0,
+        "may_fail": inf if search.max_failed_trials is None else search.max_failed_trials,
+        "needs_majority": search.max_failed_trials is None and spec.behavior >= 3,
+        "earlier": list_extended_trials(search),
+    }
 
 
-def resolve_warm_start(spec: Spec) -> Spec:
-    """Copy the trials of `start_from` into the spec, so that the stored run does not depend on that search."""
+def _is_open_ended(spec: Spec) -> bool:
     search = get_search_section(spec)
-    if search.start_from is None:
-        return spec
-    from ripieno.orchestrator.verbs.search.warm_start import load_earlier_trials
+    has_budget = bool(search.budget_s or search.budget_steps or search.budget_gpu_s)
+    return has_budget and count_trials(search, build_scope(spec)) == MAX_TRIALS
 
-    found = load_earlier_trials(spec, search, build_scope(spec).space)
-    known = [*search.known, *found]
-    return spec.model_copy(update={"search": search.model_copy(update={"start_from": None, "known": known})})
+
+def limit_goal(spec: Spec, goal: Goal) -> Goal:
+    """Measure progress by the budget, if nothing else limits the trials."""
+    if not _is_open_ended(spec):
+        return goal
+    shown = tuple(dict.fromkeys(("trials", *goal.extra_metrics)))
+    return goal._replace(metric=BUDGET_USED, total=100.0, unit="percent of the budget", extra_metrics=shown)
+
+
+def describe_trial_count(spec: Spec, length: str) -> str:
+    """Describe the number of trials, each of this `length`, and what it leaves out of a grid."""
+    search, scope = get_search_section(spec), build_scope(spec)
+    added = f", added to {search.extends}" if search.extends else ""
+    if _is_open_ended(spec):
+        return f"trials{length} until the budget is spent{added}"
+    trials = count_trials(search, scope) if search.trials == MAX_TRIALS else search.trials
+    if search.method.name == "grid" and not search.extends:
+        points = count_trials(search, replace(scope, trials=MAX_TRIALS + 1))
+        size = f"{'more than ' * (points > MAX_TRIALS)}{min(points, MAX_TRIALS):,}"
+        added = f", but the grid has {size} points" if points > trials else ""
+    return f"{'up to ' * bool(search.extends)}{format_count(trials, 'trials')}{length}{added}"
 
 
 def build_searcher(spec: Spec) -> Searcher:
@@ -83,16 +112,11 @@ def _build_trials(spec: Spec) -> TrialSearch:
         seeds=seeds,
         keep=search.keep,
         started=search.start is not None,
-        budget_s=search.budget_s or inf,
-        budget_steps=search.budget_steps or inf,
-        budget_gpu_s=search.budget_gpu_s or inf,
-        gpus=spec.resources.per_worker.gpu,
-        patience=search.patience or 0,
-        may_fail=inf if search.max_failed_trials is None else search.max_failed_trials,
+        **build_limits(spec),
         stops=not isinstance(searcher, FullBudgetSearcher | Pbt),
         on_workers=spec.builds_on_workers,
     )
-    return TrialSearch(settings, searcher)
+    return TrialSearch(settings, adapt_searcher(searcher, len(settings.earlier)))
 
 
 def _build_quorum(spec: Spec) -> First:
@@ -103,7 +127,9 @@ def _get_goal(spec: Spec) -> Goal:
     search = get_search_section(spec)
     epochs = build_searcher(spec).epochs + _count_confirmation_epochs(search)
     shown = ("trials", "confirmation_runs", "stopped_early", f"best_{search.metric}")
-    return Goal("epochs", epochs, "epochs of all trials", "finishing the last trials", shown, rounds=False)
+    return limit_goal(
+        spec, Goal("epochs", epochs, "epochs of all trials", "finishing the last trials", shown, rounds=False)
+    )
 
 
 def _count_confirmation_epochs(search: Search) -> float:
@@ -113,16 +139,15 @@ def _count_confirmation_epochs(search: Search) -> float:
 
 def _write_results(finished: FinishedRun) -> Results:
     from ripieno.orchestrator.result_files.model_lineage import build_start_lineage
-    from ripieno.orchestrator.searching.hyperparameter_importance import compute_importances
-    from ripieno.orchestrator.verbs.search.results.tables import write_importance
+    from ripieno.orchestrator.verbs.search.results.tables import estimate_importance, write_importance
 
     trials = finished.strategy
     assert isinstance(trials, TrialSearch)
     rows = build_trial_rows(trials.table, trials.settings.keep, trials.settings.plan)
     chosen = trials.chosen
     kept = write_trials(finished, trials.table, rows, chosen.trial)
-    history = [TrialRecord(trial.config, trial.score) for _, trial in sorted(trials.table.trials.items())]
-    write_importance(compute_importances(build_scope(finished.spec).space, history), finished.files.results)
+    shares = estimate_importance(get_search_section(finished.spec), list(trials.table.trials.values()))
+    write_importance(shares, finished.files.results)
     lineage = build_start_lineage(finished, get_search_section(finished.spec).start)
     tags = {
         "ripieno.chosen_trial": str(chosen.trial),
@@ -174,13 +199,12 @@ def _plan_trials(spec: Spec, local: LocalTask) -> Pairs:
     search, samples = get_search_section(spec), local.samples(Split.TRAIN)
     epochs, confirming = build_searcher(spec).epochs, _count_confirmation_epochs(search)
     confirm_note = f", and {format_amount(confirming)} to confirm the best trials by retraining" if confirming else ""
-    possible = Proposals(build_scope(spec), sample_uniform).trials
-    # pbt members may have equal configurations.
-    exhausts_space = possible < search.trials and search.method.name != "pbt"
-    trials = f"{possible} (all configurations of the space)" if exhausts_space else f"{search.trials}"
+    possible = count_trials(search, build_scope(spec))
+    trials = f"{possible} (all configurations of the space)" if possible < search.trials else f"{search.trials}"
+    planned = f"{trials}, {format_count(epochs, 'epochs')} in total{confirm_note}"
     return [
         ("data", f"{samples:,} samples"),
-        ("trials", f"{trials}, {format_count(epochs, 'epochs')} in total{confirm_note}"),
+        ("trials", "as many as the budget allows" if _is_open_ended(spec) else planned),
     ]
 
 
@@ -188,10 +212,8 @@ def _describe_trials(spec: Spec) -> str:
     search = get_search_section(spec)
     options = search.method.options.model_dump(exclude_defaults=True)
     shown = ", ".join(f"{name} {value}" for name, value in options.items())
-    return (
-        f"{f' ({shown})' if shown else ''}, "
-        f"{format_count(search.trials, 'trials')} of {format_count(search.epochs, 'epochs')}"
-    )
+    trials = describe_trial_count(spec, f" of {format_count(search.epochs, 'epochs')}")
+    return f"{f' ({shown})' if shown else ''}, {trials}"
 
 
 def _describe(spec: Spec) -> Pairs:
@@ -269,7 +291,7 @@ SEARCH = Verb(
     results=lambda finished: get_search_method(finished.spec).results(finished),
     tables=build_live_tables,
     preparation=_build_preparation,
-    resolved=lambda spec: resolve_warm_start(resolve_start(spec)),
+    resolved=lambda spec: resolve_earlier_search(resolve_start(spec)),
     validate=validate_search,
     preflight=check_search,
     dry_run=plan_dry_run,

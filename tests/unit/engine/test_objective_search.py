@@ -9,11 +9,11 @@ import pytest
 import ripieno
 from ripieno.orchestrator.core.event_and_action_types import Cause, EventBatch, Failure, Joined, Left, Result
 from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.external_programs.arguments import build_arguments
 from ripieno.orchestrator.journal.snapshots import from_json, to_json
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.run_folder_creation import build_start_record
 from ripieno.orchestrator.search_objectives.trial_executor import ObjectiveExecutor
-from ripieno.orchestrator.search_objectives.trial_processes import build_arguments
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.verbs.registry import get_verb
@@ -36,7 +36,8 @@ def run(section, seen=lambda core, batch: None):
     """Return the finished core and its trial table."""
     spec = Spec.model_validate({"search": section})
     core = build_core(spec)
-    with closing(ObjectiveExecutor(build_objective_settings(spec, STARTED), bytes, in_process=True)) as executor:
+    settings, values = build_objective_settings(spec, STARTED), {}
+    with closing(ObjectiveExecutor(settings, values.get, values.__setitem__, in_process=True)) as executor:
         for batch, _ in run_event_loop(core, InlinePool(2, executor.execute, count(0.0, 0.01).__next__)):
             seen(core, batch)
     return core, get_verb(spec).tables(spec, core.strategy)["trials.arrow"].to_pylist()
@@ -127,6 +128,53 @@ def test_a_trial_restarts_after_preemptions_and_fails_after_three_lost_workers()
     assert core.strategy.progress.trials[0].cause.startswith(Cause.LOST_NODE)
 
 
+@pytest.mark.parametrize("prefetch", [1, 4])
+def test_a_slow_trial_gets_no_time_limit_from_fast_ones(prefetch):
+    core = build_core(Spec.model_validate({"search": describe(workers=1, method="random", prefetch=prefetch)}))
+    first = core.handle(EventBatch(0.0, (Joined("worker-0", prefetch + 1),))).submit[0]
+    done = Result(first.work.id, 1, "worker-0", {}, {"seconds": 0.01, "ended": 1, "metric.loss": 1}, 0.01, 0.01)
+    (second,) = core.handle(EventBatch(0.01, (done,))).submit
+    assert second.work.params["timeout_s"] is None
+    silent = done._replace(work_id=second.work.id, metrics={"seconds": 700.0, "ended": 0})
+    assert core.handle(EventBatch(700.0, (silent,))).submit[0].work.params["trial"] == second.work.params["trial"]
+    assert len(core.strategy.progress.warnings) == 1
+
+
+def test_a_trial_that_gives_up_loses_to_one_that_the_budget_stopped():
+    space, method = {"x": {"choice": [0, 1]}}, {"median": {"interval": 2}}
+    core, rows = run(describe("quitting", space=space, method=method, epochs=100, budget_steps=10))
+    assert {row["config.x"]: (row["status"], row["rank"]) for row in rows} == {0: ("done", 2), 1: ("stopped", 1)}
+    assert core.strategy.final_metrics == {"best_loss": min(row["value"] for row in rows)}
+
+
+@pytest.mark.parametrize(
+    ("options", "trials"),
+    [({"method": {"grid": {"values": 6}}}, 36), ({"budget_steps": 40}, 41), ({}, 27)],
+)
+def test_the_default_number_of_trials_cuts_no_grid_or_budget_short(options, trials):
+    section = {key: value for key, value in describe("plain", **options).items() if key != "trials"}
+    assert len(run(section)[1]) == trials
+
+
+def test_a_search_fails_early_if_most_trials_do_and_not_if_a_minority_does():
+    def describe_failing(share, **options):
+        return describe("fragile", space={**SPACE, "y": {"choice": [share]}}, **{"trials": 200, **options})
+
+    ended = []
+    with pytest.raises(RunFailed, match=r"common.*rare"):
+        run(describe_failing(0.85), lambda core, batch: ended.append(core.strategy.progress.ended))
+    assert ended[-1] < 50
+    with pytest.raises(RunFailed, match="7 of 11"):
+        run(describe_failing(0.65, method={"grid": {"values": 11}}))
+    assert len(run(describe_failing(0.4))[1]) == len(run(describe_failing(0.85, max_failed_trials=200))[1]) == 200
+
+
+@pytest.mark.parametrize(("function", "hint"), [("iterative", "checkpoint="), ("forgetful", "get_checkpoint")])
+def test_pbt_rejects_a_function_that_does_not_save_and_load_checkpoints(function, hint):
+    with pytest.raises(RunFailed, match=hint):
+        run(describe(function, method="pbt", epochs=9, trials=4))
+
+
 def test_outside_a_search_an_objective_is_an_ordinary_function(capsys):
     iterative({"x": 0.0, "y": 1.0})
     assert (ripieno.get_trial(), capsys.readouterr().out) == (None, "")
@@ -145,7 +193,20 @@ def test_parameters_become_arguments():
 @pytest.mark.parametrize(
     ("search", "top", "keys"),
     [
-        ({"method": "pbt"}, {}, ("search", "method")),
+        ({"method": "pbt"}, {}, ("search", "epochs")),
+        ({"method": "pbt", "epochs": 9, "objective": None, "command": ["true"]}, {}, ("search", "method")),
+        ({"objective": None, "command": ["sh", "-c", "fit {x}"]}, {}, ("search", "command", 2)),
+        ({"objective": "tests.support.optuna_objectives:bowl"}, {}, ("search", "objective")),
+        (
+            {"objective": "tests.support.optuna_objectives:bowl", "space": {}, "method": "grid"},
+            {},
+            ("search", "method"),
+        ),
+        ({"space": {}}, {}, ("search", "objective")),
+        ({"processes": 2}, {}, ("search", "processes")),
+        ({"enqueue": [{"x": 0.5}, {"x": 2}]}, {}, ("search", "enqueue", 1)),
+        ({"enqueue": [{"z": 0.5}]}, {}, ("search", "enqueue", 0)),
+        ({"extends": "missing"}, {}, ("search", "extends")),
         ({"method": "hyperband"}, {}, ("search", "epochs")),
         ({"batch_size": 7}, {}, ("search", "batch_size")),
         ({"confirm": {"top": 1}}, {}, ("search", "confirm")),

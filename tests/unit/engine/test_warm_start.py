@@ -15,13 +15,13 @@ from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.verbs.search.earlier_search import WarmStartInvalid, resolve_earlier_search
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import TrialRow, build_trial_table
-from ripieno.orchestrator.verbs.search.warm_start import WarmStartInvalid, load_earlier_trials
 from tests.support.tracked_runs import sqlite_uri
 
 pytestmark = pytest.mark.slow
 
-TRIED = {"value": [0.5, None, 0.9, 0.7], "config.optimizer.lr": [0.1, 0.2, 0.3, 9.0]}
+TRIED = {0.1: 0.5, 0.2: None, 0.3: 0.9, 9.0: 0.7}
 
 
 def make_spec(state: Path, **search: object) -> Spec:
@@ -37,7 +37,7 @@ def make_spec(state: Path, **search: object) -> Spec:
 
 def found(spec: Spec) -> list[tuple[object, float]]:
     assert spec.search is not None
-    trials = load_earlier_trials(spec, spec.search, read_space(spec.search.space)[0])
+    trials = resolve_earlier_search(spec).search.known
     return [(trial.config["optimizer.lr"], trial.value) for trial in trials]
 
 
@@ -48,7 +48,12 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
     files = RunFolder(state / "r-1")
     files.results.mkdir(parents=True)
     files.spec.write_text(make_spec(state).model_dump_json())
-    table = pa.table(TRIED)
+    table = build_trial_table(
+        [
+            TrialRow(n, None, "done", TRIED[lr], 1.0, 1.0, "w", 0.0, 1.0, {"optimizer.lr": lr}, [])
+            for n, lr in enumerate(TRIED)
+        ]
+    )
     with pa.ipc.new_file(str(files.results / "trials.arrow"), table.schema) as file:
         file.write_table(table)
     return state
@@ -83,7 +88,8 @@ def test_a_run_in_mlflow_without_trials_is_named(state: Path, in_mlflow: str) ->
         found(make_spec(state, start_from=f"mlflow:{run}"))
 
 
-def test_every_choice_round_trips_through_the_trials_table(tmp_path: Path) -> None:
+@pytest.mark.parametrize("missing", [[], ["params"]])
+def test_every_choice_round_trips_through_the_trials_table(tmp_path: Path, missing: list[str]) -> None:
     space = {
         "clip_norm": {"choice": [None, 1.0]},
         "model.depth": {"choice": [1, 2.5]},
@@ -98,8 +104,8 @@ def test_every_choice_round_trips_through_the_trials_table(tmp_path: Path) -> No
     files.results.mkdir(parents=True)
     files.spec.write_text(spec.model_dump_json())
     rows = [TrialRow(n, None, "done", float(n), 1.0, 1.0, "w", 0.0, 1.0, one, []) for n, one in enumerate(configs)]
-    write_arrow(build_trial_table(rows), files.results / "trials.arrow")
+    write_arrow(build_trial_table(rows).drop_columns(missing), files.results / "trials.arrow")
     later = make_spec(tmp_path, space=space, start_from="r-1")
     assert later.search is not None
-    known = load_earlier_trials(later, later.search, parsed)
+    known = resolve_earlier_search(later).search.known
     assert [json.dumps(trial.config) for trial in known] == [json.dumps(config) for config in configs]

@@ -18,7 +18,7 @@ from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.verbs.search.constraint_validation import warn_of_unknown_choices
-from ripieno.orchestrator.verbs.search.verb_definition import build_scope
+from ripieno.orchestrator.verbs.search.earlier_search import build_scope
 from ripieno.testing.simulated_search import SimulatedSearch
 
 TEXTS = (

@@ -134,7 +134,8 @@ def test_a_scope_gives_the_prefix_and_the_default_step(folder):
         log_metrics({"a": torch.tensor([0.5], requires_grad=True), "b": np.float32("nan")})
         log_metrics({"a": 1}, step=9)
         mlflow.log_text("x", "x.txt")
-    assert [list(metrics) for metrics in read(folder, "metrics")] == [["trial-2/a", "trial-2/b"], ["trial-2/a"]]
+    assert [list(metrics) for metrics in read(folder, "metrics")] == [["a", "b"], ["a"]]
+    assert read(folder, "child") == ["trial-2"] * 2
     assert (read(folder, "step"), read(folder, "file")) == ([5, 9], ["trial-2/x.txt"])
 
 

@@ -14,15 +14,21 @@ from ripieno.orchestrator.core.event_and_action_types import Json, Ref
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.result_files.png_charts import draw_charts
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
-from ripieno.orchestrator.searching.hyperparameter_importance import Importance
+from ripieno.orchestrator.searching.hyperparameter_importance import Importance, compute_importances
+from ripieno.orchestrator.searching.search_space import Space
+from ripieno.orchestrator.searching.searcher_interface import TrialRecord
+from ripieno.orchestrator.searching.trial_score import WORST
+from ripieno.orchestrator.spec import Search
 from ripieno.orchestrator.tracking import ChildRun, ModelFiles
 from ripieno.orchestrator.verbs.search.results.charts import TrialCharts, chart_importance
+from ripieno.orchestrator.verbs.search.results.optuna_study import infer_space
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
     TRIALS,
     TrialRow,
     build_trial_table,
     format_config_value,
 )
+from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
 from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 from ripieno.trainers.merging import MergeError, describe_bytes, find_mismatches, open_source
 from ripieno.trainers.merging.io.weight_delta_writer import ResidualSummary, write_residual
@@ -121,6 +127,14 @@ def _build_child_run(trial: KeptTrial, objectives: SearchObjectives, model: Mode
         ended_s=row.ended_s,
         model=model,
     )
+
+
+def estimate_importance(search: Search, trials: Sequence[Trial]) -> Mapping[str, Importance]:
+    """Estimate the importance of the parameters that all trials have."""
+    scored = [trial for trial in trials if trial.score > WORST or trial.status is Status.DIVERGED]
+    parameters = infer_space(search, scored).parameters
+    space = Space(tuple(item for item in parameters if all(item.name in trial.config for trial in scored)))
+    return compute_importances(space, [TrialRecord(trial.config, trial.score) for trial in scored])
 
 
 def write_importance(shares: Mapping[str, Importance], folder: Path) -> None:

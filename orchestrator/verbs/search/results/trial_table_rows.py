@@ -33,6 +33,7 @@ class TrialRow:
         objectives: Values of the additional objectives by name, None where missing.
         on_front: True if the trial is on the Pareto front of the metric and the objectives.
         metrics: The latest values of the other metrics of a function or command.
+        distributions, attributes: For an Optuna objective; see `TrialDetails`.
     """
 
     trial: int
@@ -50,6 +51,8 @@ class TrialRow:
     objectives: Mapping[str, float | None] = field(default_factory=dict)
     on_front: bool = False
     metrics: Mapping[str, float] = field(default_factory=dict)
+    distributions: Mapping[str, str] = field(default_factory=dict)
+    attributes: Mapping[str, str] = field(default_factory=dict)
 
 
 def build_trial_table(rows: Sequence[TrialRow]) -> pa.Table:
@@ -57,7 +60,8 @@ def build_trial_table(rows: Sequence[TrialRow]) -> pa.Table:
 
     A `config.<name>` column is null for trials without that parameter, and holds JSON strings if its values have mixed
     types. A multi-objective search adds `objective.<name>` and `on_front`, and a function or command adds
-    `metric.<name>`.
+    `metric.<name>`. `params` has the exact configuration as JSON, and an Optuna objective adds `distributions` and
+    `user_attrs`.
     """
     import pyarrow as pa  # validation imports this module, and need not wait for pyarrow
 
@@ -84,8 +88,16 @@ def build_trial_table(rows: Sequence[TrialRow]) -> pa.Table:
         **{f"config.{name}": _build_column([row.config.get(name) for row in rows]) for name in names},
         **{f"metric.{name}": pa.array([row.metrics.get(name) for row in rows], pa.float64()) for name in metrics},
         "points": pa.array([[{"epochs": e, "value": v} for e, v in row.points] for row in rows], points),
+        "params": pa.array([json.dumps(row.config) for row in rows], pa.string()),
     }
+    if any(row.distributions or row.attributes for row in rows):
+        columns["distributions"] = [_join_json(row.distributions) for row in rows]
+        columns["user_attrs"] = [_join_json(row.attributes) for row in rows]
     return pa.table(columns)
+
+
+def _join_json(texts: Mapping[str, str]) -> str:
+    return "{" + ", ".join(f"{json.dumps(name)}: {text}" for name, text in texts.items()) + "}"
 
 
 def _build_column(values: Sequence[Json]) -> Any:

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from ripieno.orchestrator.core.event_and_action_types import (
     ANY,
+    NO_TIMEOUT_S,
     NONE,
     THRESHOLD,
     Json,
@@ -44,6 +45,7 @@ class TrialPlan:
             item so far, which is too tight when a search starts with its shortest ones.
         folds: Number of folds for cross-validation; 0 uses the validation split.
         send_epochs: Add `epochs` to segments, for the progress that hooks see.
+        patient: With `deadline`, a trial has no timeout until one of its own epochs has been timed.
     """
 
     training: TrialSettings
@@ -56,6 +58,7 @@ class TrialPlan:
     deadline: bool = True
     folds: int = 0
     send_epochs: bool = False
+    patient: bool = False
 
     def value(self, completed: WorkResult) -> float | None:
         """Return the metric of a trial's work item, or None if it diverged, failed or lacks the metric."""
@@ -194,6 +197,8 @@ class SegmentQueue(Struct, rename={"in_flight": "out"}):
         inputs = {name: ref for name, ref in (("weights", chain.weights), ("optimizer", chain.optimizer)) if ref}
         estimated_s = max(MIN_TIMEOUT_S, PATIENCE * self.epoch_s * (end - chain.at))
         timeout_s = estimated_s if plan.deadline and self.epoch_s else None
+        if plan.deadline and plan.patient and not chain.at:
+            timeout_s = NO_TIMEOUT_S
         place = Place(prefer=chain.worker)
         return Work(work_id, 0, "trial", inputs, params, place, late=Late.KEEP, timeout_s=timeout_s)
 

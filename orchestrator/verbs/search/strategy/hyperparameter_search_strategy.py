@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from math import inf
 from typing import Any
 
 import msgspec
@@ -26,7 +25,6 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.searcher_interface import Searcher
 from ripieno.orchestrator.searching.trial_score import WORST, Scores, to_score
 from ripieno.orchestrator.strategies.model_evaluation import FinalEvaluation, read_split_sizes
@@ -42,7 +40,8 @@ from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training impo
     get_numeric_param,
     has_stepped,
 )
-from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, TrialTable
+from ripieno.orchestrator.verbs.search.strategy.search_limits import SearchLimits
+from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, TrialTable, find_front
 
 
 class Phase(StrEnum):
@@ -53,7 +52,7 @@ class Phase(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class SearchSettings:
+class SearchSettings(SearchLimits):
     """Settings of a search.
 
     Attributes:
@@ -63,12 +62,6 @@ class SearchSettings:
         seeds: Retraining runs per configuration.
         keep: Number of trials whose best weights are kept, >= 1.
         started: Start every trial from the weights START instead of a new initialization.
-        budget_s: Wall-clock budget since the search began, > 0.
-        budget_steps: Budget of training steps over all trials, > 0.
-        budget_gpu_s: Budget of GPU-seconds over all trials, > 0.
-        gpus: GPUs per worker.
-        patience: Stop after this many trials without improvement; 0 never stops.
-        may_fail: Number of trials that may fail before the run does.
         stops: The searcher stops trials early, so their number is logged.
     """
 
@@ -79,12 +72,6 @@ class SearchSettings:
     seeds: int = 2
     keep: int = 8
     started: bool = False
-    budget_s: float = inf
-    budget_steps: float = inf
-    budget_gpu_s: float = inf
-    gpus: float = 0.0
-    patience: int = 0
-    may_fail: float = inf
     stops: bool = False
     on_workers: bool = False  # workers load the initial weights instead of the aggregator, which has no GPU
 
@@ -136,7 +123,8 @@ class TrialSearch:
 
     def __init__(self, settings: SearchSettings, searcher: Searcher) -> None:
         self.settings, self.searcher = settings, searcher
-        self._state = State()
+        front = find_front(settings.earlier, settings.plan.objectives)
+        self._state = State(table=TrialTable(dict(enumerate(settings.earlier)), front=front))
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state, items = self._state, list[Work]()
@@ -181,6 +169,8 @@ class TrialSearch:
             self.table.keep(self.searcher.needed(), max(self.settings.keep, self.settings.top), self.settings.top)
             rows.append(Row(state.steps, {**self._describe_progress(), **latest, "samples": samples}, frequent=True))
         rows.extend(self._advance_phase())
+        if self.finished:
+            self._check_majority(is_over=True)
         return rows
 
     def stop(self) -> None:
@@ -300,6 +290,7 @@ class TrialSearch:
     def _describe_progress(self) -> dict[str, float]:
         state, plan = self._state, self.settings.plan
         metrics = {"trials": float(state.table.num_evaluated), "epochs": state.epochs}
+        metrics |= self.settings.measure_use(*self._spent)
         if state.confirmation.runs:
             metrics["confirmation_runs"] = float(state.confirmation.num_finished)
         if self.settings.stops:
@@ -330,30 +321,43 @@ class TrialSearch:
                 else "out of memory"
             )
             trial.cause = text or self._state.metric_error
+            trial.status = status
             self._count_failed(chain.key, failure)
             self.searcher.failed(chain.key)
         else:
             healthy = Status.DONE if chain.at == self.settings.epochs else Status.WAITING
             status = healthy if score > WORST else Status.DIVERGED
-            if score > WORST and isinstance(self.searcher, FullBudgetSearcher):
+            if score > WORST:
                 others = [to_score(trial.others[name], mode) for name, mode in plan.objectives.items()]
-                self.searcher.told(chain.key, score, *others)
-            else:
-                self.searcher.told(chain.key, score)
+            self.searcher.told(chain.key, score, *others)
         if self.table.record_end(chain, status, score, others):
             self._state.best_found_at = self.table.num_evaluated
 
     def _count_failed(self, trial: int, failure: Failure | None) -> None:
-        """Count a failed trial. Raise RunFailed above `may_fail`."""
-        state, may_fail = self._state, self.settings.may_fail
+        """Count a failed trial. Raises RunFailed."""
+        state = self._state
         state.failed += 1
         state.traceback = (failure.traceback if failure else "") or state.traceback
-        if state.failed > may_fail:
-            reason = (
-                f"{state.failed} trials failed, more than search.max_failed_trials = {may_fail:g}; "
-                "fix the error or raise this limit"
-            )
-            raise RunFailed(f"{reason}; trial {trial}: {self.table.trials[trial].cause}", traceback=state.traceback)
+        self.settings.check_failure(state.failed, trial, self.table.trials[trial].cause, state.traceback)
+        self._check_majority(is_over=False)
+
+    def _check_majority(self, *, is_over: bool) -> None:
+        self.settings.check_majority(self._state.failed, self.table.trials, self._state.traceback, is_over=is_over)
+
+    @property
+    def _spent(self) -> tuple[float, float, float]:
+        state = self._state
+        return state.now_s - state.began_s, state.batches, state.computed_s * self.settings.gpus
+
+    def _list_finalists(self) -> dict[int, dict[str, Json]]:
+        """Return the configurations to retrain by trial, best first."""
+        table, settings = self.table, self.settings
+        configs = {kept.trial: kept.config for kept in table.distinct(settings.top)}
+        if not settings.earlier:
+            return configs
+        configs |= {number: trial.config for number, trial in enumerate(settings.earlier) if trial.score > WORST}
+        order = sorted(configs, key=lambda number: (number not in table.front, -table.trials[number].score, number))
+        return {number: configs[number] for number in order[: settings.top]}
 
     def _advance_phase(self) -> Sequence[Row]:
         """Advance to the next phase if this one is complete."""
@@ -364,11 +368,10 @@ class TrialSearch:
             state.table.close()
             state.table.keep((), max(settings.keep, settings.top), settings.top)
             self._require_usable_trial()
-            best = state.table.distinct(settings.top)
-            configs = [kept.config for kept in best]
-            state.candidates = [kept.trial for kept in best]
+            finalists, first = self._list_finalists(), len(settings.earlier) + settings.trials
+            state.candidates = list(finalists)
             state.confirmation = Confirmation.create(
-                configs, settings.seeds, settings.epochs, settings.trials, state.start
+                list(finalists.values()), settings.seeds, settings.epochs, first, state.start
             )
             state.phase = Phase.CONFIRM
         if state.phase is Phase.CONFIRM and state.confirmation.complete:
@@ -378,13 +381,8 @@ class TrialSearch:
     def _check_limits(self) -> None:
         """Check budgets and patience. Once one is reached, no work starts, and each trial keeps its latest result."""
         state, settings, table = self._state, self.settings, self.table
-        budgets = (
-            (state.now_s - state.began_s, settings.budget_s, "s"),
-            (state.batches, settings.budget_steps, "steps"),
-            (state.computed_s * settings.gpus, settings.budget_gpu_s, "GPU-seconds"),
-        )
-        if spent := [f"its budget of {budget:g} {unit}" for used, budget, unit in budgets if used >= budget]:
-            state.ended_by = state.ended_by or spent[0]
+        if spent := settings.find_spent_budget(*self._spent):
+            state.ended_by = state.ended_by or spent
         elif state.stopping and (table.best(1) or state.stepped):
             state.ended_by = state.ended_by or "a request to stop"
         elif settings.patience and table.num_evaluated - state.best_found_at >= settings.patience:
@@ -396,7 +394,7 @@ class TrialSearch:
             state.chains.ready.clear()
 
     def _require_usable_trial(self) -> None:
-        state, trials = self._state, len(self.table.trials)
+        state, trials = self._state, len(self.table.trials) - len(self.settings.earlier)
         if not self.table.best(1):
             others = ", the others diverged" if state.failed < trials else ""
             reason = f"none of the {trials} trials is usable: {state.failed} failed{others}"
@@ -412,6 +410,10 @@ class TrialSearch:
         """Choose the candidate with the best mean score, or the best trial if none was retrained successfully."""
         state, plan, chosen = self._state, self.settings.plan, self.chosen
         for run in state.confirmation.runs if plan.folds else ():  # trained on all folds; there is nothing to rank
+            if run.weights and (number := state.candidates[0]) != chosen.trial:
+                chosen = ChosenTrial(
+                    number, self.table.trials[number].config, self.table.trials[number].score, NONE, False
+                )
             chosen = msgspec.structs.replace(chosen, weights=run.weights or chosen.weights)
         for best in state.confirmation.ranking()[:1] if not plan.folds else ():
             if best.score > WORST:

@@ -1,16 +1,17 @@
-"""The `search` strategy for a function or command, whose trials stay on one worker and have no weights."""
+"""The `search` strategy for a function or command, whose trials stay on one worker."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
 from math import inf, isfinite, nan
+from sys import intern
 from typing import Any
 
-from msgspec import Struct
+import msgspec
 
 from ripieno.orchestrator.core.event_and_action_types import (
-    ANY,
+    CHECKPOINT,
+    NO_TIMEOUT_S,
     Cause,
     Failure,
     Json,
@@ -24,23 +25,31 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.objective_function_trial_requests import (
     ENDED,
     METRIC,
     POINT,
+    PRUNED,
     RUN_TRIAL,
     SECONDS,
     STOP_TRIAL,
+    TrialDetails,
     thin_points,
 )
-from ripieno.orchestrator.searching.pruners import Comparisons, Pruner, PruningState
+from ripieno.orchestrator.searching.pruners import Comparisons, Pruner
 from ripieno.orchestrator.searching.searcher_interface import Searcher, Segment
 from ripieno.orchestrator.searching.successive_halving_brackets import BUDGET_TOLERANCE
-from ripieno.orchestrator.searching.trial_resources import Allocation, TrialResources
-from ripieno.orchestrator.searching.trial_score import WORST, Mode, Scores, add_to_front, to_score
+from ripieno.orchestrator.searching.trial_score import WORST, add_to_front, to_score
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import MIN_TIMEOUT_S, PATIENCE
-from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial, count_causes
+from ripieno.orchestrator.verbs.search.strategy.objective_search_state import (
+    ActiveTrial,
+    ObjectiveSearchSettings,
+    SavedCheckpoint,
+    State,
+)
+from ripieno.orchestrator.verbs.search.strategy.optuna_objective_study import OptunaStudy
+from ripieno.orchestrator.verbs.search.strategy.trial_ranking import get_rank_key, rank_trials
+from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial, count_causes, find_front
 
 PROGRESS_S = 5.0
 """Interval at which a running trial's values are journaled, and limits are applied to it."""
@@ -50,91 +59,20 @@ MAX_LOSSES = 3  # workers that a trial may lose before it fails
 MAX_UNUSABLE_TRIALS = 10  # trials that cannot start or lack the metric, before any has a value, fail the search
 
 
-@dataclass(frozen=True, slots=True)
-class ObjectiveSearchSettings:
-    """Settings of a search over a function or command. For the limits, see `SearchSettings`.
-
-    Attributes:
-        max_step: The length of a trial in steps; may be inf.
-        inputs: The inputs of a work item that starts a trial.
-        per_worker: The number of trials that a worker holds at a time.
-        resources: If set, a worker runs as many of its trials at once as fit. Otherwise it runs them in turn.
-        timeout_s: The time limit of a trial. If None, it is derived from the longest trial so far.
-    """
-
-    metric: str
-    mode: Mode
-    objectives: Mapping[str, Mode] = field(default_factory=dict)
-    max_step: float = inf
-    inputs: Mapping[str, Ref] = field(default_factory=dict)
-    per_worker: int = 1
-    resources: TrialResources | None = None
-    timeout_s: float | None = None
-    budget_s: float = inf
-    budget_steps: float = inf
-    budget_gpu_s: float = inf
-    gpus: float = 0.0
-    patience: int = 0
-    may_fail: float = inf
-
-
-class ActiveTrial(Struct):
-    """A trial that waits for a worker or runs.
-
-    Attributes:
-        end: The step at which the searcher wants it to stop; None to let it finish.
-        seconds: The duration of its current attempt so far.
-        losses: The number of workers that were lost while running it.
-    """
-
-    end: float | None
-    standing: PruningState | None = None
-    allocation: Allocation | None = None
-    worker: str = ANY
-    seconds: float = 0.0
-    losses: int = 0
-
-
-class State(Struct):
-    """The state of `ObjectiveTrials`, apart from its searcher and pruner.
-
-    In `trials`, `epochs` is the latest step, `score` is the latest, and `others` has the latest value of other metrics.
-    """
-
-    trials: dict[int, Trial] = {}
-    active: dict[int, ActiveTrial] = {}
-    queued: list[int] = []  # active trials without a worker, oldest first
-    placed: dict[str, list[int]] = {}  # the other active trials, by worker
-    continuing: list[int] = []  # trials whose next work item is due
-    to_stop: dict[str, list[int]] = {}  # by worker
-    stopping: int = 0  # outstanding work items that stop a trial
-    next_id: int = 0
-    now_s: float = 0.0
-    ended: int = 0  # number of trials that have ended
-    stopped: int = 0
-    failed: int = 0
-    unusable: int = 0
-    best: int = -1
-    ended_at_best: int = 0
-    front: dict[int, Scores] = {}
-    steps: float = 0.0
-    gpu_s: float = 0.0
-    longest_s: float | None = None  # longest duration among the trials that ran to completion
-    last_step: float = 0.0  # highest step among those trials
-    ended_by: str = ""
-    traceback: str = ""  # the latest traceback of a failed trial
-
-
 class ObjectiveTrials:
     """Runs a searcher's trials, and stops those that the pruner rejects.
 
-    A trial that loses its worker starts again. So does one that the searcher continues after it was stopped.
+    A trial that loses its worker starts again, from its checkpoint if it has one. So does one that the searcher
+    continues after it was stopped.
     Cost: O(1) per work item, plus O(workers) per event batch.
     """
 
     def __init__(self, settings: ObjectiveSearchSettings, searcher: Searcher, pruner: Pruner | None = None) -> None:
         self.settings, self.searcher, self._pruner = settings, searcher, pruner
-        self._state = State()
+        self._state = State(dict(enumerate(settings.earlier)), front=find_front(settings.earlier, settings.objectives))
+        self._state.best = next(iter(self.list_best(1)), -1)
+        for trial in settings.earlier:
+            self._replay_comparisons(trial)
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state = self._state
@@ -169,12 +107,27 @@ class ObjectiveTrials:
         if state.ended == ended:
             return ()
         progress = {"trials": float(state.ended), "stopped_early": float(state.stopped), "failed": float(state.failed)}
+        progress |= self.settings.measure_use(*self._spent)
         return [Row(state.ended, {**progress, **latest, **self._get_best_metric()}, frequent=not self.finished)]
 
     def stop(self) -> None:
         """Start no more trials."""
         self._state.ended_by = self._state.ended_by or "a request to stop"
         self._check_limits()
+
+    def repeat_trials(self, configs: Sequence[tuple[int, dict[str, Json]]]) -> None:
+        """Run these trials with these configurations, because their results may belong to other ones."""
+        state = self._state
+        for number, config in configs:
+            trial = state.trials[number]
+            trial.config = config
+            if number not in state.active:
+                end = trial.epochs if trial.status is Status.STOPPED else None
+                state.failed -= trial.status is Status.FAILED
+                self._reopen(trial)
+                self._discard(number, Status.RUNNING, "")
+                state.front.pop(number, None)
+                self._queue_trial(number, ActiveTrial(end, is_repeated=True))
 
     def may_ask(self, worker: str) -> bool:
         return False  # no result waits for another
@@ -207,7 +160,8 @@ class ObjectiveTrials:
         return self._state
 
     def list_live_refs(self) -> Iterable[Ref]:
-        return self.settings.inputs.values()
+        saved = (*self._state.checkpoints.values(), *(active.checkpoint for active in self._state.active.values()))
+        return [*self.settings.inputs.values(), *(checkpoint.ref for checkpoint in saved if checkpoint)]
 
     @property
     def state(self) -> tuple[State, Any, Comparisons]:
@@ -219,17 +173,23 @@ class ObjectiveTrials:
         if self._pruner:
             self._pruner.state = comparisons
 
-    def rank(self, number: int) -> tuple[float, float, int]:
-        """Return a sort key, lowest for the best trial. Finished trials come first, then stopped ones by length."""
-        trial = self._state.trials[number]
-        return -inf if trial.status is Status.DONE else -trial.epochs, -trial.score, number
+    def list_best(self, count: int, among: Iterable[int] | None = None) -> list[int]:
+        """Return the numbers of the best trials that have ended, best first. Cost: O(trials)."""
+        trials = self._state.trials if among is None else {number: self._state.trials[number] for number in among}
+        # An Optuna objective may report another metric than it returns.
+        finished_first = self.settings.legacy or isinstance(self.searcher, OptunaStudy)
+        return rank_trials(trials, count, self.settings.mode, finished_first=finished_first)
+
+    def _rank(self, number: int) -> tuple[float, float, int]:
+        return *get_rank_key(self._state.trials[number]), number
 
     def to_value(self, score: float) -> float:
         """Convert a score back to the metric's value."""
         return score if self.settings.mode == "max" else -score
 
     def _get_best_metric(self) -> dict[str, float]:
-        best = self._state.trials.get(self._state.best)
+        state = self._state
+        best = state.trials.get(next(iter(self.list_best(1)), -1) if state.ended_by or self.finished else state.best)
         return (
             {} if best is None or best.score == WORST else {f"best_{self.settings.metric}": self.to_value(best.score)}
         )
@@ -242,6 +202,8 @@ class ObjectiveTrials:
         placed = state.placed.setdefault(worker, [])
         if len(placed) >= self.settings.per_worker:
             return False
+        if resources and not (self._pruner or self.settings.legacy) and (state.stopping or state.to_stop):
+            return False  # the searcher could continue a trial that still holds its resources
         while not state.queued:
             if state.ended_by or (segment := self.searcher.next()) is None:
                 return False
@@ -251,64 +213,92 @@ class ObjectiveTrials:
             others = [allocation for other in placed if (allocation := state.active[other].allocation)]
             if not resources.allocate(active.allocation, others):
                 return False
-        active.worker, active.seconds = worker, 0.0
+        active.worker, active.seconds, active.progressed_s = worker, 0.0, 0.0
         placed.append(state.queued.pop(0))
         items.append(self._make_work(RUN_TRIAL, placed[-1], worker, start=True))
         return True
 
     def _queue_segment(self, segment: Segment) -> None:
-        state, number = self._state, segment.trial
-        if segment.source is not None and segment.source.trial != number:
+        state, number, source = self._state, segment.trial, segment.source
+        checkpoint = state.checkpoints.get(source.trial) if source else None
+        if source and not checkpoint and (source.trial != number or self.settings.needs_checkpoints):
             raise RunFailed(
-                "search.method copies weights between trials, but Ripieno cannot access the weights when the objective "
-                "is a function or a command. Use another method, or define the training as a Task"
+                f"search.method copies checkpoints between trials, but trial {source.trial} saved none. Pass a folder "
+                "to ripieno.report(metrics, checkpoint=…), and start from ripieno.get_checkpoint()"
             )
+        continues = source.trial == number if source else not self.settings.needs_checkpoints
         if (trial := state.trials.get(number)) is None:
-            trial = state.trials[number] = Trial(dict(segment.config), state.now_s)
-        elif trial.status is Status.DONE or trial.epochs >= segment.end * (1 - BUDGET_TOLERANCE):
+            state.trials[number] = Trial(dict(segment.config), state.now_s)
+        elif continues and (trial.status is Status.DONE or trial.epochs >= segment.end * (1 - BUDGET_TOLERANCE)):
             self.searcher.told(number, trial.score)
             return
         else:
-            state.ended, state.stopped, trial.status = state.ended - 1, state.stopped - 1, Status.RUNNING
+            self._reopen(trial)
+            trial.config = trial.config if self.settings.legacy else dict(segment.config)
+            if source and not continues:
+                trial.points = list(state.trials[source.trial].points)
         end = segment.end * (1 - BUDGET_TOLERANCE) if segment.end < self.settings.max_step < inf else None
-        active = state.active[number] = ActiveTrial(end, self._pruner.admit() if self._pruner else None)
+        standing = self._pruner.admit() if self._pruner else None
+        self._queue_trial(number, ActiveTrial(end, standing, checkpoint=checkpoint))
+
+    def _reopen(self, trial: Trial) -> None:
+        self._state.ended -= 1
+        self._state.stopped -= trial.status is Status.STOPPED
+        trial.status, trial.cause = Status.RUNNING, ""
+
+    def _queue_trial(self, number: int, active: ActiveTrial) -> None:
+        state, trial = self._state, self._state.trials[number]
         try:
             active.allocation = self.settings.resources.request(trial.config) if self.settings.resources else None
         except ValueError as error:
-            del state.active[number]
-            self._end_trial(number, Status.FAILED, Failure(Cause.UNFIT, str(error)))
+            self._end_trial(number, active, Status.FAILED, Failure(Cause.UNFIT, str(error)))
         else:
+            state.active[number] = active
             state.queued.append(number)
 
     def _make_work(self, kind: str, number: int, worker: str, start: bool = False) -> Work:
         state, settings = self._state, self.settings
         params: dict[str, Json] = {"trial": number}
-        wait_s = PROGRESS_S
+        wait_s, inputs = PROGRESS_S, dict(settings.inputs) if start else {}
         if kind == RUN_TRIAL:
             active = state.active[number]
             until = min(active.end or inf, self._find_next_comparison(active))
             # a worker with a queue would start its next trial as soon as this work item ends
             queues = settings.resources is None and settings.per_worker > 1
-            learned = state.longest_s is not None or queues
+            learned = settings.legacy and (state.longest_s is not None or queues)
             timeout_s = settings.timeout_s or (
                 max(MIN_TIMEOUT_S, PATIENCE * (state.longest_s or 0.0)) if learned else 0.0
             )
-            wait_s = timeout_s if queues else PROGRESS_S
+            wait_s = (timeout_s or NO_TIMEOUT_S) if queues else PROGRESS_S
             params |= {"until": until if until < inf else None, "wait_s": wait_s, "timeout_s": timeout_s or None}
+            if active.is_pruned:
+                params["prune"] = True
             if start:
                 params["config"] = state.trials[number].config
+                if saved := active.checkpoint:
+                    inputs[CHECKPOINT] = saved.ref
+                    params["resume"] = [saved.step, saved.metrics, settings.needs_checkpoints]
+                if isinstance(self.searcher, OptunaStudy):
+                    params["study"] = self.searcher.describe(number, state.trials, state.front)
                 if active.allocation is not None:
                     params |= {"cpu": active.allocation.cpu, "gpus": list(active.allocation.gpus)}
                 elif worker in state.to_stop:  # send the stop request along, which saves a work item
                     params["stop"] = state.to_stop.pop(worker)
         state.next_id += 1
-        inputs = settings.inputs if start else {}
         return Work(
             state.next_id - 1, 0, kind, inputs, params, Place(worker), late=Late.KEEP, timeout_s=wait_s + WORKER_SLACK_S
         )
 
     def _find_next_comparison(self, active: ActiveTrial) -> float:
         return self._pruner.find_next_step(active.standing) if self._pruner and active.standing else inf
+
+    def _replay_comparisons(self, trial: Trial) -> None:
+        """Show the pruner the learning curve of an earlier search's trial."""
+        if pruner := self._pruner:
+            standing = pruner.admit()
+            for step, value in trial.points:
+                if step >= pruner.find_next_step(standing):
+                    pruner.compare(standing, step, to_score(value, self.settings.mode))
 
     # -- results ------------------------------------------------------------------------------------------------------
 
@@ -325,14 +315,16 @@ class ObjectiveTrials:
             failure = failure._replace(message=f"{failure.cause}: {failure.message}")
         if failure is not None or result.metrics[ENDED]:
             self._release(number)
-            self._end_trial(number, Status.DONE if failure is None else Status.FAILED, failure, value)
-        elif self._should_continue(trial, active, value):
+            self._end_trial(number, active, Status.STOPPED if PRUNED in result.metrics else Status.DONE, failure, value)
+        elif self._should_continue(trial, active, value, has_saved=CHECKPOINT in result.outputs):
             state.continuing.append(number)
+            self._warn_of_silence(number, active)
         else:
             state.to_stop.setdefault(active.worker, []).append(number)
             if self.settings.resources is None:  # the worker stops this trial before it starts the next
                 self._release(number)
-            self._end_trial(number, Status.STOPPED, None, value)
+            self._mark_interrupted(trial)
+            self._end_trial(number, active, Status.STOPPED, None, value)
 
     def _record_metrics(self, trial: Trial, active: ActiveTrial, result: Result) -> float | None:
         """Record a result's values. Return the latest value of the main metric, or None if there is none yet."""
@@ -341,7 +333,15 @@ class ObjectiveTrials:
         if SECONDS not in metrics:
             return None
         if not active.seconds:  # the first result of this attempt
-            trial.points, trial.epochs = [], 0.0
+            trial.epochs = active.checkpoint.step if active.checkpoint else 0.0
+            trial.points = [point for point in trial.points if active.checkpoint and point[0] <= trial.epochs]
+        if result.report:
+            details = msgspec.msgpack.decode(result.report, type=TrialDetails)
+            trial.config = trial.config | details.config
+            trial.distributions |= {name: intern(text) for name, text in details.distributions.items()}
+            trial.attributes |= details.attributes
+            if details.requests and isinstance(self.searcher, OptunaStudy):
+                self.searcher.stop()
         elapsed_s, active.seconds = metrics[SECONDS] - active.seconds, metrics[SECONDS]
         trial.seconds += elapsed_s
         state.gpu_s += elapsed_s * (active.allocation.gpu if active.allocation else self.settings.gpus)
@@ -351,29 +351,74 @@ class ObjectiveTrials:
             (float(name.removeprefix(POINT)), metrics[name]) for name in names if name.startswith(POINT)
         ):
             state.steps += max(0.0, points[-1][0] - trial.epochs)
-            trial.epochs = points[-1][0]
+            trial.epochs, active.progressed_s = points[-1][0], active.seconds
+            while trial.points and trial.points[-1][0] >= points[0][0]:  # it did not load its checkpoint
+                trial.points.pop()
             trial.points += [point for point in points if isfinite(point[1])]
             thin_points(trial.points)
+        if ref := result.outputs.get(CHECKPOINT):
+            active.checkpoint = SavedCheckpoint(ref, trial.epochs, dict(trial.others), trial.config)
         value = trial.others.pop(self.settings.metric, None)
         trial.score = WORST if value is None else to_score(value, self.settings.mode)
         return value
 
-    def _should_continue(self, trial: Trial, active: ActiveTrial, value: float | None) -> bool:
+    def _should_continue(self, trial: Trial, active: ActiveTrial, value: float | None, *, has_saved: bool) -> bool:
         state = self._state
         if value is None:
             return True
-        if state.ended_by or trial.epochs >= (active.end or inf):
+        may_pause = not self.settings.needs_checkpoints or (has_saved and trial.epochs < self.settings.max_step)
+        if (state.ended_by and not active.is_repeated) or (trial.epochs >= (active.end or inf) and may_pause):
             return False
         if self._pruner is None or active.standing is None or trial.epochs < self._find_next_comparison(active):
             return True
         promising = self._pruner.compare(active.standing, trial.epochs, trial.score) and trial.score > WORST
-        return promising or trial.epochs in (state.last_step, self.settings.max_step)  # it is about to end anyway
+        if promising or trial.epochs in (state.last_step, self.settings.max_step):  # it is about to end anyway
+            return True
+        if isinstance(self.searcher, OptunaStudy):
+            active.is_pruned, active.standing = True, None
+        return active.is_pruned
+
+    def _warn_of_silence(self, number: int, active: ActiveTrial) -> None:
+        state, silent_s = self._state, active.seconds - active.progressed_s
+        if not self.settings.timeout_s and silent_s > max(MIN_TIMEOUT_S, PATIENCE * (state.longest_s or inf)):
+            active.progressed_s = inf
+            state.warnings = [
+                f"trial {number} has reported nothing for {silent_s:.0f} s and may hang; times.hard_deadline_s limits "
+                "the time of a trial"
+            ]
+
+    def _mark_interrupted(self, trial: Trial) -> None:
+        if self._state.ended_by and not self.settings.legacy:
+            trial.cause = f"the search was ended by {self._state.ended_by}"
 
     def _release(self, number: int) -> None:
         self._state.placed[self._state.active.pop(number).worker].remove(number)
 
-    def _end_trial(self, number: int, status: Status, failure: Failure | None, value: float | None = None) -> None:
+    def _end_trial(
+        self, number: int, active: ActiveTrial, status: Status, failure: Failure | None, value: float | None = None
+    ) -> None:
         """Record the end of a trial and tell the searcher. Raises RunFailed."""
+        state, settings, trial = self._state, self.settings, self._state.trials[number]
+        state.ended += 1
+        state.steps += not (trial.epochs or settings.legacy)  # or a budget of steps would never be spent
+        if active.checkpoint and not (active.progressed_s or failure or trial.distributions):  # it had no steps left
+            trial.config = active.checkpoint.config
+        trial.config = {name: trial.config[name] for name in trial.distributions} or trial.config
+        if failure is None and value is None and status is Status.STOPPED:  # it pruned itself before any report
+            trial.status, state.stopped = status, state.stopped + 1
+        else:
+            self._judge_trial(number, status, failure, value)
+        if not active.is_repeated and trial.status is Status.FAILED:
+            self.searcher.failed(number)
+        elif not active.is_repeated:
+            self.searcher.told(number, trial.score, *trial.score_objectives(settings.objectives))
+        if active.checkpoint:
+            saved = state.checkpoints | {number: active.checkpoint}
+            kept = {*self.list_best(settings.keep, saved), *(needed.trial for needed in self.searcher.needed())}
+            state.checkpoints = {other: checkpoint for other, checkpoint in saved.items() if other in kept}
+
+    def _judge_trial(self, number: int, status: Status, failure: Failure | None, value: float | None) -> None:
+        """Give an ended trial its status, and update the best one. Raises RunFailed."""
         state, settings, trial = self._state, self.settings, self._state.trials[number]
         known = {SECONDS: trial.seconds, **trial.others}
         if failure is None and (missing := [name for name in settings.objectives if name not in known]):
@@ -382,10 +427,8 @@ class ObjectiveTrials:
                 f"the objective did not report {missing[0]}, which is listed in search.objectives. "
                 "Report it, or remove it from that list",
             )
-        state.ended += 1
         if failure is not None:
             self._discard(number, Status.FAILED, failure.message)
-            self.searcher.failed(number)
             self._count_failure(number, failure)
             return
         values = {
@@ -394,7 +437,6 @@ class ObjectiveTrials:
         }
         if diverged := [f"{name} was {value}" for name, value in values.items() if not isfinite(value)]:
             self._discard(number, Status.DIVERGED, diverged[0])
-            self.searcher.told(number, WORST)
             return
         trial.status = status
         if status is Status.DONE:
@@ -402,13 +444,9 @@ class ObjectiveTrials:
             state.last_step = max(state.last_step, trial.epochs)
         else:
             state.stopped += 1
-        if settings.objectives and isinstance(self.searcher, FullBudgetSearcher):
-            others = [to_score(known[name], mode) for name, mode in settings.objectives.items()]
-            self.searcher.told(number, trial.score, *others)
-            add_to_front(state.front, number, (trial.score, *others))
-        else:
-            self.searcher.told(number, trial.score)
-        if state.best < 0 or self.rank(number) <= self.rank(state.best):
+        if settings.objectives:
+            add_to_front(state.front, number, (trial.score, *trial.score_objectives(settings.objectives)))
+        if state.best < 0 or self._rank(number) <= self._rank(state.best):
             state.best, state.ended_at_best = number, state.ended
 
     def _discard(self, number: int, status: Status, cause: str) -> None:
@@ -416,45 +454,45 @@ class ObjectiveTrials:
         trial.status, trial.score, trial.cause = status, WORST, cause
         if state.best == number:  # it ran again, for more steps
             state.best = min(
-                (other for other in state.trials if state.trials[other].score > WORST), key=self.rank, default=-1
+                (other for other in state.trials if state.trials[other].score > WORST), key=self._rank, default=-1
             )
 
     def _count_failure(self, number: int, failure: Failure) -> None:
-        state, may_fail = self._state, self.settings.may_fail
+        state = self._state
         state.failed += 1
         state.unusable += failure.cause is Cause.UNFIT
         state.traceback = failure.traceback or state.traceback
-        if state.failed > may_fail:
-            reason = (
-                f"{state.failed} trials failed, more than search.max_failed_trials = {may_fail:g}; "
-                "fix the error or raise this limit"
-            )
-            raise RunFailed(f"{reason}; trial {number}: {failure.message}", traceback=failure.traceback)
+        self.settings.check_failure(state.failed, number, failure.message, failure.traceback)
         if state.best < 0 and state.unusable >= MAX_UNUSABLE_TRIALS:
             self._fail_unusable()
+        self.settings.check_majority(state.failed, state.trials, state.traceback)
+
+    @property
+    def _spent(self) -> tuple[float, float, float]:
+        state = self._state
+        first = state.trials.get(len(self.settings.earlier))
+        return state.now_s - first.began_s if first else 0.0, state.steps, state.gpu_s
 
     def _check_limits(self) -> None:
         """End the search if it has reached a limit. Raise RunFailed if it is over and no trial is usable."""
         state, settings = self._state, self.settings
-        start_s = state.trials[0].began_s if 0 in state.trials else state.now_s
-        budgets = (
-            (state.now_s - start_s, settings.budget_s, "s"),
-            (state.steps, settings.budget_steps, "steps"),
-            (state.gpu_s, settings.budget_gpu_s, "GPU-seconds"),
-        )
         if not state.ended_by and not self.searcher.finished:
-            if spent := [f"its budget of {budget:g} {unit}" for used, budget, unit in budgets if used >= budget]:
-                state.ended_by = spent[0]
+            if spent := settings.find_spent_budget(*self._spent):
+                state.ended_by = spent
             elif settings.patience and state.ended - state.ended_at_best >= settings.patience:
                 state.ended_by = f"{settings.patience} trials without improvement"
-        while state.ended_by and state.queued:
-            number = state.queued.pop()
+        for number in [number for number in state.queued if state.ended_by and not state.active[number].is_repeated]:
+            state.queued.remove(number)
             del state.active[number]
             state.trials[number].status = Status.STOPPED
+            self._mark_interrupted(state.trials[number])
         if self.finished and state.best < 0:
             self._fail_unusable()
+        if self.finished:
+            settings.check_majority(state.failed, state.trials, state.traceback, is_over=True)
 
     def _fail_unusable(self) -> None:
         state = self._state
         causes = "; ".join(count_causes(state.trials.values(), (Status.FAILED, Status.DIVERGED))) or state.ended_by
+        causes = causes or "all were pruned before they reported a value"
         raise RunFailed(f"none of the {state.ended} trials is usable: {causes}", traceback=state.traceback)

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from heapq import nsmallest
 
 from msgspec import Struct
 
 from ripieno.orchestrator.core.event_and_action_types import NONE, Json, Ref, WorkResult
+from ripieno.orchestrator.searching.objective_function_trial_requests import SECONDS
 from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Segment
-from ripieno.orchestrator.searching.trial_score import WORST, Scores, add_to_front
+from ripieno.orchestrator.searching.trial_score import WORST, Mode, Scores, add_to_front, compute_pareto_front, to_score
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrainingSegment, get_numeric_param
 
 CAUSES = 5  # failure causes listed by name
@@ -30,7 +31,7 @@ class Status(StrEnum):
 STOPPED_EARLY = Status.WAITING, Status.STOPPED
 
 
-class Trial(Struct):
+class Trial(Struct, omit_defaults=True):
     """The record of one trial.
 
     Attributes:
@@ -40,8 +41,9 @@ class Trial(Struct):
         seconds: Compute time on the workers' clocks.
         score: Best score at the end of a segment; WORST if there is none.
         segments: Number of finished segments.
-        cause: Failure message, or "".
+        cause: Why it failed or was interrupted, or "".
         others: Values of the additional objectives.
+        distributions, attributes: For an Optuna objective; see `TrialDetails`.
     """
 
     config: dict[str, Json]
@@ -56,6 +58,21 @@ class Trial(Struct):
     segments: int = 0
     cause: str = ""
     others: dict[str, float] = {}
+    distributions: dict[str, str] = {}
+    attributes: dict[str, str] = {}
+
+    def score_objectives(self, objectives: Mapping[str, Mode]) -> tuple[float, ...]:
+        """Return the scores of the additional objectives, or nothing if the trial has no score."""
+        if not objectives or self.score == WORST:
+            return ()
+        known = {SECONDS: self.seconds, **self.others}
+        return tuple(to_score(known[name], mode) for name, mode in objectives.items())
+
+
+def find_front(trials: Sequence[Trial], objectives: Mapping[str, Mode]) -> dict[int, Scores]:
+    """Return the scores of the Pareto-optimal trials, or nothing without additional objectives."""
+    scores = {number: (trial.score, *trial.score_objectives(objectives)) for number, trial in enumerate(trials)}
+    return dict(compute_pareto_front({number: found for number, found in scores.items() if len(found) > 1}))
 
 
 def count_causes(trials: Iterable[Trial], statuses: Sequence[Status]) -> list[str]:

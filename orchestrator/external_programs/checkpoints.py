@@ -27,7 +27,7 @@ def mirror_checkpoints(uri: str, folder: Path, stopped: Callable[[], bool]) -> I
     """
     path, mark, options = uri.partition("?")
     leases = retry_storage(
-        uri, lambda: Storage(f"{path.rpartition('/')[0]}/{LEASES}{mark}{options}"), OUTAGE_S, stopped
+        uri, lambda: Storage(f"{path.rpartition('/checkpoints')[0]}/{LEASES}{mark}{options}"), OUTAGE_S, stopped
     )
     fence = retry_storage(uri, lambda: read_fence(leases), OUTAGE_S, stopped)
 

@@ -15,8 +15,10 @@ import msgspec
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.log_streaming.log_sender import OUTPUT_ENV, SOURCE_ENV
 from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV, find_interface
-from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV, RunEnvironment
+from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV, build_search_path
 from ripieno.cluster.worker_connections import SessionCredentials
+from ripieno.orchestrator.external_programs.arguments import build_arguments
+from ripieno.orchestrator.storage.run_folder import RunFolder, locate_command_checkpoints
 
 INTERNAL_VARIABLES = (
     FORK_SERVER_ENV,
@@ -41,6 +43,9 @@ class CommandSettings(msgspec.Struct, frozen=True):
         checkpoints: Path or URI of the checkpoint folder.
         tracking: MLflow's variables; empty if tracking is off.
         checkpoint_uri: The object store's folder, if `checkpoints` is a local copy of it.
+        rank_variables: Set the variables by which scripts recognize a distributed launch.
+        config, parameters, argument_style: For a trial; see `build_arguments`.
+        variables: A trial's own variables.
     """
 
     endpoint: SessionCredentials
@@ -56,6 +61,17 @@ class CommandSettings(msgspec.Struct, frozen=True):
     checkpoints: str
     tracking: Mapping[str, str]
     checkpoint_uri: str = ""
+    rank_variables: bool = True
+    config: Mapping[str, Any] = {}
+    parameters: Sequence[str] = ()
+    argument_style: str = "options"
+    variables: Mapping[str, str] = {}
+
+
+def locate_checkpoints(storage: str | None, files: RunFolder) -> str:
+    """Return the URI or the absolute path of a run's checkpoint folder."""
+    checkpoints = locate_command_checkpoints(storage, files).removeprefix("file://")
+    return checkpoints if "://" in checkpoints else str(Path(checkpoints).absolute())
 
 
 def prepare_node(settings: CommandSettings) -> CommandSettings:
@@ -83,9 +99,9 @@ def prepare_node(settings: CommandSettings) -> CommandSettings:
 
 
 def expand_arguments(settings: CommandSettings) -> list[str]:
-    """Replace the two placeholders. Any other braces stay as they are."""
-    seeded = (argument.replace("{seed}", str(settings.seed)) for argument in settings.args)
-    return [argument.replace("{checkpoint_dir}", settings.checkpoints) for argument in seeded]
+    """Return the arguments with values for their placeholders."""
+    built_in = {"checkpoint_dir": settings.checkpoints, "seed": str(settings.seed)}
+    return build_arguments(settings.args, settings.config, settings.parameters, settings.argument_style, built_in)
 
 
 def build_environments(settings: CommandSettings, start: Mapping[str, Any], address: str) -> dict[int, dict[str, str]]:
@@ -107,17 +123,18 @@ def build_environments(settings: CommandSettings, start: Mapping[str, Any], addr
         "RIPIENO_SEED": settings.seed,
         "RIPIENO_CHECKPOINT_DIR": settings.checkpoints,
         "RIPIENO_CHECKPOINT_URI": settings.checkpoint_uri or settings.checkpoints,
-        "MASTER_ADDR": start["address"],
         "MASTER_PORT": start["port"],
-        "NODE_RANK": node,
         # torchrun reads its options from these, also when a shell script starts it
         "PET_NNODES": settings.nodes,
         "PET_NODE_RANK": node,
         "PET_NPROC_PER_NODE": ranks if settings.launches else "auto" if os.environ.get("CUDA_VISIBLE_DEVICES") else 1,
         "PET_MASTER_ADDR": start["address"],
         "PET_MASTER_PORT": start["port"],
+        **settings.variables,
     }
-    if settings.launches:
+    if settings.rank_variables:
+        shared |= {"MASTER_ADDR": start["address"], "NODE_RANK": node}
+    if settings.launches or not settings.rank_variables:
         return {node * ranks: {name: str(value) for name, value in shared.items()}}
     environments = {}
     for local_rank in range(ranks):
@@ -140,13 +157,6 @@ def build_environments(settings: CommandSettings, start: Mapping[str, Any], addr
         }
         environments[rank] = {name: str(value) for name, value in variables.items()}
     return environments
-
-
-def build_search_path() -> str:
-    """Return a command's PATH: the run's packages and this interpreter's folder come first."""
-    packages = RunEnvironment.get_active().packages
-    folders = [packages and f"{packages}/bin", str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]
-    return os.pathsep.join(filter(None, folders))
 
 
 def _inherit_environment(replaced: Sequence[str]) -> dict[str, str]:

@@ -1,0 +1,133 @@
+"""The processes of one start of a command on one node."""
+
+from __future__ import annotations
+
+import errno
+import signal
+import socket
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from tempfile import mkdtemp
+from typing import Any, TypeAlias
+
+import msgspec
+
+from ripieno.cluster.subprocess_supervision import CommandExit, SupervisedCommand
+from ripieno.cluster.text_sanitizing import sanitize_text
+from ripieno.orchestrator.core.event_and_action_types import GRACE, Cause, Failure
+from ripieno.orchestrator.errors import StorageUnavailable
+from ripieno.orchestrator.external_programs.environment import (
+    CommandSettings,
+    build_environments,
+    expand_arguments,
+)
+
+POLL_S = 0.05
+NOT_EXECUTABLE, NOT_FOUND, SIGNALED = 126, 127, 128
+"""Exit codes as a shell reports them."""
+
+End: TypeAlias = tuple[Mapping[str, float], Failure | None]
+
+
+def find_free_port() -> int:
+    with socket.create_server(("", 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+@dataclass(frozen=True, slots=True)
+class NodeProcesses:
+    """This node's ranks. The first reason to stop terminates all of them, and is the result.
+
+    Attributes:
+        start, address: See `build_environments`.
+        on_line: Called on other threads with the rank, "stdout" or "stderr", and a line.
+        find_stop: Returns a reason to stop, given whether a rank still runs. PREEMPTED outweighs the ranks' errors.
+        is_abandoned: Returns True if the ranks must be killed at once.
+    """
+
+    settings: CommandSettings
+    start: Mapping[str, Any]
+    address: str
+    on_line: Callable[[int, str, str], None]
+    find_stop: Callable[[bool], Failure | None]
+    is_abandoned: Callable[[], object] = bool
+
+    def run(self) -> End:
+        """Run the ranks, with a local copy of their checkpoints if those are in an object store."""
+        if "://" not in (uri := self.settings.checkpoints):
+            return self._run_ranks(self.settings)
+        from ripieno.orchestrator.external_programs.checkpoints import mirror_checkpoints
+
+        folder = mkdtemp(prefix="ripieno-checkpoints-")
+        try:
+            with mirror_checkpoints(uri, Path(folder), lambda: self.find_stop(True) is not None):
+                return self._run_ranks(msgspec.structs.replace(self.settings, checkpoints=folder, checkpoint_uri=uri))
+        except StorageUnavailable as error:
+            message = f"{error} The node's checkpoints are in {folder} on {socket.gethostname()}"
+            return {"exit_code": 1}, Failure(Cause.UNFIT, message)
+
+    def _run_ranks(self, settings: CommandSettings) -> End:
+        arguments, grace_s = expand_arguments(settings), self.start[GRACE]
+        with ExitStack() as stack:
+            running = {}
+            for rank, environment in build_environments(settings, self.start, self.address).items():
+                on_line = partial(self.on_line, rank)
+                try:
+                    command = SupervisedCommand(arguments, env=environment, grace_s=grace_s, on_line=on_line)
+                except OSError as error:
+                    return _describe_start_error(arguments[0], error)
+                running[rank] = stack.enter_context(command)
+            return self._wait(running)
+
+    def _wait(self, running: dict[int, SupervisedCommand]) -> End:
+        end: End | None = None
+        while running and not self.is_abandoned():
+            next(iter(running.values())).wait(POLL_S)
+            exits = {rank: found for rank, command in running.items() if (found := command.wait(0)) is not None}
+            for rank, found in exits.items():
+                del running[rank]
+                if found.killed and end is not None:
+                    key = "search.grace_s" if self.settings.parameters else "command.grace_s"
+                    message = f"rank {rank} was killed {self.start[GRACE]:g} s after SIGTERM; raise {key}"
+                    self.on_line(rank, "stderr", f"warning: {message} to give it more time to exit")
+            if end is None and (end := self._find_end(exits, bool(running))) is not None:
+                for command in running.values():
+                    command.terminate()
+        return end or ({}, Failure(Cause.PREEMPTED, "the engine disconnected") if running else None)
+
+    def _find_end(self, exits: Mapping[int, CommandExit], is_running: bool) -> End | None:
+        stop = self.find_stop(is_running)
+        for rank, found in exits.items() if stop is None or stop.cause is not Cause.PREEMPTED else ():
+            if found.code:
+                return self._describe_exit(rank, found)
+        return None if stop is None else ({}, stop)
+
+    def _describe_exit(self, rank: int, found: CommandExit) -> End:
+        single = self.settings.nodes * self.settings.ranks == 1
+        message = f"{'the command' if single else f'rank {rank} on {socket.gethostname()}'} {found.describe()}"
+        if found.code == -signal.SIGKILL:
+            message += ", perhaps because the node ran out of memory"
+        elif found.tail:
+            message += f": {found.tail[-1].strip()}"
+        if (
+            single
+            and not self.settings.parameters
+            and self.settings.rank_variables
+            and "torch/distributed" in str(found.tail)
+        ):
+            message += ". If the script should not start a process group, pass --no-rank-variables"
+        code = found.code if found.code > 0 else SIGNALED - found.code
+        return {"exit_code": code}, Failure(Cause.USER_ERROR, message, "\n".join(found.tail))
+
+
+def _describe_start_error(program: str, error: OSError) -> End:
+    missing = error.errno == errno.ENOENT
+    message = f"the program {program!r} cannot be started on {socket.gethostname()}: {error.strerror}"
+    if program.endswith(".py"):
+        message += f". Start it as: python {program}"
+    elif missing and (" " in program or "=" in program):
+        message += ". The command is not run by a shell: give each argument separately, or start the command with sh -c"
+    return {"exit_code": NOT_FOUND if missing else NOT_EXECUTABLE}, Failure(Cause.UNFIT, sanitize_text(message))

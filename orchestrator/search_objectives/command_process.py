@@ -1,0 +1,173 @@
+"""A trial of a command: its processes on the worker's hosts, and the metrics that it prints."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from multiprocessing import AuthenticationError
+from multiprocessing.connection import Connection
+from pathlib import Path
+from queue import Empty, Full, Queue
+from threading import Thread
+from typing import Any
+
+import msgspec
+
+from ripieno.cluster.peer_host_connections import connect_to_peer, get_local_address, get_peer_hosts
+from ripieno.orchestrator.core.event_and_action_types import GRACE, Cause, Failure
+from ripieno.orchestrator.external_programs.environment import CommandSettings
+from ripieno.orchestrator.external_programs.node_processes import POLL_S, NodeProcesses, find_free_port
+from ripieno.orchestrator.search_objectives.objective_function_runner import Failed, Returned
+from ripieno.orchestrator.search_objectives.trial_api import (
+    FOLDER_VARIABLE,
+    METRICS_PREFIX,
+    TRIAL_VARIABLE,
+    Report,
+    Trial,
+    parse_report,
+)
+from ripieno.orchestrator.storage.uris import join_uri
+
+PENDING_REPORTS = 1000  # a command that is further ahead of the search blocks
+RUN_TAGS = "MLFLOW_RUN_CONTEXT"  # MLflow adds these tags to each run that a process starts
+STOPPED = Failure(Cause.CANCELLED, "the trial was stopped")
+_TERMINAL_CODES = re.compile(r"\x1b\[[\d;?]*[A-Za-z]")
+
+
+class CommandTrial(msgspec.Struct, frozen=True):
+    """The settings of one trial that all its hosts share. `variables` confine it to its cores and GPUs."""
+
+    number: int
+    config: dict[str, Any]
+    variables: Mapping[str, str]
+    ranks: int
+    grace_s: float
+
+
+class CommandProcess:
+    """One run of a command, whose rank 0 reports by printing lines. It does not wait for the search's decisions."""
+
+    def __init__(self, node: CommandSettings, trials_folder: str, trial: CommandTrial) -> None:
+        self._node, self._trials_folder, self._trial = node, trials_folder, trial
+        self._messages: Queue[Report | Returned | Failed | Failure] = Queue(PENDING_REPORTS)
+        self._failures: list[Failure] = []  # in the order of their arrival
+        self._stopped = False
+        self._thread = Thread(target=self._run, name="command trial", daemon=True)
+        self._thread.start()
+
+    def receive(self, timeout_s: float) -> Report | Returned | Failed | Failure | None:
+        """Return the next message, or None after `timeout_s`."""
+        try:
+            return self._messages.get(timeout=max(0.0, timeout_s))
+        except Empty:
+            return None
+
+    def terminate(self) -> None:
+        """Send SIGTERM, and SIGKILL after the grace period, without waiting."""
+        self._stopped = True
+
+    def stop(self) -> None:
+        self.terminate()
+        self._thread.join()
+
+    def _run(self) -> None:
+        try:
+            self._run_on_hosts()
+        except Exception as error:  # such as a full disk; the worker waits for a message
+            self._failures.append(Failure(Cause.UNFIT, f"the command cannot be started: {error}"))
+        lost = [failure for failure in self._failures if failure.cause is Cause.LOST_NODE]
+        self._put((lost or self._failures)[0] if self._failures else Returned({}))
+
+    def _run_on_hosts(self) -> None:
+        settings = _prepare_trial(self._node, self._trials_folder, self._trial)
+        with ExitStack() as stack, ThreadPoolExecutor(settings.nodes) as threads:
+            try:
+                hosts = get_peer_hosts()[: settings.nodes - 1]
+                peers = [stack.enter_context(connect_to_peer(host, settings.endpoint.secret)) for host in hosts]
+            except (OSError, EOFError, AuthenticationError) as error:
+                self._failures.append(Failure(Cause.LOST_NODE, f"a host of the trial is unreachable: {error}"))
+                return
+            address = get_local_address(peers[0]) if peers else "127.0.0.1"
+            start = {"node": 0, "start": 0, "address": address, "port": find_free_port(), GRACE: self._trial.grace_s}
+            for node, peer in enumerate(peers, start=1):
+                threads.submit(self._run_on_peer, peer, {**start, "node": node})
+            _, failure = NodeProcesses(settings, start, address, self._read_line, self._find_stop).run()
+            self._failures += [failure] if failure else []
+
+    def _run_on_peer(self, peer: Connection, start: Mapping[str, Any]) -> None:
+        try:
+            peer.send_bytes(msgspec.msgpack.encode((self._trial, start)))
+            while not peer.poll(POLL_S):
+                if self._find_stop(True):
+                    peer.send_bytes(b"stop")
+                    break
+            failure = msgspec.msgpack.decode(peer.recv_bytes(), type=Failure | None)
+        except (OSError, EOFError):
+            failure = Failure(Cause.LOST_NODE, "a host of the trial was lost")
+        self._failures += [failure] if failure else []
+
+    def _find_stop(self, is_running: bool) -> Failure | None:
+        return STOPPED if self._stopped or self._failures else None
+
+    def _read_line(self, rank: int, stream: str, line: str) -> None:
+        """Pass on a line. A report may follow a progress bar, but other text may mention its prefix."""
+        before, prefix, text = line.rpartition(METRICS_PREFIX)
+        if prefix and stream == "stdout" and not rank:
+            try:
+                self._put(parse_report(json.loads(_TERMINAL_CODES.sub("", text))))
+                line = before
+            except (ValueError, RecursionError) as error:
+                if not before:
+                    expected = f'{METRICS_PREFIX} {{"loss": 0.5}}'
+                    self._put(Failed(f"the line {line!r:.200} is invalid ({error}). Print JSON, as in {expected}"))
+        _print_line(self._trial.number, rank, line)
+
+    def _put(self, message: Report | Returned | Failed | Failure) -> None:
+        while not self._stopped:
+            with suppress(Full):
+                return self._messages.put(message, timeout=POLL_S)
+        return None
+
+
+def run_for_first_host(worker: Connection, node: CommandSettings, trials_folder: str) -> None:
+    """Run this host's ranks of one trial. Raises EOFError or OSError if the worker disconnects."""
+    trial, start = msgspec.msgpack.decode(worker.recv_bytes(), type=tuple[CommandTrial, dict[str, Any]])
+    _, failure = NodeProcesses(
+        _prepare_trial(node, trials_folder, trial),
+        start,
+        get_local_address(worker),
+        lambda rank, stream, line: _print_line(trial.number, rank, line),
+        lambda is_running: STOPPED if worker.poll() else None,
+    ).run()
+    worker.send_bytes(msgspec.msgpack.encode(failure))
+    while worker.recv_bytes():  # closing with unread input would reset the connection
+        pass
+
+
+def _prepare_trial(node: CommandSettings, trials_folder: str, trial: CommandTrial) -> CommandSettings:
+    """Create a trial's folders on this host, and return its settings."""
+    checkpoints, tracking = join_uri(node.checkpoints, f"trial-{trial.number}"), dict(node.tracking)
+    if "://" not in checkpoints:
+        Path(checkpoints).mkdir(parents=True, exist_ok=True)
+    if parent := tracking.pop("MLFLOW_RUN_ID", ""):
+        tracking[RUN_TAGS] = json.dumps({"mlflow.parentRunId": parent, "ripieno.trial": str(trial.number)})
+    folder = Trial(trial.number, f"{trials_folder}/{trial.number}").folder
+    return msgspec.structs.replace(
+        node,
+        ranks=trial.ranks,
+        checkpoints=checkpoints,
+        tracking=tracking,
+        config=trial.config,
+        variables={**trial.variables, TRIAL_VARIABLE: str(trial.number), FOLDER_VARIABLE: str(folder)},
+    )
+
+
+def _print_line(trial: int, rank: int, line: str) -> None:
+    """Print to stderr, because the stdout of a debug run may be reserved for JSON."""
+    if line:
+        with suppress(OSError, ValueError):
+            sys.stderr.write(f"[trial {trial}{f', rank {rank}' if rank else ''}] {line}\n")

@@ -1,0 +1,64 @@
+"""W&B sweep files as specs."""
+
+import math
+
+import pytest
+import yaml
+
+from ripieno.orchestrator.preflight.validate_spec import check_statically
+from ripieno.orchestrator.spec import SpecInvalid
+
+SWEEP = {"program": "train.py", "method": "bayes", "metric": {"name": "score"}, "parameters": {"x": {"values": [1, 2]}}}
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(**changes):
+        (tmp_path / "sweep.yaml").write_text(yaml.safe_dump(SWEEP | changes))
+        return check_statically(tmp_path / "sweep.yaml", ["search.workers=3"]).search
+
+    return read
+
+
+def test_a_sweep_becomes_a_search_over_its_program(read):
+    parameters = {
+        "depth": {"min": 1, "max": 4},
+        "dropout": {"min": 0, "max": 0.5},
+        "optimizer": {"parameters": {"lr": {"distribution": "log_uniform", "min": -3, "max": 0}}},
+        "batch-size": {"distribution": "q_uniform", "min": 16, "max": 48, "q": 16},
+        "augment": {"value": True},
+    }
+    search = read(parameters=parameters, run_cap=50, early_terminate={"type": "hyperband", "max_iter": 27, "s": 2})
+    assert search.space == {
+        "depth": {"int": [1, 4]},
+        "dropout": {"float": [0, 0.5]},
+        "optimizer.lr": {"log": [math.exp(-3), 1]},
+        "batch-size": {"choice": [16, 32, 48]},
+        "augment": {"choice": ["True"]},
+    }
+    assert (search.command[-2:], search.trials, search.workers, search.mode) == (["python", "train.py"], 50, 3, "min")
+    assert (search.method.name, search.method.options.first, search.sampler) == ("asha", 3, "tpe")
+    assert read(command=["./fit", "${args_no_hyphens}"]).argument_style == "hydra"
+
+
+@pytest.mark.parametrize(
+    ("changes", "keys"),
+    [
+        ({"entity": "team"}, ("entity",)),
+        ({"method": ["bayes"]}, ("method",)),
+        ({"metric": {"name": "score", "target": 1}}, ("metric", "target")),
+        ({"metric": None}, ("metric",)),
+        ({"command": ["fit", "${args}", "${args_json}"]}, ("command", 2)),
+        ({"early_terminate": {"type": "hyperband"}}, ("early_terminate",)),
+        ({"parameters": [1]}, ("parameters",)),
+        ({"parameters": {"x": 1}}, ("parameters", "x")),
+        ({"parameters": {"x": {"min": "a", "max": 1}}}, ("parameters", "x")),
+        ({"parameters": {"x": {"distribution": "normal", "mu": 1}}}, ("parameters", "x", "distribution")),
+        ({"parameters": {"x": {"values": [1], "probabilities": [1]}}}, ("parameters", "x", "probabilities")),
+        ({"method": "grid", "parameters": {"x": {"min": 0.0, "max": 1.0}}}, ("parameters", "x")),
+    ],
+)
+def test_an_unsupported_key_is_rejected_by_name(read, changes, keys):
+    with pytest.raises(SpecInvalid) as invalid:
+        read(**changes)
+    assert [problem.keys for problem in invalid.value.problems] == [keys]
