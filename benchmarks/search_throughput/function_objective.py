@@ -1,8 +1,9 @@
 """`--part function`: trials per second with an objective function that does no work, against Ray Tune and Optuna.
 
 Each case runs once, in a new process. Ripieno runs through `ripieno.search` with its defaults: on Ray, with the journal
-and MLflow on. Ray Tune reuses its actors, and counts with the faster of its two APIs. A rate covers the time from the
-start of the first trial to the end of the last, and `whole, s` the entire process.
+and MLflow on. Isolated trials are compared with Ray Tune's default, a new actor for each. Reused processes are compared
+with reused actors, in the faster of Tune's two APIs. A rate covers the time from the start of the first trial to the
+end of the last, and `whole, s` the entire process.
 """
 
 from __future__ import annotations
@@ -23,13 +24,16 @@ from benchmarks.search_throughput.function_program import STEPS, WORKERS
 PROGRAM = Path(__file__).with_name("function_program.py")
 METHODS = ("random", "asha")
 WITHIN_S = 1200.0
-OURS, TUNE_FUNCTION, TUNE_CLASS, OPTUNA = "Ripieno", "Ray Tune, function", "Ray Tune, class", "Optuna, SQLite"
+ISOLATED, TUNE_ISOLATED, OURS = "Ripieno, isolated", "Ray Tune, isolated", "Ripieno, reuse"
+TUNE_FUNCTION, TUNE_CLASS, OPTUNA = "Ray Tune, reuse, function", "Ray Tune, reuse, class", "Optuna, SQLite"
 COLUMNS = ("trials/s", "steps per trial", "last / first third", "whole, s")
 
 
 def measure_function(*, quick: bool) -> Report:
     sizes = {OURS: (10_000,), TUNE_CLASS: (100,), OPTUNA: (200,)}
     full_sizes = {OURS: (10_000, 100_000), TUNE_FUNCTION: (200,), TUNE_CLASS: (200,), OPTUNA: (1_000,)}
+    sizes = {ISOLATED: (1_000,), TUNE_ISOLATED: (4,), **sizes}
+    full_sizes = {ISOLATED: (10_000,), TUNE_ISOLATED: (20,), **full_sizes}
     cases = [
         (system, method, trials)
         for method in METHODS
@@ -57,10 +61,12 @@ def _run_program(system: str, method: str, trials: int) -> Mapping[str, Any]:
 
 def _list_targets(rows: Sequence[Mapping[str, Any]]) -> Iterator[Target]:
     for method in METHODS:
+        rate = {row["system"]: row["trials/s"] for row in rows if row["method"] == method}
+        yield Target(f"trials/s over {TUNE_ISOLATED}, {method}", rate[ISOLATED] / rate[TUNE_ISOLATED], 20, "higher")
         ours = [row for row in rows if (row["system"], row["method"]) == (OURS, method)]
         smallest, largest = ours[0], ours[-1]
         subject = f"{method}, {largest['trials']:,} trials"
-        for peer, factor in (("Ray Tune", 20), (OPTUNA, 10)):
+        for peer, factor in (("Ray Tune, reuse", 20), (OPTUNA, 10)):
             rates = [row["trials/s"] for row in rows if row["system"].startswith(peer) and row["method"] == method]
             fastest = nan if any(map(isnan, rates)) else max(rates)
             yield Target(f"trials/s over {peer}, {subject}", largest["trials/s"] / fastest, factor, "higher")

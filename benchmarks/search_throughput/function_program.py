@@ -19,7 +19,7 @@ def compute_score(config: Mapping[str, float], step: int) -> float:
     return config["momentum"] - config["lr"] / step
 
 
-def search_with_ripieno(steps: int, trials: int) -> dict[str, float]:
+def search_with_ripieno(steps: int, trials: int, *, reuse: bool) -> dict[str, float]:
     import ripieno
 
     def objective(config: Mapping[str, float]) -> float:
@@ -29,7 +29,9 @@ def search_with_ripieno(steps: int, trials: int) -> dict[str, float]:
 
     space = {"lr": {"log": [0.001, 1.0]}, "momentum": {"float": [0.0, 0.9]}}
     method = "asha" if steps > 1 else "random"
-    result = ripieno.search(objective, space, mode="max", method=method, epochs=steps, trials=trials, workers=WORKERS)
+    result = ripieno.search(
+        objective, space, mode="max", method=method, epochs=steps, trials=trials, workers=WORKERS, reuse_processes=reuse
+    )
     assert result.outcome.mlflow_run_id, result.outcome
     assert set(result.trials["status"].to_pylist()) <= {"done", "stopped"}
     ends_s, third = sorted(result.trials["ended_s"].to_pylist()), trials // 3
@@ -40,7 +42,7 @@ def search_with_ripieno(steps: int, trials: int) -> dict[str, float]:
     }
 
 
-def search_with_tune(steps: int, trials: int, *, function: bool) -> dict[str, float]:
+def search_with_tune(steps: int, trials: int, *, function: bool, reuse: bool) -> dict[str, float]:
     import ray
     from ray import tune
 
@@ -64,7 +66,7 @@ def search_with_tune(steps: int, trials: int, *, function: bool) -> dict[str, fl
     results = tune.Tuner(
         objective if function else type("Objective", (tune.Trainable,), methods),
         param_space={"lr": tune.loguniform(0.001, 1.0), "momentum": tune.uniform(0.0, 0.9)},
-        tune_config=tune.TuneConfig(num_samples=trials, metric="score", mode="max", reuse_actors=True, scheduler=asha),
+        tune_config=tune.TuneConfig(num_samples=trials, metric="score", mode="max", reuse_actors=reuse, scheduler=asha),
         run_config=tune.RunConfig(
             storage_path=str(Path.cwd()), callbacks=[type("Clock", (tune.Callback,), hooks)()], verbose=0
         ),
@@ -105,8 +107,10 @@ def search_with_optuna(steps: int, trials: int) -> dict[str, float]:
 def main(system: str, method: str, trials: int) -> dict[str, float]:
     steps = STEPS if method == "asha" else 1
     if system.startswith("Ray Tune"):
-        return search_with_tune(steps, trials, function=system.endswith("function"))
-    return (search_with_ripieno if system == "Ripieno" else search_with_optuna)(steps, trials)
+        return search_with_tune(steps, trials, function="class" not in system, reuse="reuse" in system)
+    if system.startswith("Ripieno"):
+        return search_with_ripieno(steps, trials, reuse="reuse" in system)
+    return search_with_optuna(steps, trials)
 
 
 if __name__ == "__main__":
