@@ -51,6 +51,7 @@ nav:
   - Search:
       - search.md
       - objectives.md
+      - command-search.md
       - search-methods.md
       - autohas.md
   - Merging and model compression:
