@@ -92,6 +92,7 @@ def build_settings(spec: Spec) -> AutohasSettings:
         share_steps=options.share_steps,
         group_by=tuple(options.group_by),
         warm_up=_count_warm_up_rounds(search),
+        keeps_warm_up=spec.behavior >= 3,
         confident=options.confident,
         late=options.late,
         costs=ModelCosts(cost.targets, cost.weight, cost.limit) if (cost := options.cost) else ModelCosts(),

@@ -40,10 +40,8 @@ def _list_unused_options(search: Search, options: AutohasOptions, space: Space) 
     if weights == "fresh":
         for name in ("warm_up", "share_steps"):
             yield name, f"this search uses `weights: fresh`, which has no shared weights. {fix} `kept`"
-    if weights == "young":
-        yield "warm_up", f"`weights: young` resets the shared weights after the warm-up. {fix} `kept`"
-        if options.renew == 1:
-            yield "share_steps", "`renew: 1` resets the shared weights instead of training them. Raise `renew`"
+    if weights == "young" and options.renew == 1 and not options.warm_up:
+        yield "share_steps", "`renew: 1` resets the shared weights instead of training them. Raise `renew`"
 
 
 def _warn_if_changed(path: str, section: Section, name: str, reason: str) -> None:

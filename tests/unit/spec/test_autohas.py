@@ -43,7 +43,7 @@ def test_invalid_options_are_rejected_with_their_message(
 UNUSED: list[tuple[dict[str, Any], dict[str, Any], set[str]]] = [
     ({"renew": 2, "warm_up": 3, "share_steps": 4, "values": 3}, {}, {"renew", "warm_up", "share_steps"}),
     ({"renew": 2, "warm_up": 3, "share_steps": 4, "values": 3, "steps": 5}, WIDTHS, {"renew", "values"}),
-    ({"weights": "young", "renew": 2, "warm_up": 3, "share_steps": 4}, {}, {"warm_up"}),
+    ({"weights": "young", "renew": 2, "warm_up": 3, "share_steps": 4}, {}, set()),
     ({"weights": "young", "renew": 1, "share_steps": 4}, {}, {"share_steps"}),
     ({"weights": "supernet", "steps": 5}, WIDTHS, {"steps"}),
     ({"weights": "supernet", "steps": 5}, {"space": WIDTHS["space"] | GOOD["search"]["space"]}, set()),
@@ -65,6 +65,13 @@ def settings_of(method: Any, **search: Any) -> Any:
     strategy = get_verb(spec).strategy(spec)
     assert isinstance(strategy, Autohas)
     return strategy.settings
+
+
+@pytest.mark.parametrize(("behavior", "expected"), [(2, False), (3, True)])
+def test_only_new_runs_keep_the_warm_up_of_young_weights(behavior, expected):
+    search = {**GOOD["search"], "method": {"autohas": {"weights": "young", "warm_up": 2}}}
+    spec = Spec.model_validate({**GOOD, "search": search, "behavior": behavior})
+    assert get_verb(spec).strategy(spec).settings.keeps_warm_up == expected
 
 
 def test_a_hyperparameter_search_defaults_to_fresh_weights() -> None:

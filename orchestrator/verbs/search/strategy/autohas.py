@@ -74,6 +74,7 @@ class AutohasSettings:
         share_steps: Steps on the shared weights per sampled architecture, >= 1.
         group_by: Names of decisions. Only architectures that agree on them share weights.
         warm_up: Initial rounds that only train the shared weights, >= 0.
+        keeps_warm_up: Do not reset "young" weights before the first update. False before behavior 3.
         confident: Stop once the most likely configuration's probability exceeds this.
         late: Use results that missed the quorum in the next update.
         widen: If an update's validation samples do not yield the metric, double their number and repeat the update.
@@ -93,6 +94,7 @@ class AutohasSettings:
     share_steps: int = 1
     group_by: tuple[str, ...] = ()
     warm_up: int = 0
+    keeps_warm_up: bool = True
     confident: float = 0.9
     late: bool = True
     costs: ModelCosts = field(default_factory=ModelCosts)
@@ -338,7 +340,8 @@ class Autohas(PolicySearch):
         """Start a round: train the shared weights during warm-up, else try candidates once the weights exist."""
         state, settings = self._state, self.settings
         state.sampled, state.attempts = [], 0
-        if settings.weights == "young" and state.updates % settings.renew == 0:
+        may_reset = state.updates > 0 or not settings.keeps_warm_up
+        if settings.weights == "young" and may_reset and state.updates % settings.renew == 0:
             state.shared = NONE
         if settings.weights == "fresh":
             self._enter(Phase.CANDIDATES)
