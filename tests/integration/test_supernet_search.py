@@ -17,8 +17,13 @@ from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.searching.autohas_policy import Policy, rank
 from ripieno.orchestrator.searching.space_discretization import Category
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.search.strategy import supernet_search
 from ripieno.orchestrator.verbs.search.verb_definition import SEARCH
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
+from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
+from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.trainers import Context, Split, load_task, run_kind
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.rng_seeding import derive_seed
@@ -27,6 +32,7 @@ from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inlin
 
 ACTIVATIONS = {"none": nn.Identity, "relu": nn.ReLU}
 SPACE = {"model.width": {"choice": [1, 16]}, "model.activation": {"choice": list(ACTIVATIONS)}}
+TUNED = {**SPACE, "optimizer.lr": {"log": [0.001, 0.1]}}
 
 
 class Xor(Task):
@@ -66,11 +72,15 @@ class Recorder:
         return [one.work.params for one in self.results if one.work.kind == kind]
 
     def count_steps(self):
-        """Add up the cost of all work, with a forward pass at a third of a step."""
-        scorings = [params["subnet"].get("scoring", {}) for params in self.list_params("gradient")]
-        trials = [one.result.metrics["samples"] + 128 / 3 for one in self.results if one.work.kind == "trial"]
-        steps = sum(1 + one.get("count", 0) / 48 + one.get("batches", {}).get("steps", 0) for one in scorings)
-        return steps + sum(trials) / 16
+        return sum(count_steps(one.work, one.result.metrics) for one in self.results)
+
+
+def count_steps(work, metrics):
+    """Return the cost of a work item, with a forward pass at a third of a step."""
+    if "subnet" in work.params:
+        scoring = work.params["subnet"].get("scoring", {})
+        return 1 + scoring.get("count", 0) / 48 + scoring.get("batches", {}).get("steps", 0)
+    return (metrics["samples"] + 128 / 3) / 16 if work.kind == "trial" else 0
 
 
 def search(spec, open_pool=open_inline_pool):
@@ -105,6 +115,48 @@ def test_the_search_finds_the_only_good_architecture_within_its_budget(autohas, 
     assert recorder.list_params("trial")[0]["model"] == {"width": 16, "activation": "relu"}
     assert load_file(outcome.folder / "model.safetensors")["0.weight"].shape == (16, 2)
     assert recorder.count_steps() == pytest.approx(budget, rel=0.03)
+
+
+def measure_gpu_s(state, budget, slowdown=1, top=None, **keys):
+    """Return the GPU-seconds of a search on half GPUs. A step takes 1 s, and `slowdown` s from the 60th second on."""
+    top = {"resources": {"per_worker": {"gpu": 0.5}}, **(top or {})}
+    schedule = {"name": "OneCycleLR", "max_lr": 0.03, "total_steps": "100%"}
+    keys = {"epochs": 0.5, **({} if "space" in keys else {"learning_rate_schedule": schedule}), **keys}
+    spec, now_s = make_spec(state, {}, top, budget_gpu_s=budget, **keys), 0.0
+    execute, core = make_executor(MemoryValues(), Context(Xor(), 0)), build_core(spec, ready=True)
+
+    def execute_and_count(work):
+        nonlocal now_s
+        outputs, metrics = execute(work)
+        now_s += count_steps(work, metrics) * (1 if now_s < 60 else slowdown)
+        return outputs, metrics
+
+    for _ in run_event_loop(core, InlinePool(spec.search.max_worker_count, execute_and_count, lambda: now_s)):
+        pass
+    assert core.strategy.final_selection.done
+    return now_s / 2
+
+
+@pytest.mark.parametrize(
+    ("budget", "keys"),
+    [
+        (100, {}),
+        (200, {"slowdown": 2, "confirm": {"top": 1}, "epochs": 0.2}),
+        (100, {"slowdown": 0.5}),
+        (200, {"space": TUNED}),
+        (200, {"space": TUNED, "workers": 8, "budget_steps": 900}),
+    ],
+)
+def test_a_search_spends_its_gpu_seconds(budget, keys, tmp_path):
+    assert measure_gpu_s(tmp_path, budget, **keys) == pytest.approx(budget, rel=0.05)
+
+
+def test_the_smaller_of_two_budgets_applies(tmp_path):
+    assert measure_gpu_s(tmp_path, 200, budget_steps=200) == pytest.approx(100, rel=0.03)
+
+
+def test_a_run_of_behavior_2_times_only_its_first_gradients(tmp_path):
+    assert measure_gpu_s(tmp_path, 100, slowdown=2, top={"behavior": 2}) == pytest.approx(170, rel=0.03)
 
 
 @pytest.mark.parametrize("budget", [100, 103])
@@ -234,6 +286,7 @@ def test_gpu_workers_search_with_an_all_reduce(tmp_path):
     [
         ({"trainings": 2, "updates": 5}, {}, "updates"),
         ({"trainings": 2, "weights": "kept"}, {}, "trainings"),
+        ({"weights": "kept"}, {"budget_gpu_s": 60, "top": {"resources": {"per_worker": {"gpu": 1}}}}, "budget_gpu_s"),
         ({"trainings": 2}, {"space": {**SPACE, "batch_size": {"choice": [8, 16]}}}, "space"),
         ({"trainings": 2}, {"space": {"optimizer.lr": {"log": [0.01, 0.1]}}}, "space"),
     ],

@@ -70,6 +70,7 @@ def _build_strategy(spec: Spec) -> SupernetSearch:
         steps=search.budget_steps,
         gpu_s=search.budget_gpu_s,
         gpus=spec.resources.per_worker.gpu,
+        keeps_timing=spec.behavior >= 3,
         costs=short.costs,
     )
     return SupernetSearch(settings, training)

@@ -43,7 +43,8 @@ POLICY_DISTANCE = 24.0  # the architecture policy's learning rate times its numb
 TUNING_DISTANCE = 2.0  # the same product for the hyperparameter policy
 TUNING_SHARE, TUNING_UPDATES = 0.3, 40  # the hyperparameter policy's share of the cost, and its maximum updates
 DEFAULT_STEPS = 8000  # without a budget, the search costs one full training, but at least this many steps
-TIMED_GRADIENTS = 20  # gradients whose mean time converts GPU-seconds to steps
+TIMED_GRADIENTS = 20  # gradients whose mean time first converts GPU-seconds to steps
+CORRECTIONS = 100  # of that conversion, per budget; each one makes the workers rebuild the learning rate schedule
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +58,7 @@ class SupernetSettings:
         validation: Validation samples per reward.
         horizon: Minimum number of steps on temporary weights.
         learning_rate: That of the architecture policy. None derives it from the number of updates.
+        keeps_timing: Fit the shared training's length to the GPU-seconds that remain. False before behavior 3.
     """
 
     architecture: tuple[Category, ...]
@@ -72,6 +74,7 @@ class SupernetSettings:
     steps: int | None = None
     gpu_s: float | None = None
     gpus: float = 0.0
+    keeps_timing: bool = True
     costs: ModelCosts = field(default_factory=ModelCosts)
 
 
@@ -98,7 +101,8 @@ class State(Struct, rename={"feasible": "within", "final_selection": "finale"}):
     plan: Plan | None = None
     gradients: int = 0
     timed_s: float = 0.0
-    timed: int = 0
+    timed: float = 0  # steps that took `timed_s`
+    spent: float = 0.0  # share of the GPU-seconds
     architecture: Rewards = msgspec.field(default_factory=Rewards)
     tuning: Rewards = msgspec.field(default_factory=Rewards)
     widenings: int = 0
@@ -237,22 +241,34 @@ class SupernetSearch(PolicySearch):
     def _count_forward(self, samples: int) -> float:
         return FORWARD_COST * samples / self._base.batch_size
 
+    def _count_training(self) -> float:
+        """Return the cost of one ordinary training with its validations."""
+        final, plan, training = self.settings.final, self.settings.final.plan, self._training.state
+        validations = ceil(final.epochs / plan.every) * (plan.validation or training.samples["validation"])
+        return training.blocks.count_in_epochs(final.epochs) + self._count_forward(validations)
+
+    def _list_budgets(self) -> list[float]:
+        """Return each budget in steps. Until gradients have been timed, GPU-seconds count as no budget."""
+        settings, state = self.settings, self._state
+        timed = settings.gpu_s and state.timed_s and settings.gpu_s * state.timed / (settings.gpus * state.timed_s)
+        if timed and settings.keeps_timing:
+            timed = state.cost_steps + max(0.0, 1 - state.spent) * timed
+        return list(
+            filter(None, (settings.trainings and settings.trainings * self._count_training(), settings.steps, timed))
+        )
+
     def _make_plan(self) -> Plan:
-        """Divide the budget. Until gradients have been timed, GPU-seconds count as no budget."""
-        settings, state, training = self.settings, self._state, self._training.state
-        final, plan = settings.final, settings.final.plan
-        if not training.samples["validation"]:
+        """Divide the budget."""
+        settings, final = self.settings, self.settings.final
+        if not self._training.state.samples["validation"]:
             raise RunFailed(
                 "the search scores its candidates on validation samples, but Task.data returned none. Return a "
                 "validation split from Task.data"
             )
-        validations = ceil(final.epochs / plan.every) * (plan.validation or training.samples["validation"])
-        total = training.blocks.count_in_epochs(final.epochs) + self._count_forward(validations)
-        timed = settings.gpu_s and state.timed and settings.gpu_s * state.timed / (settings.gpus * state.timed_s)
-        limits = settings.trainings and settings.trainings * total, settings.steps, timed
+        total, limits = self._count_training(), self._list_budgets()
         runs = final.top * final.seeds
-        budget = min(filter(None, limits), default=max(total, DEFAULT_STEPS) + runs * total)
-        runs = min(runs, max(1, int(budget / total / 3))) if any(limits) else runs
+        budget = min(limits, default=max(total, DEFAULT_STEPS) + runs * total)
+        runs = min(runs, max(1, int(budget / total / 3))) if limits else runs
         top = min(final.top, runs)
         search = budget - top * (runs // top) * total
         scoring = self._count_forward(self.validation_samples)
@@ -270,6 +286,19 @@ class SupernetSearch(PolicySearch):
                 "search.budget_gpu_s), or set search.method to asha"
             )
         return Plan(gradients, updates, horizon, top, runs // top)
+
+    def _spend(self, share: float) -> None:
+        """Count a gradient's share of the GPU-seconds, and now and then fit the plan to the rest."""
+        state, plan = self._state, self._plan
+        before, state.spent = state.spent, state.spent + share
+        if state.gradients == TIMED_GRADIENTS:
+            state.plan = self._make_plan()
+        elif state.gradients > TIMED_GRADIENTS and int(CORRECTIONS * state.spent) > int(CORRECTIONS * before):
+            scoring = self._count_forward(self.validation_samples)
+            trials = (plan.tuning_updates - state.tuning.updates) * self.settings.candidates - len(state.tuning.pending)
+            reserved = plan.top * plan.seeds * self._count_training() + max(0, trials) * (plan.horizon + scoring)
+            left = min(self._list_budgets()) - state.cost_steps - reserved
+            plan.gradients = state.gradients + max(0, int(left / (1 + scoring)))
 
     def _configure_training(self) -> None:
         """Give the shared training its length, and the optimizer values that the policy favors."""
@@ -299,7 +328,8 @@ class SupernetSearch(PolicySearch):
         if state.gradients < warm_up:
             cell = _enlarge(settings.architecture, cell, 1 - state.gradients / warm_up, random)
         subnet: dict[str, Json] = {"model": self._build_arguments(cell)}
-        if state.tuning.updates < plan.tuning_updates * min(1.0, (state.gradients + 1) / warm_up):
+        has_budget = not (settings.gpu_s and settings.keeps_timing) or state.gradients >= TIMED_GRADIENTS
+        if has_budget and state.tuning.updates < plan.tuning_updates * min(1.0, (state.gradients + 1) / warm_up):
             common = Random(f"{settings.seed} tuning {state.tuning.updates}")
             policy, cell = self._tuner, self._tuner.draw(random)
             options = settings.final.plan.training.build_params(build_config(settings.tuning, cell))
@@ -335,7 +365,11 @@ class SupernetSearch(PolicySearch):
         scoring = params["subnet"].get("scoring", {})
         cost = 1 + self._count_forward(scoring.get("count", 0)) + scoring.get("batches", {}).get("steps", 0)
         state.gradients, state.cost_steps = state.gradients + 1, state.cost_steps + cost
-        if settings.gpu_s and not scoring and state.timed < TIMED_GRADIENTS:
+        if settings.gpu_s and settings.keeps_timing:
+            if "optimizer" not in scoring:  # steps on temporary weights are faster than the supernet's
+                state.timed, state.timed_s = state.timed + cost, state.timed_s + completed.result.computed_s
+            self._spend(completed.result.computed_s * settings.gpus / settings.gpu_s)
+        elif settings.gpu_s and not scoring and state.timed < TIMED_GRADIENTS:
             state.timed, state.timed_s = state.timed + 1, state.timed_s + completed.result.computed_s
             state.plan = self._make_plan() if state.timed == TIMED_GRADIENTS else state.plan
         if scoring:
