@@ -22,10 +22,10 @@ from ripieno.orchestrator.strategies.training.learning_rate_scaling import count
 from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
 from ripieno.orchestrator.verbs.common.check_optimizer import find_invalid_option, find_optimizer_error
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun, get_distributed_trainer
+from ripieno.orchestrator.verbs.search.autohas_warnings import warn_of_short_trainings, warn_of_unused_autohas_options
 from ripieno.orchestrator.verbs.search.constraint_validation import apply_constraints, warn_of_unknown_choices
 from ripieno.orchestrator.verbs.search.earlier_search import build_scope, count_trials, resolve_earlier_search
 from ripieno.orchestrator.verbs.search.spec_validation import is_valid_value, validate_sampling
-from ripieno.orchestrator.verbs.search.unused_autohas_options import warn_of_unused_autohas_options
 from ripieno.orchestrator.verbs.train.preflight_checks import check_scheduler
 from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -94,6 +94,7 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
         steps = count_schedule_steps(schedule.per, Blocks(per_epoch).count_in_epochs(search.epochs), per_epoch, 1)
         yield from check_scheduler("search", schedule, search.optimizer, steps - 1)
     if context is not None:
+        warn_of_short_trainings(search, space, context)
         yield from check_search_models(context.task, get_trial_defaults(search), space)
     yield from check_earlier_search(spec, search)
     if search.start is not None:

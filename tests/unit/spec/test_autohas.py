@@ -10,6 +10,8 @@ import pytest
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas
+from ripieno.trainers import Context
+from tests.support.digits_task import Digits
 from tests.support.message_assertions import Mentions
 from tests.unit.spec.test_search import GOOD, problems
 
@@ -58,6 +60,23 @@ def test_options_without_effect_are_accepted_with_a_warning(caplog, options, key
     spec = Spec.model_validate({**GOOD, "search": search})
     assert [*get_verb(spec).validate(spec), *get_verb(spec).preflight(spec, None)] == []
     assert {record.args[0].rpartition(".")[2] for record in caplog.records} == unused
+
+
+@pytest.mark.parametrize(
+    ("keys", "steps"),
+    [
+        ({}, [999]),
+        ({"method": {"autohas": {"weights": "kept"}}}, [999]),
+        ({"epochs": 1000}, []),
+        ({"space": {"batch_size": {"choice": [8, 5000]}}}, []),
+        ({"method": "asha"}, []),
+    ],
+)
+def test_short_trainings_are_accepted_with_a_warning(caplog, keys, steps):
+    search = {"workers": 2, **WIDTHS, "method": "autohas", "batch_size": 5000, "epochs": 999, **keys}  # one batch each
+    spec = Spec.model_validate({**GOOD, "search": search})
+    assert not list(get_verb(spec).preflight(spec, Context(Digits(), 0)))
+    assert [record.args[0] for record in caplog.records] == steps
 
 
 def settings_of(method: Any, **search: Any) -> Any:

@@ -1,9 +1,10 @@
-"""Warnings for keys that an AutoHAS search ignores. Earlier releases accepted them, so they are not rejected."""
+"""Warnings before an AutoHAS search: of short trainings, and of ignored keys, which earlier releases accepted."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.searching.architecture_parameters import MODEL
 from ripieno.orchestrator.searching.search_space import Choice, Space
@@ -12,6 +13,29 @@ from ripieno.orchestrator.searching.space_parsing import walk_parameters
 from ripieno.orchestrator.spec.autohas_options import AutohasOptions
 from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.shared_sections import Section
+from ripieno.orchestrator.strategies.batch_assignment import Blocks, count_blocks_per_epoch
+from ripieno.trainers.tasks.dataset_splits import Split
+
+if TYPE_CHECKING:
+    from ripieno.trainers import Context
+
+SHORT_TRAINING_STEPS = 1000  # in benchmarks.search_quality, ASHA leads at 300 steps and AutoHAS at 2,700
+
+
+def warn_of_short_trainings(search: Search, space: Space, context: Context) -> None:
+    """Warn if ASHA is likely to find a better model. With a searched batch size, the smallest one counts."""
+    if search.autohas is None:
+        return
+    sizes = [size for one in discretize(space, 2) if one.name == "batch_size" for size in one.options]
+    batch_size = min((size for size in sizes if isinstance(size, int) and size > 0), default=search.batch_size)
+    per_epoch = count_blocks_per_epoch(context.samples(Split.TRAIN), batch_size, search.drop_last)
+    if (steps := Blocks(per_epoch).count_in_epochs(search.epochs)) < SHORT_TRAINING_STEPS:
+        logging.getLogger("ripieno").warning(
+            "warning: one training has only %d steps, so autohas may find a worse model than asha. In benchmarks with "
+            "300 steps, it was about 3 points of accuracy behind a tuned asha. Set search.method to asha, or raise "
+            "search.epochs.",
+            steps,
+        )
 
 
 def warn_of_unused_autohas_options(search: Search, space: Space) -> None:
