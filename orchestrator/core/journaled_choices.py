@@ -10,8 +10,8 @@ from ripieno.orchestrator.core.event_and_action_types import Json
 
 T = TypeVar("T")
 
-CONFIG, POLICY, QUORUM, RATE = "config", "policy", "quorum", "rate"
-"""Kinds of choices: a trial's configuration, a sample of AutoHAS, a quorum's decision and a learning rate factor."""
+CONFIG, POLICY, QUORUM, NUMBER = "config", "policy", "quorum", "number"
+"""Kinds of choices: a trial's configuration, a sample of AutoHAS, a quorum's decision, and a sum or power."""
 
 REPEAT = "repeat"
 """The trials of `Choices.unverified` with their configurations, in the first event batch after a resume."""

@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import Literal
 
 from ripieno.orchestrator.core.event_and_action_types import Json
-from ripieno.orchestrator.core.journaled_choices import RATE, recall
+from ripieno.orchestrator.core.journaled_choices import NUMBER, recall
 
 SGD_LIKE = ("sgd", "asgd")
 """Optimizers whose step is proportional to the gradient."""
@@ -29,7 +29,7 @@ def compute_lr_exponent(rule: str, knees: Mapping[int, float]) -> float:
         return 0.0
     middle_k, middle = fmean(x for x, _ in points), fmean(y for _, y in points)
     slope = sum((x - middle_k) * (y - middle) for x, y in points) / sum((x - middle_k) ** 2 for x, _ in points)
-    return recall(RATE, lambda: min(max(slope, 0.0), 1.0))
+    return recall(NUMBER, lambda: min(max(slope, 0.0), 1.0))
 
 
 def scale_lr_by_gain(gain: float, optimizer: str) -> float:
@@ -38,7 +38,7 @@ def scale_lr_by_gain(gain: float, optimizer: str) -> float:
     Source: Johnson et al. 2020, arXiv:2007.05105; for Adam-like optimizers Malladi et al. 2022, arXiv:2205.10287, whose
         rule also scales the betas, which we do not.
     """
-    return gain if optimizer.lower() in SGD_LIKE else sqrt(gain)
+    return recall(NUMBER, lambda: gain if optimizer.lower() in SGD_LIKE else sqrt(gain))
 
 
 def list_range_test_ks(workers: int) -> Sequence[int]:
@@ -49,7 +49,7 @@ def list_range_test_ks(workers: int) -> Sequence[int]:
 def compute_lr_factor(k: int, workers: int, p: float) -> float:
     """Return (k/n)^p."""
     factor = float((k / workers) ** p)
-    return factor if p in (0, 1) else recall(RATE, lambda: factor)
+    return factor if p in (0, 1) else recall(NUMBER, lambda: factor)
 
 
 def count_schedule_steps(per: Literal["round", "epoch"], blocks: int, per_epoch: int, at_once: int) -> int:

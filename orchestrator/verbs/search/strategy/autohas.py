@@ -28,6 +28,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkerAvailability,
     WorkResult,
 )
+from ripieno.orchestrator.core.journaled_choices import POLICY, recall
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.searching.autohas_policy import Cell, Policy, PolicySettings, PolicyState, Sample
@@ -269,11 +270,17 @@ class Autohas(PolicySearch):
         return self.settings.final.plan.training.build_params(config)
 
     def _model(self, cell: Cell) -> dict[str, Json]:
-        return self.settings.final.plan.training.build_model_arguments(build_config(self.settings.decisions, cell))
+        return self.settings.final.plan.training.build_model_arguments(self._build_config(cell))
 
     def _group(self, cell: Cell) -> str:
-        config = build_config(self.settings.decisions, cell)
+        config = self._build_config(cell)
         return json.dumps([config.get(name) for name in self.settings.group_by], sort_keys=True)
+
+    def _draw(self, random: Random) -> Cell:
+        return tuple(recall(POLICY, lambda: self.policy.draw(random)))
+
+    def _build_config(self, cell: Cell) -> Config:
+        return recall(POLICY, lambda: build_config(self.settings.decisions, cell))
 
     def _make_rng(self, purpose: str) -> Random:
         return Random(f"{self.settings.seed} autohas {purpose} {self._state.round} {self._state.attempts}")
@@ -287,9 +294,9 @@ class Autohas(PolicySearch):
         inputs = {"shared": state.shared} if state.shared else {}
         items = []
         for _ in range(settings.candidates):
-            cell = self.policy.draw(draws)
+            cell = self._draw(draws)
             params: Mapping[str, Json] = {
-                **self._build_params(build_config(settings.decisions, cell)),
+                **self._build_params(self._build_config(cell)),
                 "metric": settings.final.plan.metric,
                 "draw": state.round,
                 "epoch": state.round,
@@ -320,7 +327,7 @@ class Autohas(PolicySearch):
             **({"groups": [self._group(cell) for cell in state.sampled]} if settings.group_by else {}),
             "first_models": []
             if inputs
-            else list_covering_architectures(settings.decisions, settings.final.plan.training),
+            else recall(POLICY, lambda: list_covering_architectures(settings.decisions, settings.final.plan.training)),
         }
         return self._work("share", inputs, params, settings.model_role, Counts.REQUIRED)
 
@@ -347,7 +354,7 @@ class Autohas(PolicySearch):
             self._enter(Phase.CANDIDATES)
         elif state.round < settings.warm_up:
             draws = self._make_rng("warm-up")
-            state.sampled = [self.policy.draw(draws) for _ in range(settings.candidates)]
+            state.sampled = [self._draw(draws) for _ in range(settings.candidates)]
             self._enter(Phase.LEARN)
         else:
             self._enter(Phase.CANDIDATES if state.shared else Phase.MAKE)
@@ -450,7 +457,8 @@ class Autohas(PolicySearch):
                 **metrics,
             },
         )
-        if state.stopping or state.updates >= settings.updates or metrics["confidence"] > settings.confident:
+        is_confident = recall(POLICY, lambda: metrics["confidence"] > settings.confident)
+        if state.stopping or state.updates >= settings.updates or is_confident:
             self._confirm()
         elif settings.weights == "fresh" or (settings.weights == "young" and state.updates % settings.renew == 0):
             state.round += 1  # skip training weights that would be discarded
@@ -464,6 +472,6 @@ class Autohas(PolicySearch):
         state, settings = self._state, self.settings
         finalists = settings.costs.list_finalists(state.feasible, self.policy, settings.final.top)
         cells = finalists if settings.weights == "kept" else add_conservative_candidate(settings.decisions, finalists)
-        configs = [build_config(settings.decisions, cell) for cell in cells]
+        configs = recall(POLICY, lambda: [build_config(settings.decisions, cell) for cell in cells])
         state.shared, state.late, state.phase = NONE, [], Phase.FINAL
         state.final_selection = FinalSelection.start(configs, state.samples, settings.final, state.now_s)

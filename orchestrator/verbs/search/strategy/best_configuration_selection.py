@@ -9,6 +9,7 @@ from typing import NamedTuple
 from msgspec import Struct, field
 
 from ripieno.orchestrator.core.event_and_action_types import NONE, Counts, Json, Model, Ref, Row, Work, WorkResult
+from ripieno.orchestrator.core.journaled_choices import NUMBER, recall
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.trial_score import WORST, rank_trials
@@ -109,7 +110,8 @@ class Confirmation(Struct):
         if WORST in scores:
             return RankedCandidate(candidate, self.configs[candidate], WORST, NONE)
         best = runs[scores.index(max(scores))]
-        return RankedCandidate(candidate, self.configs[candidate], sum(scores) / len(scores), best.weights)
+        mean = recall(NUMBER, lambda: sum(scores) / len(scores))  # its rounding depends on Python's version
+        return RankedCandidate(candidate, self.configs[candidate], mean, best.weights)
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkerAvailability,
     WorkResult,
 )
+from ripieno.orchestrator.core.journaled_choices import POLICY, recall
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.architecture_parameters import MODEL
 from ripieno.orchestrator.searching.autohas_policy import INACTIVE, Cell, Policy, PolicySettings, PolicyState, Sample
@@ -137,7 +138,7 @@ class SupernetSearch(PolicySearch):
         self.policy = make_architecture_policy(settings.architecture, settings.policy)
         self._tuner = Policy(settings.tuning, replace(settings.policy, beta1=0.0))
         self._state = State()
-        training.extend_gradient = self._draw_subnet
+        training.extend_gradient = lambda seed: recall(POLICY, lambda: self._draw_subnet(seed))
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state, training = self._state, self._training.state
@@ -303,7 +304,8 @@ class SupernetSearch(PolicySearch):
     def _configure_training(self) -> None:
         """Give the shared training its length, and the optimizer values that the policy favors."""
         epochs = self._plan.gradients / self._training.state.blocks.per_epoch
-        optimizer: Any = self.settings.final.plan.training.build_params(self._average_tuning())["optimizer"]
+        tuned = recall(POLICY, self._average_tuning) if self.settings.tuning else {}
+        optimizer: Any = self.settings.final.plan.training.build_params(tuned)["optimizer"]
         self._training.settings = replace(self._base, epochs=epochs, optimizer=optimizer)
 
     def _average_tuning(self) -> Config:
@@ -427,7 +429,9 @@ class SupernetSearch(PolicySearch):
         cells = self.settings.costs.list_finalists(state.feasible, self.policy, final.top)
         configs = [{**build_config(self.settings.architecture, cell), **self._average_tuning()} for cell in cells]
         state.first_final_id = training.next_id
-        state.final_selection = FinalSelection.start(configs, training.samples, final, state.now_s)
+        state.final_selection = FinalSelection.start(
+            recall(POLICY, lambda: configs), training.samples, final, state.now_s
+        )
 
 
 def make_architecture_policy(decisions: Sequence[Category], settings: PolicySettings) -> Policy:
