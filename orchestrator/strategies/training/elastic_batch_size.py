@@ -7,6 +7,7 @@ from math import ceil
 
 from msgspec import Struct, field
 
+from ripieno.orchestrator.core.journaled_choices import NUMBER, recall
 from ripieno.orchestrator.quorum.gradient_noise_estimation import estimate_gradient_norm2, estimate_variance
 from ripieno.orchestrator.quorum.loss_and_gradient_norms import Step
 from ripieno.orchestrator.strategies.training.sync_training_settings import GlobalBatch
@@ -86,7 +87,7 @@ class BatchProgress(Struct, rename={"steps_by_size": "had", "num_workers": "shar
             return {"doubled_speed": self.estimate_doubling_speedup(shared)}
         self.surplus += gradients - gain * shared.gradients
         self.count_step(gradients)
-        self.noise.observe(gradients, sum_norm2, norm2)
+        self.noise.observe(gradients, recall(NUMBER, lambda: sum_norm2), norm2)  # sums differ between Python versions
         return {"gain": gain} | ({"doubled_speed": self.estimate_doubling_speedup(shared)} if self.noise.seen else {})
 
     def count_step(self, gradients: int) -> None:

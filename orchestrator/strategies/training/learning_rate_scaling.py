@@ -38,7 +38,7 @@ def scale_lr_by_gain(gain: float, optimizer: str) -> float:
     Source: Johnson et al. 2020, arXiv:2007.05105; for Adam-like optimizers Malladi et al. 2022, arXiv:2205.10287, whose
         rule also scales the betas, which we do not.
     """
-    return recall(NUMBER, lambda: gain if optimizer.lower() in SGD_LIKE else sqrt(gain))
+    return gain if optimizer.lower() in SGD_LIKE else sqrt(gain)
 
 
 def list_range_test_ks(workers: int) -> Sequence[int]:
