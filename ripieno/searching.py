@@ -82,7 +82,7 @@ class SearchResult:
             The study. Stopped trials are PRUNED, and other metrics are user attributes.
 
         Raises:
-            optuna.exceptions.DuplicatedStudyError: The storage has a study of that name.
+            DuplicatedStudyError: The storage has a study of that name.
         """
         from ripieno.orchestrator.replay.stored_run_reader import read_run
         from ripieno.orchestrator.verbs.search.earlier_search import read_trials

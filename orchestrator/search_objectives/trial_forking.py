@@ -36,6 +36,7 @@ class TrialForks:
 
     def __init__(self) -> None:
         os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # torch.cuda.is_available() then leaves CUDA alone
+        os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")  # it would start threads
         random.random()  # the state's words now change only with a seed, or after hundreds of draws
         self._random_words, self._descriptors = random.getstate()[1][:-1], _list_descriptors()
         self._entropy: set[str] = set()  # the seeds that NumPy takes from the system
