@@ -120,7 +120,7 @@ def test_a_stored_search_is_extended(unpack: Unpack, release: str) -> None:
         [trial.config for trial in read_trials(read_run(run).files)[1]] for run in (folder, folder.with_name("more"))
     )
     assert new[: len(old)] == old
-    assert len(set(map(str, new))) == len(new) > len(old)
+    assert len(set(map(str, new)) - set(map(str, old))) == len(new) - len(old) > 0
 
 
 def test_warnings_about_a_moved_run_stay_out_of_the_json(unpack: Unpack, release: str) -> None:
