@@ -76,7 +76,7 @@ def fetch_run(storage: str, run: str, state: Path, *, whole: bool = True) -> tup
         if lost := journal.restore():
             skipped.add(files.outcome.name)
         spec = read_run(files.path).spec
-        if spec.command and not whole:
+        if spec.runs_command and not whole:
             skipped.add(files.checkpoints.name)
         FolderMirror(files.path, source).download(name for name in names if name.partition("/")[0] not in skipped)
         write_durably(files.spec, [spec.model_dump_json(indent=2).encode(), b"\n"])

@@ -9,6 +9,7 @@ from importlib.metadata import distributions
 from pathlib import Path
 from shutil import copystat
 from tempfile import TemporaryDirectory
+from typing import Any
 
 from ripieno.orchestrator.core.event_and_action_types import Event, EventBatch, Failure, Result
 from ripieno.orchestrator.errors import BadInput
@@ -103,8 +104,11 @@ def _sanitize_record(record: Record) -> Record:
     """Remove secrets from a record and point its paths at the bundled code."""
     match record:
         case Started(spec=spec):
-            spec = {**dict(redact_spec(spec)), "storage": None}  # type: ignore[arg-type]  # it is a mapping
-            return record._replace(spec=spec, folder=f"../{CODE}", paths=(f"../{CODE}",))
+            shared: Any = redact_spec(spec)
+            match spec:
+                case {"search": {"inherited_trials": trials}}:
+                    shared["search"]["inherited_trials"] = trials
+            return record._replace(spec={**shared, "storage": None}, folder=f"../{CODE}", paths=(f"../{CODE}",))
         case EventBatch(events=events):
             return record._replace(events=tuple(_strip_secrets(event) for event in events))
         case Ended(reason=reason):

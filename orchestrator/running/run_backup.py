@@ -103,8 +103,7 @@ def back_up_run(
 
 def _list_direct_parts(spec: Spec) -> Sequence[str]:
     """Return the parts that need no upload: those in a shared folder, or those that a command's nodes upload."""
-    has_command = spec.command or (spec.search and spec.search.command)
-    return PARTS if has_command or not is_object_store(str(spec.storage)) else ()
+    return PARTS if spec.runs_command or not is_object_store(str(spec.storage)) else ()
 
 
 class _Uploader(Backup):

@@ -131,8 +131,7 @@ class _Launcher:
     def _run_observed(self, spec: Spec, execute: Callable[..., Outcome]) -> Outcome:
         def run_engine(observers: Sequence[Observer], stop: Stop) -> Outcome:
             with send_heartbeats(spec, stop) as (scaling, heartbeat, stop_signal):
-                has_command = spec.command or (spec.search and spec.search.command)
-                describe = partial(describe_command_members, stopped=stop_signal) if has_command else None
+                describe = partial(describe_command_members, stopped=stop_signal) if spec.runs_command else None
                 return execute(
                     open_pool=make_ray_pool_opener(self.prestart, scaling, stop_signal, describe),
                     observers=[*observers, *heartbeat],

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from math import inf
 from multiprocessing import AuthenticationError
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -49,13 +50,24 @@ class CommandTrial(msgspec.Struct, frozen=True):
 
 
 class CommandProcess:
-    """One run of a command, whose rank 0 reports by printing lines. It does not wait for the search's decisions."""
+    """One run of a command, whose rank 0 reports by printing lines. It does not wait for the search's decisions.
 
-    def __init__(self, node: CommandSettings, trials_folder: str, trial: CommandTrial) -> None:
+    A command that resumes from a checkpoint does not print its earlier reports again, and the search may not have read
+    them. So they are kept beside the trial's folder, and passed on up to the step at which the command continues.
+
+    Args:
+        journaled: The last report of an earlier attempt, for a host that lacks that file.
+    """
+
+    def __init__(
+        self, node: CommandSettings, trials_folder: str, trial: CommandTrial, journaled: Sequence[Report]
+    ) -> None:
         self._node, self._trials_folder, self._trial = node, trials_folder, trial
         self._messages: Queue[Report | Returned | Failed | Failure] = Queue(PENDING_REPORTS)
         self._failures: list[Failure] = []  # in the order of their arrival
         self._stopped = False
+        self._file = Path(trials_folder, f".reports-{trial.number}")
+        self._earlier: Sequence[Report] | None = _merge_reports(self._file, journaled)
         self._thread = Thread(target=self._run, name="command trial", daemon=True)
         self._thread.start()
 
@@ -79,6 +91,8 @@ class CommandProcess:
             self._run_on_hosts()
         except Exception as error:  # such as a full disk; the worker waits for a message
             self._failures.append(Failure(Cause.UNFIT, f"the command cannot be started: {error}"))
+        if not self._failures:
+            self._continue_at(inf)
         lost = [failure for failure in self._failures if failure.cause is Cause.LOST_NODE]
         self._put((lost or self._failures)[0] if self._failures else Returned({}))
 
@@ -118,7 +132,9 @@ class CommandProcess:
         before, prefix, text = line.rpartition(METRICS_PREFIX)
         if prefix and stream == "stdout" and not rank:
             try:
-                self._put(parse_report(json.loads(_TERMINAL_CODES.sub("", text))))
+                report = parse_report(json.loads(_TERMINAL_CODES.sub("", text)))
+                self._continue_at(report.step or 0.0)
+                self._deliver([report], "a")
                 line = before
             except (ValueError, RecursionError) as error:
                 if not before:
@@ -126,11 +142,31 @@ class CommandProcess:
                     self._put(Failed(f"the line {line!r:.200} is invalid ({error}). Print JSON, as in {expected}"))
         _print_line(self._trial.number, rank, line)
 
+    def _continue_at(self, step: float) -> None:
+        if (earlier := self._earlier) is not None:
+            self._earlier = None
+            self._deliver([report for report in earlier if (report.step or 0.0) < step], "w")
+
+    def _deliver(self, reports: Sequence[Report], mode: str) -> None:
+        with suppress(OSError), self._file.open(mode) as file:
+            file.writelines(f"{json.dumps(report)}\n" for report in reports)
+        for report in reports:
+            self._put(report)
+
     def _put(self, message: Report | Returned | Failed | Failure) -> None:
         while not self._stopped:
             with suppress(Full):
                 return self._messages.put(message, timeout=POLL_S)
         return None
+
+
+def _merge_reports(file: Path, journaled: Sequence[Report]) -> list[Report]:
+    """Return the reports in a file, up to a line that a kill has cut, and any later journaled ones."""
+    reports: list[Report] = []
+    with suppress(OSError, ValueError, TypeError):
+        reports.extend(Report(*json.loads(line)) for line in file.read_text().splitlines())
+    last = max((report.step or number for number, report in enumerate(reports, start=1)), default=-1.0)
+    return reports + [report for report in journaled if (report.step or 0.0) > last]
 
 
 def run_for_first_host(worker: Connection, node: CommandSettings, trials_folder: str) -> None:

@@ -72,6 +72,7 @@ class ObjectiveSettings:
     reuse_processes: bool
     sampler: str
     grace_s: float
+    prefetch: int
 
 
 @dataclass(slots=True)
@@ -117,6 +118,7 @@ class ObjectiveExecutor:
         self._running: dict[int, _Running] = {}
         self._idle: list[FunctionProcess] = []
         self._idle_lock = Lock()
+        self._commands: set[CommandProcess] = set()  # including those in their grace period
 
     def execute(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         """Start, continue or stop a trial. Raises WorkFailed, with the metrics so far, if the trial fails."""
@@ -152,9 +154,10 @@ class ObjectiveExecutor:
 
     def close(self) -> None:
         """End all processes. Commands get their grace period at the same time."""
-        for trial in list(self._running.values()):
-            if isinstance(trial.process, CommandProcess):
-                trial.process.terminate()
+        for command in (commands := list(self._commands)):
+            command.terminate()
+        for command in commands:
+            command.stop()
         for number in list(self._running):
             self._end(number, stop=True)
         while self._idle:
@@ -166,7 +169,9 @@ class ObjectiveExecutor:
         if settings.command:
             ranks = settings.command.ranks or len(params.get("gpus", ())) or 1
             launch = CommandTrial(number, config, _build_environment(params, ranks), ranks, settings.grace_s)
-            return _Running(number, CommandProcess(settings.command, settings.trials_folder, launch))
+            journaled = [Report(*params["reported"])] if "reported" in params else []
+            self._commands.add(command := CommandProcess(settings.command, settings.trials_folder, launch, journaled))
+            return _Running(number, command)
         environment, copy = _build_environment(params), ""
         try:
             if CHECKPOINT in work.inputs:
@@ -194,6 +199,8 @@ class ObjectiveExecutor:
         if trial.resume and trial.resume[2]:
             reason = "the objective did not load its checkpoint, which pbt needs. Start from ripieno.get_checkpoint()"
             return Failure(Cause.UNFIT, reason)
+        if self._settings.prefetch > 1:  # the worker would start its next trial meanwhile
+            return Failure(Cause.UNFIT, "a trial cannot report a checkpoint with search.prefetch. Remove that key")
         folder = Path(trial.saved)
         try:
             files = sorted(str(file.relative_to(folder)) for file in folder.rglob("*") if file.is_file())
@@ -220,6 +227,8 @@ class ObjectiveExecutor:
             return
         if stop:
             trial.process.stop()
+        if isinstance(trial.process, CommandProcess):
+            self._commands.discard(trial.process)
         if trial.checkpoint_copy:
             rmtree(trial.checkpoint_copy, ignore_errors=True)
         if isinstance(process := trial.process, FunctionProcess) and process.alive:

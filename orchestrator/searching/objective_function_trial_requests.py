@@ -17,6 +17,7 @@ RUN_TRIAL = "objective"
     timeout_s: The time since its start after which the trial is killed, or None.
     cpu, gpus: If present, its cores, and the indices of its GPUs among the worker's.
     resume: With the input CHECKPOINT: its step, the metrics at that step, and whether the trial must load it.
+    reported: If the trial starts again without a checkpoint: its latest metrics, and their step.
     study: For an Optuna objective; see `optuna_objective_study`.
     prune: If present, an Optuna objective's `should_prune` returns True from now on.
 

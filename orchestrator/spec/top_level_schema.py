@@ -304,6 +304,11 @@ class Spec(OneVerb):
         return self.search is not None and bool(self.search.objective or self.search.command)
 
     @property
+    def runs_command(self) -> bool:
+        """True if the run or its trials are an external program."""
+        return bool(self.command or (self.search and self.search.command))
+
+    @property
     def import_path(self) -> str:
         """The task or objective that workers import; "" if they run a command or a pickled function."""
         if self.search is not None and self.searches_objective:

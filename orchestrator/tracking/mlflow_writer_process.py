@@ -136,7 +136,9 @@ class Writer:
             self._catching_up, self._zero_ms = hello.catching_up, get_start_ms(started)
             if not self._catching_up:
                 self._spans = self._start_trace(started, is_new=not load_identity(hello.folder, hello.uri))
-                self._inbox.wait_for_more(0 if is_command(started.spec) else IMPORT_DELAY_S)  # a command needs the ID
+                search = started.spec.get("search") if isinstance(started.spec, Mapping) else None
+                needs_id = is_command(started.spec) or is_command(search)
+                self._inbox.wait_for_more(0 if needs_id else IMPORT_DELAY_S)
             run = self._retry_with_backoff(lambda: _open(hello, started))
             subject = "the latest metrics and the outcome"
             if not self._catching_up:

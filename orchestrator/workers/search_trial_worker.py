@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import socket
-import sys
 import time
 import weakref
 from bdb import BdbQuit
@@ -64,6 +63,7 @@ def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str
         search.reuse_processes,
         search.sampler if search.is_optuna else "",
         search.grace_s,
+        search.prefetch,
     )
 
 
@@ -136,7 +136,7 @@ def serve(argument: str) -> None:
     worker, objective, threads = _prepare_host(argument)
     ends: SimpleQueue[BaseException | None] = SimpleQueue()
     is_ending = Event()
-    signal.signal(signal.SIGUSR1, lambda *_: ends.put(SystemExit(1)))  # the launcher's DRAIN_SIGNAL
+    signal.signal(signal.SIGUSR1, lambda *_: ends.put(InterruptedError("the node is draining")))  # DRAIN_SIGNAL
 
     def read(ref: Ref) -> bytes:
         return b"".join(array.tobytes() for array in load(bytes(session.folder.read(ref))).values())
@@ -151,7 +151,8 @@ def serve(argument: str) -> None:
         except WorkFailed as error:
             if error.failure.cause is not Cause.LOST_NODE and not is_ending.is_set():
                 raise
-        sys.exit(1)  # without an answer; the launcher restarts the worker on all its hosts
+        # There is no answer, or the engine would start the trial here again. The launcher restarts all hosts.
+        raise ConnectionError("the worker lost one of its hosts")
 
     def work() -> None:
         try:

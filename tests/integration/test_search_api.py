@@ -14,6 +14,7 @@ import ripieno
 from ripieno.errors import BadInput, SpecInvalid
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_lifecycle import resume, start
+from tests.compat.public_surface import invoke
 from tests.integration.test_objective_processes import search as search_in_processes  # noqa: F401
 from tests.support import optuna_objectives
 from tests.support.digits_runs import StopAfter, open_inline_pool
@@ -154,6 +155,8 @@ def test_an_extension_keeps_all_trials_and_repeats_none(method):
 def test_a_warm_start_repeats_only_the_three_best_trials_and_an_extension_needs_equal_budgets():
     run = partial(search, lambda config: config["x"] ** 2, {"x": {"float": [-1, 1]}}, mode="min", trials=400)
     first, second = (set(result.trials["config.x"].to_pylist()) for result in (run(), run(start_from="last")))
+    invoke("bundle", run(extends="last", trials=3).outcome.run)
+    invoke("replay", str(*Path().glob("*.tar.gz")))
     assert first & second == set(sorted(first, key=abs)[:3])
     with pytest.raises(SpecInvalid, match=r"search\.epochs"):
         run(extends="last", epochs=5)
@@ -232,3 +235,19 @@ def test_a_search_of_a_task_fails_if_most_trials_do_and_keeps_its_results(tmp_pa
     )
     assert (outcome.outcome, "7 of 11" in outcome.reason) == ("failed", True)
     assert all((outcome.folder / name).exists() for name in ("model.safetensors", "results/trials.arrow"))
+
+
+def test_a_command_that_resumes_from_its_checkpoint_keeps_the_reports_that_were_not_read():
+    script = """
+import pathlib, signal, sys
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+saved = pathlib.Path(sys.argv[1], "saved")
+done = len(saved.read_text()) if saved.exists() else 0
+for step in range(done + 1, 10 if done else 3):
+    print('RIPIENO_METRICS {"step": %d, "loss": %r}' % (step, int(sys.argv[2]) / step))
+    saved.write_text("x" * step)
+"""
+    command = ["python", "-c", script, "{checkpoint_dir}", "{x}"]
+    result = search(command, {"x": {"int": [1, 9]}}, metric="loss", method="successive_halving", epochs=9)
+    assert (result.best_config, result.best_value) == ({"x": 1}, 1 / 9)
+    assert sorted(map(len, result.trials["points"].to_pylist())) == [1] * 6 + [3, 3, 9]

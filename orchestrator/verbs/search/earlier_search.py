@@ -26,6 +26,7 @@ from ripieno.orchestrator.spec.search_section import KnownTrial, Search
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import find_run
+from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.verbs.search.constraint_validation import add_constraints
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import format_config_value
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
@@ -123,6 +124,7 @@ def resolve_earlier_search(spec: Spec) -> Spec:
     end_s = max((trial.ended_s for trial in trials), default=0.0)
     for trial in trials:  # on this run's clock, they have just ended
         trial.began_s, trial.ended_s = trial.began_s - end_s, trial.ended_s - end_s
+        trial.cause = redact_credentials(trial.cause)  # a bundle includes it
     update["inherited_trials"] = b64encode(zlib.compress(msgspec.msgpack.encode(trials))).decode()
     return spec.model_copy(update={"search": search.model_copy(update=update)})
 

@@ -6,6 +6,7 @@ import io
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from shutil import rmtree
 from typing import TYPE_CHECKING
 from zipfile import ZipFile
 
@@ -65,6 +66,7 @@ def write_objective_results(finished: FinishedRun) -> Results:
         if saved := state.checkpoints.get(row.trial):
             (data,) = finished.values.get(saved.ref).values()
             target = finished.files.locate_trial_checkpoint(row.trial)
+            rmtree(target, ignore_errors=True)  # a run that failed and was resumed has an older one
             target.mkdir(parents=True, exist_ok=True)
             extract_files(ZipFile(io.BytesIO(data.numpy().tobytes())), target)
     objectives = SearchObjectives(search.metric, search.direction, search.objectives)

@@ -128,6 +128,17 @@ def test_a_trial_restarts_after_preemptions_and_fails_after_three_lost_workers()
     assert core.strategy.progress.trials[0].cause.startswith(Cause.LOST_NODE)
 
 
+def test_a_trial_that_gets_further_survives_any_number_of_lost_nodes():
+    core = build_core(Spec.model_validate({"search": describe(workers=1, method="random")}))
+    for step in range(1, 7):
+        (started,) = core.handle(EventBatch(0.0, (Joined("worker-0", 2),))).submit
+        assert started.work.params["trial"] == 0
+        metrics = {"seconds": 5.0, "ended": 0, "metric.loss": 1.0, f"point.{step}": 1.0}
+        (running,) = core.handle(EventBatch(0.0, (Result(started.work.id, 1, "worker-0", {}, metrics, 0, 0),))).submit
+        lost = Result(running.work.id, 1, "worker-0", {}, {}, 0.0, 0.0, Failure(Cause.LOST_NODE, "gone"))
+        core.handle(EventBatch(0.0, (lost, Left("worker-0", Cause.LOST_NODE))))
+
+
 @pytest.mark.parametrize("prefetch", [1, 4])
 def test_a_slow_trial_gets_no_time_limit_from_fast_ones(prefetch):
     core = build_core(Spec.model_validate({"search": describe(workers=1, method="random", prefetch=prefetch)}))

@@ -278,6 +278,8 @@ class ObjectiveTrials:
                 if saved := active.checkpoint:
                     inputs[CHECKPOINT] = saved.ref
                     params["resume"] = [saved.step, saved.metrics, settings.needs_checkpoints]
+                elif (trial := state.trials[number]).score > WORST and not settings.legacy:
+                    params["reported"] = [{**trial.others, settings.metric: self.to_value(trial.score)}, trial.epochs]
                 if isinstance(self.searcher, OptunaStudy):
                     params["study"] = self.searcher.describe(number, state.trials, state.front)
                 if active.allocation is not None:
@@ -307,6 +309,8 @@ class ObjectiveTrials:
         trial, active = state.trials[number], state.active[number]
         value = self._record_metrics(trial, active, result)
         if failure is not None and failure.cause not in (Cause.USER_ERROR, Cause.UNFIT):
+            if trial.epochs > active.lost_at and not self.settings.legacy:
+                active.losses, active.lost_at = 0, trial.epochs
             active.losses += failure.cause is not Cause.PREEMPTED
             if active.losses < MAX_LOSSES:
                 state.placed[active.worker].remove(number)

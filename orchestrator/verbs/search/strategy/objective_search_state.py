@@ -63,7 +63,8 @@ class ActiveTrial(Struct):
     Attributes:
         end: The step at which the searcher wants it to stop; None to let it finish.
         seconds: The duration of its current attempt so far.
-        losses: The number of workers that were lost while running it.
+        losses: The number of workers that were lost while running it, since it last got further than before.
+        lost_at: Its highest step at such a loss.
         checkpoint: The one that it continues from if it starts again.
         is_pruned: It is an Optuna objective that should end, which is its own decision.
         is_repeated: The searcher already has a score for it.
@@ -76,6 +77,7 @@ class ActiveTrial(Struct):
     worker: str = ANY
     seconds: float = 0.0
     losses: int = 0
+    lost_at: float = 0.0
     checkpoint: SavedCheckpoint | None = None
     is_pruned: bool = False
     is_repeated: bool = False
