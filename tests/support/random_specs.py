@@ -133,6 +133,7 @@ SEARCH: Options = {
     "frozen": [["0.bias"]],
     "metric": ["loss"],
     "constraints": [["batch_size * optimizer.lr < 40"]],
+    "enqueue": [[{"optimizer.lr": 0.05}]],
     "method": [
         "random",
         "sobol",
@@ -212,6 +213,8 @@ NOT_VARIED = {
     *("compile", "tf32", "activation_checkpointing", "profile"),  # see tests/integration/test_compute_options.py
     *("sparse", "watch"),  # see tests/integration/test_step_hooks.py
     *("objective", "command", "trial_resources"),  # without a task
+    *("reuse_processes", "argument_style", "processes", "grace_s"),  # likewise
+    *("extends", "inherited_trials"),  # see tests/integration/test_search_api.py
     "callbacks",  # see tests/integration/test_user_logging.py
     "exchange_dtype",  # not bit-exact
     *("secure_aggregation", "overlap", "start"),  # see SECURE, OVERLAP and `_add_pretrained_start`
