@@ -191,7 +191,8 @@ class Member:
 
     def _audit(self, work: Work, version: int) -> Outcome:
         """Run an audit as ordinary work on a copy of the weights, which leaves the replica alone."""
-        ref, params = Ref(f"{work.id}.audited"), {key: value for key, value in work.params.items() if key != RESIDENT}
+        ref = Ref(f"{work.id}.audited_{self._session.worker}")  # a host's workers share the values and the audit's id
+        params = {key: value for key, value in work.params.items() if key != RESIDENT}
         self._values.put(ref, self._require_replica(version).weights)
         try:
             self._require_version(version)  # detect a step that changed the weights during the copy
