@@ -175,12 +175,16 @@ def format_headlines() -> str:
     step = pair("multi_node", "step, s", ("Ripieno", "DDP, overlapped"), {})
     straggler = pair("multi_node", "samples/s, straggler", ("Ripieno", "DDP, overlapped"), {})
     killed = pair("multi_node", "after SIGKILL, s", ("Ripieno", "torchft"), {})
-    trials = pair("search_throughput_function", "trials/s", ("Ripieno", "Ray Tune, function"), {"method": "asha"})
+    isolated, reused = (
+        pair("search_throughput_function", "trials/s", systems, {"method": "asha"})
+        for systems in (("Ripieno, isolated", "Ray Tune, isolated"), ("Ripieno, reuse", "Ray Tune, reuse, function"))
+    )
     lines = [
         line("Step time on four hosts, 1 Gbit/s links", "multi-node", *step, " s", "DDP"),
         line("Samples per second on four hosts, one 3× slower", "multi-node", *straggler, "", "DDP"),
         line("Time to the next step after a host is killed", "multi-node", *killed, " s", "torchft"),
-        line("ASHA trials per second, with a trivial objective", "search", *trials, "", "Ray Tune"),
+        line("Trivial ASHA trials per second, each in a new process (default)", "search", *isolated, "", "Ray Tune"),
+        line("The same with reused processes", "search", *reused, "", "Ray Tune"),
     ]
     return format_table(["Benchmark", "Ripieno", "Baseline"], lines)
 

@@ -11,9 +11,10 @@ from optuna.samplers import TPESampler
 from optuna.samplers._tpe import _truncnorm
 from scipy.special import log_ndtr, ndtr
 
+from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.hyperparameter_importance import compute_importances
 from ripieno.orchestrator.searching.optuna_adapter import build_study, speed_up_space_inference, use_scipy_cdfs
-from ripieno.orchestrator.searching.samplers import BEST, make_tpe_sampler, truncate_history
+from ripieno.orchestrator.searching.samplers import BEST, ModelBasedSampler, make_tpe_sampler, truncate_history
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.searcher_interface import Scope, TrialRecord
 from ripieno.orchestrator.searching.searchers import Asha, RandomSearch, Tpe
@@ -128,3 +129,16 @@ def test_a_sampler_is_given_the_ranges_that_it_would_infer(trials: int) -> None:
         len(first)
         == {0: 0, 1: len(build_study(QUADRATIC, [TrialRecord(scope.config(0), 0.5)]).trials[0].params), 40: 3}[trials]
     )
+
+
+def test_a_searcher_forgets_only_trials_that_its_sampler_would_not_use() -> None:
+    def suggest(space, history, seed):
+        assert history == truncate_history(list(map(TrialRecord, searcher.state.configs, searcher.state.scores)), 5)
+        return space.sample(Random(seed))
+
+    scope, random, running = Scope(read_space({"x": {"float": [0, 1]}})[0], 0, 200, 1.0), Random(0), []
+    searcher = FullBudgetSearcher(scope, ModelBasedSampler(suggest, 8, newest=5))
+    while segment := searcher.next():
+        running.append(segment.trial)
+        if len(running) > 10:
+            searcher.told(running.pop(random.randrange(10)), random.random())
