@@ -152,7 +152,7 @@ def _list_contents(value: Any) -> Any:
     if isinstance(value, FunctionType):
         captured = [cell.cell_contents for cell in value.__closure__ or ()]
         return _list_contents(value.__code__), value.__defaults__, captured
-    return value, getattr(value, "__dict__", None) if type(value).__repr__ is object.__repr__ else None
+    return value, getattr(value, "__dict__", None) if ADDRESS.search(repr(value)) else None
 
 
 def _is_same(first: Any, second: Any) -> bool:
