@@ -76,13 +76,10 @@ class SearchResult:
 
         Args:
             storage: A database URL such as "sqlite:///optuna.db". By default, the study is in memory.
-            study_name: By default, the run's ID.
+            study_name: A name that the storage does not have yet. By default, the run's ID.
 
         Returns:
             The study. Stopped trials are PRUNED, and other metrics are user attributes.
-
-        Raises:
-            DuplicatedStudyError: The storage has a study of that name.
         """
         from ripieno.orchestrator.replay.stored_run_reader import read_run
         from ripieno.orchestrator.verbs.search.earlier_search import read_trials
