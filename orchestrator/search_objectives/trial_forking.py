@@ -12,6 +12,7 @@ import mmap
 import multiprocessing.util
 import os
 import random
+import re
 import signal
 import sys
 import threading
@@ -57,7 +58,7 @@ class TrialForks:
         with suppress(ChildProcessError):
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             return "starts a process"
-        if not _end_thread_pools({fields[-1] for fields in mappings if "libgomp" in fields[-1]}):
+        if not _end_thread_pools({fields[-1] for fields in mappings if re.search("/lib[gi]?omp", fields[-1])}):
             return "starts a thread or initializes a GPU"
         self._files, bits = _list_files(), getattr(sys.modules.get("numpy.random"), "BitGenerator", ())
         generators = (item for item in gc.get_objects() if issubclass(type(item), bits))
