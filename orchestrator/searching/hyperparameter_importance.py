@@ -30,7 +30,7 @@ def compute_importances(space: Space, history: Sequence[TrialRecord]) -> Mapping
     The result is empty if too few trials have finished or all scores are equal.
     Source: Watanabe et al. 2023, arXiv:2304.10255 (PED-ANOVA); Hutter et al. 2014 (fANOVA); optuna.importance. Ours:
         fANOVA sees log ranges on a log scale.
-    Cost: about a second, plus a second for each 10,000 trials.
+    Cost: about 5 s for 10,000 trials of two parameters, and 13 s for 100,000.
     """
     scored = [record for record in history if record.score is not None]
     if not space.parameters or len(scored) < MIN_TRIALS or len({record.score for record in scored}) == 1:

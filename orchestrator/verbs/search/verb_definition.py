@@ -83,7 +83,7 @@ def limit_goal(spec: Spec, goal: Goal) -> Goal:
 
 
 def describe_trial_count(spec: Spec, length: str) -> str:
-    """Describe the number of trials, each of this `length`, and what it leaves out of a grid."""
+    """Describe the number of trials, each of this `length`, and the size of a grid that they do not cover."""
     search, scope = get_search_section(spec), build_scope(spec)
     added = f", added to {search.extends}" if search.extends else ""
     if _is_open_ended(spec):
