@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     )
     from ripieno.trainers.model_compression.model_calibration_wrapper import CompressibleModel
     from ripieno.trainers.training.federated_server_data import ProxyScore
-    from ripieno.trainers.training.local_training_epochs import TrainingPlan
+    from ripieno.trainers.training.local_training_results import TrainingPlan
     from ripieno.trainers.weights.factorized_tensor import Factor, FactoredTensor
 
 __all__ = [

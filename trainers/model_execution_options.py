@@ -183,6 +183,7 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
         labels: The classes of a trained model as JSON, which replace those in the task's data.
         shards_weights: The run trains with FSDP or ZeRO-3, so the model may not fit in one process.
         keyed_shuffle: Compute the order of a large dataset per index. Runs before behavior version 3 stored it whole.
+        behavior: The run's behavior version.
     """
 
     loader: LoaderOptions = LoaderOptions()
@@ -196,3 +197,4 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
     hooks: HookOptions = HookOptions()
     shards_weights: bool = False
     keyed_shuffle: bool = False
+    behavior: int = 3

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from hashlib import sha256
 from secrets import randbits
 
@@ -43,29 +43,34 @@ def seed_rngs(seed: int, device: torch.device) -> Iterator[None]:
     """
     global _depth
     dtype = torch.get_default_dtype()
-    with _restore_rngs(device) if _depth or not _claimed else nullcontext():
-        _depth += 1
-        try:
-            torch.default_generator.manual_seed(seed)  # torch.manual_seed visits every backend, which takes 70 µs
-            if device.type != "cpu":
-                backend = torch.get_device_module(device)
-                with backend.device(device):
-                    backend.manual_seed(seed)
-            random.seed(seed)
-            numpy.random.seed(seed % 2**32)
-            yield
-        finally:
-            _depth -= 1
-            torch.set_default_dtype(dtype)
+    restore = save_rngs(device) if _depth or not _claimed else None
+    _depth += 1
+    try:
+        torch.default_generator.manual_seed(seed)  # torch.manual_seed visits every backend, which takes 70 µs
+        if device.type != "cpu":
+            backend = torch.get_device_module(device)
+            with backend.device(device):
+                backend.manual_seed(seed)
+        random.seed(seed)
+        numpy.random.seed(seed % 2**32)
+        yield
+    finally:
+        _depth -= 1
+        torch.set_default_dtype(dtype)
+        if restore is not None:
+            restore()
 
 
-@contextmanager
-def _restore_rngs(device: torch.device) -> Iterator[None]:
-    """Restore the global RNG states on exit."""
-    python, arrays = random.getstate(), numpy.random.get_state()
-    with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
-        try:
-            yield
-        finally:
-            random.setstate(python)
-            numpy.random.set_state(arrays)
+def save_rngs(device: torch.device) -> Callable[[], None]:
+    """Return a function that restores the present states of the global RNGs."""
+    python, arrays, host = random.getstate(), numpy.random.get_state(), torch.get_rng_state()
+    on_device = None if device.type in ("cpu", "meta") else torch.get_device_module(device).get_rng_state(device)
+
+    def restore() -> None:
+        random.setstate(python)
+        numpy.random.set_state(arrays)
+        torch.set_rng_state(host)
+        if on_device is not None:
+            torch.get_device_module(device).set_rng_state(on_device, device)
+
+    return restore

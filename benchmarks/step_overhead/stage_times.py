@@ -11,7 +11,6 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
-from importlib import import_module
 from typing import Any, TypeVar
 
 from ripieno.cluster.worker_connections import WorkerSession
@@ -40,8 +39,7 @@ STAGES = (
 def serve(argument: str) -> None:
     """Run a worker that adds timestamps to its results."""
     from ripieno.trainers.models.flat_parameters import FlatModel
-
-    gradient = import_module("ripieno.trainers.operations.batch_gradient")
+    from ripieno.trainers.training.training_step import TrainingStep
 
     settings = WorkerSettings.from_json(argument)
     assert settings.training is not None
@@ -57,7 +55,7 @@ def serve(argument: str) -> None:
         return call
 
     FlatModel.load = stamped("loaded", FlatModel.load)  # type: ignore[method-assign]
-    gradient.accumulate_gradient = stamped("computed", gradient.accumulate_gradient)  # type: ignore[attr-defined]
+    TrainingStep.compute_gradient = stamped("computed", TrainingStep.compute_gradient)  # type: ignore[method-assign]
     make_execute = prepare(settings.training, settings.role)
 
     def make(session: WorkerSession) -> Execute:

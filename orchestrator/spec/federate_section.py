@@ -9,9 +9,9 @@ from pydantic import BeforeValidator, Field, WithJsonSchema
 
 from ripieno.orchestrator.quorum.quorum_config_requirements import MIN_SITES
 from ripieno.orchestrator.spec.gradient_compression import Compression
-from ripieno.orchestrator.spec.performance_options import PRECISION, read_switch
+from ripieno.orchestrator.spec.performance_options import read_switch
 from ripieno.orchestrator.spec.quorum_options import Quorum
-from ripieno.orchestrator.spec.schema_generation import LoopSection, add_choices
+from ripieno.orchestrator.spec.schema_generation import TrainSection, add_choices
 from ripieno.orchestrator.spec.shared_sections import (
     START,
     EveryRounds,
@@ -21,8 +21,8 @@ from ripieno.orchestrator.spec.shared_sections import (
     VerbSection,
     Workers,
 )
+from ripieno.orchestrator.spec.train_section import Schedule
 from ripieno.trainers.aggregation import RULES, Rule, make_rule
-from ripieno.trainers.model_execution_options import Precision
 from ripieno.trainers.training.privacy_accounting import compute_sampling
 
 Sites: TypeAlias = Annotated[Literal["sites"], WithJsonSchema({"enum": ["sites"]})]
@@ -168,18 +168,25 @@ class SamplePrivacy(GaussianMechanism):
     )
 
 
-class Local(Section):
+class Local(TrainSection):  # type: ignore[misc]
     """Local training of a client in one round."""
 
     epochs: int = Field(default=1, ge=1, le=1_000_000_000, description="local epochs per round")
-    batch_size: int = Field(default=64, ge=1, le=1_000_000_000, description="samples per step")
-    drop_last: bool = Field(default=False, description=LoopSection.model_fields["drop_last"].description)
+    steps: int | None = Field(
+        default=None,
+        ge=1,
+        le=1_000_000_000,
+        description="local optimizer steps per round, the same for every client. Default: federate.local.epochs",
+    )
     optimizer: Optimizer = Field(
         default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),
         description="optimizer that each client trains with, and its options. The optimizer's state is reset in "
         "every round",
     )
-    precision: Precision = PRECISION
+    learning_rate_schedule: Schedule | None = Field(
+        default=None,
+        description="scheduler of the clients' learning rate, which steps after each round. Default: a constant rate",
+    )
     proximal: float = Field(default=0.0, ge=0, le=1e6, description="weight of FedProx's proximal term (mu)")
     decay: float = Field(
         default=1.0, gt=0, le=1, description="factor by which the clients' learning rate is multiplied after each round"
@@ -444,7 +451,8 @@ class Federate(VerbSection):
 
     def steps(self, samples: int) -> tuple[float, int]:
         """Return the sampling rate and step count of a client with `samples` samples that is in every round."""
-        return compute_sampling(samples, self.local.batch_size, self.rounds * self.local.epochs)
+        rate, steps = compute_sampling(samples, self.local.batch_size, self.local.epochs)
+        return rate, self.rounds * (self.local.steps or steps)
 
     def count_client_samples(self, samples: int) -> int:
         """Return the mean number of samples per simulated client, for a training set of `samples` samples."""

@@ -9,10 +9,9 @@ from typing import Annotated, Any, TypeAlias
 from pydantic import Discriminator, Field, JsonValue, Tag, WithJsonSchema, field_validator
 
 from ripieno.orchestrator.searching.merge_search_space import is_range
-from ripieno.orchestrator.spec.performance_options import PRECISION
-from ripieno.orchestrator.spec.schema_generation import LoopSection
+from ripieno.orchestrator.spec.schema_generation import TrainSection
 from ripieno.orchestrator.spec.shared_sections import ByMetric, Optimizer, Section, VerbSection, Workers
-from ripieno.trainers.model_execution_options import Precision
+from ripieno.orchestrator.spec.train_section import Schedule
 
 ANY_ARCHITECTURE = frozenset({"ensemble"})
 """Methods whose sources may have different architectures."""
@@ -45,7 +44,7 @@ Source: TypeAlias = Annotated[
 ]
 
 
-class Parents(LoopSection):  # type: ignore[misc]
+class Parents(TrainSection):  # type: ignore[misc]
     """Source models trained in this run, from one base and each with its own data order."""
 
     count: int = Field(default=4, ge=2, le=10_000, description="number of models to train")
@@ -62,7 +61,9 @@ class Parents(LoopSection):  # type: ignore[misc]
         default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),
         description="optimizer class and its options",
     )
-    precision: Precision = PRECISION
+    learning_rate_schedule: Schedule | None = Field(
+        default=None, description="learning rate scheduler, which starts again for each model. Default: a constant rate"
+    )
 
 
 Recipes: TypeAlias = Annotated[

@@ -4,23 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from pydantic import Field
-
 from ripieno.orchestrator.spec.schema_generation import build_options_section
 from ripieno.orchestrator.spec.shared_sections import Section
 from ripieno.trainers.model_execution_options import (
     CompileOptions,
     LoaderOptions,
-    Precision,
     ProfileOptions,
     SparseOptions,
     WatchOptions,
-)
-
-PRECISION: Precision = Field(
-    default="float32",
-    description="data type for mixed-precision training with torch.autocast. With float16, loss scaling is applied "
-    "automatically",
 )
 
 

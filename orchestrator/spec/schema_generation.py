@@ -11,7 +11,7 @@ from pydantic import Field, create_model
 from pydantic.fields import FieldInfo
 
 from ripieno.orchestrator.spec.shared_sections import OneOf, Section
-from ripieno.trainers.training.training_loop_options import LoopOptions, TrainOptions
+from ripieno.trainers.training.training_loop_options import TrainOptions
 
 T = TypeVar("T", bound=OneOf)
 LIMITS = ("gt", "ge", "lt", "le")
@@ -54,11 +54,8 @@ def _read_fields(parameters: Mapping[str, Parameter]) -> Iterator[tuple[str, tup
 
 if TYPE_CHECKING:  # mypy cannot see generated fields, so it is told that the sections derive from the options
 
-    class LoopSection(Section, LoopOptions):  # type: ignore[misc, metaclass]
-        """A section with the keys of `LoopOptions`."""
-
     class TrainSection(Section, TrainOptions):  # type: ignore[misc, metaclass]
         """A section with the keys of `TrainOptions`."""
 
 else:
-    LoopSection, TrainSection = build_options_section(LoopOptions), build_options_section(TrainOptions)
+    TrainSection = build_options_section(TrainOptions)

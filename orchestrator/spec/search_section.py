@@ -16,11 +16,9 @@ from ripieno.orchestrator.searching.trial_score import Mode, infer_direction
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.spec.autohas_options import AutohasOptions
 from ripieno.orchestrator.spec.distributed_backend_options import TRAINER, Trainer
-from ripieno.orchestrator.spec.performance_options import PRECISION
-from ripieno.orchestrator.spec.schema_generation import LoopSection, add_choices
+from ripieno.orchestrator.spec.schema_generation import TrainSection, add_choices
 from ripieno.orchestrator.spec.shared_sections import ByMetric, OneOf, Optimizer, Section, VerbSection, Workers
 from ripieno.orchestrator.spec.train_section import Schedule
-from ripieno.trainers.model_execution_options import Precision
 
 MAX_TRIALS_PER_WORKER = 64
 """Limit on the trials that share a worker by `trial_resources`."""
@@ -84,7 +82,7 @@ class TrialResources(Section):
     )
 
 
-class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclass]
+class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metaclass]
     """A search for hyperparameters and architecture."""
 
     objective: str | None = Field(
@@ -168,7 +166,6 @@ class Search(LoopSection, ByMetric, VerbSection):  # type: ignore[misc, metaclas
         description="number of trials that may raise an exception, crash or run out of memory before the whole "
         "search fails. Default: the search fails if most trials do",
     )
-    precision: Precision = PRECISION
     optimizer: Optimizer = Field(
         default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),
         description="optimizer of the trials, and its options. If search.space picks a different optimizer for a "

@@ -278,7 +278,7 @@ class Spec(OneVerb):
         loop = self.search or (self.federate and self.federate.local) or (self.merge and self.merge.parents)
         options = self.model_dump(include={"loader", "compile", "tf32", "activation_checkpointing", "profile"})
         options |= {"precision": loop.precision if loop else "float32", "seed_batches": self.behavior >= 2}
-        options["keyed_shuffle"] = self.behavior >= 3
+        options |= {"keyed_shuffle": self.behavior >= 3, "behavior": self.behavior}
         options |= {"labels": self.predict.labels} if self.predict else {}
         options["shards_weights"] = bool(self.train and self.train.trainer and self.train.trainer.shards_weights)
         return msgspec.convert({**options, "hooks": self._encode_hooks()}, ComputeOptions)
@@ -290,7 +290,7 @@ class Spec(OneVerb):
         loop = (
             self.train or self.search or (self.federate and self.federate.local) or (self.merge and self.merge.parents)
         )
-        sizes = {"batch_size": (self.train and self.train.micro_batch_size) or loop.batch_size} if loop else {}
+        sizes = {"batch_size": loop.micro_batch_size or loop.batch_size} if loop else {}
         return {**hooks, **sizes, "enabled": self.behavior >= 2}
 
     @property

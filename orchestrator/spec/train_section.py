@@ -47,6 +47,11 @@ class Schedule(Section):
         """Keyword arguments of the class."""
         return self.__pydantic_extra__
 
+    @property
+    def settings(self) -> dict[str, JsonValue]:
+        """The name and the options."""
+        return {"name": self.name, **self.options}
+
 
 class EmaOptions(Section):
     """An exponential moving average of the weights."""

@@ -192,11 +192,6 @@ def _make_executor(site: SiteConfig, training: TaskSettings, session: WorkerSess
             f"the run trains {training.task}, but this site accepts only --task {site.task}. "
             "Check the server address, or change --task"
         )
-    if site.processes > 1 and training.compute.precision == "float16":
-        raise CannotJoin(
-            "the run trains in float16, which is not supported on a site with several processes. Join with --processes "
-            "1, or train in bfloat16"
-        )
     keep_freed_memory()
     make_deterministic(training.threads, training.deterministic)
     try:

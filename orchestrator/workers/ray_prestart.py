@@ -24,14 +24,15 @@ from ripieno.orchestrator.workers.python_hash_seed import HASH_SEED, forget_comm
 
 WORKER_MODULES = (
     "torch",
+    "torch._dynamo",  # the first optimizer imports it
     "ripieno.trainers.package_exports",
     "ripieno.orchestrator.workers.work_item_execution",
     "ripieno.orchestrator.tensor_store.shared_memory_store",
 )
 """Modules that every worker imports."""
 
-GANG_MODULES = ("ripieno.trainers.distributed.sharded_model_all_reduce", "torch._dynamo")
-"""Extra modules for gangs. Every trainer imports torch's compiler, which would take 0.8 s in each process."""
+GANG_MODULES = ("ripieno.trainers.distributed.sharded_model_all_reduce",)
+"""Extra modules for gangs."""
 
 TRAINER_MODULES: Mapping[str, Sequence[str]] = {
     "ddp": GANG_MODULES,

@@ -17,7 +17,7 @@ from ripieno.trainers.operations.model_update_compression import with_compressio
 from ripieno.trainers.operations.operation_interface import Kind, Outputs
 
 UPDATE = "local_update"
-UNSHARDED_PARAMS = ("control", "proximal", "privacy")
+UNSHARDED_PARAMS = ("control", "privacy")
 
 
 def make_sharded_runner(training: TaskSettings, interrupted: Callable[[], bool]) -> RunOperation:

@@ -20,9 +20,8 @@ from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
 from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from ripieno.trainers import Context, Split, Tensors, run_kind
-from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.distributed.train_and_eval_steps import seed_rank
 from ripieno.trainers.dry_run import DryRunPlan, FindingTopic, run_dry_run
+from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.support.fork_server import get_fork_server
 from tests.zoo.model_case import SAMPLES, CaseTask, ModelCase
@@ -88,7 +87,7 @@ def gradient_of_halves(context: Context, arguments: Mapping[str, Any], weights: 
     model, halves = context.model(arguments), []
     for rank, half in enumerate(context.order(0)[:BATCH].chunk(2)):
         model.load(weights)
-        with seed_rank(context, Ranks(rank, 2, context.device, 2)):
+        with seed_rngs(derive_seed(context.seed, f"rank {rank}" if rank else "work", context.work_id), context.device):
             loss: Any = context.task.loss(model.module, context.batch(Split.TRAIN, half))
             loss.backward()
         halves.append(model.take_gradient()[PARAMETERS])

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from ripieno.trainers.tensors.safetensors_encoding import Tensors
     from ripieno.trainers.training.federated_server_data import ProxyScore
-    from ripieno.trainers.training.local_training_epochs import TrainingPlan
+    from ripieno.trainers.training.local_training_results import TrainingPlan
 
 NOTHING: Tensors = {}
 

@@ -63,5 +63,6 @@ class Scaffold(Rule, frozen=True):
     def update_client_state(self, client: ClientRound, trained: Tensor, reach: float | None) -> Tensor:
         from ripieno.trainers.tensors.deterministic_sums import weighted_sum
 
-        assert reach is not None
+        if not reach:  # the schedule set the learning rate to 0
+            return client.state
         return weighted_sum([client.weights, trained, self.correct_gradient(client)], [1 / reach, -1 / reach, -1.0])

@@ -50,7 +50,7 @@ class FineTuning(Rule, frozen=True):
 
     def fine_tune(self, weights: Tensors, proxy: ProxyData) -> Tensors:
         """Fine-tune weights on the proxy set. The result may not be finite."""
-        from ripieno.trainers.training.local_training_epochs import TrainingPlan
+        from ripieno.trainers.training.local_training_results import TrainingPlan
 
         optimizer = {"name": "sgd", "lr": self.lr, "momentum": self.momentum}
         return proxy.trained(weights, self.batch_size, TrainingPlan(self.epochs, optimizer))

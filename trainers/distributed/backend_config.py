@@ -18,7 +18,15 @@ AUTO = "auto"
 
 OFFLOADS = ("offload_param", "offload_optimizer")
 
-MANAGED_KEYS = ("train_batch_size", "gradient_accumulation_steps", "optimizer", "scheduler", "bf16", "fp16")
+MANAGED_KEYS = (
+    "train_batch_size",
+    "gradient_accumulation_steps",
+    "optimizer",
+    "scheduler",
+    "bf16",
+    "fp16",
+    "torch_autocast",
+)
 """Keys that the spec also sets and that Ripieno implements itself."""
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
-
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import register_multi_grad_hook
@@ -20,32 +18,7 @@ from ripieno.trainers.distributed.model_with_loss import LossModule, find_fsdp_b
 from ripieno.trainers.distributed.parameter_shards import Shards, iter_offsets
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.rank_optimizer_construction import build_gang_optimizer
-from ripieno.trainers.mixed_precision import autocast
-from ripieno.trainers.optimizing.optimizer_construction import step_once
 from ripieno.trainers.weights.flat_parameter_layout import Layout, ParameterSlice
-
-
-class TorchBackend:
-    """A `Backend` for DDP and FSDP."""
-
-    def __init__(self, model: nn.Module, shards: Shards, training: TrainerSettings, device: torch.device) -> None:
-        self.model, self.shards = model, shards
-        self._training, self._device = training, device
-        self._trained = [parameter for group in shards.optimizer.param_groups for parameter in group["params"]]
-
-    def pass_context(self) -> AbstractContextManager[object]:
-        return autocast(self._training.precision, self._device)
-
-    def backward(self, loss: Tensor) -> None:
-        torch.autograd.backward(loss)
-
-    def step(self, divisor: float = 1.0) -> None:
-        for parameter in self._trained if divisor != 1 else ():
-            if parameter.grad is not None:
-                parameter.grad.div_(divisor)
-        self._training.prepare_step(self._trained)
-        step_once(self.shards.optimizer)
-        self.shards.optimizer.zero_grad()
 
 
 def build_ddp_backend(module: LossModule, layout: Layout, training: TrainerSettings, ranks: Ranks) -> Backend:
@@ -60,7 +33,7 @@ def build_ddp_backend(module: LossModule, layout: Layout, training: TrainerSetti
     shards = Shards(optimizer, VectorTransfer(ranks, owners, replicated=True), layout.size)
     dense = all(buffer.layout == torch.strided for buffer in module.buffers())  # sparse buffers cannot be broadcast
     model = DistributedDataParallel(module, find_unused_parameters=True, broadcast_buffers=dense, init_sync=False)
-    return TorchBackend(model, shards, training, ranks.device)
+    return Backend(model, shards)
 
 
 def build_fsdp_backend(module: LossModule, layout: Layout, training: TrainerSettings, ranks: Ranks) -> Backend:
@@ -93,7 +66,7 @@ def build_fsdp_backend(module: LossModule, layout: Layout, training: TrainerSett
 
     optimizer = build_gang_optimizer(training, layout, trained)
     shards = Shards(optimizer, VectorTransfer(ranks, owners), layout.size, publish=publish)
-    return TorchBackend(module, shards, training, ranks.device)
+    return Backend(module, shards)
 
 
 def _zero_unused_gradients(unit: nn.Module, inputs: object, output: object) -> None:

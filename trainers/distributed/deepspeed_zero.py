@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -12,21 +11,28 @@ import torch
 from torch import Tensor, nn
 
 from ripieno.trainers.distributed.backend_config import TrainerSettings, build_deepspeed_config
+from ripieno.trainers.distributed.backend_interface import Backend
 from ripieno.trainers.distributed.cross_host_tensor_transfer import Owner, Range, VectorTransfer
 from ripieno.trainers.distributed.model_with_loss import LossModule
 from ripieno.trainers.distributed.parameter_shards import Shards, iter_offsets
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.rank_optimizer_construction import build_gang_optimizer, record_zero_gradients
-from ripieno.trainers.mixed_precision import AUTOCAST, autocast
+from ripieno.trainers.mixed_precision import AUTOCAST
+from ripieno.trainers.tensors.device_transfer import Scalar
+from ripieno.trainers.training.training_step import has_non_finite
 from ripieno.trainers.weights.flat_parameter_layout import Layout
 from ripieno.trainers.weights.quantized_parameters import has_unregistered_quantized
 
 
-class ZeroBackend:
+class ZeroBackend(Backend):
     """A `Backend` for DeepSpeed ZeRO. `layout` describes the unsharded module.
 
     Source: Rajbhandari et al. 2020, ZeRO, arXiv:1910.02054.
     """
+
+    model: Any
+    checks_overflow = has_gradient = False
+    overflow: Scalar = 0.0  # positive if this rank's gradient is not finite
 
     def __init__(self, module: LossModule, layout: Layout, training: TrainerSettings, ranks: Ranks) -> None:
         # Imported late: it takes a second and reads the environment.
@@ -45,7 +51,8 @@ class ZeroBackend:
         optimizer = build_gang_optimizer(training, layout, trained)
         self.model, *_ = deepspeed.initialize(model=module, optimizer=optimizer, config=config)
         self._zero = self.model.optimizer
-        self._training, self._device = training, ranks.device
+        for parameter in trained:
+            parameter.register_hook(self._check_gradient)
         self._summed_at_the_end = [] if training.reduces_during_backward else trained
         if config["zero_optimization"]["stage"] == 3:
             owners, publish = [*self._iter_stage3_owners(trained, layout, ranks)], self._publish
@@ -55,20 +62,28 @@ class ZeroBackend:
             record_zero_gradients(self._zero.optimizer, [owner.tensor for owner in owners])
         self.shards = Shards(self._zero.optimizer, VectorTransfer(ranks, owners), layout.size, publish=publish)
 
-    def pass_context(self) -> AbstractContextManager[object]:
-        return autocast(self._training.precision, self._device)
+    def _check_gradient(self, gradient: Tensor) -> None:
+        if self.checks_overflow:
+            self.overflow = self.overflow + has_non_finite([gradient])
+
+    def discard(self) -> None:
+        """Drop the accumulated gradient. DeepSpeed does that only in a step, so its optimizer sees no gradient."""
+        with self.shards.optimizer.register_step_pre_hook(lambda optimizer, *_: optimizer.zero_grad()):
+            self.model.step()
+        self.overflow, self.has_gradient = 0.0, False
 
     def backward(self, loss: Tensor) -> None:
         for parameter in self._summed_at_the_end:
             if parameter.grad is None:  # otherwise this rank would skip a reduction that other ranks run
                 parameter.grad = torch.zeros_like(parameter)
         self.model.backward(loss, scale_wrt_gas=False)
+        self.has_gradient = True
 
     def step(self, divisor: float = 1.0) -> None:
         scaler = self._zero.loss_scaler  # the step divides the gradient by this scale
         scaler.cur_scale, original_scale = scaler.cur_scale * divisor, scaler.cur_scale
         self.model.step()
-        scaler.cur_scale = original_scale
+        scaler.cur_scale, self.overflow, self.has_gradient = original_scale, 0.0, False
         if self._zero.overflow:
             self.shards.fill_with_nan()
 

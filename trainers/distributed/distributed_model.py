@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from msgspec import structs
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
@@ -92,6 +93,7 @@ class GangModel:
         unregister_quantized(module)  # no backend can shard them, so every rank keeps them whole
         self.loss_module = LossModule(module, self.layout, loader.load)
         self.engine = BACKENDS[training.engine](self.loss_module, self.layout, training, ranks)
+        self.trained = dict(enumerate(self.loss_module.list_trainable()))
         self._lockstep = Lockstep(self.loss_module, training)
 
     def load(self, weights: Tensors) -> None:
@@ -103,6 +105,9 @@ class GangModel:
         self.layout.require_fits("weights", weights)
         self.engine.model.train()
         self.engine.shards.read(weights[PARAMETERS])
+        self.load_buffers(weights)
+
+    def load_buffers(self, weights: Tensors) -> None:
         for name, buffer in self.buffers():
             slot, value = self._places[name.removeprefix(BUFFER)], weights[name]
             if slot.key != EXTRA and (buffer.shape, buffer.dtype) == (value.shape, value.dtype):
@@ -140,6 +145,8 @@ class Gang:
         Cost: 0.5 s per GB of frozen parameters that differ from those of Task.model.
         """
         frozen = {name.partition(".")[2]: tensor for name, tensor in select_frozen_overrides(weights).items()}
+        if training.precision == "float16" and context.task._compute.behavior >= 3:
+            training = structs.replace(training, precision="float32")  # or DeepSpeed would add its own loss scaler
 
         def build_whole(task: Task) -> nn.Module:
             with seed_rngs(context.run_seed, torch.device("cpu")):

@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from itertools import chain
-from math import isfinite
 from typing import Any, TypeAlias
 
 import msgspec
@@ -27,48 +25,47 @@ from ripieno.trainers.distributed.train_and_eval_steps import (
     allocate_result,
     collect_across_ranks,
     compute_gang_norm2,
+    make_gang_step,
     parse_training,
-    run_gang_step,
-    seed_rank,
 )
 from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.gradient_compression import make_codec
+from ripieno.trainers.hooks.step_hooks import LoopHooks, strip_memory
 from ripieno.trainers.operations.all_reduce_replica import CUTS
 from ripieno.trainers.operations.batch_gradient import (
     GradientParams,
-    is_scale_final,
-    make_scale_metric,
-    make_size_metrics,
+    make_metrics,
     require_finite,
+    with_whole_retries,
 )
 from ripieno.trainers.operations.evaluate import EvaluateParams, compute_validation_metrics, make_evaluation_result
 from ripieno.trainers.operations.federate.local_client_training import (
     LocalUpdateParams,
     check_client_metrics,
     make_client_loader,
-    require_positive_weight,
+    train_client,
 )
-from ripieno.trainers.operations.local_sgd_steps import LocalStepsParams, compute_reach
+from ripieno.trainers.operations.local_sgd_steps import LocalStepsParams, take_local_steps
 from ripieno.trainers.operations.model_update_compression import COMPRESSION, compress_output
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.search.trial_training import (
-    SegmentTotals,
     TrialParams,
     compute_segment_metrics,
-    iter_segment_steps,
     make_initial_weights,
+    train_segment,
 )
 from ripieno.trainers.operations.worker_warm_up import PrepareParams
-from ripieno.trainers.optimizing.optimizer_construction import set_options
 from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.deterministic_sums import squared_distance
+from ripieno.trainers.tensors.device_transfer import read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.backward import BackwardOptions, iter_loss_scales
 from ripieno.trainers.training.epoch_batches import get_block
 from ripieno.trainers.training.flops_and_latency import count_flops, measure_workload
-from ripieno.trainers.training.local_training_epochs import TrainingResult
 from ripieno.trainers.training.training_loop_options import StepOptions, encode_options
+from ripieno.trainers.training.training_step import (
+    Batch,
+)
 from ripieno.trainers.training.worker_context import Context, allocate_private
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, select_counters, select_mutable
 from ripieno.trainers.weights.worker_local_tensor_placeholder import split_local_inputs
@@ -81,7 +78,7 @@ def run_local_update(
 ) -> Outputs:
     """Run the "local_update" operation with each batch split among the ranks.
 
-    Control variates, the proximal term and DP-SGD are not supported.
+    Control variates and DP-SGD are not supported.
 
     Raises:
         ClientDiverged, ClientTooSmall, WeightsMismatch.
@@ -89,30 +86,22 @@ def run_local_update(
     """
     request, ranks, weights = msgspec.convert(params, LocalUpdateParams), gang.ranks, inputs["weights"]
     assert not request.control, "control variates need a single-process worker"
-    assert not request.proximal, "the proximal term needs a single-process worker"
     assert request.privacy is None, "DP-SGD needs a single-process worker"
     training = msgspec.structs.replace(parse_training(params), optimizer=request.optimizer)
     data = make_client_loader(request, context)
     model = gang.model(request.model, training, context, weights)
     model.load(weights)
     model.engine.shards.read_optimizer_state({})
-    steps: list[tuple[float, float]] = []
-    with seed_rank(context, ranks):
-        for batch in chain.from_iterable(map(data.steps, range(request.epochs))):
-            lost, weight, interrupted = run_gang_step(model, batch, BackwardOptions(), 1.0, context, ranks).tolist()
-            steps.append((lost / weight if weight else 0.0, weight))
-            if interrupted or len(steps) == request.stop_after:
-                break
-    losses, counted = torch.tensor(steps, dtype=torch.float64).unbind(1)
-    trained = TrainingResult(losses, counted, data.batches)
-    require_positive_weight(request, trained)
+    trained = train_client(
+        make_gang_step(model, request, data.context, ranks, proximal=request.proximal), request, data
+    )
     update = allocate_result(model, select_mutable(weights), context, ranks)
     model.engine.shards.write(update[PARAMETERS])
     ranks.barrier()
     norm2 = ranks.broadcast_object(
         squared_distance(update[PARAMETERS], weights[PARAMETERS]) if ranks.rank == 0 else None
     )
-    return {"update": update}, check_client_metrics(request, trained, len(data.indices), norm2)
+    return {"update": update}, check_client_metrics(request, trained, data, norm2)
 
 
 def run_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang) -> Outputs:
@@ -133,9 +122,11 @@ def run_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     weights = inputs["weights"] if "weights" in inputs else _initialize_weights(request, context, ranks)
     model = gang.model(request.model, training, context, weights)
     model.load(weights)
-    shards = model.engine.shards
-    shards.read_optimizer_state(inputs.get("optimizer", {}))
-    seen = _train_segment(request, model, seeded, ranks)
+    shards, state = model.engine.shards, inputs.get("optimizer", {})
+    shards.read_optimizer_state(strip_memory(state))
+    hooks = LoopHooks(model, seeded, state, local=False)
+    step = make_gang_step(model, request, seeded, ranks, hooks=hooks)
+    seen = train_segment(step, request, state)
     value = allocate_result(model, weights, context, ranks)
     shards.write(value[PARAMETERS])
     ranks.barrier()
@@ -150,24 +141,18 @@ def run_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     )
     if metrics["diverged"] or "beaten" in metrics:
         return {}, metrics
-    if request.last:
-        return {"weights": value}, metrics
-    memory = context.room(shards.describe_optimizer_state())
-    shards.write_optimizer_state(memory)
+    stored = {} if request.last else {"optimizer": _write_state(model, step.export_state(), context, ranks)}
+    return {"weights": value, **stored}, metrics | read_scalars(hooks.metrics)
+
+
+def _write_state(model: GangModel, memory: Tensors, context: Context, ranks: Ranks) -> Tensors:
+    """Return an output with the optimizer's state and the step's `memory`, which is the same in all ranks."""
+    state = context.room({**model.engine.shards.describe_optimizer_state(), **memory})
+    model.engine.shards.write_optimizer_state(strip_memory(state))
+    for name in memory if ranks.rank == 0 else ():
+        state[name].copy_(memory[name])
     ranks.barrier()
-    return {"weights": value, "optimizer": memory}, metrics
-
-
-def _train_segment(request: TrialParams, model: GangModel, seeded: Context, ranks: Ranks) -> SegmentTotals:
-    """Train the segment, stopping at the first non-finite loss."""
-    samples, weight, lost = 0, 0.0, 0.0
-    for number, batch in iter_segment_steps(request, seeded, model.engine.shards.optimizer):
-        with seed_rank(seeded.for_work(number), ranks):
-            batch_loss, batch_weight, _ = run_gang_step(model, batch, BackwardOptions(), 1.0, seeded, ranks).tolist()
-        samples, weight, lost = samples + len(batch), weight + batch_weight, lost + batch_loss
-        if not isfinite(lost):
-            break
-    return SegmentTotals(samples, weight, lost)
+    return state
 
 
 def _initialize_weights(request: TrialParams, context: Context, ranks: Ranks) -> Tensors:
@@ -180,6 +165,7 @@ def _initialize_weights(request: TrialParams, context: Context, ranks: Ranks) ->
     return ranks.broadcast_tensors(buffers)
 
 
+@with_whole_retries
 def compute_gradient(
     inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang
 ) -> Outputs:
@@ -192,25 +178,18 @@ def compute_gradient(
     request, training = msgspec.convert(params, GradientParams), parse_training(params)
     ranks = gang.ranks
     model = gang.model(request.model, training, context, inputs["weights"])
-    batch = request.indices(context)
-    for scale in iter_loss_scales(request):
-        model.load(inputs["weights"])
-        with seed_rank(request.get_rng_context(context), ranks):
-            loss, weight, _ = run_gang_step(model, batch, request, scale, context, ranks, abandon=ranks.local).tolist()
-        value = allocate_result(model, select_mutable(inputs["weights"]), context, ranks)
-        model.engine.shards.write_optimizer_state({GRADIENT: value[PARAMETERS]})
-        ranks.barrier()
-        metrics = {
-            "loss": loss / weight if weight else 0.0,
-            "norm2": compute_gang_norm2(value, ranks),
-            **make_size_metrics(len(batch), weight),
-        }
-        if is_scale_final(metrics):
-            break
+    model.load(inputs["weights"])
+    step = make_gang_step(model, request, context, ranks, interruptible=ranks.local)
+    (result,) = step.run([Batch(request.indices(context), seed_id=request.get_rng_context(context).work_id)])
+    value = allocate_result(model, select_mutable(inputs["weights"]), context, ranks)
+    model.engine.shards.write_optimizer_state({GRADIENT: value[PARAMETERS]})
+    ranks.barrier()
+    metrics = make_metrics(step, result, compute_gang_norm2(value, ranks))
     require_finite(metrics, request.epoch, request.block)
-    return {"gradient": value}, metrics | make_scale_metric(request, scale)
+    return {"gradient": value}, metrics
 
 
+@with_whole_retries
 def run_local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang) -> Outputs:
     """Run the "local_steps" operation with each batch split among the ranks. At least one step is taken.
 
@@ -223,27 +202,20 @@ def run_local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
     request, training = msgspec.convert(params, LocalStepsParams), parse_training(params)
     ranks, weights = gang.ranks, _get_start_weights(inputs, context, gang.ranks)
     model = gang.model(request.model, training, context, inputs["weights"])
-    shards = model.engine.shards
-    if request.scheduled is not None:
-        set_options(shards.optimizer, context.scheduled(request.scheduled, request.optimizer))
-    for scale in iter_loss_scales(request):
-        model.load(weights)
-        shards.read_optimizer_state(inputs.get("inner", {}))
-        metrics = _run_steps(model, request, scale, request.get_rng_context(context), ranks)
-        delta = allocate_result(model, select_mutable(weights), context, ranks)
-        shards.write(delta[PARAMETERS])
-        ranks.barrier()
-        now, before = ranks.slice_shared_vector(delta[PARAMETERS]), ranks.slice_shared_vector(weights[PARAMETERS])
-        torch.sub(before, now, out=now)
-        ranks.barrier()
-        metrics["norm2"] = compute_gang_norm2(delta, ranks)
-        if isfinite(metrics["norm2"]):
-            break
-    require_finite(metrics, *request.blocks[0][:2])
-    inner = context.room(shards.describe_optimizer_state())
-    shards.write_optimizer_state(inner)
+    shards, state = model.engine.shards, inputs.get("inner", {})
+    model.load(weights)
+    shards.read_optimizer_state(strip_memory(state))
+    step = make_gang_step(model, request, context, ranks, hooks=LoopHooks(model, context, state, local=True))
+    (metrics, _), memory = take_local_steps(step, request), step.export_state()
+    delta = allocate_result(model, select_mutable(weights), context, ranks)
+    shards.write(delta[PARAMETERS])
     ranks.barrier()
-    return {"gradient": delta, "inner": inner}, metrics | make_scale_metric(request, scale)
+    now, before = ranks.slice_shared_vector(delta[PARAMETERS]), ranks.slice_shared_vector(weights[PARAMETERS])
+    torch.sub(before, now, out=now)
+    ranks.barrier()
+    metrics["norm2"] = compute_gang_norm2(delta, ranks)
+    require_finite(metrics, *request.blocks[0][:2])
+    return {"gradient": delta, "inner": _write_state(model, memory, context, ranks)}, metrics
 
 
 def evaluate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang) -> Outputs:
@@ -267,8 +239,9 @@ def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     model = gang.model(request.model, training, context, {})
     model.engine.model.train()
     ranks, block = gang.ranks, get_block(context.order(0), 0, request.batch_size)
-    with seed_rank(context, ranks), _explain_sharding_errors(training):
-        flops = count_flops(lambda: run_gang_step(model, block, request, 1.0, context, ranks), context.device)
+    step = make_gang_step(model, request, context, ranks)
+    with step.seed_rngs(context.work_id), _explain_sharding_errors(training):
+        flops = count_flops(lambda: list(step.run([Batch(block)])), context.device)
         metrics |= measure_workload(
             block, float(ranks.all_reduce_sum(torch.tensor([flops]))), context, devices=ranks.size
         )
@@ -333,20 +306,3 @@ def _get_start_weights(inputs: Mapping[str, Tensors], context: Context, ranks: R
     )
     ranks.barrier()
     return {**weights, **select_counters(own), **flat}
-
-
-def _run_steps(
-    model: GangModel, request: LocalStepsParams, scale: float, context: Context, ranks: Ranks
-) -> dict[str, float]:
-    """Take one step per batch until interrupted, and return the metrics."""
-    steps = samples = 0
-    loss = weight = stopped = 0.0
-    with seed_rank(context, ranks):
-        for batch in request.batches(context):
-            step_loss, batch_weight, stopped = run_gang_step(model, batch, request, scale, context, ranks).tolist()
-            loss, weight = loss + step_loss, weight + batch_weight
-            steps, samples = steps + 1, samples + len(batch)
-            if stopped:
-                break
-    metrics = {"loss": loss / weight if weight else 0.0, "steps": float(steps), **make_size_metrics(samples, weight)}
-    return metrics | compute_reach(model.engine.shards.optimizer, steps)

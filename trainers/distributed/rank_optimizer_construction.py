@@ -11,7 +11,6 @@ import torch
 from torch import Tensor, nn, optim
 
 from ripieno.trainers.distributed.backend_config import TrainerSettings
-from ripieno.trainers.optimizing.dynamo_import_avoidance import EagerOptimizer
 from ripieno.trainers.optimizing.optimizer_construction import make_optimizer, resolve_group_options
 from ripieno.trainers.weights.flat_parameter_layout import Layout
 
@@ -35,7 +34,7 @@ def record_zero_gradients(optimizer: optim.Optimizer, stepped: Iterable[Tensor])
         optimizer.state[tensor][GRADIENT] = torch.zeros_like(tensor, requires_grad=False)
 
 
-class GradientRecorder(EagerOptimizer):
+class GradientRecorder(optim.Optimizer):
     """An optimizer whose step only records each gradient, or zeros for a missing one."""
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:

@@ -3,27 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import torch
 from torch import Tensor
+from torch.distributed.tensor import DTensor
 
 from ripieno.trainers.distributed import TRAINER
 from ripieno.trainers.distributed.backend_config import TrainerSettings
+from ripieno.trainers.distributed.deepspeed_zero import ZeroBackend
 from ripieno.trainers.distributed.distributed_model import GangModel
 from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.errors import Interrupted
 from ripieno.trainers.operations.evaluate import collect_metrics
 from ripieno.trainers.operations.operation_interface import Json
 from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.losses import compute_raw_loss
 from ripieno.trainers.tasks.metric_accumulation import MetricState
+from ripieno.trainers.tasks.metrics import check_weight
 from ripieno.trainers.tensors.deterministic_sums import squared_norm
+from ripieno.trainers.tensors.device_transfer import Scalar
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.backward import BackwardOptions
+from ripieno.trainers.training.training_loop_options import TrainOptions
+from ripieno.trainers.training.training_step import Shares, TrainingStep, has_non_finite
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
@@ -53,51 +58,84 @@ def compute_gang_norm2(value: Tensors, ranks: Ranks) -> float:
     return float(ranks.broadcast_object(squared_norm(value[PARAMETERS]) if ranks.rank == 0 else None))
 
 
-def run_gang_step(
-    model: GangModel,
-    batch: Tensor,
-    options: BackwardOptions,
-    scale: float,
-    context: Context,
-    ranks: Ranks,
-    abandon: bool = False,
-) -> Tensor:
-    """Take one optimizer step on the batch's mean loss.
+class GangStep(TrainingStep):
+    """The training step with each batch split among the ranks, for DDP and FSDP. All methods are collective."""
 
-    All ranks run the same number of micro-batches; a rank that runs out uses a dummy sample with zero weight.
+    model: GangModel
 
-    Args:
-        scale: The loss scale.
-        abandon: If any rank is interrupted, skip the remaining micro-batches and raise Interrupted.
-    Returns:
-        The weighted loss, its weight, and a value that is positive if any rank was interrupted.
-    """
-    parts, engine = ranks.split_step(batch, options.micro_batch_size), model.engine
-    passes = len(parts)
-    normalizer, total = 0.0, torch.zeros(3, dtype=torch.float64)
-    for done, part in enumerate(parts, start=1):
-        with engine.pass_context():
-            counted = part if len(part) else batch[:1]
-            samples = context.batch(Split.TRAIN, counted)
-            loss, weight = engine.model(partial(compute_raw_loss, context.task, model.module, samples, len(counted)))
-        weight = weight if len(part) else 0.0
-        interrupted = float(context.interrupted())
-        whole = ranks.all_reduce_sum(torch.tensor([loss.detach() * weight if weight else 0.0, weight, interrupted]))
-        normalizer = normalizer or float(whole[1])  # one normalizer for all passes keeps the factors near 1
-        engine.backward(loss * (weight * ranks.size / normalizer * scale if normalizer else 0.0))
-        total += whole
-        if abandon and total[2] and done < passes:
-            engine.step()  # zeroes the gradient
-            raise Interrupted(done, passes)
-    engine.step(scale * float(total[1]) / normalizer if normalizer else 1.0)
-    return total
+    def __init__(self, model: GangModel, options: TrainOptions, context: Context, ranks: Ranks, **others: Any) -> None:
+        context = replace(context, split_step=ranks.split_step)
+        super().__init__(model, options, context, model.engine.shards.optimizer, **others)
+        self._ranks, self._shares = ranks, _GangShares(0, ranks, context)
+
+    def seed_rngs(self, work_id: int) -> AbstractContextManager[None]:
+        if (rank := self._ranks.rank) == 0:  # it matches a single process
+            return super().seed_rngs(work_id)
+        return seed_rngs(derive_seed(self.context.seed, f"rank {rank}", work_id), self.context.device)
+
+    def is_interrupted(self) -> bool:
+        return self._shares.interrupted
+
+    def _make_shares(self, indices: Tensor, parts: int) -> Shares:
+        self._shares = _GangShares(len(indices), self._ranks, self.context)
+        return self._shares
+
+    def _forward(self, indices: Tensor) -> tuple[Tensor, Scalar]:
+        loss, weight = self.model.engine.model(partial(super()._forward, indices))
+        return loss, weight
+
+    def _find_overflow(self) -> Scalar:
+        gradients = (p.grad.to_local() if isinstance(p.grad, DTensor) else p.grad for p in self.parameters)
+        return self._ranks.all_reduce_sum(torch.as_tensor(has_non_finite(gradients)))
 
 
-def seed_rank(context: Context, ranks: Ranks) -> Any:
-    """Return a context that seeds each rank differently. Rank 0 matches a single-process worker."""
-    if ranks.rank == 0:
-        return context.randomness()
-    return seed_rngs(derive_seed(context.seed, f"rank {ranks.rank}", context.work_id), context.device)
+class ZeroStep(GangStep):
+    """The training step under DeepSpeed, which keeps the gradient, and divides and clips it within its own step."""
+
+    @property
+    def _engine(self) -> ZeroBackend:
+        return cast(ZeroBackend, self.model.engine)
+
+    def apply_gradient(self, progress: float = 1.0) -> None:
+        self._engine.step(self.scale * self._shares.total)
+
+    def zero_grad(self) -> None:
+        if self._engine.has_gradient:  # without retries, the work item has failed and the weights do not matter
+            (self._engine.discard if self._retries else self._engine.step)()
+
+    def _backward(self, loss: Tensor) -> None:
+        self._engine.checks_overflow = self._retries
+        self._engine.backward(loss)
+
+    def _divide(self, divisor: float) -> None:
+        pass
+
+    def _find_overflow(self) -> Scalar:
+        return self._ranks.all_reduce_sum(torch.as_tensor(self._engine.overflow))
+
+
+def make_gang_step(model: GangModel, options: TrainOptions, context: Context, ranks: Ranks, **others: Any) -> GangStep:
+    """Return the training step for the model's backend. For `others`, see `TrainingStep`."""
+    return (ZeroStep if isinstance(model.engine, ZeroBackend) else GangStep)(model, options, context, ranks, **others)
+
+
+class _GangShares(Shares):
+    """Shares for gradients that are averaged over the ranks. `interrupted` tells if any rank was canceled."""
+
+    def __init__(self, samples: int, ranks: Ranks, context: Context) -> None:
+        super().__init__(samples)
+        self._ranks, self._context, self.interrupted = ranks, context, False
+
+    def add(self, loss: Tensor, weight: Scalar, samples: int) -> float:
+        own = check_weight("Task.loss", weight) if samples else 0.0
+        sent = torch.tensor([loss.detach() * own if own else 0.0, own, float(self._context.interrupted())])
+        loss_sum, whole, interrupted = self._ranks.all_reduce_sum(sent).tolist()
+        self._weight, self._unit, self.interrupted = float(self._weight) + whole, self._unit or whole, interrupted > 0
+        if not self._unit:
+            return 0.0
+        self.total = float(self._weight) / self._unit
+        self._losses.append((loss_sum / self._unit, 1.0))
+        return own * self._ranks.size / self._unit
 
 
 def collect_across_ranks(model: GangModel, split: Split, samples: range, context: Context, ranks: Ranks) -> MetricState:

@@ -32,6 +32,8 @@ from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import run_batch_backward
 from ripieno.trainers.tensors.device_transfer import copy_to_host
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, same_bits
+from ripieno.trainers.training.training_loop_options import TrainOptions
+from ripieno.trainers.training.training_step import TrainingStep
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, UNUSED, select_mutable
 
@@ -170,7 +172,7 @@ def _take_local_step(context: Context, step: FlatStep, state: Tensors) -> Tensor
         parameter.grad = None if number in step.unused else torch.empty_like(parameter).copy_(views[number])
     hooks = LoopHooks(model, context, state, local=True)
     with context.randomness():
-        hooks.step(optimizer, step.progress)
+        TrainingStep(model, TrainOptions(), context, optimizer, hooks).apply_gradient(step.progress)
     new = {**hooks.finish(), **export_optimizer_state(optimizer, model.trained)}
     store_weights(model, step.weights, "Task.after_step")
     optimizer.zero_grad()

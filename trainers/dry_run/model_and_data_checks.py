@@ -115,7 +115,7 @@ def take_gradient(context: Context, part: DryRunPlan, pair: ModelPair, split: Sp
     with (
         report_user_errors(call, f", given {describe_batch(batch)} of data({split})"),
         context.randomness(),
-        autocast(part.precision, context.device),
+        autocast(context.task._compute.precision if part.precision == "float32" else part.precision, context.device),
     ):
         loss, weight = compute_raw_loss(context.task, model.module, batch, len(indices))
     if not weight:

@@ -30,12 +30,13 @@ from ripieno.trainers.hooks.task_hooks import (
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.trainable_parameters import is_aligned
 from ripieno.trainers.optimizing.functional_optimizer import view_parameter_state
-from ripieno.trainers.optimizing.optimizer_construction import list_members, step_once
+from ripieno.trainers.optimizing.optimizer_construction import list_members
 from ripieno.trainers.tasks.after_step_context import Step
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.device_transfer import Scalar, copy_to_device, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.training_step import SCALER, TrainedModel
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
@@ -53,7 +54,7 @@ def has_step_hooks(task: Task) -> bool:
 
 def strip_memory(state: Tensors) -> Tensors:
     """Return the optimizer's own part of a stored state."""
-    if HOOK + COUNT not in state:
+    if HOOK + COUNT not in state and SCALER not in state:
         return state
     return {name: tensor for name, tensor in state.items() if not name.startswith(HOOK)}
 
@@ -71,7 +72,7 @@ def initialize_weights(arguments: Mapping[str, Any], weights: Tensors, split: Sp
 class _Hooks:
     """The memory and the order of the hooks. Subclasses provide the model and the optimizer's state."""
 
-    def __init__(self, model: FlatModel, context: Context, memory: dict[str, Tensor], local: bool) -> None:
+    def __init__(self, model: TrainedModel, context: Context, memory: dict[str, Tensor], local: bool) -> None:
         self._model, self._context, self._memory, self._local = model, context, memory, local
         self._has_task_hook, options = has_hook(context.task, "after_step"), context.task._compute.hooks
         self._sparse = self._watch = None
@@ -93,7 +94,7 @@ class _Hooks:
     def _call_task(self, progress: float, learning_rate: float) -> dict[str, Scalar]:
         raise NotImplementedError
 
-    def _before_step(self, progress: float) -> None:
+    def before_step(self, progress: float) -> None:
         self._number += 1
         if self._sparse is not None:
             self._sparse.ensure_masks(self._get_weights())
@@ -158,7 +159,7 @@ class LoopHooks(_Hooks):
         metrics: The latest value of each of the hooks' metrics.
     """
 
-    def __init__(self, model: FlatModel, context: Context, state: Tensors, *, local: bool) -> None:
+    def __init__(self, model: TrainedModel, context: Context, state: Tensors, *, local: bool) -> None:
         memory = {
             name.removeprefix(HOOK): copy_to_device(tensor, context.device if tensor.dim() else tensor.device)
             for name, tensor in state.items()
@@ -171,14 +172,11 @@ class LoopHooks(_Hooks):
         self._optimizer: optim.Optimizer | None = None
         self.metrics: dict[str, Scalar] = {}
 
-    def step(self, optimizer: optim.Optimizer, progress: float) -> None:
-        """Take one optimizer step, with the hooks."""
+    def after_step(self, optimizer: optim.Optimizer, progress: float) -> None:
+        """Run the hooks that follow the optimizer's step."""
         if not self._active:
-            step_once(optimizer)
             return
         self._optimizer = optimizer
-        self._before_step(progress)
-        step_once(optimizer)
         if self._withheld is not None:
             self._withheld.apply_masks(self._get_weights())
         self.metrics |= self._after_step(progress, float(optimizer.param_groups[0].get("lr") or 0.0))
@@ -267,13 +265,15 @@ def step_with_hooks(
 
 
 class _FlatHooks(_Hooks):
+    _model: FlatModel
+
     def __init__(self, step: FlatStep, context: Context, memory: dict[str, Tensor]) -> None:
         super().__init__(context.model(step.model), context, memory, local=False)
         self._step, self._loaded = step, False
         self._state: Tensors = {}
 
     def run(self, take: Callable[[], Tensors]) -> tuple[Tensors, dict[str, float]]:
-        self._before_step(self._step.progress)
+        self.before_step(self._step.progress)
         self._state = take()
         metrics = read_scalars(self._after_step(self._step.progress, self._step.learning_rate))
         device = self._step.gradient.device

@@ -9,7 +9,8 @@ from __future__ import annotations
 import gc
 import os
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
@@ -68,6 +69,24 @@ def build_on_meta(task: Task, arguments: Mapping[str, Any], seed: int) -> nn.Mod
     return problem
 
 
+@contextmanager
+def intercept_parameters(replace: Callable[[nn.Parameter], nn.Parameter]) -> Iterator[None]:
+    """Pass each new parameter through `replace`. Torch has no hook for copied layers, as in nn.TransformerEncoder."""
+    deep_copy: Any = nn.Parameter.__deepcopy__
+    register_hook: Any = register_module_parameter_registration_hook  # typed as if hooks returned nothing
+
+    def copy_parameter(parameter: nn.Parameter, memo: dict[int, Any]) -> nn.Parameter:
+        copied = memo[id(parameter)] = replace(deep_copy(parameter, memo))
+        return copied
+
+    os.environ.setdefault("HF_DEACTIVATE_ASYNC_LOAD", "1")  # else transformers reads all tensors ahead
+    with (
+        register_hook(lambda module, name, parameter: replace(parameter)),
+        patch.object(nn.Parameter, "__deepcopy__", copy_parameter),
+    ):
+        yield
+
+
 class _MetaBuild:
     """One call of `Task.model`.
 
@@ -86,20 +105,7 @@ class _MetaBuild:
         self.used_rng = False
 
     def run(self, task: Task, arguments: Mapping[str, Any], seed: int) -> nn.Module:
-        os.environ.setdefault("HF_DEACTIVATE_ASYNC_LOAD", "1")  # else transformers reads all tensors ahead
-        deep_copy: Any = nn.Parameter.__deepcopy__
-        register_hook: Any = register_module_parameter_registration_hook  # typed as if hooks returned nothing
-
-        def copy_parameter(parameter: nn.Parameter, memo: dict[int, Any]) -> nn.Parameter:
-            """Copied layers, as in nn.TransformerEncoder, do not register their parameters."""
-            copied = memo[id(parameter)] = self._replace(deep_copy(parameter, memo))
-            return copied
-
-        with (
-            seed_rngs(seed, CPU),
-            register_hook(lambda module, name, parameter: self._replace(parameter)),
-            patch.object(nn.Parameter, "__deepcopy__", copy_parameter),
-        ):
+        with seed_rngs(seed, CPU), intercept_parameters(self._replace):
             model = build_model(task, arguments)
             self.used_rng = self.rng_state is not None and not torch.equal(self.rng_state, torch.get_rng_state())
         return model

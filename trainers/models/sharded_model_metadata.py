@@ -6,13 +6,11 @@ import weakref
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
-from unittest.mock import patch
 
 from torch import Tensor, nn
-from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from ripieno.trainers.data.batch_collation import CPU
-from ripieno.trainers.models.meta_device_model import build_on_meta
+from ripieno.trainers.models.meta_device_model import build_on_meta, intercept_parameters
 from ripieno.trainers.models.model_construction import build_model
 from ripieno.trainers.models.trainable_parameters import is_sole_user
 from ripieno.trainers.rng_seeding import seed_rngs
@@ -56,20 +54,13 @@ def build_on_disk(task: Task, arguments: Mapping[str, Any], seed: int) -> nn.Mod
     Exact: The same bits as `build_model`.
     """
     waiting: list[weakref.ref[nn.Parameter]] = []
-    deep_copy: Any = nn.Parameter.__deepcopy__
-    register_hook: Any = register_module_parameter_registration_hook
 
     def add(parameter: nn.Parameter) -> nn.Parameter:
         waiting[:] = [reference for reference in waiting if not _try_to_move(reference())]
         waiting.append(weakref.ref(parameter))
         return parameter
 
-    with (
-        seed_rngs(seed, CPU),
-        patch.dict("os.environ", HF_DEACTIVATE_ASYNC_LOAD="1"),  # else transformers reads all tensors ahead
-        register_hook(lambda module, name, parameter: add(parameter)),
-        patch.object(nn.Parameter, "__deepcopy__", lambda parameter, memo: add(deep_copy(parameter, memo))),
-    ):
+    with seed_rngs(seed, CPU), intercept_parameters(add):
         model = build_model(task, arguments)
     for parameter in model.parameters():
         _try_to_move(parameter)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from math import isfinite
 from typing import Any
@@ -16,7 +17,11 @@ from ripieno.trainers.operations.search.autohas_subnet_rewards import Subnet, se
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.deterministic_sums import squared_norm
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.backward import BackwardOptions, accumulate_gradient, iter_loss_scales
+from ripieno.trainers.training.training_step import (
+    BackwardOptions,
+    BatchResult,
+    TrainingStep,
+)
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
@@ -58,41 +63,38 @@ def compute_gradient(inputs: Mapping[str, Tensors], params: Mapping[str, Json], 
     """
     request = msgspec.convert(params, GradientParams)
     model, indices = context.model(request.model), request.indices(context)
-    find_modified = partial(model.find_modified, inputs["weights"])
-    buffers: Tensors | None = None  # allocated late, to reuse memory that is freed during the pass
-    for scale in iter_loss_scales(request):
-        model.load(inputs["weights"])
-        rewards = select_subnet(request.subnet, model, context)
-        with request.get_rng_context(context).randomness():
-            passed = accumulate_gradient(model, indices, request, scale, context, measure=find_modified)
-        model.require_unmodified(passed.measured)
-        buffers = buffers or context.room(model.like())
-        value = model.take_gradient(buffers)
-        metrics = {
-            **rewards,
-            "loss": passed.loss,
-            "norm2": squared_norm(value[PARAMETERS], rough=request.rough_norm),
-            **make_size_metrics(len(indices), passed.weight),
-        }
-        if is_scale_final(metrics):
-            break
+    model.load(inputs["weights"])
+    rewards = select_subnet(request.subnet, model, context)
+    step = TrainingStep(model, request, context, interruptible=True)
+    step.measure = partial(model.find_modified, inputs["weights"])
+    with request.get_rng_context(context).randomness():
+        result = step.compute_gradient(indices)
+    model.require_unmodified(result.measured)
+    value = model.take_gradient(context.room(model.like()))  # allocated late, to reuse the memory of the pass
+    metrics = rewards | make_metrics(step, result, squared_norm(value[PARAMETERS], rough=request.rough_norm))
     require_finite(metrics, request.epoch, request.block)
-    return {"gradient": value}, metrics | make_scale_metric(request, scale)
+    return {"gradient": value}, metrics
 
 
-def make_size_metrics(samples: int, weight: float) -> dict[str, float]:
-    """Return the metric "samples", and "weight" if it differs."""
-    return {"samples": float(samples), **({} if weight == samples else {"weight": weight})}
+def make_metrics(step: TrainingStep, result: BatchResult, norm2: float) -> dict[str, float]:
+    """Return the metrics of `compute_gradient`."""
+    metrics = {"loss": result.loss, "norm2": norm2, "samples": float(result.samples)}
+    metrics |= {} if result.weight == result.samples else {"weight": result.weight}
+    return metrics | ({"loss_scale": step.scale} if step.precision == "float16" else {})
 
 
-def is_scale_final(metrics: Mapping[str, float]) -> bool:
-    """Return whether a smaller loss scale would not help: the gradient is finite, or the loss is not."""
-    return isfinite(metrics["norm2"]) or not isfinite(metrics["loss"])
+def with_whole_retries(kind: Callable[..., Outputs]) -> Callable[..., Outputs]:
+    """Wrap an operation so that runs before behavior version 3 repeat all of it after a float16 overflow."""
 
+    def run(inputs: Mapping[str, Tensors], params: Mapping[str, Any], context: Context, *others: object) -> Outputs:
+        params = {**params, "fixed_scale": context.task._compute.behavior < 3}
+        while params["fixed_scale"] and params.get("loss_scale", 1) > 1:
+            with suppress(NonFinite):
+                return kind(inputs, params, context, *others)
+            params["loss_scale"] /= 2
+        return kind(inputs, params, context, *others)
 
-def make_scale_metric(options: BackwardOptions, scale: float) -> dict[str, float]:
-    """Return the metric "loss_scale" in float16."""
-    return {"loss_scale": scale} if options.precision == "float16" else {}
+    return run
 
 
 def require_finite(metrics: Mapping[str, float], epoch: int, block: int) -> None:

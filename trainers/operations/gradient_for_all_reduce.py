@@ -15,16 +15,17 @@ from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.batch_gradient import (
     GradientParams,
-    is_scale_final,
-    make_scale_metric,
-    make_size_metrics,
+    make_metrics,
     require_finite,
 )
 from ripieno.trainers.operations.search.autohas_subnet_rewards import select_subnet
 from ripieno.trainers.tensors.deterministic_sums import sum_squares
 from ripieno.trainers.tensors.device_transfer import Scalar, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.backward import BackwardResult, accumulate_gradient, iter_loss_scales
+from ripieno.trainers.training.training_step import (
+    BatchResult,
+    TrainingStep,
+)
 from ripieno.trainers.training.worker_context import Context
 
 
@@ -58,14 +59,15 @@ def stream_gradient(
     """
     model, indices = context.model(request.model), request.indices(context)
     publisher = _Publisher(model, gradient, between_parameters)
-    measure = partial(_measure, model, weights, rough=request.rough_norm)
+    step = TrainingStep(model, request, context, interruptible=True)
+    step.measure = partial(_measure, model, weights, rough=request.rough_norm)
     stopwatch: Stopwatch | None = None  # started by the announcement
 
-    def before_last_backward(result: BackwardResult, divisor: float) -> None:
+    def before_last_backward(result: BatchResult, divisor: float) -> None:
         nonlocal stopwatch
         if announce is not None and isfinite(result.loss):
             publisher.register_hooks(hooks, divisor)
-            announce(rewards | _make_metrics(result, len(indices), 0.0))
+            announce(rewards | make_metrics(step, result, 0.0))
             stopwatch = Stopwatch(context.device)
 
     def verify(values: Mapping[str, float]) -> None:
@@ -74,23 +76,16 @@ def stream_gradient(
         require_finite({"loss": result.loss, "norm2": values["norm2"]}, request.epoch, request.block)
         gradient.metrics = {"norm2": values["norm2"], **({"backward_s": stopwatch.read_s()} if stopwatch else {})}
 
-    overlaps = announce is not None and request.precision != "float16"
-    for scale in iter_loss_scales(request):
-        model.load(weights, share=True)
-        rewards = select_subnet(request.subnet, model, context)
-        with request.get_rng_context(context).randomness(), ExitStack() as hooks:
-            result = accumulate_gradient(
-                model, indices, request, scale, context, before_last_backward if overlaps else None, measure
-            )
-        scalars = result.measured or measure()
-        buffers, tensors = {name: buffer.clone() for name, buffer in model.buffers()}, model.take_gradients()
-        postponed = stopwatch is not None and context.device.type != "cpu"
-        values = {"norm2": 0.0} if postponed else read_scalars(scalars)
-        metrics = _make_metrics(result, len(indices), values["norm2"])
-        if is_scale_final(metrics):
-            break
-        if not gradient.dropped:
-            model.require_unmodified(values)
+    step.before_last = before_last_backward if announce is not None and step.precision != "float16" else None
+    model.load(weights, share=True)
+    rewards = select_subnet(request.subnet, model, context)
+    with request.get_rng_context(context).randomness(), ExitStack() as hooks:
+        result = step.compute_gradient(indices)
+    step.before_last = None  # breaks a reference cycle
+    scalars = result.measured or step.measure()
+    buffers, tensors = {name: buffer.clone() for name, buffer in model.buffers()}, model.take_gradients()
+    postponed = stopwatch is not None and context.device.type != "cpu"
+    values = {"norm2": 0.0} if postponed else read_scalars(scalars)
     if stopwatch is not None:
         stopwatch.stop()
     if postponed:
@@ -100,7 +95,7 @@ def stream_gradient(
         verify(values)
     publisher.require_unchanged(tensors)
     gradient.finish(tensors, buffers)
-    return rewards | metrics | make_scale_metric(request, scale)
+    return rewards | make_metrics(step, result, values["norm2"])
 
 
 class _Publisher:
@@ -135,7 +130,3 @@ def _measure(model: FlatModel, weights: Tensors, *, rough: bool) -> dict[str, Sc
     gradients = [parameter.grad for parameter in model.trained.values() if parameter.grad is not None]
     norm2 = sum_squares([gradient for gradient in gradients if not gradient.is_sparse], rough=rough)
     return {**model.find_modified(weights), "norm2": norm2}
-
-
-def _make_metrics(result: BackwardResult, samples: int, norm2: float) -> dict[str, float]:
-    return {"loss": result.loss, "norm2": norm2, **make_size_metrics(samples, result.weight)}

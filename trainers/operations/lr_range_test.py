@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 import torch
-from torch import Tensor, nn
 
 from ripieno.trainers.hooks.step_hooks import LoopHooks
-from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.operations.batch_gradient import is_scale_final
 from ripieno.trainers.operations.operation_interface import Json, Outputs
-from ripieno.trainers.optimizing.optimizer_construction import set_options
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.backward import BackwardOptions, accumulate_gradient, iter_loss_scales
 from ripieno.trainers.training.lr_range_test_curve import RangeCurve
+from ripieno.trainers.training.training_step import (
+    BackwardOptions,
+    Batch,
+    TrainingStep,
+)
 from ripieno.trainers.training.worker_context import Context
 
 
@@ -44,32 +44,14 @@ def run_range_test(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
     request = msgspec.convert(params, RangeTestParams)
     model = context.model(request.model)
     model.load(inputs["weights"])
-    parameters = list(model.trained.values())
-    live = model.optimizer(request.optimizer)
-    hooks = LoopHooks(model, context, {}, local=True)
-    order, curve, number = context.order(0), RangeCurve(), 0
+    optimizer, hooks = model.optimizer(request.optimizer), LoopHooks(model, context, {}, local=True)
+    step = TrainingStep(model, request, context, optimizer, hooks, interruptible=True)
+    order, curve, number, steps = context.order(0), RangeCurve(), 0, request.steps
+    rates = [request.low * (request.high / request.low) ** (n / (steps - 1)) for n in range(steps)]
+    positions = torch.arange(steps * request.batch_size).view(steps, -1) % len(order)
+    batches = (Batch(order[positions[n]], (n + 1) / steps, {"lr": lr}) for n, lr in enumerate(rates))
     with context.randomness():
-        for number in range(request.steps):
-            lr = request.low * (request.high / request.low) ** (number / (request.steps - 1))
-            positions = torch.arange(number * request.batch_size, (number + 1) * request.batch_size) % len(order)
-            loss = _run_scaled_backward(model, parameters, order[positions], request, context)
-            if not curve.add(lr, loss):
+        for number, result in enumerate(step.run(batches)):
+            if not curve.add(rates[number], result.loss):
                 break
-            request.prepare_step(parameters)
-            set_options(live, {"lr": lr})
-            hooks.step(live, (number + 1) / request.steps)
-    live.zero_grad()
     return {}, {"knee": curve.knee if curve.points else request.low, "steps": float(number)}
-
-
-def _run_scaled_backward(
-    model: FlatModel, parameters: Sequence[nn.Parameter], indices: Tensor, request: RangeTestParams, context: Context
-) -> float:
-    """Compute the gradient, lowering the loss scale on overflow. Return the loss."""
-    for scale in iter_loss_scales(request):
-        model.module.zero_grad()
-        loss = accumulate_gradient(model, indices, request, scale, context).loss
-        norm = nn.utils.get_total_norm(parameter.grad for parameter in parameters if parameter.grad is not None).item()
-        if is_scale_final({"loss": loss, "norm2": norm * norm}):
-            break
-    return loss

@@ -15,9 +15,12 @@ from ripieno.trainers.operations.operation_interface import Json, Outputs, Resul
 from ripieno.trainers.optimizing.optimizer_construction import make_optimizer
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.backward import BackwardOptions, accumulate_gradient
 from ripieno.trainers.training.epoch_batches import get_block
 from ripieno.trainers.training.flops_and_latency import WORKLOAD_METRICS, count_flops, measure_workload
+from ripieno.trainers.training.training_step import (
+    BackwardOptions,
+    TrainingStep,
+)
 from ripieno.trainers.training.vmap_forward_backward import check_vmap, should_vmap
 from ripieno.trainers.training.worker_context import Context
 
@@ -67,7 +70,7 @@ def _prepare_worker(request: PrepareParams, context: Context) -> Mapping[str, fl
     for split in request.splits if request.same_data else ():
         metrics |= context.fingerprint_split(split)
     if request.optimizer is not None:
-        make_optimizer(request.optimizer, [nn.Parameter(torch.zeros(1))])  # the first optimizer imports much of torch
+        make_optimizer(request.optimizer, [nn.Parameter(torch.zeros(1))])
     if request.model is None:
         return metrics
     if request.batch_size and metrics.get("train_samples"):
@@ -83,7 +86,9 @@ def _warm_up(request: PrepareParams, arguments: Mapping[str, Any], context: Cont
     model.module.train()
     block = get_block(context.order(0), 0, request.batch_size)
     with context.randomness():
-        operations = count_flops(lambda: accumulate_gradient(model, block, request, 1.0, context), context.device)
+        operations = count_flops(
+            lambda: TrainingStep(model, request, context, interruptible=True).compute_gradient(block), context.device
+        )
         if request.together and should_vmap(model, context):
             check_vmap(context, model, Split.TRAIN, block)
         return measure_workload(block, operations, context)

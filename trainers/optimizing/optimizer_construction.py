@@ -14,7 +14,6 @@ import torch
 from torch import Tensor, nn, optim
 
 from ripieno.trainers.errors import OptimizerInvalid, WeightsMismatch, describe_unmatched_pattern, suggest_name
-from ripieno.trainers.optimizing.dynamo_import_avoidance import EagerOptimizer, make_eager
 from ripieno.trainers.optimizing.optimizer_state_serialization import (
     BASELINE,
     OWN,
@@ -62,12 +61,9 @@ def is_custom(settings: Mapping[str, Any]) -> bool:
 
 
 def step_once(optimizer: optim.Optimizer) -> None:
-    """Take a step. For built-in classes this bypasses torch's wrapper, which imports torch._dynamo."""
+    """Take a step without gradient tracking, which a custom class may not turn off itself."""
     with torch.set_grad_enabled(bool(optimizer.defaults.get("differentiable"))):
-        if isinstance(optimizer, EagerOptimizer):
-            inspect.unwrap(type(optimizer).step)(optimizer)
-        else:
-            optimizer.step()
+        optimizer.step()
 
 
 def resolve_group_options(settings: Mapping[str, Any], names: Sequence[str]) -> Sequence[Mapping[str, Any]]:
@@ -134,7 +130,7 @@ def make_optimizer(
     return CombinedOptimizer([_instantiate(settings, others or [{"params": []}]), *members])
 
 
-class CombinedOptimizer(EagerOptimizer):
+class CombinedOptimizer(optim.Optimizer):
     """Several optimizers over disjoint parameters, presented as one. Built-in ones share its `state`.
 
     A schedule controls the first optimizer's options, and only the learning rate of the others.
@@ -268,8 +264,7 @@ def resolve_class(given: str) -> Any:
     if name not in OPTIMIZERS:
         description = f"torch.optim has no such optimizer{suggest_name(name, _list_supported())}"
         raise OptimizerInvalid(given, f"{description}, or package.module:Class")
-    builtin: type = OPTIMIZERS[name]
-    return make_eager(builtin)
+    return OPTIMIZERS[name]
 
 
 def extract_options(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -11,13 +11,10 @@ import torch
 from msgspec import structs
 from torch import Tensor, nn
 
-from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.model_execution_options import CompileOptions
 from ripieno.trainers.tasks.metrics import Weighted, check_weight, count_cross_entropy_targets
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.device_transfer import Scalar
-
-LOSS_SCALES = (2.0**16, 2.0**12, 2.0**8, 2.0**4, 1.0)
 
 
 class BatchLoss(NamedTuple):
@@ -49,21 +46,12 @@ def compute_raw_loss(task: Task, module: nn.Module, batch: Any, samples: int) ->
 
 def start_loss(task: Task, module: nn.Module, batch: Any, samples: int) -> tuple[Any, Scalar]:
     """Return the task's loss and its weight, both unchecked, without waiting for the device."""
-    is_training = module.training and torch.is_grad_enabled()
-    loss = _run_training_pass(task, module, batch) if is_training else task.loss(module, batch)
+    options = task._compute.compile  # only training passes are compiled, so that module hooks work in the others
+    call = _compile_loss(options) if options and module.training and torch.is_grad_enabled() else _call_loss
+    loss = call(task, module, batch)
     if isinstance(loss, Weighted):
         return loss.mean, loss.weight
     return loss, count_cross_entropy_targets(batch[1], samples) if type(task).loss is Task.loss else samples
-
-
-def _run_training_pass(task: Task, module: nn.Module, batch: Any) -> Tensor | Weighted:
-    """Call `Task.loss` with the run's precision and compiler. Other passes stay eager, so that module hooks work."""
-    options = task._compute
-    call = _call_loss if options.compile is None else _compile_loss(options.compile, options.precision == "float16")
-    if options.precision == "float32":
-        return call(task, module, batch)
-    with autocast(options.precision, next(module.parameters()).device):
-        return call(task, module, batch)
 
 
 def _call_loss(task: Task, module: nn.Module, batch: Any) -> Tensor | Weighted:
@@ -71,49 +59,16 @@ def _call_loss(task: Task, module: nn.Module, batch: Any) -> Tensor | Weighted:
 
 
 @cache
-def _compile_loss(
-    options: CompileOptions, repeats_backward: bool
-) -> Callable[[Task, nn.Module, Any], Tensor | Weighted]:
-    if repeats_backward:
-        from torch._functorch import config
-
-        config.donated_buffer = False
+def _compile_loss(options: CompileOptions) -> Callable[[Task, nn.Module, Any], Tensor | Weighted]:
     return torch.compile(_call_loss, **structs.asdict(options))
 
 
 def run_batch_backward(task: Task, module: nn.Module, batch: Any, samples: int = 1) -> BatchLoss:
-    """Run the forward and backward pass of a batch. Backward is skipped if the weight is 0."""
+    """Differentiate a batch's loss outside of training, in the model's own precision, unless its weight is 0."""
     mean, weight = compute_loss(task, module, batch, samples)
-    if weight and task._compute.precision == "float16":
-        _run_scaled_backward(mean, module)
-    elif weight:
-        run_backward(mean)
+    if weight:
+        torch.autograd.backward(mean)
     return BatchLoss(mean.detach(), weight)
-
-
-def _run_scaled_backward(loss: Tensor, module: nn.Module) -> None:
-    """Set the gradients with the largest loss scale that does not overflow. No step is skipped and no state is kept."""
-    for scale in LOSS_SCALES:
-        module.zero_grad()
-        (loss.float() * scale).backward(retain_graph=True)
-        gradients = [parameter.grad for parameter in module.parameters() if parameter.grad is not None]
-        if torch.stack([gradient.sum() for gradient in gradients]).isfinite().all():
-            break
-    torch._foreach_div_(gradients, scale)
-
-
-def run_backward(loss: Tensor) -> None:
-    """Run `torch.autograd.backward(loss)`, with a fast path for CPU scalars.
-
-    The fast path skips argument checks and device thread setup, which take 50 µs of a small model's 800 µs step.
-    """
-    engine = getattr(torch.autograd.Variable, "_execution_engine", None)
-    if engine is None or type(loss) is not Tensor or loss.dim() or loss.device.type != "cpu":
-        torch.autograd.backward(loss)
-        return
-    engine.run_backward(
-        (loss,), (torch.ones_like(loss),), False, False, (), allow_unreachable=True, accumulate_grad=True
-    )
 
 
 def compute_mean_loss(task: Task, module: nn.Module, batches: Iterable[tuple[int, Any]]) -> float:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterator
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -12,13 +12,10 @@ from torch import Tensor
 
 from ripieno.trainers.data.batch_collation import load_batch
 from ripieno.trainers.data.sequential_sample_cache import open_random_access
-from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.rng_seeding import make_secret_rng
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.losses import run_batch_backward
-from ripieno.trainers.training.local_training_epochs import TrainingPlan, TrainingResult
 from ripieno.trainers.training.privacy_accounting import compute_epsilon, compute_sampling
-from ripieno.trainers.training.worker_context import Context
+from ripieno.trainers.training.training_step import BatchResult, TrainingStep
 from ripieno.trainers.weights.privacy_loss_metadata import PrivacyEvent
 
 
@@ -41,91 +38,58 @@ class SamplePrivacy(msgspec.Struct, frozen=True):
     taken: float = 0.0
     before: tuple[PrivacyEvent, ...] = ()
 
-    def compute_epsilon_after(self, epochs: int, batch_size: int, samples: int) -> float:
-        """Return the ε that will have been spent after `epochs` more epochs. Raises AccountantMissing."""
-        rate, steps = compute_sampling(samples, batch_size, epochs)
+    def compute_epsilon_after(self, steps: int, batch_size: int, samples: int) -> float:
+        """Return the ε that will have been spent after `steps` more steps. Raises AccountantMissing."""
+        rate, _ = compute_sampling(samples, batch_size, 1)
         return compute_epsilon(rate, int(self.taken) + steps, self.noise_multiplier, self.delta, self.before)
 
 
-class PrivateTrainingResult(NamedTuple):
-    """The result of DP-SGD. `clipped` is the fraction of per-sample gradients that were clipped."""
+class PrivateStep(TrainingStep):
+    """A training step with the gradient (Σᵢ gᵢ·min(1, C/‖gᵢ‖) + N(0, (z·C)²)) / batch_size.
 
-    trained: TrainingResult
-    clipped: float
-
-
-def train_privately(
-    model: FlatModel,
-    context: Context,
-    samples: Tensor,
-    batch_size: int,
-    plan: TrainingPlan,
-    privacy: SamplePrivacy,
-    correction: Tensor | None = None,
-    enough: Callable[[int], bool] = lambda steps: False,
-) -> PrivateTrainingResult:
-    """Train like `train_epochs`, with the gradient (Σᵢ gᵢ·min(1, C/‖gᵢ‖) + N(0, (z·C)²)) / batch_size.
-
-    Each of the N `samples` joins a step independently with probability min(1, batch_size / N). An epoch has as many
-    steps as it would have batches. Loss weights are ignored. Buffers are restored after each sample, since they would
-    let one sample affect other gradients without bound.
+    Loss weights are ignored. Buffers and the loss scale are restored after each sample, since they would let one sample
+    affect the other gradients.
 
     Sampling and noise use the operating system's randomness, so the result is not reproducible. The reported losses
     have no noise and are not covered by ε.
 
+    Attributes:
+        seen, clipped: The number of per-sample gradients, and of those that were clipped.
     Source: Abadi et al. 2016, arXiv:1607.00133, algorithm 1.
     Cost: One forward and backward pass per sample.
     """
-    parameters = list(model.trained.values())
-    optimizer, rng = model.optimizer(plan.optimizer), make_secret_rng()
-    start, buffers = _flatten(parameters), {name: buffer.clone() for name, buffer in model.buffers()}
-    deviation = privacy.noise_multiplier * privacy.clip_norm
-    rate, per_epoch = compute_sampling(len(samples), batch_size, 1)
-    losses: list[float] = []
-    clipped = seen = 0
-    for joined in _sample_batches(context, samples, rate, rng, plan.epochs, per_epoch):
-        total, loss = torch.zeros_like(start), 0.0
-        for batch in joined:
-            seen += 1
-            for parameter in parameters:
-                parameter.grad = None
-            lost = run_batch_backward(context.task, model.module, batch)
-            gradient = _flatten([torch.zeros_like(p) if p.grad is None else p.grad for p in parameters])
-            model.load_buffers(buffers)
+
+    def __init__(self, privacy: SamplePrivacy, samples: Tensor, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._privacy, self._samples, self._rng, self._forgets_scale = privacy, samples, make_secret_rng(), True
+        self._rate, self.per_epoch = compute_sampling(len(samples), self.options.batch_size, 1)
+        self._buffers = {name: buffer.clone() for name, buffer in self.model.buffers()}
+        self.seen = self.clipped = 0
+
+    def sample_batches(self) -> Iterator[Tensor]:
+        """Yield Poisson samples without end: each of N samples joins with probability min(1, batch_size / N)."""
+        while True:  # shards are read once per epoch, not once per step
+            with open_random_access(self.context.dataset(Split.TRAIN), self._samples) as self._dataset:
+                for _ in range(self.per_epoch):
+                    yield self._samples[torch.from_numpy(self._rng.random(len(self._samples)) < self._rate)]
+
+    def compute_gradient(self, indices: Tensor) -> BatchResult:
+        limit, size = self._privacy.clip_norm, self.options.batch_size
+        total, loss = self.parameters[0].new_zeros(self.model.layout.size), 0.0
+        for sample in indices:
+            loss += super().compute_gradient(sample[None]).loss
+            gradient = torch.cat([(torch.zeros_like(p) if p.grad is None else p.grad).ravel() for p in self.parameters])
+            self.model.load_buffers(self._buffers)
             length = float(gradient.norm())
-            total.add_(gradient, alpha=min(1.0, privacy.clip_norm / length) if length else 1.0)
-            loss, clipped = loss + float(lost.mean), clipped + (length > privacy.clip_norm)
-        total += _sample_noise(rng, total, deviation)
-        total /= batch_size
-        if correction is not None:
-            total += correction.to(total.device)
-        if plan.proximal:
-            total.add_(_flatten(parameters) - start, alpha=plan.proximal)
-        for parameter, part in zip(parameters, model.layout.views(total), strict=True):
+            total.add_(gradient, alpha=min(1.0, limit / length) if length else 1.0)
+            self.seen, self.clipped = self.seen + 1, self.clipped + (length > limit)
+        total.add_(_sample_noise(self._rng, total, self._privacy.noise_multiplier * limit)).div_(size)
+        for parameter, part in zip(self.parameters, self.model.layout.views(total), strict=True):
             parameter.grad = part
-        plan.step(optimizer)
-        losses.append(loss / batch_size)
-        if enough(len(losses)):
-            break
-    weights = torch.full((len(losses),), len(samples) / per_epoch, dtype=torch.float64)
-    return PrivateTrainingResult(
-        TrainingResult(torch.tensor(losses, dtype=torch.float64), weights, per_epoch), clipped / max(seen, 1)
-    )
+        return BatchResult(loss / size, len(self._samples) / self.per_epoch, size)
 
-
-def _sample_batches(
-    context: Context, samples: Tensor, rate: float, rng: np.random.Generator, epochs: int, steps: int
-) -> Iterator[Iterator[Any]]:
-    """Yield each step's Poisson sample, as batches of one. Shards are read once per epoch, not once per step."""
-    for _ in range(epochs):
-        with open_random_access(context.dataset(Split.TRAIN), samples) as dataset:
-            for _ in range(steps):
-                joined = samples[torch.from_numpy(rng.random(len(samples)) < rate)]
-                yield (load_batch(dataset, sample[None], context.device, context.collate) for sample in joined)
-
-
-def _flatten(tensors: Sequence[Tensor]) -> Tensor:
-    return torch.cat([tensor.detach().reshape(-1) for tensor in tensors])
+    def _load_batch(self, indices: Tensor) -> Any:
+        return load_batch(self._dataset, indices, self.context.device, self.context.collate)
 
 
 def _sample_noise(rng: np.random.Generator, like: Tensor, deviation: float) -> Tensor:

@@ -14,8 +14,10 @@ from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import compute_mean_loss, run_batch_backward
 from ripieno.trainers.tasks.metric_accumulation import MetricState
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.local_training_epochs import TrainingPlan, train_epochs
+from ripieno.trainers.training.local_training_results import TrainingPlan
 from ripieno.trainers.training.subset_loader import SubsetLoader
+from ripieno.trainers.training.training_loop_options import TrainOptions
+from ripieno.trainers.training.training_step import Batch, TrainingStep
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
@@ -90,8 +92,11 @@ class Proxy:
     def trained(self, weights: Tensors, batch_size: int, plan: TrainingPlan) -> Tensors:
         """Return the weights after fine-tuning on the proxy dataset in train mode."""
         model = self._load_model(weights)
+        optimizer, data = model.optimizer(plan.optimizer), self._make_loader(batch_size)
+        step = TrainingStep(model, TrainOptions(), self.context, optimizer, split=self.split, proximal=plan.proximal)
+        step.step_optimizer = plan.step
         with self.context.randomness():
-            train_epochs(model, self.context.task, self._make_loader(batch_size), plan)
+            list(step.run(Batch(indices) for epoch in range(plan.epochs) for indices in data.steps(epoch)))
         return model.weights()
 
     @property

@@ -33,10 +33,11 @@ class SubsetLoader:
         """Yield (size, batch) for an epoch, counted from 0."""
         return ((len(indices), self.context.batch(self.split, indices)) for indices in self.steps(number))
 
-    def steps(self, number: int) -> Iterator[Tensor]:
+    def steps(self, number: int, micro_batch_size: int | None = None) -> Iterator[Tensor]:
         """Yield `parts` as training steps; see `Context.iter_steps`."""
         epoch = derive_seed(self.context.work_id, "local epoch", number)
-        return self.context.iter_steps(self.split, ((epoch, indices) for indices in self.parts(number)))
+        steps = ((epoch, indices) for indices in self.parts(number))
+        return self.context.iter_steps(self.split, steps, micro_batch_size)
 
     def parts(self, number: int) -> Iterator[Tensor]:
         """Yield the sample indices of each batch of an epoch."""

@@ -16,12 +16,12 @@ from ripieno.trainers.model_execution_options import Precision
 if TYPE_CHECKING:
     from torch import Tensor
 
-ALWAYS_SENT = frozenset({"batch_size", "drop_last", "clip_norm", "micro_batch_size", "precision"})
+ALWAYS_SENT = frozenset({"batch_size", "drop_last", "clip_norm"})
 """Work item parameters are hashed into a run's decisions, and stored runs have these even at their defaults."""
 
 
 class StepOptions(Struct, frozen=True, kw_only=True):
-    """Options that act on the gradient before an optimizer step, in `train`, `search` and `merge.parents`.
+    """Options that act on the gradient before an optimizer step.
 
     Each is off at its default, None.
     """
@@ -64,17 +64,17 @@ class StepOptions(Struct, frozen=True, kw_only=True):
 
     def prepare_step(self, parameters: Collection[Tensor]) -> None:
         """Apply all options to the parameters' gradients."""
-        from torch.nn.utils import clip_grad_norm_
-
-        for parameter in parameters:
+        for parameter in parameters if self.clip_value is not None else ():
             if parameter.grad is not None:
                 self.transform_gradient(parameter.grad)
         if self.clip_norm is not None:
+            from torch.nn.utils import clip_grad_norm_
+
             clip_grad_norm_(parameters, self.clip_norm)
 
 
 class LoopOptions(StepOptions, frozen=True, kw_only=True):
-    """Options of a training loop in `train`, `search` and `merge.parents`."""
+    """The options that work items carry in every verb."""
 
     batch_size: Annotated[int, Meta(ge=1, le=1_000_000_000, description="samples per gradient")] = 64
     drop_last: Annotated[
@@ -84,11 +84,6 @@ class LoopOptions(StepOptions, frozen=True, kw_only=True):
             "false, it is kept, and a single leftover sample joins the previous batch"
         ),
     ] = False
-
-
-class TrainOptions(LoopOptions, frozen=True, kw_only=True):
-    """Options that only `train` has."""
-
     micro_batch_size: (
         Annotated[
             int,
@@ -101,6 +96,11 @@ class TrainOptions(LoopOptions, frozen=True, kw_only=True):
         ]
         | None
     ) = None
+
+
+class TrainOptions(LoopOptions, frozen=True, kw_only=True):
+    """All options of the training step. Outside `train`, workers get `precision` with their `ComputeOptions`."""
+
     precision: Annotated[
         Precision,
         Meta(
@@ -117,4 +117,5 @@ def encode_options(owner: object, kind: type[StepOptions]) -> dict[str, Any]:
     """
     defaults = structs.asdict(kind())
     values = {name: getattr(owner, name) for name in defaults}
-    return {name: value for name, value in values.items() if name in ALWAYS_SENT or value != defaults[name]}
+    always = ALWAYS_SENT | {"micro_batch_size", "precision"} if kind is TrainOptions else ALWAYS_SENT
+    return {name: value for name, value in values.items() if name in always or value != defaults[name]}

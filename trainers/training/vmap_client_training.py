@@ -2,24 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from itertools import chain
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, islice
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.optimizing.optimizer_construction import make_optimizer, resolve_group_options, step_once
-from ripieno.trainers.training.local_training_epochs import TrainingPlan, TrainingResult
+from ripieno.trainers.optimizing.optimizer_construction import (
+    make_optimizer,
+    resolve_group_options,
+    set_options,
+    step_once,
+)
+from ripieno.trainers.training.local_training_results import TrainingPlan, TrainingResult
 from ripieno.trainers.training.subset_loader import SubsetLoader
+from ripieno.trainers.training.training_step import BatchResult
 from ripieno.trainers.training.vmap_forward_backward import Gradients, StackedPasses, can_pad, stack_batches
 from ripieno.trainers.training.worker_context import Context
 
 
 def train_stacked(
-    model: FlatModel, context: Context, clients: Sequence[SubsetLoader], plan: TrainingPlan, into: Tensor
+    model: FlatModel,
+    context: Context,
+    clients: Sequence[SubsetLoader],
+    plan: TrainingPlan,
+    into: Tensor,
+    steps: int | None,
+    scheduled: Mapping[str, Any],
 ) -> Sequence[TrainingResult]:
-    """Run `train_epochs` for one or more clients at once, from the loaded weights.
+    """Train clients at once from the loaded weights, for `steps` steps or else the plan's epochs.
 
     The optimizer must be elementwise. The final parameters are written to `into` [clients, P]. Call this inside
     `context.randomness()`.
@@ -32,8 +45,9 @@ def train_stacked(
     """
     longest_first = sorted(range(len(clients)), key=lambda client: -clients[client].batches)
     stack, passes = _Stack(model, longest_first, plan), StackedPasses(context.task, model)
-    orders = [chain.from_iterable(map(client.parts, range(plan.epochs))) for client in clients]
-    losses_and_weights: list[list[tuple[float, float]]] = [[] for _ in clients]
+    set_options(stack.optimizer, scheduled)
+    orders = [islice(chain.from_iterable(map(client.parts, range(steps or plan.epochs))), steps) for client in clients]
+    results: list[list[BatchResult]] = [[] for _ in clients]
     split = clients[0].split
     fill = can_pad(context, split, clients[0].indices)
     while stack.clients:
@@ -44,8 +58,8 @@ def train_stacked(
             for rows, samples in _group_by_size(drawn, fill):
                 batches = stack_batches(context, split, samples)
                 gradients, losses = passes.gradients(stack.select_parameters(rows), batches, len(samples[0]))
-                for row, (mean, weight) in zip(rows, losses, strict=True):
-                    losses_and_weights[stack.clients[row]].append((mean if weight else 0.0, weight))
+                for row, (mean, weight), indices in zip(rows, losses, samples, strict=True):
+                    results[stack.clients[row]].append(BatchResult(mean if weight else 0.0, weight, len(indices)))
                 waiting += found.add(gradients, rows, [bool(weight) for _, weight in losses])
         active = sorted(found.places)
         if len(active) < len(stack.clients):
@@ -54,7 +68,7 @@ def train_stacked(
         if active:
             stack.step(found.gather(active))
     passes.require_constant_buffers()
-    return [_make_result(losses, client.batches) for losses, client in zip(losses_and_weights, clients, strict=True)]
+    return [TrainingResult(own, client.batches) for own, client in zip(results, clients, strict=True)]
 
 
 class _Stack:
@@ -68,7 +82,7 @@ class _Stack:
         self._first = [parameter.detach().clone() for parameter in model.trained.values()]
         self._parameters = [nn.Parameter(first.expand(len(clients), *first.shape).clone()) for first in self._first]
         own = resolve_group_options(plan.optimizer, [piece.name for piece in model.layout.pieces])
-        self._optimizer = make_optimizer(plan.optimizer, self._parameters, own)
+        self.optimizer = make_optimizer(plan.optimizer, self._parameters, own)
         self._pull = plan.proximal
 
     def select_parameters(self, rows: Sequence[int]) -> Sequence[Tensor]:
@@ -86,7 +100,7 @@ class _Stack:
                 if self._pull:
                     gradient.add_(parameter.detach() - first, alpha=self._pull)
             parameter.grad = gradient
-        step_once(self._optimizer)
+        step_once(self.optimizer)
 
     def copy_out(self, rows: Sequence[int], into: Tensor) -> None:
         """Write the parameters of these rows to their clients' rows of `into`."""
@@ -101,7 +115,7 @@ class _Stack:
         for parameter in self._parameters:
             parameter.grad = None
             parameter.data = _select_rows(parameter.data, rows)
-            memory = self._optimizer.state.get(parameter, {})
+            memory = self.optimizer.state.get(parameter, {})
             memory.update(
                 {name: _select_rows(value, rows) for name, value in memory.items() if value is not None and value.dim()}
             )
@@ -149,8 +163,3 @@ class _StepGradients:
                 torch.cat(present)[[self.places[row] for row in rows]] if len(present) == len(parts) else None
             )
         return joined
-
-
-def _make_result(losses: Sequence[tuple[float, float]], per_epoch: int) -> TrainingResult:
-    means, weights = torch.tensor(losses, dtype=torch.float64).T
-    return TrainingResult(means, weights, per_epoch)

@@ -14,6 +14,7 @@ from torch.utils.data import default_collate
 
 from ripieno.trainers.data.batch_collation import CPU, map_batch
 from ripieno.trainers.errors import NotVectorizable
+from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.metrics import IGNORE_INDEX, INTEGER_DTYPES, Weighted, check_weight
@@ -107,9 +108,15 @@ class _LossModule(nn.Module):
         return mean, torch.full((), weight, dtype=torch.float64, device=mean.device)
 
 
+def can_vmap(options: ComputeOptions) -> bool:
+    """Return whether the vectorized pass honors these options. Runs before behavior version 3 ignored bfloat16."""
+    needs_loop = options.compile or options.activation_checkpointing or options.profile or options.loader.num_workers
+    return not needs_loop and (options.precision == "float32" or options.behavior < 3)
+
+
 def should_vmap(model: FlatModel, context: Context) -> bool:
     """Return whether to vectorize over a worker's clients instead of training them sequentially."""
-    return context.device != CPU or model.layout.size <= MAX_VMAP_ELEMENTS
+    return can_vmap(context.task._compute) and (context.device != CPU or model.layout.size <= MAX_VMAP_ELEMENTS)
 
 
 def require_constant_buffers(model: FlatModel, buffers: Tensors) -> None:
@@ -125,6 +132,8 @@ def check_vmap(context: Context, model: FlatModel, split: Split, samples: Tensor
     """Run a trial pass for two clients, which also triggers 0.4 s of torch imports. Raises NotVectorizable."""
     parameters = [p.detach().expand(2, *p.shape).clone().requires_grad_() for p in model.trained.values()]
     passes, half = StackedPasses(context.task, model), samples[: len(samples) // 2]
+    if not can_vmap(context.task._compute):
+        return
     with context.randomness():
         passes.gradients(parameters, stack_batches(context, split, [samples, samples]), len(samples))
     passes.require_constant_buffers()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 
@@ -25,15 +26,9 @@ def validate_compute(spec: Spec) -> Iterator[Violation]:
         )
     if not spec.task:
         yield from _reject_all({**used, ("tf32",): spec.tf32 is not None}, "applies only to a Task", ("task",))
-    if spec.search is not None and spec.search.trainer is not None and spec.search.precision == "float16":
-        why = "is float16, which needs loss scaling, but search.trainer does not support loss scaling. Use bfloat16."
-        yield reject(("search", "precision"), why, ("search", "trainer"))
     if (federate := spec.federate) is None:
         return
-    if federate.together > 1:
-        vectorized = {**used, ("federate", "local", "precision"): federate.local.precision == "float16"}
-        yield from _reject_all(vectorized, "cannot be combined with federate.together", ("federate", "together"))
-    elif federate.local.privacy is not None:
+    if federate.local.privacy is not None:
         why = "cannot be combined with federate.local.privacy, which must keep secret which samples are in each batch"
         yield from _reject_all(
             {key: used[key] for key in (LOADER, ("profile",))}, why, ("federate", "local", "privacy")
@@ -45,11 +40,14 @@ def validate_compute(spec: Spec) -> Iterator[Violation]:
 
 def find_hook_conflict(spec: Spec, *, has_step_hooks: bool) -> Keys | None:
     """Return the key of an option under which no hook is called, or with `has_step_hooks`, no step hook."""
+    train, autohas = spec.train, spec.search and spec.search.autohas
+    # Hooks need whole parameters. A lone multi-process worker steps twice per batch: locally, then the shared model.
+    steps_twice = has_step_hooks and train and train.has_local_optimizer and train.local_steps == 1
+    is_replicated = spec.trainer and spec.trainer.name == "ddp" and count_ranks(spec.resources.per_worker) > 1
     conflicts: dict[Keys, object] = {
-        (spec.verb, "trainer"): spec.trainer,
-        ("search", "method", "autohas"): spec.search and spec.search.autohas,
-        ("train", "overlap"): has_step_hooks and spec.train and spec.train.overlap,
-        ("federate", "together"): has_step_hooks and spec.federate and spec.federate.together > 1,
+        (spec.verb, "trainer"): spec.trainer and (steps_twice or not is_replicated),
+        ("search", "method", "autohas"): autohas and autohas.weights != "fresh",
+        ("train", "overlap"): has_step_hooks and train and train.overlap,
     }
     return next((keys for keys, value in conflicts.items() if value), None)
 

@@ -7,6 +7,7 @@ from enum import StrEnum
 
 from msgspec import Struct, field
 
+from ripieno.loss_scale import LossScale
 from ripieno.orchestrator.core.event_and_action_types import NONE, STEPS, Ref
 from ripieno.orchestrator.strategies.batch_assignment import Blocks, Span
 from ripieno.orchestrator.strategies.model_evaluation import Evaluation, FinalEvaluation
@@ -16,28 +17,6 @@ from ripieno.orchestrator.strategies.training.elastic_batch_size import BatchPro
 from ripieno.orchestrator.strategies.training.reduce_lr_on_plateau import Plateau
 from ripieno.orchestrator.strategies.training.sync_training_settings import Interval
 from ripieno.orchestrator.strategies.worker_metric_aggregation import Traffic
-
-INITIAL_SCALE = 2.0**16
-MAX_SCALE = 2.0**24
-GROWTH_INTERVAL = 2000  # steps without an overflow
-
-
-class LossScale(Struct):
-    """A power of two >= 1 that is halved on overflow and doubled after 2,000 consecutive steps without one.
-
-    Source: the rule and constants of torch.amp.GradScaler.
-    """
-
-    scale: float = INITIAL_SCALE
-    steps: int = 0  # steps since the scale last changed
-
-    def record_step(self, used: float) -> None:
-        """Record a step. `used` is the smallest scale that any of its gradients needed to avoid overflow."""
-        if used < self.scale:
-            self.scale, self.steps = used, 0
-        self.steps += 1
-        if self.steps >= GROWTH_INTERVAL:
-            self.scale, self.steps = min(MAX_SCALE, self.scale * 2), 0
 
 
 class Phase(StrEnum):

@@ -6,7 +6,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from ripieno.orchestrator.spec.shared_sections import Optimizer
+from ripieno.orchestrator.spec.train_section import Schedule
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys
+from ripieno.orchestrator.strategies.training.learning_rate_scaling import resolve_percentages
 
 
 def check_optimizer_section(section_keys: Keys, optimizer: Optimizer) -> Iterator[Violation]:
@@ -49,3 +51,20 @@ def find_invalid_option(settings: Mapping[str, Any], why: str) -> str:
 
 def _drop_option(settings: Mapping[str, Any], option: str) -> dict[str, Any]:
     return {name: value for name, value in settings.items() if name != option}
+
+
+def check_scheduler(section: str, schedule: Schedule, optimizer: Optimizer, steps: int) -> Iterator[Violation]:
+    """Yield the scheduler's errors. Errors of the optimizer are reported elsewhere."""
+    from ripieno.trainers.errors import OptimizerInvalid, ScheduleInvalid
+    from ripieno.trainers.optimizing.lr_schedules import check_schedule
+
+    keys: Keys = (*section.split("."), "learning_rate_schedule")
+    try:
+        settings = resolve_percentages(schedule.settings, steps + 1)
+        assert isinstance(settings, Mapping)
+        check_schedule(settings, optimizer.settings, steps)
+    except ScheduleInvalid as error:
+        related = (keys, (keys[0], "epochs"), (keys[0], "workers"), ("task",))
+        yield Violation(related, f"{format_keys(keys)}: {error.name!r}: {error.problem.rstrip('.')}.")
+    except OptimizerInvalid:
+        return

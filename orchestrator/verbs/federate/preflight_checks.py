@@ -12,7 +12,7 @@ from ripieno.orchestrator.spec.shared_sections import Optimizer
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
-from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section
+from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section, check_scheduler
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun
 from ripieno.orchestrator.verbs.federate.inherited_privacy_loss import list_events, load_prior_record
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -29,6 +29,8 @@ def check_federate(spec: Spec, context: Context | None) -> Iterator[Violation]:
     federate = spec.federate
     assert federate is not None
     yield from check_optimizer_section(("federate", "local", "optimizer"), federate.local.optimizer)
+    if (schedule := federate.local.learning_rate_schedule) is not None:
+        yield from check_scheduler("federate.local", schedule, federate.local.optimizer, federate.rounds - 1)
     if federate.server_optimizer is not None:
         yield from check_optimizer_section(("federate", "server_optimizer"), federate.server_optimizer)
     if context is not None:
@@ -264,7 +266,7 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
             *(() if federate.has_real_sites else (Split.TRAIN,)),
             *((Split.VALIDATION,) if federate.aggregation.rule.uses_proxy else ()),
         ),
-        batch_size=federate.local.batch_size,
+        batch_size=min(federate.local.micro_batch_size or federate.local.batch_size, federate.local.batch_size),
         optimizers={name: optimizer.settings for name, (optimizer, _) in stepping.items()},
         together=federate.together > 1,
         federated=True,

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from ripieno.orchestrator.quorum import Need
 from ripieno.orchestrator.quorum.quorum_config_requirements import MIN_SITES
-from ripieno.orchestrator.spec.federate_section import Draw, Federate
+from ripieno.orchestrator.spec.federate_section import Draw, Federate, Local
 from ripieno.orchestrator.spec.quorum_options import list_quorums_without
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
@@ -36,6 +36,7 @@ def validate_federate(spec: Spec) -> Iterator[Violation]:
             "federate.local.drop_last."
         )
         yield reject(("federate", "local", "drop_last"), why, ("federate", "local", "privacy"))
+    yield from _validate_local(federate.local)
     if federate.secure_aggregation:
         yield from _validate_secure(federate)
     if federate.evaluate_clients is not None:
@@ -61,6 +62,20 @@ def validate_federate(spec: Spec) -> Iterator[Violation]:
         yield from _validate_buffered(federate)
     else:
         yield from _validate_quorum(federate)
+
+
+def _validate_local(local: Local) -> Iterator[Violation]:
+    keys: Keys = ("federate", "local")
+    schedule = local.learning_rate_schedule
+    for name, other, are_set in (
+        ("steps", "epochs", local.steps and local.epochs != 1),
+        ("learning_rate_schedule", "decay", schedule and local.decay != 1),
+    ):
+        if are_set:
+            yield reject((*keys, name), f"replaces federate.local.{other}. Remove one of them.", (*keys, other))
+    if schedule and schedule.per != "round":
+        why = f"is `{schedule.per}`, but the clients' scheduler steps once per round. Remove this key."
+        yield reject((*keys, "learning_rate_schedule", "per"), why)
 
 
 def _validate_rule(federate: Federate) -> Iterator[Violation]:
@@ -104,10 +119,6 @@ def _validate_client_evaluation(federate: Federate) -> Iterator[Violation]:
             federate.personal,
             "the global model lacks the clients' personal parameters, and the metric own_accuracy already evaluates "
             "each client's own model",
-        ),
-        ("together",): (
-            federate.together > 1,
-            "clients that are trained in one vectorized pass use all their samples, so none are left for evaluation",
         ),
     }
     for path, (is_set, why) in conflicts.items():

@@ -13,6 +13,7 @@ from ripieno.orchestrator.result_files.result_writer_interface import FinishedRu
 from ripieno.orchestrator.spec import Federate, Spec
 from ripieno.orchestrator.spec.federate_section import PriorSteps, SamplePrivacy
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.strategies.training.learning_rate_scaling import resolve_percentages
 from ripieno.orchestrator.text_formatting import format_count
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
@@ -40,6 +41,7 @@ from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
 )
 from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
 from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
@@ -52,7 +54,7 @@ def _get_section(spec: Spec) -> Federate:
 
 def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFederation:
     federate = _get_section(spec)
-    aggregation, local = federate.aggregation, federate.local
+    aggregation, local, schedule = federate.aggregation, federate.local, federate.local.learning_rate_schedule
     settings = FederationSettings(
         seed=spec.seed,
         rounds=Rounds(
@@ -67,11 +69,15 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
             "proximal": aggregation.proximal or local.proximal,
             **({"rule": aggregation.settings} if aggregation.rule.control == "custom" else {}),
             **({"privacy": _encode_sample_privacy(local.privacy)} if local.privacy else {}),
+            **{name: value for name, value in encode_options(local, LoopOptions).items() if value is not None},
+            **({"steps": local.steps} if local.steps else {}),
         },
         optimizer=local.optimizer.settings,
         rule=aggregation.settings,
         proxy=federate.proxy.model_dump(),
         decay=local.decay,
+        schedule=resolve_percentages(schedule.settings, federate.rounds) if schedule else None,
+        seeds_by_round=spec.behavior >= 3,
         control=aggregation.rule.control,
         privacy=federate.privacy.model_dump(exclude={"delta", "epsilon"}) if federate.privacy else None,
         server_optimizer=federate.server_optimizer.settings if federate.server_optimizer else None,
@@ -171,7 +177,8 @@ def _plan(spec: Spec, local: LocalTask) -> Pairs:
 def _describe(spec: Spec) -> Pairs:
     federate = _get_section(spec)
     optimizer, options = federate.local.optimizer, federate.aggregation.options.model_dump()
-    local = f"{format_count(federate.local.epochs, 'epochs')}, batches of {federate.local.batch_size}, {optimizer}"
+    length = format_count(federate.local.steps or federate.local.epochs, "steps" if federate.local.steps else "epochs")
+    local = f"{length}, batches of {federate.local.batch_size}, {optimizer}"
     rule = ", ".join(f"{name} {value}" for name, value in options.items())
     return [
         ("workers", f"{federate.workers}"),
@@ -203,7 +210,7 @@ def _describe(spec: Spec) -> Pairs:
 def _describe_clients(federate: Federate) -> str:
     if federate.has_real_sites:
         return f"{federate.workers} sites, {federate.sampled_clients} per round"
-    stacked = f", up to {federate.together} trained together in one vectorized pass" if federate.together > 1 else ""
+    stacked = f", up to {federate.together} trained together" if federate.together > 1 else ""
     return (
         f"{federate.population} simulated, {federate.sampled_clients} per round{stacked}, "
         f"{_describe_partition(federate)}"
@@ -238,6 +245,7 @@ def _build_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
         "model": federate.build_arguments,
         "batch_size": local.batch_size,
         "optimizer": local.optimizer.settings,
+        **({"micro_batch_size": local.micro_batch_size} if local.micro_batch_size else {}),
         **({"together": True} if federate.together > 1 else {}),
     }
     return {WORKER: worker, AGGREGATOR: {"model": federate.build_arguments}}

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import ceil
 from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation, reject
-from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section
+from ripieno.orchestrator.strategies.batch_assignment import count_blocks_per_epoch
+from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section, check_scheduler
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun
 from ripieno.orchestrator.verbs.merge.strategy.candidate_model import DATA_DEPENDENT_METHODS
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -25,6 +27,10 @@ def check_merge(spec: Spec, context: Context | None) -> Iterator[Violation]:
     assert merge is not None
     if merge.parents is not None:
         yield from check_optimizer_section(("merge", "parents", "optimizer"), merge.parents.optimizer)
+        if context is not None and (schedule := (parents := merge.parents).learning_rate_schedule) is not None:
+            blocks = count_blocks_per_epoch(context.samples(Split.TRAIN), parents.batch_size, parents.drop_last)
+            steps = ceil(max(parents.epochs, parents.start_epochs) * (blocks if schedule.per == "round" else 1))
+            yield from check_scheduler("merge.parents", schedule, parents.optimizer, steps - 1)
     yield from validate_merge_inputs(spec, None if context is None else context.task)
     if context is not None:
         yield from _check_source_data(context, merge)
@@ -65,7 +71,7 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
         if parents is not None
         else get_common_arguments(merge, find_merge_inputs(spec).all),
         trained_splits=(Split.TRAIN,) if parents is not None or named & DATA_DEPENDENT_METHODS else (),
-        batch_size=64 if parents is None else parents.batch_size,
+        batch_size=64 if parents is None else min(parents.micro_batch_size or parents.batch_size, parents.batch_size),
         optimizers={} if parents is None else {"optimizer": parents.optimizer.settings},
         predicts="ensemble" in named,
         flips=merge.negative_flips is not None,

@@ -62,6 +62,8 @@ def _build_parents(parents: ParentsSection) -> Parents:
         **encode_options(parents, LoopOptions),
         "validation": None,  # evaluated later with the candidates, on the whole split
     }
+    if (schedule := parents.learning_rate_schedule) is not None:
+        training["schedule"] = {"settings": schedule.settings, "per": schedule.per}
     return Parents(parents.count, parents.start_epochs, parents.epochs, training)
 
 

@@ -20,13 +20,12 @@ from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_
 from ripieno.orchestrator.strategies.batch_assignment import Blocks, count_blocks_per_epoch
 from ripieno.orchestrator.strategies.training.learning_rate_scaling import count_schedule_steps
 from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
-from ripieno.orchestrator.verbs.common.check_optimizer import find_invalid_option, find_optimizer_error
+from ripieno.orchestrator.verbs.common.check_optimizer import check_scheduler, find_invalid_option, find_optimizer_error
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun, get_distributed_trainer
 from ripieno.orchestrator.verbs.search.autohas_warnings import warn_of_short_trainings, warn_of_unused_autohas_options
 from ripieno.orchestrator.verbs.search.constraint_validation import apply_constraints, warn_of_unknown_choices
 from ripieno.orchestrator.verbs.search.earlier_search import build_scope, count_trials, resolve_earlier_search
 from ripieno.orchestrator.verbs.search.spec_validation import is_valid_value, validate_sampling
-from ripieno.orchestrator.verbs.train.preflight_checks import check_scheduler
 from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
@@ -128,7 +127,7 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
         model={**search.pick_example_model(), **search.build_arguments},
         trained_splits=(Split.TRAIN,),
         evaluated_splits=(*([Split.TRAIN] if search.folds else []), Split.VALIDATION, Split.TEST),
-        batch_size=search.batch_size,
+        batch_size=min(search.micro_batch_size or search.batch_size, search.batch_size),
         offloaded=0 if search.trainer is None else search.trainer.offloaded_copies,
         trainer=get_distributed_trainer(spec),
         optimizers={"optimizer": search.optimizer.settings},
@@ -143,7 +142,11 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
         params: Mapping[str, Any] = get_trial_defaults(search).build_params(config)
         optimizers = {"optimizer": params["optimizer"]}
         plan = replace(
-            first, model=params["model"], batch_size=params["batch_size"], optimizers=optimizers, evaluated_splits=()
+            first,
+            model=params["model"],
+            batch_size=min(search.micro_batch_size or params["batch_size"], params["batch_size"]),
+            optimizers=optimizers,
+            evaluated_splits=(),
         )
         if (key := _make_config_key(plan)) not in seen:
             seen.add(key)

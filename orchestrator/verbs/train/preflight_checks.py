@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.spec.shared_sections import ByMetric, Optimizer
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.train_section import Schedule, Train
-from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
+from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
 from ripieno.orchestrator.storage.run_folder import SHARED_ROOT_VARIABLE
 from ripieno.orchestrator.strategies.batch_assignment import UNBOUNDED, Blocks, count_blocks_per_epoch
-from ripieno.orchestrator.strategies.training.learning_rate_scaling import count_schedule_steps, resolve_percentages
+from ripieno.orchestrator.strategies.training.learning_rate_scaling import count_schedule_steps
 from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
-from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section
+from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section, check_scheduler
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun, get_distributed_trainer
 from ripieno.trainers.tasks.dataset_splits import Split
 
@@ -128,23 +128,6 @@ def _count_scheduler_steps(train: Train, schedule: Schedule, context: Context) -
     at_once = train.local_steps * (train.fixed_gradients or train.max_worker_count)
     blocks = min(Blocks(per_epoch).count_in_epochs(train.epochs), (train.max_steps or UNBOUNDED) * at_once)
     return count_schedule_steps(schedule.per, blocks, per_epoch, at_once) - 1
-
-
-def check_scheduler(verb: str, schedule: Schedule, optimizer: Optimizer, steps: int) -> Iterator[Violation]:
-    """Yield the scheduler's errors. Errors of the optimizer are reported elsewhere."""
-    from ripieno.trainers.errors import OptimizerInvalid, ScheduleInvalid
-    from ripieno.trainers.optimizing.lr_schedules import check_schedule
-
-    keys: Keys = (verb, "learning_rate_schedule")
-    try:
-        settings = resolve_percentages({"name": schedule.name, **schedule.options}, steps + 1)
-        assert isinstance(settings, Mapping)
-        check_schedule(settings, optimizer.settings, steps)
-    except ScheduleInvalid as error:
-        related = (keys, (verb, "epochs"), (verb, "workers"), ("task",))
-        yield Violation(related, f"{format_keys(keys)}: {error.name!r}: {error.problem.rstrip('.')}.")
-    except OptimizerInvalid:
-        return
 
 
 def plan_dry_run(spec: Spec) -> StageDryRun:

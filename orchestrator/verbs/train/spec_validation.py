@@ -33,8 +33,8 @@ def validate_train(spec: Spec) -> Iterator[Violation]:
             f"train.{other}."
         )
         yield reject(("train", "continues"), why, ("train", other))
-    if train.clip_value is not None and train.clip_norm is not None:
-        why = "cannot be combined with train.clip_norm. Remove train.clip_value or train.clip_norm."
+    if train.clip_value is not None and train.clip_norm is not None and train.trainer and not train.has_local_optimizer:
+        why = "cannot be combined with train.clip_norm when several workers use train.trainer. Remove one of them."
         yield reject(("train", "clip_value"), why, ("train", "clip_norm"))
     if train.quorum.name == "dynamic" and train.quorum.options.aim == "loss" and train.wait_for_retries:
         why = "cannot be combined with `aim: loss`, which discards most gradients. Remove train.wait_for_retries."

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ripieno.loss_scale import GROWTH_INTERVAL, LossScale
 from ripieno.orchestrator.core.event_and_action_types import Assignment, Cause, Late, Ref, Result, Row, Work
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.quorum import make_quorum
@@ -30,7 +31,6 @@ from ripieno.orchestrator.strategies.training.learning_rate_scaling import (
     list_range_test_ks,
 )
 from ripieno.orchestrator.strategies.training.reduce_lr_on_plateau import Plateau
-from ripieno.orchestrator.strategies.training.training_state import GROWTH_INTERVAL, LossScale
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool

@@ -13,9 +13,10 @@ from examples.fashion_mnist.task import FashionMnist
 from ripieno.testing.example_tasks import ADAMW, SGD, Digits
 from ripieno.trainers import Context, Split, Tensors, decode, encode, fingerprint, run_kind
 from ripieno.trainers.rng_seeding import derive_seed
+from ripieno.trainers.training.batch_sequence import BatchSequence
 from ripieno.trainers.training.epoch_batches import get_block
-from ripieno.trainers.training.fixed_step_loop import BatchSequence, take_steps
-from ripieno.trainers.training.training_loop_options import StepOptions
+from ripieno.trainers.training.training_loop_options import TrainOptions
+from ripieno.trainers.training.training_step import TrainingStep
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.unit.trainers.test_supernet import EVERY, LARGEST, SHARE, Searched, by_name
 
@@ -142,8 +143,8 @@ class Dies(Digits):
 def test_training_stops_at_a_non_finite_loss() -> None:
     context = Context(Dies(), seed=3)
     model = context.new_model({})
-    taken = take_steps(model, SGD, StepOptions(), BatchSequence(0, 0, 64, 10), context)
-    assert (taken.steps, taken.finite) == (2, False)
+    losses = BatchSequence(0, 0, 64, 10).train(TrainingStep(model, TrainOptions(), context, model.optimizer(SGD)))
+    assert torch.tensor(losses).isfinite().tolist() == [True, True, False]
     assert model.weights()[PARAMETERS].isfinite().all()
 
 

@@ -16,7 +16,6 @@ from torch import nn
 from ripieno.testing.example_tasks import ADAMW, SGD, Digits, Training
 from ripieno.trainers import Split, fingerprint, run_kind
 from ripieno.trainers.errors import Interrupted, NonFinite
-from ripieno.trainers.tasks.losses import run_backward
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 
@@ -174,18 +173,3 @@ def test_the_range_test_finds_a_higher_rate_for_larger_batches() -> None:
 @pytest.mark.slow
 def test_a_range_test_is_not_ended_by_gradients_that_overflow_in_float16(loss_scale: float) -> None:
     assert knee(64, precision="float16", loss_scale=loss_scale) == pytest.approx(knee(64), rel=0.5)
-
-
-@pytest.mark.parametrize("reduce", [torch.sum, lambda inputs: inputs.sum().reshape(1), lambda inputs: 2 * inputs])
-def test_backward_matches_torch_including_the_error_for_a_non_scalar_loss(
-    reduce: Any,
-) -> None:
-    found = []
-    for back in (torch.autograd.backward, run_backward):
-        inputs = torch.linspace(0, 1, 6, requires_grad=True)
-        try:
-            back(reduce(inputs.square()))
-            found.append(str(inputs.grad))
-        except RuntimeError as error:
-            found.append(str(error))
-    assert found[0] == found[1]

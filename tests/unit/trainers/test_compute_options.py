@@ -13,8 +13,10 @@ from ripieno.trainers.data.batch_loader import COPIED_BYTES, BatchLoader
 from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.model_execution_options import CompileOptions, ComputeOptions, LoaderOptions
 from ripieno.trainers.models.activation_checkpointing import enable_checkpointing
-from ripieno.trainers.tasks.losses import run_batch_backward
+from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.training import flops_and_latency
+from ripieno.trainers.training.training_loop_options import TrainOptions
+from ripieno.trainers.training.training_step import TrainingStep
 
 AUGMENTED = "tests.support.augmented_task:Augmented"
 STEPS = [(epoch, torch.arange(first, first + 10)) for epoch in (0, 1) for first in (0, 10, 20)]
@@ -107,7 +109,10 @@ def test_activation_checkpointing_rejects_a_model_without_such_blocks(patterns):
 @pytest.mark.parametrize("factor", [1e-8, 1.0, 1e3])
 def test_float16_gradients_neither_underflow_nor_overflow(factor):
     class Scaled(Task):
-        model = data = None
+        model = None
+
+        def data(self, split):
+            return batch
 
         def loss(self, model, batch):
             outputs = model(batch)
@@ -118,10 +123,11 @@ def test_float16_gradients_neither_underflow_nor_overflow(factor):
     for precision in ("float32", "float16"):
         task = Scaled()
         task._compute = ComputeOptions(precision=precision)
-        model.zero_grad()
-        run_batch_backward(task, model, batch)
+        step = TrainingStep(FlatModel(model, batch.device), TrainOptions(), Context(task, 0))
+        step.compute_gradient(torch.arange(8))
         gradients.append(model.weight.grad / factor)
-    assert dtypes == [torch.float32, torch.float16]
+    assert dtypes[0] is torch.float32
+    assert set(dtypes[1:]) == {torch.float16}
     torch.testing.assert_close(*gradients, rtol=0.02, atol=0.005)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from math import isfinite, nan
 from typing import Any, Literal
 
@@ -12,22 +13,28 @@ from torch import Tensor, nn
 
 from ripieno.trainers.data.client_partition import Partition
 from ripieno.trainers.errors import ClientDiverged, ClientTooSmall, WeightsMismatch
+from ripieno.trainers.hooks.step_hooks import LoopHooks, has_step_hooks
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.operations.federate.local_client_training import compute_client_metrics, run_local_update
+from ripieno.trainers.operations.federate.local_client_training import (
+    LocalTraining,
+    compute_client_metrics,
+    run_local_update,
+    train_client,
+)
 from ripieno.trainers.operations.operation_interface import Json, Outputs
-from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.deterministic_sums import add_to, squared_distance
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.local_training_epochs import TrainingPlan, TrainingResult, train_epochs
+from ripieno.trainers.training.local_training_results import TrainingPlan, TrainingResult
 from ripieno.trainers.training.subset_loader import SubsetLoader
+from ripieno.trainers.training.training_step import TrainingStep
 from ripieno.trainers.training.vmap_client_training import train_stacked
 from ripieno.trainers.training.vmap_forward_backward import require_constant_buffers, should_vmap
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 
-class LocalUpdatesParams(msgspec.Struct, frozen=True):
-    """Parameters of the "local_updates" operation. For those not listed, see `LocalUpdateParams`.
+class LocalUpdatesParams(LocalTraining, frozen=True, kw_only=True):
+    """Parameters of the "local_updates" operation.
 
     Attributes:
         clients: The clients' indices in the partition.
@@ -38,12 +45,6 @@ class LocalUpdatesParams(msgspec.Struct, frozen=True):
     clients: list[int]
     first_id: int
     partition: Partition
-    epochs: int
-    batch_size: int
-    optimizer: dict[str, Any]
-    model: dict[str, Any]
-    drop_last: bool = False
-    proximal: float = 0.0
     summed: Literal["", "weighted", "equal"] = ""
 
 
@@ -63,41 +64,46 @@ def run_local_updates(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
     request = msgspec.convert(params, LocalUpdatesParams)
     model, initial = context.model(request.model), inputs["weights"][PARAMETERS]
     model.load(inputs["weights"])
-    samples = context.clients(request.partition)
+    samples, context = context.clients(request.partition), replace(context, interrupted=lambda: False)
     data = [
-        SubsetLoader(context.for_work(id_), Split.TRAIN, samples[client], request.batch_size, request.drop_last)
+        request.make_loader(str(client), samples[client], context.for_work(id_))
         for id_, client in enumerate(request.clients, start=request.first_id)
     ]
-    plan = TrainingPlan(request.epochs, request.optimizer, request.proximal)
-    train = _train_vectorized if should_vmap(model, context) else _train_sequentially
-    trained = train(model, inputs["weights"], data, plan, context)
+    train = _train_vectorized if should_vmap(model, context) and _is_plain(request, context) else _train_sequentially
+    trained = train(model, inputs["weights"], data, request, context)
     shape, dtype = ((len(initial),), torch.float64) if request.summed else ((len(data), len(initial)), initial.dtype)
     answer = context.room({PARAMETERS: torch.empty(shape, dtype=dtype, device="meta")})
     into = answer[PARAMETERS].fill_(-0.0) if request.summed else answer[PARAMETERS]
     metrics: dict[str, float] = {}
     for row, (result, weights) in enumerate(trained):
         norm2 = squared_distance(weights, initial)
-        found = compute_client_metrics(request.optimizer, result, len(data[row].indices), norm2)
+        found = compute_client_metrics(request, result, data[row], norm2)
         metrics |= {f"{name}.{request.clients[row]}": metric for name, metric in found.items()}
         if not request.summed:
             into[row] = weights
-        elif result.weight and isfinite(found["loss"]) and isfinite(norm2):
-            add_to(into, weights, 1.0 if request.summed == "equal" else result.weight)
+        elif found["weight"] and isfinite(found["loss"]) and isfinite(norm2):
+            add_to(into, weights, 1.0 if request.summed == "equal" else found["weight"])
     return {"sum" if request.summed else "updates": answer}, metrics
 
 
+def _is_plain(request: LocalTraining, context: Context) -> bool:
+    """Return whether the step has none of the options that the vectorized pass lacks."""
+    return not (request.changes_gradient or request.micro_batch_size or has_step_hooks(context.task))
+
+
 def _train_vectorized(
-    model: FlatModel, weights: Tensors, clients: Sequence[SubsetLoader], plan: TrainingPlan, context: Context
+    model: FlatModel, weights: Tensors, clients: Sequence[SubsetLoader], request: LocalUpdatesParams, context: Context
 ) -> Iterator[tuple[TrainingResult, Tensor]]:
     """Train the clients with vmap. Return each one's result and final parameters. Raises NotVectorizable."""
     rows = weights[PARAMETERS].new_empty((len(clients), len(weights[PARAMETERS])))
-    with context.randomness():
-        trained = train_stacked(model, context, clients, plan, rows)
+    plan = TrainingPlan(request.epochs, request.optimizer, request.proximal)
+    with (clients[0].context if request.round else context).randomness():
+        trained = train_stacked(model, context, clients, plan, rows, request.steps, request.get_scheduled(context))
     return zip(trained, rows, strict=True)
 
 
 def _train_sequentially(
-    model: FlatModel, weights: Tensors, clients: Sequence[SubsetLoader], plan: TrainingPlan, context: Context
+    model: FlatModel, weights: Tensors, clients: Sequence[SubsetLoader], request: LocalUpdatesParams, context: Context
 ) -> Iterator[tuple[TrainingResult, Tensor]]:
     """Train the clients sequentially, yielding the same as `_train_vectorized`.
 
@@ -109,8 +115,9 @@ def _train_sequentially(
         model.load(weights)
         if channels_last:
             model.put_channels_last()
-        with client.context.randomness():
-            return train_epochs(model, client.context.task, client, plan)
+        optimizer, hooks = model.optimizer(request.optimizer), LoopHooks(model, context, {}, local=True)
+        step = TrainingStep(model, request, client.context, optimizer, hooks, proximal=request.proximal)
+        return train_client(step, request, client)
 
     channels_last = any(isinstance(layer, nn.Conv2d) for layer in model.module.modules())
     for client in clients:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
+from itertools import chain, count, islice
 from math import isfinite, sqrt
 from typing import Any
 
@@ -18,26 +20,32 @@ from ripieno.trainers.aggregation.scaffold import Scaffold
 from ripieno.trainers.data.client_partition import Partition
 from ripieno.trainers.errors import AccountantMissing, ClientDiverged, ClientTooSmall
 from ripieno.trainers.hooks.step_hooks import LoopHooks
-from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.operation_interface import Json, Outputs, ResultSchema
+from ripieno.trainers.optimizing.lr_schedules import Scheduled
+from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.sample_order import overrides_order
 from ripieno.trainers.tensors.deterministic_sums import squared_distance
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.dp_sgd import SamplePrivacy, train_privately
-from ripieno.trainers.training.local_training_epochs import (
-    TrainingPlan,
+from ripieno.trainers.training.dp_sgd import PrivateStep, SamplePrivacy
+from ripieno.trainers.training.local_training_results import (
     TrainingResult,
     count_effective_steps,
-    train_epochs,
 )
+from ripieno.trainers.training.privacy_accounting import compute_sampling
 from ripieno.trainers.training.subset_loader import SubsetLoader
+from ripieno.trainers.training.training_loop_options import TrainOptions
+from ripieno.trainers.training.training_step import Batch, TrainingStep, combine_results
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, select_mutable
 from ripieno.trainers.weights.personalized_parameters import split_holdout
 
 CLIPPED = "clipped_samples"
 """The metric for the fraction of per-sample gradients that were clipped."""
+
+STEP_OPTIONS = "supports_local_step_options"
+NEWER_OPTIONS = ("steps", "scheduled", "clip_norm", "clip_value", "micro_batch_size")
+"""Sites of earlier releases would ignore these parameters. The server rejects a result without the metric above."""
 
 
 class SimulatedClient(msgspec.Struct, frozen=True):
@@ -47,42 +55,68 @@ class SimulatedClient(msgspec.Struct, frozen=True):
     partition: Partition
 
 
-class LocalUpdateParams(msgspec.Struct, frozen=True):
-    """Train for `epochs` epochs with a new optimizer.
+class LocalTraining(TrainOptions, frozen=True, kw_only=True):
+    """Train for `epochs` epochs, or else `steps` steps, with a new optimizer.
+
+    Attributes:
+        proximal: FedProx's μ. Adds μ·(y - w) to each gradient, for local weights y and received weights w.
+        stop_after: The maximum number of steps, or None.
+        holdout: Do not train on the tenth of the samples that `evaluate_client` uses.
+        round: The round, from 1. It seeds a client together with its name. With 0, the work id does.
+    """
+
+    epochs: int
+    optimizer: dict[str, Any]
+    model: dict[str, Any]
+    steps: int | None = None
+    scheduled: Scheduled | None = None
+    proximal: float = 0.0
+    stop_after: int | None = None
+    holdout: bool = False
+    progress: float = 1.0
+    round: int = 0
+
+    def count_steps(self, per_epoch: int) -> int:
+        return self.steps or self.epochs * per_epoch
+
+    def get_scheduled(self, context: Context) -> Mapping[str, Any]:
+        """Return the optimizer options that the schedule sets in this round."""
+        return context.scheduled(self.scheduled, self.optimizer) if self.scheduled else {}
+
+    def make_loader(self, client: str, samples: Tensor, context: Context, *, holdout: bool = False) -> SubsetLoader:
+        """Return a client's training loader, whose context has the client's seed."""
+        if holdout or self.holdout:
+            samples, _ = split_holdout(samples, context.seed)
+        if self.round:
+            context = context.for_work(derive_seed(self.round, f"client {client}", 0))
+        return SubsetLoader(context, Split.TRAIN, samples, self.batch_size, self.drop_last)
+
+
+class LocalUpdateParams(LocalTraining, frozen=True, kw_only=True):
+    """The training of one client.
 
     Attributes:
         client: The client's name.
         simulated: The client's share of this machine's training data. None uses all of it, as on a real site.
         control: The client side of the aggregation rule; see `Rule`.
         rule: The rule's name and options, if `control` is "custom".
-        proximal: FedProx's μ. Adds μ·(y - w) to each gradient, for local weights y and received weights w.
-        stop_after: The maximum number of steps, or None.
-        personal: Patterns of the parameters that stay on the client; see `with_personal_parameters`.
-        holdout: Do not train on the tenth of the samples that `evaluate_client` uses.
-        privacy: DP-SGD settings; see `train_privately`.
+        personal: Patterns of the tensors that stay on the client; see `personalization`.
+        privacy: DP-SGD settings; see `PrivateStep`.
     """
 
     client: str
     simulated: SimulatedClient | None
-    epochs: int
-    batch_size: int
-    optimizer: dict[str, Any]
-    model: dict[str, Any]
-    drop_last: bool = False
     control: Control = ""
-    rule: dict[str, Any] = {}
-    proximal: float = 0.0
-    stop_after: int | None = None
-    personal: list[str] = []
-    holdout: bool = False
+    rule: dict[str, Any] = msgspec.field(default_factory=dict)
+    personal: tuple[str, ...] = ()
     privacy: SamplePrivacy | None = None
-    progress: float = 1.0
 
 
 def get_update_schema(params: Mapping[str, Json]) -> ResultSchema:
     """Return the result schema of `run_local_update` for these params."""
     metrics = frozenset({"samples", "weight", "loss", "first_loss", "steps", "update_norm"})
     metrics |= {CLIPPED} if params.get("privacy") else set()
+    metrics |= {STEP_OPTIONS} if any(map(params.get, NEWER_OPTIONS)) else set()
     return ResultSchema(
         {"update": select_mutable, **({"client": _select_control} if params.get("control") else {})},
         metrics,
@@ -105,7 +139,6 @@ def run_local_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], 
         ClientDiverged: A loss or the weights are NaN or Inf.
         ClientTooSmall: The client has no usable samples, or has spent its privacy budget.
         WeightsMismatch, PartitionImpossible, LabelsMissing: This machine has another model or other data.
-    Cost: 60 µs of overhead per step.
     Source: For μ, Li et al. 2020, FedProx, arXiv:1812.06127.
     """
     request = msgspec.convert(params, LocalUpdateParams)
@@ -117,11 +150,17 @@ def run_local_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], 
     client = ClientRound(flat, inputs.get("server", {}), state)
     correction = rule.correct_gradient(client) if rule else None
     data = make_client_loader(request, context)
-    _require_privacy_budget(request, data)
-    trained, private = _train_client(request, model, data, correction, context)
+    make_step = TrainingStep if request.privacy is None else partial(PrivateStep, request.privacy, data.indices)
+    terms = () if correction is None else [*model.layout.views(correction.to(context.device))]
+    optimizer, hooks = model.optimizer(request.optimizer), LoopHooks(model, context, {}, local=True)
+    step = make_step(model, request, data.context, optimizer, hooks, proximal=request.proximal, correction=terms)
+    _require_privacy(request, data)
+    with _explain_single_sample(request, data):
+        trained = train_client(step, request, data)
     update = model.weights()
-    norm2 = squared_distance(update[PARAMETERS], weights[PARAMETERS])
-    metrics = {**check_client_metrics(request, trained, len(data.indices), norm2), **private}
+    metrics = check_client_metrics(request, trained, data, squared_distance(update[PARAMETERS], flat))
+    if isinstance(step, PrivateStep):
+        metrics[CLIPPED] = step.clipped / max(step.seen, 1)
     if rule is None:
         return {"update": select_mutable(update)}, metrics
     state = rule.update_client_state(client, update[PARAMETERS], metrics.get("reach"))
@@ -131,23 +170,49 @@ def run_local_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], 
     return {"update": select_mutable(update), "client": {PARAMETERS: state.clone()}}, metrics
 
 
+def train_client(step: TrainingStep, request: LocalTraining, data: SubsetLoader) -> TrainingResult:
+    """Take a client's steps, or at least one of them if the work item is canceled."""
+    if isinstance(step, PrivateStep):
+        order, per_epoch = step.sample_batches(), step.per_epoch
+    else:
+        order = chain.from_iterable(data.steps(epoch, request.micro_batch_size) for epoch in count())
+        per_epoch = data.batches
+    order, options, results = islice(order, request.count_steps(per_epoch)), request.get_scheduled(data.context), []
+    with step.seed_rngs(data.context.work_id):
+        for result in step.run(Batch(indices, request.progress, options) for indices in order):
+            results.append(result)
+            if len(results) == request.stop_after or step.is_interrupted():
+                break
+    step.export_state()
+    return TrainingResult(results, per_epoch)
+
+
 def check_client_metrics(
-    request: LocalUpdateParams, trained: TrainingResult, samples: int, norm2: float
+    request: LocalUpdateParams, trained: TrainingResult, data: SubsetLoader, norm2: float
 ) -> dict[str, float]:
-    """Return the client's metrics, given `norm2` = ‖y - w‖². Raises ClientDiverged."""
-    _require_finite(request, trained, norm2)
-    return compute_client_metrics(request.optimizer, trained, samples, norm2)
+    """Return the client's metrics, given `norm2` = ‖y - w‖². Raises ClientTooSmall, ClientDiverged."""
+    if not trained.weight and not request.steps:
+        raise ClientTooSmall(
+            request.client,
+            "Task.loss returns Weighted(loss, 0) for all of the client's batches, so there is nothing to train on. "
+            "Check the client's labels",
+        )
+    if (finite := sum(isfinite(batch.loss) for batch in trained.batches)) < trained.steps or not isfinite(norm2):
+        raise ClientDiverged(request.client, *divmod(finite, trained.per_epoch))
+    confirmed = {STEP_OPTIONS: 1.0} if any(getattr(request, name) for name in NEWER_OPTIONS) else {}
+    return compute_client_metrics(request, trained, data, norm2) | confirmed
 
 
 def compute_client_metrics(
-    optimizer: Mapping[str, Any], trained: TrainingResult, samples: int, norm2: float
+    request: LocalTraining, trained: TrainingResult, data: SubsetLoader, norm2: float
 ) -> dict[str, float]:
-    """Return the client's metrics without checking for divergence."""
+    """Return the client's metrics without checking for divergence. With `steps`, all of its samples count as weight."""
+    optimizer, samples = {**request.optimizer, **request.get_scheduled(data.context)}, float(len(data.indices))
     metrics = {
-        "samples": float(samples),
-        "weight": trained.weight,
-        "loss": trained.last_epoch_loss,
-        "first_loss": trained.losses[0].item(),
+        "samples": samples,
+        "weight": samples if request.steps else trained.weight,
+        "loss": combine_results(trained.batches[-trained.per_epoch :]).loss,
+        "first_loss": trained.batches[0].loss,
         "steps": float(trained.steps),
         "update_norm": sqrt(norm2),
     }
@@ -174,28 +239,23 @@ def get_client_samples(request: LocalUpdateParams, context: Context) -> Tensor:
 def make_client_loader(request: LocalUpdateParams, context: Context) -> SubsetLoader:
     """Return the client's training loader. Raises ClientTooSmall."""
     samples = get_client_samples(request, context)
-    if request.personal or request.holdout:
-        samples, _ = split_holdout(samples, context.run_seed)
-    return SubsetLoader(context, Split.TRAIN, samples, request.batch_size, request.drop_last)
+    return request.make_loader(request.client, samples, context, holdout=bool(request.personal))
 
 
-def require_positive_weight(request: LocalUpdateParams, trained: TrainingResult) -> None:
-    """Raise ClientTooSmall if all of the client's batches had weight 0."""
-    if not trained.weight:
-        raise ClientTooSmall(
-            request.client,
-            "Task.loss returns Weighted(loss, 0) for all of the client's batches, so there is nothing to train on. "
-            "Check the client's labels",
-        )
-
-
-def _require_privacy_budget(request: LocalUpdateParams, data: SubsetLoader) -> None:
+def _require_privacy(request: LocalUpdateParams, data: SubsetLoader) -> None:
     """Raise ClientTooSmall if this round would exceed the privacy budget, or ε cannot be computed."""
     privacy = request.privacy
+    if privacy is not None and request.simulated is None and overrides_order(data.context.task):  # a site's own task
+        raise ClientTooSmall(
+            request.client,
+            "federate.local.privacy must draw the batches itself (Poisson sampling), but the client's task defines "
+            "order(). Remove that method",
+        )
     if privacy is None or privacy.epsilon is None:
         return
     try:
-        spent = privacy.compute_epsilon_after(request.epochs, request.batch_size, len(data.indices))
+        steps = request.count_steps(compute_sampling(len(data.indices), request.batch_size, 1)[1])
+        spent = privacy.compute_epsilon_after(steps, request.batch_size, len(data.indices))
     except AccountantMissing as error:
         raise ClientTooSmall(request.client, str(error)) from error
     if spent > privacy.epsilon:
@@ -206,37 +266,11 @@ def _require_privacy_budget(request: LocalUpdateParams, data: SubsetLoader) -> N
         raise ClientTooSmall(request.client, problem)
 
 
-def _train_client(
-    request: LocalUpdateParams, model: FlatModel, data: SubsetLoader, correction: Tensor | None, context: Context
-) -> tuple[TrainingResult, Mapping[str, float]]:
-    """Train, and return the result and the privacy metrics.
-
-    Raises:
-        ClientTooSmall: The client's data is too small to train on. Only this client is excluded.
-    """
-
-    if request.privacy is not None and request.simulated is None and overrides_order(context.task):  # a site's own task
-        raise ClientTooSmall(
-            request.client,
-            "federate.local.privacy must draw the batches itself (Poisson sampling), but the client's task defines "
-            "order(). Remove that method",
-        )
-
-    def should_stop(steps: int) -> bool:
-        return steps == request.stop_after or context.interrupted()
-
-    hooks = LoopHooks(model, context, {}, local=True)
-    plan = TrainingPlan(
-        request.epochs, request.optimizer, request.proximal, partial(hooks.step, progress=request.progress)
-    )
+@contextmanager
+def _explain_single_sample(request: LocalUpdateParams, data: SubsetLoader) -> Iterator[None]:
+    """Turn an error of a client with one sample into ClientTooSmall, which excludes only this client."""
     try:
-        with context.randomness():
-            if request.privacy is None:
-                trained, private = train_epochs(model, context.task, data, plan, correction, should_stop), {}
-            else:
-                args = (model, context, data.indices, data.batch_size, plan, request.privacy)
-                trained, clipped = train_privately(*args, correction, should_stop)
-                private = {CLIPPED: clipped}
+        yield
     except (MemoryError, torch.OutOfMemoryError):
         raise
     except Exception as error:  # for example BatchNorm on a batch of one sample
@@ -247,9 +281,6 @@ def _train_client(
             f"({type(error).__name__}: {error})"
         )
         raise ClientTooSmall(request.client, problem) from error
-    hooks.finish()
-    require_positive_weight(request, trained)
-    return trained, private
 
 
 def _make_client_rule(request: LocalUpdateParams) -> Rule | None:
@@ -257,11 +288,3 @@ def _make_client_rule(request: LocalUpdateParams) -> Rule | None:
     if request.control == "feddyn":
         return FedDyn(alpha=request.proximal)
     return Scaffold() if request.control == "scaffold" else make_rule(request.rule) if request.control else None
-
-
-def _require_finite(request: LocalUpdateParams, trained: TrainingResult, norm2: float) -> None:
-    bad = (~trained.losses.isfinite()).nonzero()
-    if len(bad) or not isfinite(norm2):
-        step = int(bad[0]) if len(bad) else trained.steps  # if all losses are finite, the last step diverged
-        epoch, batch = divmod(step, trained.per_epoch)
-        raise ClientDiverged(request.client, epoch, batch)

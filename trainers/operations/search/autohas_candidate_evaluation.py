@@ -12,6 +12,7 @@ import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from ripieno.trainers.hooks.step_hooks import LoopHooks, initialize_weights
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.supernet_weight_slicing import (
     SubnetMapping,
@@ -26,16 +27,17 @@ from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.deterministic_sums import squared_norm
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.fixed_step_loop import BatchSequence, take_steps
+from ripieno.trainers.training.batch_sequence import BatchSequence
 from ripieno.trainers.training.flops_and_latency import measure_costs
-from ripieno.trainers.training.training_loop_options import LoopOptions
+from ripieno.trainers.training.training_loop_options import TrainOptions
+from ripieno.trainers.training.training_step import TrainingStep
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 BATCH_NORM_BATCHES = 20  # batches for re-estimating BatchNorm statistics
 
 
-class CandidateParams(LoopOptions, frozen=True, kw_only=True):
+class CandidateParams(TrainOptions, frozen=True, kw_only=True):
     """Train `steps` steps from batch `block` of `epoch`, then validate on `count` samples from `start`.
 
     Attributes:
@@ -67,7 +69,7 @@ def run_candidate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], con
 
     Raises:
         OptimizerInvalid, ModelUnsupported, BlockMissing.
-    Cost: Building the model, the steps with 30 µs of overhead each, and the validation passes.
+    Cost: Building the model, the steps, and the validation passes.
     """
     request = msgspec.convert(params, CandidateParams)
     seed = derive_seed(context.seed, "candidate", request.draw)
@@ -75,12 +77,13 @@ def run_candidate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], con
     model = context.model(request.model)
     model.load(_make_initial_weights(request, inputs, context.with_seed(seed)))
     with seed_rngs(seed, context.device):
-        result = take_steps(model, request.optimizer, request, sequence, context)
+        hooks = LoopHooks(model, context, {}, local=False)
+        losses = sequence.train(TrainingStep(model, request, context, model.optimizer(request.optimizer), hooks))
         batches = (context.batch(Split.TRAIN, indices) for indices in sequence.indices(context))
         recompute_batch_norm(model.module, context.task, islice(batches, BATCH_NORM_BATCHES))
     weights = model.weights()
-    metrics = {"steps": float(result.steps), "diverged": 1.0}
-    if not (result.finite and isfinite(squared_norm(weights[PARAMETERS]))):
+    metrics = {"steps": float(sum(map(isfinite, losses))), "diverged": 1.0}
+    if not (isfinite(sum(losses)) and isfinite(squared_norm(weights[PARAMETERS]))):
         return {}, metrics
     metrics |= measure_costs(request.costs, model.module, context)
     samples = context.span(Split.VALIDATION, request.start, request.count)
@@ -103,7 +106,7 @@ def _make_initial_weights(request: CandidateParams, inputs: Mapping[str, Tensors
                 SubnetMapping.from_model(model),
             ),
         }
-    return weights
+    return initialize_weights(request.model, weights, Split.TRAIN, seeded)
 
 
 def recompute_batch_norm(module: nn.Module, task: Task, batches: Iterable[Any]) -> None:

@@ -11,9 +11,10 @@ from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.operations.evaluate import collect_metrics, compute_validation_metrics
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.training.fixed_step_loop import BatchSequence, take_steps
+from ripieno.trainers.training.batch_sequence import BatchSequence
 from ripieno.trainers.training.flops_and_latency import measure_costs
-from ripieno.trainers.training.training_loop_options import StepOptions
+from ripieno.trainers.training.training_loop_options import TrainOptions
+from ripieno.trainers.training.training_step import TrainingStep
 from ripieno.trainers.training.worker_context import Context
 
 
@@ -34,7 +35,7 @@ class Scoring(msgspec.Struct, frozen=True):
     model: dict[str, Any] | None = None
     optimizer: dict[str, Any] | None = None
     batches: BatchSequence | None = None
-    step: StepOptions = StepOptions()
+    step: TrainOptions = TrainOptions()
 
 
 class Subnet(msgspec.Struct, frozen=True):
@@ -70,8 +71,9 @@ def _score(supernet: Supernet, scoring: Scoring, context: Context) -> dict[str, 
     model: Any = _Bound(supernet.bind(copy=scoring.optimizer is not None))
     if scoring.optimizer is not None and scoring.batches is not None:
         model = FlatModel(model.module, context.device)
+        step = TrainingStep(model, scoring.step, context, model.optimizer(scoring.optimizer))
         with context.randomness():
-            if not take_steps(model, scoring.optimizer, scoring.step, scoring.batches, context).finite:
+            if not isfinite(sum(scoring.batches.train(step))):
                 return {}
     samples = context.span(Split.VALIDATION, scoring.start, scoring.count)
     collected = collect_metrics(model, Split.VALIDATION, samples, context)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import isfinite
 from typing import Any
 
 import msgspec
@@ -19,13 +20,14 @@ from ripieno.trainers.models.supernet_weight_slicing import (
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.fixed_step_loop import BatchSequence, take_steps
-from ripieno.trainers.training.training_loop_options import LoopOptions
+from ripieno.trainers.training.batch_sequence import BatchSequence
+from ripieno.trainers.training.training_loop_options import TrainOptions
+from ripieno.trainers.training.training_step import TrainingStep
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 
-class SharedWeightsParams(LoopOptions, frozen=True, kw_only=True):
+class SharedWeightsParams(TrainOptions, frozen=True, kw_only=True):
     """Train each of `models` for `steps` steps from batch `block` of `epoch`, with a new optimizer.
 
     Attributes:
@@ -70,12 +72,12 @@ def train_shared_weights(inputs: Mapping[str, Tensors], params: Mapping[str, Jso
         outline = SubnetMapping.from_model(model)
         model.load({**model.weights(), PARAMETERS: extract_subnet(grown, outline)})
         with context.randomness():
-            result = take_steps(model, request.optimizer, request, sequence, context)
-        steps += result.steps
+            own = sequence.train(TrainingStep(model, request, context, model.optimizer(request.optimizer)))
+        steps += sum(map(isfinite, own))
         flat = model.weights()[PARAMETERS]
-        if result.finite and bool(flat.isfinite().all()):
+        if isfinite(sum(own)) and bool(flat.isfinite().all()):
             parts.setdefault(group, []).append((outline, flat))
-            losses.append(result.loss)
+            losses.append(own[-1] if own else 0.0)
     for group, trained in parts.items():
         shared = replace_group_weights(shared, group, scatter_subnets(get_group_weights(shared, group), trained))
     metrics = {

@@ -4,28 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from math import ceil, isfinite
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import msgspec
 import torch
-from torch import Tensor
 
 from ripieno.trainers.hooks.step_hooks import LoopHooks, initialize_weights, strip_memory
-from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.evaluate import validate_weights
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.optimizing.lr_schedules import Scheduled, resolve_percentages
-from ripieno.trainers.optimizing.optimizer_construction import export_optimizer_state, load_optimizer_state, set_options
+from ripieno.trainers.optimizing.optimizer_construction import export_optimizer_state, load_optimizer_state
 from ripieno.trainers.rng_seeding import derive_seed
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.losses import run_batch_backward
 from ripieno.trainers.tensors.deterministic_sums import squared_norm
 from ripieno.trainers.tensors.device_transfer import copy_to_host, read_scalars
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.batch_sequence import BatchSequence
 from ripieno.trainers.training.epoch_batches import count_blocks, count_kept_samples
-from ripieno.trainers.training.fixed_step_loop import BatchSequence
 from ripieno.trainers.training.flops_and_latency import measure_costs
-from ripieno.trainers.training.training_loop_options import LoopOptions
+from ripieno.trainers.training.training_loop_options import TrainOptions
+from ripieno.trainers.training.training_step import Batch, BatchResult, TrainingStep, combine_results
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
@@ -37,10 +35,10 @@ class TrialSchedule(msgspec.Struct, frozen=True):
 
     settings: dict[str, Any]
     per: Literal["round", "epoch"]
-    epochs: float
+    epochs: float = 0.0  # 0: the trial has one segment
 
 
-class TrialParams(LoopOptions, frozen=True, kw_only=True):
+class TrialParams(TrainOptions, frozen=True, kw_only=True):
     """Train from epoch `start` to epoch `end` of the trial's own data order. Both may be fractional.
 
     Attributes:
@@ -109,13 +107,12 @@ def _run_segment(request: TrialParams, inputs: Mapping[str, Tensors], context: C
     optimizer = model.optimizer(request.optimizer)
     load_optimizer_state(optimizer, parameters, strip_memory(inputs.get("optimizer", {})))
     hooks = LoopHooks(model, seeded, inputs.get("optimizer", {}), local=False)
-    seen, weight_sum, total = 0, 0.0, 0.0
-    for size, weight, loss in _train_steps(request, seeded, model, optimizer, hooks):
-        seen, weight_sum, total = seen + size, weight_sum + weight, total + weight * loss
+    step = TrainingStep(model, request, seeded, optimizer, hooks)
+    seen = train_segment(step, request, inputs.get("optimizer", {}))
     weights = model.weights(on_device=True)
     metrics = compute_segment_metrics(
         request,
-        SegmentTotals(seen, weight_sum, total),
+        seen,
         squared_norm(weights[PARAMETERS]),
         lambda count: validate_weights(model, weights, range(count), seeded, request.metric),
         samples[Split.VALIDATION],
@@ -125,21 +122,13 @@ def _run_segment(request: TrialParams, inputs: Mapping[str, Tensors], context: C
     metrics |= {**measure_costs(request.costs, model.module, seeded), **read_scalars(hooks.metrics)}
     if request.last:
         return {"weights": copy_to_host(weights)}, metrics
-    state = export_optimizer_state(optimizer, parameters) | copy_to_host(hooks.finish())
+    state = export_optimizer_state(optimizer, parameters) | copy_to_host(step.export_state())
     return {"weights": copy_to_host(weights), "optimizer": state}, metrics
-
-
-class SegmentTotals(NamedTuple):
-    """A segment's totals. `loss` is the sum of each batch's mean loss times its weight."""
-
-    samples: int
-    weight: float
-    loss: float
 
 
 def compute_segment_metrics(
     request: TrialParams,
-    seen: SegmentTotals,
+    seen: BatchResult,
     norm2: float,
     validate: Callable[[int], Mapping[str, float]],
     available: int,
@@ -156,7 +145,7 @@ def compute_segment_metrics(
     if request.least is not None and chosen_by in values:
         is_outperformed = value < request.least if request.mode == "max" else value > request.least
         metrics |= {"beaten": 1.0} if is_outperformed else {}
-    return {**metrics, **values, **({"train_loss": seen.loss / seen.weight} if seen.weight else {})}
+    return {**metrics, **values, **({"train_loss": seen.loss} if seen.weight else {})}
 
 
 def make_initial_weights(request: TrialParams, context: Context) -> Tensors:
@@ -167,40 +156,20 @@ def make_initial_weights(request: TrialParams, context: Context) -> Tensors:
     return weights
 
 
-def _train_steps(
-    request: TrialParams, seeded: Context, model: FlatModel, optimizer: torch.optim.Optimizer, hooks: LoopHooks
-) -> Iterator[tuple[int, float, float]]:
-    """Train, and yield (samples, weight, loss) of each step, stopping after a non-finite loss."""
-    steps = count_steps(max(request.epochs, request.end), _count_epoch_steps(request, seeded))
-    for step, indices in iter_segment_steps(request, seeded, optimizer):
-        with seeded.for_work(step).randomness():
-            optimizer.zero_grad()
-            lost = run_batch_backward(seeded.task, model.module, seeded.batch(Split.TRAIN, indices), len(indices))
-        loss = lost.mean.item()
-        yield len(indices), lost.weight, loss
-        if not isfinite(loss):
-            return
-        request.prepare_step(model.trained.values())
-        hooks.step(optimizer, (step + 1) / steps)
-    optimizer.zero_grad()
+def train_segment(step: TrainingStep, request: TrialParams, state: Tensors) -> BatchResult:
+    """Train the segment's batches, continuing from the stored optimizer `state`, and return their totals."""
+    step.load_scaler(state)
+    return combine_results(step.run(_iter_batches(request, step.context)))
 
 
-def _count_epoch_steps(request: TrialParams, seeded: Context) -> int:
-    samples = count_kept_samples(seeded.samples(Split.TRAIN), request.batch_size, request.drop_last)
-    return count_blocks(samples, request.batch_size)
-
-
-def iter_segment_steps(
-    request: TrialParams, seeded: Context, optimizer: torch.optim.Optimizer
-) -> Iterator[tuple[int, Tensor]]:
-    """Yield (step, sample indices) for the segment, after applying the schedule to the optimizer."""
+def _iter_batches(request: TrialParams, seeded: Context) -> Iterator[Batch]:
     size, drop_last = request.batch_size, request.drop_last
-    per_epoch = _count_epoch_steps(request, seeded)
-    first, end = count_steps(request.start, per_epoch), count_steps(request.end, per_epoch)
+    per_epoch = count_blocks(count_kept_samples(seeded.samples(Split.TRAIN), size, drop_last), size)
+    first, end, whole = (count_steps(epochs, per_epoch) for epochs in (request.start, request.end, request.epochs))
     if (schedule := request.schedule) is not None:
         period = per_epoch if schedule.per == "epoch" else 1
-        settings = resolve_percentages(schedule.settings, ceil(count_steps(schedule.epochs, per_epoch) / period))
-    for step, indices in enumerate(BatchSequence(0, first, size, end - first, drop_last).indices(seeded), first):
-        if schedule is not None:
-            set_options(optimizer, seeded.scheduled(Scheduled(settings, step // period), request.optimizer))
-        yield step, indices
+        steps = count_steps(schedule.epochs or request.end, per_epoch)
+        settings = resolve_percentages(schedule.settings, ceil(steps / period))
+    for number, indices in enumerate(BatchSequence(0, first, size, end - first, drop_last).indices(seeded), first):
+        options = seeded.scheduled(Scheduled(settings, number // period), request.optimizer) if schedule else None
+        yield Batch(indices, (number + 1) / max(whole, end), options, number)

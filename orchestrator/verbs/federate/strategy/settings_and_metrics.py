@@ -99,6 +99,8 @@ class FederationSettings:
         waits_for_retries: A round waits for a client whose previous update missed the quorum.
         send_progress: Add the training's progress to local updates and aggregations, for hooks.
         split_state: Store the state of the server's optimizer and hooks apart from the rule's, which clients receive.
+        schedule: The scheduler of the clients' learning rate: {"name", options…}; None for none.
+        seeds_by_round: A client's batches and dropout depend on its name and the round, and not on its work id.
     """
 
     seed: int
@@ -128,6 +130,8 @@ class FederationSettings:
     send_progress: bool = False
     waits_for_retries: bool = False
     split_state: bool = False
+    schedule: Json = None
+    seeds_by_round: bool = False
 
     def encode_progress(self, version: int) -> Mapping[str, Json]:
         """Return the work parameters with the fraction of the training that is done at `version` + 1."""
@@ -216,6 +220,14 @@ def _decay_optimizer(settings: FederationSettings, version: int) -> Mapping[str,
     return {**settings.optimizer, "lr": settings.optimizer["lr"] * settings.decay**version}
 
 
+def _encode_round(settings: FederationSettings, version: int) -> Mapping[str, Json]:
+    return {
+        **({"holdout": True} if settings.client_evaluation and settings.simulated else {}),
+        **({"round": version + 1} if settings.seeds_by_round else {}),
+        **({"scheduled": {"schedule": settings.schedule, "count": version}} if settings.schedule else {}),
+    }
+
+
 def build_group_params(settings: FederationSettings, clients: Sequence[str], version: int) -> Mapping[str, Json]:
     """Build the parameters of "local_updates", except `first_id`."""
     return {
@@ -224,6 +236,8 @@ def build_group_params(settings: FederationSettings, clients: Sequence[str], ver
         "partition": settings.partition,
         "optimizer": _decay_optimizer(settings, version),
         "summed": ("equal" if settings.draw.by_samples else "weighted") if settings.summed else "",
+        **(settings.encode_progress(version) if settings.seeds_by_round else {}),
+        **_encode_round(settings, version),
     }
 
 
@@ -240,7 +254,7 @@ def build_local_params(settings: FederationSettings, client: str, version: int) 
         **settings.encode_progress(version),
         **settings.compressed,
         **({"personal": settings.personal} if settings.personal else {}),
-        **({"holdout": True} if settings.client_evaluation and settings.simulated else {}),
+        **_encode_round(settings, version),
     }
 
 

@@ -341,7 +341,7 @@ class SupernetSearch(PolicySearch):
                 "model": self._build_arguments(self.policy.draw(common)),
                 "optimizer": options["optimizer"],
                 "batches": {**batches, "batch_size": self._base.batch_size, "drop_last": self._base.drop_last},
-                "step": self._base.step,
+                "step": {**self._base.step, **{key: options[key] for key in options.keys() & {"micro_batch_size"}}},
             }
         elif state.gradients >= warm_up:
             subnet["scoring"] = {

@@ -11,9 +11,10 @@ from ripieno.testing.federated_rounds import PLAIN_SGD
 from ripieno.trainers import Context, Split, run_kind, unflatten
 from ripieno.trainers.errors import ClientTooSmall
 from ripieno.trainers.operations.federate.local_client_training import CLIPPED
-from ripieno.trainers.training.dp_sgd import SamplePrivacy, train_privately
-from ripieno.trainers.training.local_training_epochs import TrainingPlan
+from ripieno.trainers.training.dp_sgd import PrivateStep, SamplePrivacy
 from ripieno.trainers.training.privacy_accounting import compute_epsilon, compute_sampling
+from ripieno.trainers.training.training_loop_options import TrainOptions
+from ripieno.trainers.training.training_step import Batch
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.zoo.tasks import Codebook
 
@@ -27,9 +28,15 @@ def delta(privacy: SamplePrivacy, batch_size: int = len(SAMPLES)) -> tuple[torch
     """Return the update of one step with learning rate 1, and the number of clipped gradients."""
     model = CONTEXT.model(MODEL)
     model.load(WEIGHTS)
-    plan = TrainingPlan(1, {"name": "sgd", "lr": 1.0})
-    private = train_privately(model, CONTEXT, SAMPLES, batch_size, plan, privacy, enough=lambda steps: True)
-    return model.weights()[PARAMETERS] - WEIGHTS[PARAMETERS], private.clipped
+    step = take_step(model, CONTEXT, SAMPLES, batch_size, 1.0, privacy)
+    return model.weights()[PARAMETERS] - WEIGHTS[PARAMETERS], step.clipped / max(step.seen, 1)
+
+
+def take_step(model, context, samples, batch_size, lr, privacy):
+    optimizer = model.optimizer({"name": "sgd", "lr": lr})
+    step = PrivateStep(privacy, samples, model, TrainOptions(batch_size=batch_size), context, optimizer)
+    next(step.run(map(Batch, step.sample_batches())))
+    return step
 
 
 @pytest.mark.parametrize("clip_norm", [1e6, 0.5])
@@ -52,8 +59,7 @@ def test_a_sample_affects_only_its_own_gradient_even_if_it_updates_buffers() -> 
 
     def total(*samples: int) -> torch.Tensor:
         model.load(weights)
-        plan = TrainingPlan(1, {"name": "sgd", "lr": float(len(samples))})
-        train_privately(model, context, torch.tensor(samples), len(samples), plan, SamplePrivacy(1.0, 0.0))
+        take_step(model, context, torch.tensor(samples), len(samples), float(len(samples)), SamplePrivacy(1.0, 0.0))
         return weights[PARAMETERS] - model.weights()[PARAMETERS]
 
     torch.testing.assert_close(total(*range(24)), total(0) + total(*range(1, 24)))

@@ -21,7 +21,7 @@ from ripieno.trainers.aggregation.fedavg import average_cohort
 from ripieno.trainers.aggregation.fedlaw import FedLaw, Learn
 from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
 from ripieno.trainers.training.federated_server_data import Proxy, ProxyScore
-from ripieno.trainers.training.local_training_epochs import TrainingPlan
+from ripieno.trainers.training.local_training_results import TrainingPlan
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from tests.support.soak_marks import soak_only
 

@@ -19,7 +19,7 @@ from ripieno.trainers import Context, Split, decode, encode, fingerprint, run_ki
 from ripieno.trainers.data.client_partition import Dirichlet
 from ripieno.trainers.errors import ClientDiverged, OptimizerInvalid, PartitionImpossible
 from ripieno.trainers.operations.federate.local_client_training import get_update_schema
-from ripieno.trainers.training.local_training_epochs import count_effective_steps
+from ripieno.trainers.training.local_training_results import count_effective_steps
 from ripieno.trainers.training.subset_loader import SubsetLoader
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
