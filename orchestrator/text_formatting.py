@@ -77,9 +77,9 @@ def format_headline(metrics: Mapping[str, float]) -> str:
 
 
 def rank_metric(name: str) -> tuple[int, str]:
-    """Return a metric's sort key: test, validation, best, then the others, each group alphabetically."""
+    """Return a metric's sort key: personal, test, validation, best, then the others, each group alphabetically."""
     split, _, rest = name.partition("_")
-    return {"test": 0, "validation": 1, "best": 2}.get(split, 3), rest
+    return {"personal": -1, "test": 0, "validation": 1, "best": 2}.get(split, 3), rest
 
 
 MAX_WORD_LENGTH = 100  # longer words get no spelling suggestion

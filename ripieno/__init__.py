@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from ripieno.run_logging import log_file, log_image, log_metrics, log_params, log_text
     from ripieno.searching import SearchResult, search
     from ripieno.trainers import Each, Split, Step, Task, Total, Weighted
+    from ripieno.trainers.tasks.federated_client import FederatedClient, get_federated_client
 
 if sys.platform == "win32":
     _problem = "Ripieno does not run on Windows. Use Linux, WSL 2, or the container that deploy/Dockerfile builds."
@@ -42,6 +43,7 @@ __all__ = [
     "Choice",
     "Client",
     "Each",
+    "FederatedClient",
     "Float",
     "Int",
     "Option",
@@ -56,6 +58,7 @@ __all__ = [
     "TrialStopped",
     "Weighted",
     "get_checkpoint",
+    "get_federated_client",
     "get_trial",
     "load",
     "log_file",

@@ -49,17 +49,17 @@ def plugins(kind: str) -> tuple[Plugin, ...]:
 class Registry(Mapping[str, T], Generic[T]):
     """Built-in components and plug-ins of one kind, by name. Built-ins take precedence.
 
-    Plug-ins are imported on first access, so that they can import the module that defines the registry.
+    Plug-ins are imported on first access, so that they can import the module that defines the registry. They take
+    precedence over `replaceable` built-ins, whose names were free in an earlier release.
     """
 
-    def __init__(self, kind: str, built_in: Mapping[str, T]) -> None:
-        self._kind, self._built_in = kind, built_in
+    def __init__(self, kind: str, built_in: Mapping[str, T], replaceable: Mapping[str, T] | None = None) -> None:
+        self._kind, self._built_in, self._replaceable = kind, built_in, replaceable or {}
 
     @cached_property
     def _all(self) -> Mapping[str, T]:
-        return {plugin.name: plugin.value for plugin in plugins(self._kind) if not plugin.problem} | dict(
-            self._built_in
-        )
+        installed = {plugin.name: plugin.value for plugin in plugins(self._kind) if not plugin.problem}
+        return {**self._replaceable, **installed, **self._built_in}
 
     def __getitem__(self, name: str) -> T:
         return self._built_in[name] if name in self._built_in else self._all[name]

@@ -173,24 +173,25 @@ def replay(run: str, *, state: Path | str = STATE) -> ReplayResult:
 
 
 @_preserve_process_state()
-def load(run: str, *, state: Path | str = STATE) -> nn.Module:
+def load(run: str, *, state: Path | str = STATE, client: int | str | None = None) -> nn.Module:
     """Load a run's trained model.
 
     Args:
         run: The run's ID, a unique prefix of it, or "last".
         state: As for `resume`.
+        client: In a federation with `personal` tensors, the client whose model to load.
 
     Returns:
         The module that the task builds, with the trained weights, on the CPU and in evaluation mode.
 
     Raises:
         NoSuchRun: No run matches.
-        SourceMissing: The run has no model.
+        SourceMissing: The run has no model, or none for this client.
     """
     from ripieno.orchestrator.replay.model_export import load as built
     from ripieno.orchestrator.storage.uris import require_path
 
-    return built(run, require_path("state", state))
+    return built(run, require_path("state", state), client)
 
 
 def runs(*, state: Path | str = STATE) -> list[Run]:

@@ -21,7 +21,7 @@ CELLS = 240
 
 FIRST_CELL_S = 2.0**-6
 
-EVALUATION_PREFIXES = ("test_", "validation_")
+EVALUATION_PREFIXES = ("personal_", "test_", "validation_")
 """Prefixes of evaluation metrics."""
 
 ENTROPY = "entropy/"

@@ -18,7 +18,7 @@ from ripieno.orchestrator.strategies.worker_metric_aggregation import HOOK_PREFI
 from ripieno.orchestrator.summary.late_worker_results import Verdict
 from ripieno.orchestrator.text_formatting import format_duration, rank_metric
 from ripieno.orchestrator.verbs.compress.charts import chart_layers, chart_sizes
-from ripieno.orchestrator.verbs.federate.results.charts import chart_client_weights, chart_clients
+from ripieno.orchestrator.verbs.federate.results.charts import chart_client_metrics, chart_client_weights, chart_clients
 from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates, chart_classes, chart_cosines
 from ripieno.orchestrator.verbs.search.results.charts import TrialCharts, chart_importance, chart_policy
 
@@ -37,6 +37,7 @@ TABLE_CHARTS: Mapping[str, Callable[[pa.Table], Iterable[Chart]]] = {
     "sizes.arrow": chart_sizes,
     "layers.arrow": chart_layers,
     "rounds.arrow": chart_clients,
+    "client_metrics.arrow": chart_client_metrics,
     "lambda.arrow": chart_client_weights,
 }
 

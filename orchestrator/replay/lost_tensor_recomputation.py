@@ -87,18 +87,23 @@ class Lineage:
         """Load or recompute the wanted values into memory, one work item at a time. Raises as `plan`."""
         self.plan(targets, values).run(values, lambda items, _: execute(items[0])[0].values(), set(targets))
 
-    def plan(self, targets: Collection[Ref], values: Values) -> Recomputation:
+    def plan(self, targets: Collection[Ref], values: Values, idle: Collection[Ref] = ()) -> Recomputation:
         """Load the wanted values that are stored into memory, and return the work that recomputes the others.
 
         An unreadable stored value counts as missing. So does a placeholder for a value that stayed on a worker, unless
-        the placeholder itself was persisted.
+        the placeholder itself was persisted. The `idle` values are only verified, and stay in storage.
 
         Raises:
             ValueMissing: A value can be neither read nor recomputed.
         """
         needed: dict[int, Work] = {}
         missing: set[Ref] = set()
-        pending = [ref for ref in targets if not _load(ref, values)]
+        pending = []
+        for ref in targets:
+            if not _load(ref, values):
+                pending.append(ref)
+            elif ref in idle:
+                values.release([ref])
         while pending:
             missing.add(ref := pending.pop())
             producer = get_producer_id(ref)

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 from pathlib import Path
 from shutil import move, rmtree
+from zipfile import BadZipFile
 
 from torch import nn
 
 from ripieno.orchestrator.environment.environment_activation import activate_for_reading
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.models.model_reference_resolution import find_models
+from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models
 from ripieno.orchestrator.replay.stored_run_reader import find_model_folder, list_stage_folders, read_run
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.verbs.federate.results.personal_models import read_personal_value
 from ripieno.orchestrator.workers.model_loading import load_trained_model
 from ripieno.trainers import Task
+from ripieno.trainers.models.flat_parameters import unflatten
 from ripieno.trainers.tasks.huggingface_export import save_pretrained
+from ripieno.trainers.weights.flat_parameter_layout import Layout
+from ripieno.trainers.weights.personalized_parameters import personalize
 
 
 class NotExported(BadInput):
@@ -30,24 +35,46 @@ class NotExported(BadInput):
         return f"cannot export the model of {self.run}: {self.problem}"
 
 
-def load(run: str, state: Path) -> nn.Module:
+def load(run: str, state: Path, client: int | str | None = None) -> nn.Module:
     """Load a run's model on the CPU, in evaluation mode.
 
     Args:
         run: Run name, a unique prefix of it, or "last".
+        client: The federated client whose personal tensors replace the global ones.
 
     Raises:
         NoSuchRun: No single run matches.
         SourceMissing: The run has no model, or the file was modified.
     """
-    return _load_with_task(run, state)[1]
+    model = _load_with_task(run, state)[1]
+    if client is None:
+        return model
+    files, _, _, spec = read_run(_find_model_run(run, state))
+    if spec.verb != "federate" or spec.federate is None or not spec.federate.personal:
+        raise SourceMissing(run, "has no personal models: it is not a `federate` run with federate.personal")
+    try:
+        own = read_personal_value(files.results, str(client))
+    except KeyError:
+        problem = f"has no model of client {client}. Use one from 0 to {spec.federate.population - 1} that has trained"
+        raise SourceMissing(run, problem) from None
+    except (OSError, BadZipFile) as error:
+        raise SourceMissing(run, f"has no readable archive of personal models: {error}") from error
+    layout = Layout.from_module(model.train())  # a module may merge weights in evaluation mode
+    return unflatten(
+        model, personalize(layout, spec.federate.personal, layout.flatten_state(model.state_dict()), own)
+    ).eval()
 
 
-def _load_with_task(run: str, state: Path, checkpoint: Path | None = None) -> tuple[Task, nn.Module]:
+def _find_model_run(run: str, state: Path) -> Path:
     folder = find_run_anywhere(run, state)
     outcome = load_outcome(folder)
     if outcome and outcome.is_trained and len(stages := list_stage_folders(folder)) > 1:
         folder = find_model_folder(stages)
+    return folder
+
+
+def _load_with_task(run: str, state: Path, checkpoint: Path | None = None) -> tuple[Task, nn.Module]:
+    folder = _find_model_run(run, state)
     found = find_models(str(checkpoint or f"run:{folder.name}"), folder.parent, with_base=False)[0]
     return load_trained_model(found.task, found.arguments or {}, found.path, read_run(folder).started.paths)
 

@@ -32,6 +32,7 @@ from ripieno.orchestrator.journal.records import Kept, Snapshot
 from ripieno.orchestrator.journal.snapshots import to_json
 from ripieno.orchestrator.tensor_store.garbage_collection_roots import (
     find_exported_refs,
+    find_idle_refs,
     find_irreplaceable_refs,
     find_live_refs,
     find_loaded_refs,
@@ -123,7 +124,7 @@ class Engine:
     _loaded: set[Ref] = field(default_factory=set)  # copied into a replica, and evicted once a snapshot has them
 
     def __post_init__(self) -> None:
-        self._alive = find_live_refs(self.core)
+        self._alive, self._evicted = find_live_refs(self.core), find_idle_refs(self.core, self.values)
 
     def run(self, stop: Callable[[], bool] = lambda: False) -> bool:
         """Run until the core finishes (return True) or `stop` is set (return False). Raises RunFailed.

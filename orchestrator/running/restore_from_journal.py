@@ -24,7 +24,7 @@ from ripieno.orchestrator.replay.lost_tensor_recomputation import Recomputation
 from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.running.run_folder_creation import describe_this_machine, end_journal
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
-from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
+from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_idle_refs, find_live_refs
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.worker_process_setup import GPU
@@ -83,7 +83,7 @@ def _restore_from(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker
             _log.warning("data_changed", splits=", ".join(splits), so=DATA_CHANGED_NOTE)
         needed = {ref for ref in find_live_refs(core) if not is_resident(ref)}  # workers recompute the resident ones
         run.shared.remove(set(run.shared.names()) - needed)  # drop a killed engine's unreferenced values
-        return core, lineage.plan(needed, run.values)
+        return core, lineage.plan(needed, run.values, find_idle_refs(core, run.values))
     except RunFailed as failed:  # the previous engine was killed before it recorded the failure
         end_journal(run.journal, Ended("failed", failed.reason, "", core.state.decisions))
         raise

@@ -83,6 +83,7 @@ from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.workers.worker_launch import OpenPool
 from ripieno.trainers import hash_sources, make_deterministic
 
+RARELY_SAMPLED, SPILL_INTERVAL_S = 0.1, 10.0
 MIN_INTERVAL_S = 30.0
 MAX_TIME_FRACTION = 0.03
 """By default, snapshots are at least `MIN_INTERVAL_S` apart and take at most this fraction of the run time."""
@@ -333,7 +334,9 @@ def _drive_core(
         if statistics:
             statistics.summary.failovers.observe_record(record)
         reconcile(core, pool)
-    interval = SnapshotInterval(run.spec.times.snapshot_s)
+    federate = run.spec.federate  # client state leaves memory with snapshots, whose cost then grows with the interval
+    spills = federate and federate.keeps_client_values and federate.part <= RARELY_SAMPLED
+    interval = SnapshotInterval(run.spec.times.snapshot_s or (SPILL_INTERVAL_S if spills else None))
     with ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer:
 
         def on_snapshot(now_s: float, duration_s: float) -> None:

@@ -229,7 +229,7 @@ class Draw(Section):
     by: Literal["chance", "samples"] = Field(
         default="chance",
         description="how clients are sampled. `chance` samples them uniformly. `samples` samples them in proportion to "
-        "their dataset size, and then gives their updates equal weight",
+        "their dataset size, which converges faster if the sizes differ much. Both optimize the same objective",
     )
     day: list[Annotated[float, Field(gt=0, le=1)]] = Field(
         default=[],
@@ -337,8 +337,8 @@ class Federate(VerbSection):
         default=1,
         ge=1,
         le=100_000,
-        description="number of simulated clients that a worker trains at once with torch.vmap. Values above 1 speed "
-        "up small models",
+        description="number of simulated clients in one work item, trained with torch.vmap where possible. Values "
+        "above 1 speed up small models",
     )
     rounds: int = Field(
         default=20,
@@ -347,6 +347,12 @@ class Federate(VerbSection):
         description="number of federated rounds. Each round updates the global model once",
     )
     draw: Draw = Field(default=Draw(), description="sampling and availability of simulated clients")
+    weighting: Literal["samples", "equal", "cohort"] | None = Field(
+        default=None,
+        description="the objective. With `samples` each sample counts the same, and with `equal` each client. `cohort` "
+        "averages by size within each round only, as the FedAvg paper does. Default: samples, unless the aggregation "
+        "rule ignores sizes",
+    )
     quorum: Quorum = Field(
         default=Quorum.model_validate("full"),
         description="rule for how many client updates each round waits for. `full` waits for "
@@ -386,8 +392,11 @@ class Federate(VerbSection):
     personal: list[Annotated[str, Field(min_length=1)]] = Field(
         default=[],
         max_length=1000,
-        description="parameters that each client keeps for itself and does not share, as name patterns. For example, "
-        "['head.*']",
+        description="parameters and buffers that each client keeps for itself and does not share, as name patterns. "
+        "For example, ['head.*']",
+    )
+    client_state: bool = Field(
+        default=False, description="keep each client's `ripieno.get_federated_client().state` between its rounds"
     )
     privacy: Privacy | None = Field(
         default=None,
@@ -421,6 +430,22 @@ class Federate(VerbSection):
     def has_real_sites(self) -> bool:
         """True if the clients are real sites with their own data."""
         return self.clients == "sites"
+
+    @property
+    def follows_weights(self) -> bool:
+        """True if the aggregation is, or starts from, the weighted mean of the updates."""
+        rule = self.aggregation.rule
+        return (rule.of_mean or rule.follows_weights) and not (rule.is_buffered or rule.control or self.privacy)
+
+    @property
+    def keeps_client_values(self) -> bool:
+        """True if each client has tensors that last from round to round."""
+        return bool(self.personal or self.client_state or self.compression or self.aggregation.rule.control)
+
+    @property
+    def waits_for_all(self) -> bool:
+        """True if a round waits for every client that it sampled."""
+        return self.quorum.name == "full" and self.deadline_s is None and self.sampled_clients == self.updates_per_round
 
     @property
     def slots(self) -> int:

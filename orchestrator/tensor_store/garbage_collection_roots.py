@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from ripieno.orchestrator.core import Core
+from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import (
     CHECKPOINT,
     EXPORT,
@@ -79,6 +80,12 @@ def _find_referenced(core: Core) -> set[Ref]:
 def find_live_refs(core: Core) -> set[Ref]:
     """Return the references still in use: `find_root_refs`, worker-resident values and undelivered outputs."""
     return _find_referenced(core).union(*(completed.result.outputs.values() for completed in _iter_undelivered(core)))
+
+
+def find_idle_refs(core: Core, values: Values) -> set[Ref]:
+    """Return the stored values that need not be in memory after a resume, such as the state of federated clients."""
+    stored = values.checksums([*getattr(core.strategy, "list_idle_refs", tuple)()])
+    return set(stored).difference(*(work.inputs.values() for work in iter_unfinished_work(core)))
 
 
 def find_irreplaceable_refs(core: Core, batch: EventBatch) -> list[Ref]:

@@ -23,7 +23,7 @@ from ripieno.trainers.aggregation.aggregation_rule_interface import (
     Update,
 )
 from ripieno.trainers.aggregation.byzantine_robust import GeometricMedian, Krum, Median, TrimmedMean
-from ripieno.trainers.aggregation.fedavg import FedAvg
+from ripieno.trainers.aggregation.fedavg import FedAvg, FedProx
 from ripieno.trainers.aggregation.fedawa import FedAwa
 from ripieno.trainers.aggregation.fedbuff import FedBuff
 from ripieno.trainers.aggregation.feddyn import FedDyn
@@ -62,6 +62,7 @@ RULES: Mapping[str, type[Rule]] = Registry(
         "scaffold": Scaffold,
         "fedbuff": FedBuff,
     },
+    replaceable={"fedprox": FedProx},
 )
 """Aggregation rules, by their name in a spec."""
 

@@ -166,6 +166,8 @@ class Rule(Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         of_mean: The rule needs only the weighted mean of the updates.
+        follows_weights: The rule is, or starts from, the mean by `Update.weight`, as `of_mean` implies. With partial
+            participation, its updates are then scaled so that this mean is unbiased.
         uses_proxy: The server needs labeled proxy data.
         control: The client side: "" for none, or "scaffold" or "feddyn" for that of the built-in rule. It becomes
             "custom" in a rule that overrides `correct_gradient` or `update_client_state`.
@@ -175,6 +177,7 @@ class Rule(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     of_mean: ClassVar[bool] = False
+    follows_weights: ClassVar[bool] = False
     uses_proxy: ClassVar[bool] = False
     control: ClassVar[Control] = ""
     needs_sgd: ClassVar[bool] = False

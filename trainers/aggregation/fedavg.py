@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar
+
+from msgspec import Meta
 
 from ripieno.trainers.aggregation.aggregation_rule_interface import AggregationResult, Cohort, ProxyData, Rule
 
@@ -23,6 +25,18 @@ class FedAvg(Rule, frozen=True):
 
     def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         return AggregationResult(average_cohort(cohort), {}, {})
+
+
+class FedProx(FedAvg, frozen=True):
+    """FedAvg with a proximal term, which keeps each client near the global model.
+
+    Source: Li et al. 2020, arXiv:1812.06127.
+    """
+
+    mu: Annotated[float, Meta(ge=0, le=1e6, description="weight of the proximal term")] = 0.01
+
+    def get_proximal(self) -> float:
+        return self.mu
 
 
 def average_cohort(cohort: Cohort) -> Tensors:

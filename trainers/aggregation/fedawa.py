@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from msgspec import Meta
 
@@ -20,6 +20,8 @@ class FedAwa(Rule, frozen=True):
         which is nearly uniform, and takes one step of 0.001 per round on persistent logits. We restart each round, so
         that client sampling does not matter, and take more steps.
     """
+
+    follows_weights: ClassVar[bool] = True
 
     steps: Annotated[int, Meta(ge=1, le=1_000_000, description="Adam steps per round")] = 10
     lr: Annotated[

@@ -46,6 +46,7 @@ class FedLaw(Rule, frozen=True):
         the guards, the closed-form gradient and the handling of buffers.
     """
 
+    follows_weights: ClassVar[bool] = True
     uses_proxy: ClassVar[bool] = True
 
     learn: Annotated[

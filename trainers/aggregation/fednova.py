@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
 
 from ripieno.trainers.aggregation.aggregation_rule_interface import AggregationResult, Cohort, ProxyData, Rule
 from ripieno.trainers.aggregation.fedavg import average_cohort
@@ -20,6 +20,8 @@ class FedNova(Rule, frozen=True):
     Exact: equal aᵢ give FedAvg bit for bit.
     Source: Wang et al. 2020, arXiv:2007.07481, equation 6.
     """
+
+    follows_weights: ClassVar[bool] = True
 
     def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         reaches = [update.reach for update in cohort.updates]

@@ -39,6 +39,7 @@ from ripieno.trainers.operations.batch_gradient import (
     with_whole_retries,
 )
 from ripieno.trainers.operations.evaluate import EvaluateParams, compute_validation_metrics, make_evaluation_result
+from ripieno.trainers.operations.federate.client_state import enter_client
 from ripieno.trainers.operations.federate.local_client_training import (
     LocalUpdateParams,
     check_client_metrics,
@@ -92,9 +93,9 @@ def run_local_update(
     model = gang.model(request.model, training, context, weights)
     model.load(weights)
     model.engine.shards.read_optimizer_state({})
-    trained = train_client(
-        make_gang_step(model, request, data.context, ranks, proximal=request.proximal), request, data
-    )
+    step = make_gang_step(model, request, data.context, ranks, proximal=request.proximal)
+    with enter_client(request.client, request.round, model, weights):
+        trained = train_client(step, request, data)
     update = allocate_result(model, select_mutable(weights), context, ranks)
     model.engine.shards.write(update[PARAMETERS])
     ranks.barrier()

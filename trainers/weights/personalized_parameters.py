@@ -9,7 +9,8 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.rng_seeding import derive_seed
-from ripieno.trainers.weights.flat_parameter_layout import Layout
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS, Layout
 
 HOLDOUT_EVERY = 10  # one sample in this many is held out
 
@@ -22,6 +23,21 @@ def find_personal_spans(layout: Layout, patterns: Sequence[str]) -> list[slice]:
             found.append(slice(start, start + piece.size))
         start += piece.size
     return found
+
+
+def find_personal_buffers(layout: Layout, patterns: Sequence[str]) -> list[str]:
+    """Return the keys, in a weights value, of the buffers matching `patterns`."""
+    return [BUFFER + name for name in layout.buffers if any(fnmatchcase(name, pattern) for pattern in patterns)]
+
+
+def personalize(layout: Layout, patterns: Sequence[str], weights: Tensors, own: Tensors) -> Tensors:
+    """Return the weights with a client's own values: its flat personal parameters and its buffers, if it has any."""
+    personal = {name: tensor for name, tensor in own.items() if name.startswith(BUFFER)}
+    if PARAMETERS in own:
+        personal[PARAMETERS] = replace_spans(
+            weights[PARAMETERS], find_personal_spans(layout, patterns), own[PARAMETERS]
+        )
+    return {**weights, **personal}
 
 
 def gather_spans(flat: Tensor, spans: Sequence[slice]) -> Tensor:

@@ -80,9 +80,9 @@ def _check_proxy_disjoint(context: Context, samples: int) -> Iterator[Violation]
 
 
 def _check_personal(context: Context, federate: Federate) -> Iterator[Violation]:
-    """Check that each pattern matches a trainable parameter, and that some parameter stays shared."""
+    """Check that each pattern matches a trainable parameter or a buffer, and that some parameter stays shared."""
     from ripieno.trainers.errors import describe_unmatched_pattern
-    from ripieno.trainers.weights.personalized_parameters import find_personal_spans
+    from ripieno.trainers.weights.personalized_parameters import find_personal_buffers, find_personal_spans
 
     if not federate.personal:
         return
@@ -92,8 +92,8 @@ def _check_personal(context: Context, federate: Federate) -> Iterator[Violation]
         return
     keys: Keys = ("federate", "personal")
     for pattern in federate.personal:
-        if not find_personal_spans(layout, [pattern]):
-            why = describe_unmatched_pattern(pattern, [piece.name for piece in layout.pieces])
+        if not (find_personal_spans(layout, [pattern]) or find_personal_buffers(layout, [pattern])):
+            why = describe_unmatched_pattern(pattern, [*(piece.name for piece in layout.pieces), *layout.buffers])
             yield Violation((keys, ("federate", "model"), ("task",)), f"federate.personal: {why}.")
     if layout.pieces and len(find_personal_spans(layout, federate.personal)) == len(layout.pieces):
         yield reject(keys, "matches all parameters, so the clients would share nothing. Use narrower patterns.")

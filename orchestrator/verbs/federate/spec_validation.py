@@ -43,6 +43,14 @@ def validate_federate(spec: Spec) -> Iterator[Violation]:
         yield from _validate_client_evaluation(federate)
     if federate.personal:
         yield from _validate_personal(federate)
+    if federate.client_state and (federate.has_real_sites or federate.aggregation.rule.is_buffered):
+        other = "clients" if federate.has_real_sites else "aggregation"
+        why = f"needs simulated clients and synchronous rounds. Remove it, or change federate.{other}."
+        yield reject(("federate", "client_state"), why, ("federate", other))
+    if federate.client_state and federate.local.privacy is not None:
+        why = "could carry samples from round to round without noise. Remove it, or remove federate.local.privacy."
+        yield reject(("federate", "client_state"), why, ("federate", "local", "privacy"))
+    yield from _validate_weighting(federate)
     if federate.together > 1:
         yield from _validate_together(federate)
     if federate.has_real_sites and federate.partition.name != "iid":
@@ -62,6 +70,19 @@ def validate_federate(spec: Spec) -> Iterator[Violation]:
         yield from _validate_buffered(federate)
     else:
         yield from _validate_quorum(federate)
+
+
+def _validate_weighting(federate: Federate) -> Iterator[Violation]:
+    keys: Keys = ("federate", "weighting")
+    if federate.weighting == "samples" and not federate.follows_weights:
+        other, name = (
+            ("privacy", "federate.privacy") if federate.privacy else ("aggregation", federate.aggregation.name)
+        )
+        why = f"is `samples`, but {name} does not average the clients by size. Remove it, or set it to `equal`."
+        yield reject(keys, why, ("federate", other))
+    if federate.weighting == "equal" and federate.secure_aggregation:
+        why = "is `equal`, but sites weight their masked updates by size. Remove it."
+        yield reject(keys, why, ("federate", "secure_aggregation"))
 
 
 def _validate_local(local: Local) -> Iterator[Violation]:
@@ -115,11 +136,6 @@ def _validate_client_evaluation(federate: Federate) -> Iterator[Violation]:
         ("privacy",): (federate.privacy, no_noise),
         ("local", "privacy"): (federate.local.privacy, no_noise),
         ("secure_aggregation",): (federate.secure_aggregation, "the server would see each site's own metrics"),
-        ("personal",): (
-            federate.personal,
-            "the global model lacks the clients' personal parameters, and the metric own_accuracy already evaluates "
-            "each client's own model",
-        ),
     }
     for path, (is_set, why) in conflicts.items():
         if is_set:
@@ -253,18 +269,18 @@ def _validate_together(federate: Federate) -> Iterator[Violation]:
             f"federate.aggregation to one of {', '.join(supported)}."
         )
         yield reject(keys, why, ("federate", "aggregation"))
-    elif (
-        federate.quorum.name != "full"
-        or federate.deadline_s is not None
-        or federate.sampled_clients > federate.updates_per_round
-    ):
+    elif not federate.waits_for_all:
         why = (
             f"{text} clients that are trained together finish together, so a round cannot leave out the slow ones. Set "
             "federate.quorum to full, and remove federate.over_sample and federate.deadline_s."
         )
         related: tuple[Keys, ...] = (QUORUM, ("federate", "over_sample"), ("federate", "deadline_s"))
         yield reject(keys, why, *related)
-    conflicting = {"personal": federate.personal, "compression": federate.compression}
+    conflicting = {
+        "personal": federate.personal,
+        "client_state": federate.client_state,
+        "compression": federate.compression,
+    }
     for name in (name for name, is_set in conflicting.items() if is_set):
         yield reject(
             keys,

@@ -11,7 +11,7 @@ from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, WORKER,
 from ripieno.orchestrator.quorum import Deadline, First, MinimumResults, Static
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Federate, Spec
-from ripieno.orchestrator.spec.federate_section import PriorSteps, SamplePrivacy
+from ripieno.orchestrator.spec.federate_section import EvaluateClients, PriorSteps, SamplePrivacy
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.strategies.training.learning_rate_scaling import resolve_percentages
 from ripieno.orchestrator.text_formatting import format_count
@@ -32,6 +32,7 @@ from ripieno.orchestrator.verbs.federate.privacy_report import (
 )
 from ripieno.orchestrator.verbs.federate.spec_validation import validate_federate
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import ClientSampling
+from ripieno.orchestrator.verbs.federate.strategy.client_weighting import ClientWeighting
 from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
 from ripieno.orchestrator.verbs.federate.strategy.secure_aggregation import SecureFederation
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
@@ -85,8 +86,11 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
         started=federate.start is not None,
         min_workers=federate.min_worker_count,
         compression=federate.compression.settings if federate.compression else None,
-        draw=_build_client_sampling(federate),
+        draw=_build_client_sampling(spec, federate),
         personal=federate.personal,
+        client_state=federate.client_state,
+        equal_weights=federate.weighting == "equal" or (federate.draw.by == "samples" and spec.behavior < 3),
+        unbiased=spec.behavior >= 3 and _needs_correction(federate),
         group_size=federate.together,
         summed=federate.together > 1 and aggregation.rule.of_mean and federate.privacy is None,
         remote_groups=federate.max_worker_count if spec.behavior >= 2 and _needs_only_mean(federate) else 0,
@@ -95,15 +99,16 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
         split_state=spec.behavior >= 2 and bool(aggregation.rule.control),
         on_workers=spec.passes_on_workers,
         combines_on_workers=spec.passes_on_workers and aggregation.rule.uses_proxy,
-        client_evaluation=_build_client_evaluation(federate),
+        client_evaluation=_build_client_evaluation(spec, federate),
     )
     if aggregation.rule.is_buffered:
         return BufferedFederation(settings, aggregation.options.max_staleness)
     return SecureFederation(settings) if federate.secure_aggregation else Federation(settings)
 
 
-def _build_client_evaluation(federate: Federate) -> ClientEvaluationSettings | None:
-    if (options := federate.evaluate_clients) is None:
+def _build_client_evaluation(spec: Spec, federate: Federate) -> ClientEvaluationSettings | None:
+    default = EvaluateClients() if federate.personal and spec.behavior >= 3 else None
+    if (options := federate.evaluate_clients or default) is None:
         return None
     return ClientEvaluationSettings(
         options.every.rounds if options.every else federate.rounds, options.clients, options.split
@@ -112,14 +117,14 @@ def _build_client_evaluation(federate: Federate) -> ClientEvaluationSettings | N
 
 def _needs_only_mean(federate: Federate) -> bool:
     """Return whether simulated clients may be averaged on their workers, because nothing needs a single update."""
-    rule = federate.aggregation.rule
-    waits_for_all = (
-        federate.quorum.name == "full"
-        and federate.deadline_s is None
-        and federate.sampled_clients == federate.updates_per_round
-    )
-    per_client = rule.control or federate.personal or federate.compression or federate.privacy or federate.local.privacy
-    return rule.of_mean and waits_for_all and not (per_client or federate.has_real_sites)
+    per_client = federate.keeps_client_values or federate.privacy or federate.local.privacy or federate.has_real_sites
+    return federate.aggregation.rule.of_mean and federate.waits_for_all and not per_client
+
+
+def _needs_correction(federate: Federate) -> bool:
+    """Return whether rounds count only some of the available clients, in a mean that must be unbiased."""
+    is_partial = federate.sampled_clients < federate.population or federate.draw.dropout or not federate.waits_for_all
+    return bool(is_partial) and federate.follows_weights and federate.weighting != "cohort"
 
 
 def _encode_sample_privacy(privacy: SamplePrivacy) -> Mapping[str, Json]:
@@ -128,11 +133,17 @@ def _encode_sample_privacy(privacy: SamplePrivacy) -> Mapping[str, Json]:
     return {**privacy.model_dump(), "before": before}
 
 
-def _build_client_sampling(federate: Federate) -> ClientSampling:
+def _build_client_sampling(spec: Spec, federate: Federate) -> ClientSampling:
     options = federate.draw
     part = federate.part if federate.privacy else None
     return ClientSampling(
-        options.by == "samples", part, tuple(options.day), options.trace, options.dropout, options.speeds
+        options.by == "samples",
+        part,
+        tuple(options.day),
+        options.trace,
+        options.dropout,
+        options.speeds,
+        spec.behavior >= 3,
     )
 
 
@@ -197,7 +208,7 @@ def _describe(spec: Spec) -> Pairs:
             [
                 (
                     "personal",
-                    f"{', '.join(federate.personal)}; the global model keeps the initial values of these parameters",
+                    f"{', '.join(federate.personal)}; the global model keeps the initial values of these tensors",
                 )
             ]
             if federate.personal
@@ -264,6 +275,7 @@ def _write_results(finished: FinishedRun) -> Results:
         save_privacy_events(sums, finished.files.results)
     private = [*report_client_privacy(finished.spec), *report_sample_privacy(finished.spec, sums)]
     rows = [*write_client_metrics(finished.strategy.state.versions, finished.files.results), *rows]
+    rows = [*_write_personal(finished), *rows, *_warn_of_slow_clients(finished.strategy.state.versions.weighting)]
     rows = [*rows, *private, *finished.strategy.excluded.rows(), *finished.strategy.state.traffic.rows()]
     tags = {**lineage.tags, **{f"ripieno.{name}": text for name, text in private}}
     return Results(
@@ -272,6 +284,28 @@ def _write_results(finished: FinishedRun) -> Results:
         parents=lineage.parents,
         partition_tags=_make_partition_tags(_get_section(finished.spec)),
     )
+
+
+def _write_personal(finished: FinishedRun) -> Pairs:
+    from ripieno.orchestrator.verbs.federate.results.personal_models import ARCHIVE, write_personal_values
+
+    if not (isinstance(finished.strategy, Federation) and (refs := finished.strategy.state.personal)):
+        return ()
+    write_personal_values(refs, finished.values, finished.files.results)
+    saved = f"{format_count(len(refs), 'clients')} in results/{ARCHIVE}"
+    if not _get_section(finished.spec).personal:
+        return [("client state", saved)]
+    return [
+        ("personal models", f"{saved}; load one with ripieno.load(RUN, client={min(refs, key=int)})"),
+        ("", "test and validation metrics are those of the global model, whose personal tensors are untrained"),
+    ]
+
+
+def _warn_of_slow_clients(weighting: ClientWeighting) -> Pairs:
+    if not (slow := weighting.list_underweighted()):
+        return ()
+    problem = f"the model underrepresents {format_count(len(slow), 'clients')} that missed most rounds"
+    return [("warning", f"{problem}, such as {slow[0]}. Raise federate.deadline_s, or set federate.wait_for_retries")]
 
 
 def _make_partition_tags(federate: Federate) -> Mapping[str, str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from math import isfinite, nan
-from typing import Any, Literal
+from typing import Any, Literal, NoReturn
 
 import msgspec
 import torch
@@ -15,6 +15,7 @@ from ripieno.trainers.data.client_partition import Partition
 from ripieno.trainers.errors import ClientDiverged, ClientTooSmall, WeightsMismatch
 from ripieno.trainers.hooks.step_hooks import LoopHooks, has_step_hooks
 from ripieno.trainers.models.flat_parameters import FlatModel
+from ripieno.trainers.operations.federate.client_state import enter_client
 from ripieno.trainers.operations.federate.local_client_training import (
     LocalTraining,
     compute_client_metrics,
@@ -22,6 +23,7 @@ from ripieno.trainers.operations.federate.local_client_training import (
     train_client,
 )
 from ripieno.trainers.operations.operation_interface import Json, Outputs
+from ripieno.trainers.tasks.federated_client import provide_client
 from ripieno.trainers.tensors.deterministic_sums import add_to, squared_distance
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.local_training_results import TrainingPlan, TrainingResult
@@ -40,12 +42,14 @@ class LocalUpdatesParams(LocalTraining, frozen=True, kw_only=True):
         clients: The clients' indices in the partition.
         first_id: The work id that seeds the first client. The other clients use the following ids.
         summed: Return only the sum of the clients' weights, "weighted" by loss weight or "equal". "" returns each one.
+        factors: By client, a further factor on its weight in the sum.
     """
 
     clients: list[int]
     first_id: int
     partition: Partition
     summed: Literal["", "weighted", "equal"] = ""
+    factors: dict[str, float] = msgspec.field(default_factory=dict)
 
 
 def run_local_updates(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
@@ -82,7 +86,8 @@ def run_local_updates(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
         if not request.summed:
             into[row] = weights
         elif found["weight"] and isfinite(found["loss"]) and isfinite(norm2):
-            add_to(into, weights, 1.0 if request.summed == "equal" else found["weight"])
+            weight = 1.0 if request.summed == "equal" else found["weight"]
+            add_to(into, weights, weight * request.factors.get(str(request.clients[row]), 1.0))
     return {"sum" if request.summed else "updates": answer}, metrics
 
 
@@ -91,14 +96,25 @@ def _is_plain(request: LocalTraining, context: Context) -> bool:
     return not (request.changes_gradient or request.micro_batch_size or has_step_hooks(context.task))
 
 
+class _ClientNeeded(BaseException):
+    """The task asked for its client in a vectorized pass. Its own `except Exception` must not catch this."""
+
+
+def _refuse_client() -> NoReturn:
+    raise _ClientNeeded
+
+
 def _train_vectorized(
     model: FlatModel, weights: Tensors, clients: Sequence[SubsetLoader], request: LocalUpdatesParams, context: Context
 ) -> Iterator[tuple[TrainingResult, Tensor]]:
     """Train the clients with vmap. Return each one's result and final parameters. Raises NotVectorizable."""
     rows = weights[PARAMETERS].new_empty((len(clients), len(weights[PARAMETERS])))
     plan = TrainingPlan(request.epochs, request.optimizer, request.proximal)
-    with (clients[0].context if request.round else context).randomness():
-        trained = train_stacked(model, context, clients, plan, rows, request.steps, request.get_scheduled(context))
+    try:
+        with (clients[0].context if request.round else context).randomness(), provide_client(_refuse_client):
+            trained = train_stacked(model, context, clients, plan, rows, request.steps, request.get_scheduled(context))
+    except _ClientNeeded:
+        return _train_sequentially(model, weights, clients, request, context)
     return zip(trained, rows, strict=True)
 
 
@@ -111,23 +127,24 @@ def _train_sequentially(
     example in `view`.
     """
 
-    def train(client: SubsetLoader, *, channels_last: bool) -> TrainingResult:
+    def train(number: int, client: SubsetLoader, *, channels_last: bool) -> TrainingResult:
         model.load(weights)
         if channels_last:
             model.put_channels_last()
         optimizer, hooks = model.optimizer(request.optimizer), LoopHooks(model, context, {}, local=True)
         step = TrainingStep(model, request, client.context, optimizer, hooks, proximal=request.proximal)
-        return train_client(step, request, client)
+        with enter_client(str(number), request.round, model, weights):
+            return train_client(step, request, client)
 
     channels_last = any(isinstance(layer, nn.Conv2d) for layer in model.module.modules())
-    for client in clients:
+    for number, client in zip(request.clients, clients, strict=True):
         try:
-            result = train(client, channels_last=channels_last)
+            result = train(number, client, channels_last=channels_last)
         except RuntimeError:
             if not channels_last:
                 raise
             channels_last = False
-            result = train(client, channels_last=False)
+            result = train(number, client, channels_last=False)
         require_constant_buffers(model, weights)
         yield result, model.weights()[PARAMETERS]
 
@@ -140,6 +157,7 @@ class MeanUpdate(msgspec.Struct, frozen=True):
         first_id: The work id that seeds the first client. The other clients use the following ids.
         local: The first client's parameters of "local_update", except `model`.
         equal: Weight all clients equally instead of by loss weight.
+        factors: By client, a further factor on its weight.
     """
 
     clients: list[int]
@@ -147,6 +165,7 @@ class MeanUpdate(msgspec.Struct, frozen=True):
     local: dict[str, Any]
     model: dict[str, Any]
     equal: bool = False
+    factors: dict[str, float] = {}
 
 
 def run_mean_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
@@ -172,7 +191,7 @@ def run_mean_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
         except ClientDiverged:
             found = {"weight": 1.0, "loss": nan}
         else:
-            weight = 1.0 if request.equal else found["weight"]
+            weight = (1.0 if request.equal else found["weight"]) * request.factors.get(str(client), 1.0)
             total += weight
             for name, tensor in outputs["update"].items():
                 dtypes[name] = tensor.dtype

@@ -10,13 +10,18 @@ import torch
 
 from ripieno.trainers.errors import ClientTooSmall
 from ripieno.trainers.operations.evaluate import collect_metrics
+from ripieno.trainers.operations.federate.client_state import OWN, enter_client
 from ripieno.trainers.operations.federate.local_client_training import SimulatedClient
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.metric_accumulation import SAMPLES, WEIGHT
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.personalized_parameters import HOLDOUT_EVERY, split_holdout
+from ripieno.trainers.weights.personalized_parameters import (
+    HOLDOUT_EVERY,
+    personalize,
+    split_holdout,
+)
 
 METRIC = "metric."
 MAX_METRICS, MAX_VALUE = 50, 1e100
@@ -29,10 +34,13 @@ class ClientEvaluationParams(msgspec.Struct, frozen=True):
     simulated: SimulatedClient | None
     split: Split
     model: dict[str, Any]
+    step: int = 0
+    personal: tuple[str, ...] = ()
+    client_state: bool = False
 
 
 def evaluate_client(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
-    """Evaluate the input "weights". There are no outputs, so per-sample values stay on the client.
+    """Evaluate the input "weights", with the personal values in "own". No per-sample value leaves the client.
 
     Metrics: samples; metric.<name> for the first `MAX_METRICS` finite results of `Task.metrics` and `Task.summary`; and
     weight.<name> where the weight differs from the sample count.
@@ -47,13 +55,15 @@ def evaluate_client(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
         problem = f"it has no {split} samples"
     else:
         indices = context.clients(request.simulated.partition)[request.simulated.number]
-        split, samples = Split.TRAIN, split_holdout(indices, context.run_seed)[1]
+        split, samples = Split.TRAIN, split_holdout(indices, context.seed)[1]
         problem = f"the client has fewer than {HOLDOUT_EVERY} samples, so none is held out for evaluation"
     if not len(samples):
         raise ClientTooSmall(request.client, problem)
     model = context.model(request.model)
-    model.load(inputs["weights"])
-    collected = collect_metrics(model, split, samples, context)
+    own = inputs.get(OWN, {})
+    model.load(loaded := personalize(model.layout, request.personal, inputs["weights"], own))
+    with enter_client(request.client, request.step, model, loaded, own if request.client_state else None):
+        collected = collect_metrics(model, split, samples, context)
     try:
         with context.randomness():
             found = collected.compute_metrics(context.task)

@@ -20,6 +20,7 @@ from ripieno.trainers.aggregation.scaffold import Scaffold
 from ripieno.trainers.data.client_partition import Partition
 from ripieno.trainers.errors import AccountantMissing, ClientDiverged, ClientTooSmall
 from ripieno.trainers.hooks.step_hooks import LoopHooks
+from ripieno.trainers.operations.federate.client_state import OWN, enter_client, export_state
 from ripieno.trainers.operations.operation_interface import Json, Outputs, ResultSchema
 from ripieno.trainers.optimizing.lr_schedules import Scheduled
 from ripieno.trainers.rng_seeding import derive_seed
@@ -101,6 +102,7 @@ class LocalUpdateParams(LocalTraining, frozen=True, kw_only=True):
         control: The client side of the aggregation rule; see `Rule`.
         rule: The rule's name and options, if `control` is "custom".
         personal: Patterns of the tensors that stay on the client; see `personalization`.
+        client_state: The input and output "own" hold `FederatedClient.state`.
         privacy: DP-SGD settings; see `PrivateStep`.
     """
 
@@ -109,6 +111,7 @@ class LocalUpdateParams(LocalTraining, frozen=True, kw_only=True):
     control: Control = ""
     rule: dict[str, Any] = msgspec.field(default_factory=dict)
     personal: tuple[str, ...] = ()
+    client_state: bool = False
     privacy: SamplePrivacy | None = None
 
 
@@ -155,19 +158,21 @@ def run_local_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], 
     optimizer, hooks = model.optimizer(request.optimizer), LoopHooks(model, context, {}, local=True)
     step = make_step(model, request, data.context, optimizer, hooks, proximal=request.proximal, correction=terms)
     _require_privacy(request, data)
-    with _explain_single_sample(request, data):
+    own = inputs.get(OWN, {}) if request.client_state else None
+    with _explain_single_sample(request, data), enter_client(request.client, request.round, model, weights, own) as me:
         trained = train_client(step, request, data)
+    kept = {OWN: export_state(me)} if request.client_state else {}
     update = model.weights()
     metrics = check_client_metrics(request, trained, data, squared_distance(update[PARAMETERS], flat))
     if isinstance(step, PrivateStep):
         metrics[CLIPPED] = step.clipped / max(step.seen, 1)
     if rule is None:
-        return {"update": select_mutable(update)}, metrics
+        return {"update": select_mutable(update), **kept}, metrics
     state = rule.update_client_state(client, update[PARAMETERS], metrics.get("reach"))
     if (state.shape, state.dtype) != (flat.shape, flat.dtype):
         given, expected = (f"{tensor.dtype} {list(tensor.shape)}" for tensor in (state, flat))
         raise ValueError(f"{type(rule).__name__}.update_client_state returned {given}; it must return {expected}")
-    return {"update": select_mutable(update), "client": {PARAMETERS: state.clone()}}, metrics
+    return {"update": select_mutable(update), "client": {PARAMETERS: state.clone()}, **kept}, metrics
 
 
 def train_client(step: TrainingStep, request: LocalTraining, data: SubsetLoader) -> TrainingResult:

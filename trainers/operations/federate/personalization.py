@@ -9,6 +9,7 @@ import msgspec
 
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.evaluate import collect_metrics
+from ripieno.trainers.operations.federate.client_state import OWN, enter_client
 from ripieno.trainers.operations.federate.local_client_training import LocalUpdateParams, get_client_samples
 from ripieno.trainers.operations.operation_interface import Json, Kind, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -17,24 +18,22 @@ from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 from ripieno.trainers.weights.personalized_parameters import (
+    find_personal_buffers,
     find_personal_spans,
     gather_spans,
-    replace_spans,
+    personalize,
     split_holdout,
 )
 
-OWN = "own"
-"""Name of the value that a client keeps, and prefix of its personal model's metrics."""
-
 
 def with_personal_parameters(kind: Kind) -> Kind:
-    """Wrap `local_update` so that parameters matching the "personal" patterns are sent back unchanged.
+    """Wrap `local_update` so that parameters and buffers matching the "personal" patterns are sent back unchanged.
 
-    The client's own values of them are the flat input and output "own"; without the input, it starts from the global
+    The client's own values of them are in the input and output "own"; without the input, it starts from the global
     ones. The metrics own_<name> evaluate the personal model on the client's held-out tenth, if it has at least ten
-    samples.
+    samples. Runs before behavior version 3 share all buffers.
 
-    Source: Arivazhagan et al. 2019, FedPer, arXiv:1912.00818.
+    Source: Arivazhagan et al. 2019, FedPer, arXiv:1912.00818; Li et al. 2021, FedBN, arXiv:2102.07623.
     """
 
     def run(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
@@ -42,26 +41,30 @@ def with_personal_parameters(kind: Kind) -> Kind:
             return kind(inputs, params, context)
         request = msgspec.convert(params, LocalUpdateParams)
         model, weights = context.model(request.model), inputs["weights"]
-        spans, given = find_personal_spans(model.layout, request.personal), weights[PARAMETERS]
-        initial = replace_spans(given, spans, inputs[OWN][PARAMETERS]) if OWN in inputs else given
-        outputs, metrics = kind({**inputs, "weights": {**weights, PARAMETERS: initial}}, params, context)
-        update = outputs["update"]
-        model.load({**weights, **update})
-        sent = replace_spans(update[PARAMETERS], spans, gather_spans(given, spans))
-        metrics = {
-            **metrics,
-            "update_norm": sqrt(squared_distance(sent, given)),
-            **_evaluate_personal_model(model, request, context),
-        }
-        own = {PARAMETERS: gather_spans(update[PARAMETERS], spans)}
-        return {**outputs, "update": {**update, PARAMETERS: sent}, OWN: own}, metrics
+        layout, patterns = model.layout, request.personal
+        spans = find_personal_spans(layout, patterns)
+        buffers = find_personal_buffers(layout, patterns) if context.task._compute.behavior >= 3 else []
+
+        def select(value: Tensors) -> Tensors:
+            parameters = {PARAMETERS: gather_spans(value[PARAMETERS], spans)} if spans else {}
+            return {**parameters, **{name: value[name] for name in buffers}}
+
+        initial = personalize(layout, patterns, weights, inputs.get(OWN, {}))
+        outputs, metrics = kind({**inputs, "weights": initial}, params, context)
+        trained = outputs["update"]
+        sent = personalize(layout, patterns, trained, select(weights))
+        model.load({**weights, **trained})
+        with enter_client(request.client, request.round, model, initial, outputs.get(OWN)):
+            metrics = {**metrics, **_evaluate_personal_model(model, request, context)}
+        metrics["update_norm"] = sqrt(squared_distance(sent[PARAMETERS], weights[PARAMETERS]))
+        return {**outputs, "update": sent, OWN: {**select(trained), **outputs.get(OWN, {})}}, metrics
 
     return run
 
 
 def _evaluate_personal_model(model: FlatModel, request: LocalUpdateParams, context: Context) -> dict[str, float]:
     """Evaluate the loaded model on the client's held-out samples."""
-    _, samples = split_holdout(get_client_samples(request, context), context.run_seed)
+    _, samples = split_holdout(get_client_samples(request, context), context.seed)
     if not len(samples):
         return {}
     means = collect_metrics(model, Split.TRAIN, samples, context).means()

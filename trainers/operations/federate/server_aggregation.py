@@ -60,6 +60,7 @@ class CombineParams(msgspec.Struct, frozen=True):
         optimizer: The server optimizer applied to the aggregated update. None applies the update unchanged.
         privacy: If set, a differentially private mean replaces the rule.
         split_state: Leave only the rule's state in "server", because clients receive that value.
+        scale: A factor on each client's change of the parameters.
     """
 
     updates: list[UpdateInfo]
@@ -71,6 +72,7 @@ class CombineParams(msgspec.Struct, frozen=True):
     privacy: Privacy | None = None
     progress: float = 1.0
     split_state: bool = False
+    scale: float = 1.0
 
 
 def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
@@ -106,8 +108,9 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
         combined = compute_private_mean(weights, updates, request.privacy, _select_rule_state(server))
     else:
         proxy = Proxy(context, request.model, request.proxy.split, request.proxy.samples, select_frozen(weights))
+        scaled = updates if request.scale == 1 else [_scale_update(update, request.scale) for update in updates]
         with context.randomness():  # also seeds random augmentation of the proxy samples
-            combined = rule.combine(Cohort(weights, updates, request.population, _select_rule_state(server)), proxy)
+            combined = rule.combine(Cohort(weights, scaled, request.population, _select_rule_state(server)), proxy)
     if updates and (request.optimizer is not None or has_step_hooks(context.task)):
         combined = _take_server_step(request, weights, combined, server, context)
     by_id = {info.id: info for info in request.updates}
@@ -184,6 +187,11 @@ def _make_update(info: UpdateInfo, inputs: Mapping[str, Tensors]) -> Update:
         state_before=inputs.get(f"before.{info.id}", {}),
         reach=info.reach,
     )
+
+
+def _scale_update(update: Update, scale: float) -> Update:
+    parameters = (update.weights[PARAMETERS] - update.base[PARAMETERS]).mul_(scale).add_(update.base[PARAMETERS])
+    return update._replace(weights={**update.weights, PARAMETERS: parameters})
 
 
 def _is_usable(update: Update, rule: Rule) -> bool:

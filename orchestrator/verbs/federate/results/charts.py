@@ -12,7 +12,7 @@ from ripieno.orchestrator.result_files.chart_types import Chart, Heatmap, Series
 if TYPE_CHECKING:
     import pyarrow as pa
 
-MAX_CELLS = 400
+MAX_CELLS, MAX_DISTRIBUTIONS = 400, 6
 
 
 def chart_evaluations(rows: Sequence[Row]) -> Chart:
@@ -63,6 +63,15 @@ def chart_clients(table: pa.Table) -> Iterator[Chart]:
         if name in columns:
             reference = Series([rounds[0], rounds[-1]], [neutral] * 2, color="gray", kind="dashed")
             yield Chart(title, caption, [reference, Series(rounds, columns[name])], "round", per_row=2)
+
+
+def chart_client_metrics(table: pa.Table) -> Iterator[Chart]:
+    """Chart the distribution over the clients of each metric in client_metrics.arrow."""
+    for name in [name for name in table.column_names if name not in ("client", "samples")][:MAX_DISTRIBUTIONS]:
+        if values := sorted(value for value in table[name].to_pylist() if value is not None):
+            shares = Series([values[0], *values], [n / len(values) for n in range(len(values) + 1)], kind="steps")
+            caption = "the fraction of the clients with at most this value on their own held-out data"
+            yield Chart(f"{name} by client", caption, [shares], name, "fraction of clients", per_row=2)
 
 
 def chart_client_weights(table: pa.Table) -> Iterator[Chart]:

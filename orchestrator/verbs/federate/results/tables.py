@@ -15,7 +15,12 @@ from ripieno.orchestrator.core.event_and_action_types import Row
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.result_files.png_charts import draw_charts, save_figure
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs
-from ripieno.orchestrator.verbs.federate.results.charts import chart_client_weights, chart_clients, chart_evaluations
+from ripieno.orchestrator.verbs.federate.results.charts import (
+    chart_client_metrics,
+    chart_client_weights,
+    chart_clients,
+    chart_evaluations,
+)
 from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import METRIC
 from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import GlobalModel
 
@@ -115,7 +120,9 @@ def write_client_metrics(versions: GlobalModel, folder: Path) -> Pairs:
     columns = {name: [answer.get(METRIC + name) for answer in answers.values()] for name in versions.client_metrics}
     columns = {name: column for name, column in columns.items() if name != "client"}
     samples = [answer["samples"] for answer in answers.values()]
-    write_arrow(pa.table({"client": [*answers], **columns, "samples": samples}), folder / "client_metrics.arrow")
+    table = pa.table({"client": [*answers], **columns, "samples": samples})
+    write_arrow(table, folder / "client_metrics.arrow")
+    draw_charts(chart_client_metrics(table), folder / "client_metrics.png")
     reasons = [f"{client}: {reason[:MAX_REASON_CHARACTERS]}" for client, reason in failures[:MAX_LISTED]]
     overflow = [f"and {len(failures) - MAX_LISTED:,} more"] if len(failures) > MAX_LISTED else []
     return [("not evaluated", "; ".join([*reasons, *overflow]))] if failures else ()

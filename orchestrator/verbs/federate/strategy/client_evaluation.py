@@ -12,15 +12,15 @@ from msgspec import Struct
 from ripieno.orchestrator.core.event_and_action_types import OPTIONAL, Counts, Place, Ref, WorkResult
 from ripieno.orchestrator.strategies.model_evaluation import SAMPLES, WEIGHT
 from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
-from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings
+from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, average_worst
 
 EVALUATE_CLIENT = "evaluate_client"
 
 METRIC = "metric."
 """Prefix of the task's metrics in a client's result."""
 
-PREFIX = "clients_"
-"""Prefix of the combined metrics."""
+PREFIX, PERSONAL = "clients_", "personal_"
+"""Prefixes of the combined metrics of the global model, and of personal models."""
 
 MAX_NAMES = 50  # different metrics in a run, since sites choose the names
 
@@ -39,21 +39,27 @@ class ClientEvaluation(Struct, rename={"in_flight": "out"}):
     in_flight: dict[str, None] | None = None
     answers: dict[str, dict[str, float]] = {}
     failures: dict[str, str] = {}
+    prefix: str = PREFIX
 
-    def take_requests(self, settings: FederationSettings, sites: Set[str]) -> Iterator[WorkRequest]:
-        """Yield the work to request now. Every evaluation samples the same simulated clients."""
+    def take_requests(
+        self, settings: FederationSettings, sites: Set[str], own: Mapping[str, Ref] = {}
+    ) -> Iterator[WorkRequest]:
+        """Yield the work to request now. Evaluations sample the same clients, or those with a personal model."""
         if self.in_flight is not None:
             return
         assert settings.client_evaluation is not None
         _, limit, split = settings.client_evaluation
         population = range(settings.population) if settings.simulated else sorted(sites)
+        if settings.personal:
+            population, self.prefix = sorted(own), PERSONAL
         chosen = Random(f"{settings.seed} evaluating clients").sample(population, min(limit, len(population)))
         self.in_flight = dict.fromkeys(map(str, chosen))
         for client in self.in_flight:
             simulated = {"number": int(client), "partition": settings.partition} if settings.simulated else None
             params = {"client": client, "simulated": simulated, "split": split, "step": self.step, OPTIONAL: True}
             place = Place() if settings.simulated else Place(worker=client)
-            yield WorkRequest(EVALUATE_CLIENT, {"weights": self.weights}, params, place, Counts.ASIDE)
+            inputs = {"weights": self.weights, **({"own": own[client]} if client in own else {})}
+            yield WorkRequest(EVALUATE_CLIENT, inputs, {**params, **settings.kept_on_clients}, place, Counts.ASIDE)
 
     def record(self, completed: WorkResult) -> None:
         """Record a client's result, unless it belongs to an abandoned evaluation."""
@@ -81,7 +87,7 @@ class ClientEvaluation(Struct, rename={"in_flight": "out"}):
         return [*dict.fromkeys([*known, *(name.removeprefix(METRIC) for _, name in common)])][:MAX_NAMES]
 
     def combine(self, names: list[str]) -> dict[str, float]:
-        """Return each metric's weighted mean and its median, minimum and maximum over the clients.
+        """Return each metric's weighted mean and its median, extremes and worst tenth over the clients.
 
         Exact: sums run in order of the clients' names.
         """
@@ -92,8 +98,9 @@ class ClientEvaluation(Struct, rename={"in_flight": "out"}):
                 values = [value for value, _ in pairs]
                 mean = sum(value * weight for value, weight in pairs) / sum(weight for _, weight in pairs)
                 spread = {f"{name}_median": median(values), f"{name}_min": min(values), f"{name}_max": max(values)}
+                spread |= average_worst(name, values)
                 combined = {name: mean, **spread, **combined}  # a later name cannot replace an earlier one's spread
-        return {PREFIX + name: value for name, value in {**combined, "evaluated": float(len(answers))}.items()}
+        return {self.prefix + name: value for name, value in {**combined, "evaluated": float(len(answers))}.items()}
 
 
 def _read_weighted(answer: Mapping[str, float], name: str) -> tuple[float, float]:

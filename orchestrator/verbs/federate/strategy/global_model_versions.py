@@ -30,6 +30,7 @@ from ripieno.orchestrator.strategies.model_evaluation import (
 from ripieno.orchestrator.strategies.worker_operation_request import START, WorkRequest
 from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import EVALUATE_CLIENT, ClientEvaluation
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import SAMPLES
+from ripieno.orchestrator.verbs.federate.strategy.client_weighting import ClientWeighting
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import ExcludedClients
 from ripieno.orchestrator.verbs.federate.strategy.privacy_spent import PrivateStepCounts
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
@@ -81,8 +82,11 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
     stopping: bool = False
     on_clients: ClientEvaluation | None = None
     client_metrics: list[str] = []
+    weighting: ClientWeighting = field(default_factory=ClientWeighting)
 
-    def take_requests(self, settings: FederationSettings, sites: Set[str] = frozenset()) -> Iterator[WorkRequest]:
+    def take_requests(
+        self, settings: FederationSettings, sites: Set[str] = frozenset(), own: Mapping[str, Ref] = {}
+    ) -> Iterator[WorkRequest]:
         """Yield the work to request now regardless of idle workers: initialization and evaluation parts."""
         if not self.requested:
             self.requested, self.missing = True, 1 + settings.simulated
@@ -98,7 +102,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
             parts = self.final.take_requests()
             yield from parts if settings.simulated else map(WorkRequest.place_on_aggregator, parts)
         if self.on_clients is not None:
-            yield from self.on_clients.take_requests(settings, sites)
+            yield from self.on_clients.take_requests(settings, sites, own)
             self._end_if_evaluated()  # there may be no site to ask
 
     def record_result(self, completed: WorkResult) -> Sequence[Row]:

@@ -161,7 +161,10 @@ class SecureFederation(FederatedStrategy):
         elif state.stage is Stage.COMBINE:
             assert state.sent is not None
             inputs = build_combine_inputs([state.sent], state.versions.weights, state.server)
-            params = build_combine_params(self.settings, [state.sent], state.versions.number)
+            scale, sizes = 1.0, [metrics["weight"] for metrics in state.metrics.values()]
+            if self.settings.unbiased:
+                scale = state.versions.weighting.scale_step([*state.metrics], sizes, idle.ready.__contains__)
+            params = build_combine_params(self.settings, [state.sent], state.versions.number, scale=scale)
             yield WorkRequest("combine", inputs, params, Place(role=AGGREGATOR), Counts.REQUIRED)
         else:
             yield from map(self._request_site_stage, sites)

@@ -100,6 +100,9 @@ class FederationSettings:
         send_progress: Add the training's progress to local updates and aggregations, for hooks.
         split_state: Store the state of the server's optimizer and hooks apart from the rule's, which clients receive.
         schedule: The scheduler of the clients' learning rate: {"name", options…}; None for none.
+        client_state: Keep the state that the task stores on each client.
+        equal_weights: Each client has the weight 1, whatever its size.
+        unbiased: Correct the mean for partial participation; see `client_weighting`.
         seeds_by_round: A client's batches and dropout depend on its name and the round, and not on its work id.
     """
 
@@ -131,6 +134,9 @@ class FederationSettings:
     waits_for_retries: bool = False
     split_state: bool = False
     schedule: Json = None
+    client_state: bool = False
+    equal_weights: bool = False
+    unbiased: bool = False
     seeds_by_round: bool = False
 
     def encode_progress(self, version: int) -> Mapping[str, Json]:
@@ -150,6 +156,11 @@ class FederationSettings:
     def compressed(self) -> Mapping[str, Json]:
         """The work parameters for compression, if any."""
         return {} if self.compression is None else {"compression": self.compression}
+
+    @property
+    def kept_on_clients(self) -> Mapping[str, Json]:
+        """The work parameters for personal tensors and client state, if any."""
+        return {name: value for name in ("personal", "client_state") if (value := getattr(self, name))}
 
     @property
     def simulated(self) -> bool:
@@ -235,7 +246,7 @@ def build_group_params(settings: FederationSettings, clients: Sequence[str], ver
         "clients": [int(client) for client in clients],
         "partition": settings.partition,
         "optimizer": _decay_optimizer(settings, version),
-        "summed": ("equal" if settings.draw.by_samples else "weighted") if settings.summed else "",
+        "summed": ("equal" if settings.equal_weights else "weighted") if settings.summed else "",
         **(settings.encode_progress(version) if settings.seeds_by_round else {}),
         **_encode_round(settings, version),
     }
@@ -253,7 +264,7 @@ def build_local_params(settings: FederationSettings, client: str, version: int) 
         STOP_AFTER: None,
         **settings.encode_progress(version),
         **settings.compressed,
-        **({"personal": settings.personal} if settings.personal else {}),
+        **settings.kept_on_clients,
         **_encode_round(settings, version),
     }
 
@@ -270,9 +281,13 @@ def build_combine_inputs(updates: Sequence[ClientUpdate], weights: Ref, server: 
 
 
 def build_combine_params(
-    settings: FederationSettings, sent: Sequence[ClientUpdate], version: int
+    settings: FederationSettings,
+    sent: Sequence[ClientUpdate],
+    version: int,
+    weights: Sequence[float] = (),
+    scale: float = 1.0,
 ) -> Mapping[str, Json]:
-    """Build the parameters of "combine", which produces version + 1.
+    """Build the parameters of "combine", which produces version + 1. `weights` replace the updates' own.
 
     A reported update norm is trusted only from a simulated client without compression or noise.
     """
@@ -282,12 +297,12 @@ def build_combine_params(
             "id": update.work_id,
             "client": update.client,
             "samples": update.metrics["samples"],
-            "weight": 1.0 if settings.draw.by_samples else update.weight,
+            "weight": weights[number] if weights else update.weight,
             "staleness": version - update.version,
             "reach": update.reach,
             "norm": update.metrics.get("update_norm") if trusted else None,
         }
-        for update in sent
+        for number, update in enumerate(sent)
     ]
     return {
         "updates": updates,
@@ -296,6 +311,7 @@ def build_combine_params(
         "proxy": settings.proxy,
         "optimizer": settings.server_optimizer,
         "privacy": None if settings.privacy is None else {**settings.privacy, "expected": settings.rounds.sampled},
+        **({"scale": scale} if scale != 1 else {}),
         **({"split_state": True} if settings.split_state else {}),
         **settings.encode_progress(version),
         **settings.compressed,
@@ -366,9 +382,13 @@ def compute_client_quantiles(name: str, values: Sequence[float]) -> dict[str, fl
     """
     if len(values) < DECILES:
         return {}
-    cuts, better = quantiles(values, n=DECILES, method="inclusive"), infer_direction(name)
-    found = {f"{name}_q{10 * decile}": cuts[decile - 1] for decile in (1, 5, 9)}
-    if better is not None:
-        worst = sorted(values, reverse=better == "min")[: len(values) // DECILES]
-        found[f"{name}_worst"] = sum(worst) / len(worst)
-    return found
+    cuts = quantiles(values, n=DECILES, method="inclusive")
+    return {f"{name}_q{10 * decile}": cuts[decile - 1] for decile in (1, 5, 9)} | average_worst(name, values)
+
+
+def average_worst(name: str, values: Sequence[float]) -> dict[str, float]:
+    """Return `<name>_worst`, the mean of the worst tenth or the worst one, if the name implies what is better."""
+    if (better := infer_direction(name)) is None:
+        return {}
+    worst = sorted(values, reverse=better == "min")[: len(values) // DECILES or 1]
+    return {f"{name}_worst": sum(worst) / len(worst)}

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise
-from math import ceil, isfinite
+from itertools import chain, pairwise
+from math import ceil, fsum, isfinite
+from operator import mul
 from random import Random
 
 from msgspec import Struct, field
@@ -87,7 +88,7 @@ class State(
     unusable: dict[str, None] = {}  # permanently unusable simulated clients
     failing_sites: dict[str, None] = {}  # sites that failed since the last version, latest last
     step_state: Ref = NONE  # state of the server's optimizer and hooks, unless it is part of `server`
-    discarded: dict[str, int] = {}  # client whose latest update missed the quorum -> id of that work
+    discarded: dict[str, int | None] = {}  # client that missed its latest quorum -> id of that work, if it ran
 
 
 class Federation(FederatedStrategy):
@@ -110,12 +111,12 @@ class Federation(FederatedStrategy):
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state, settings = self.state, self.settings
-        items = [self._make_work(request) for request in state.versions.take_requests(settings, idle.ready)]
+        items = [*map(self._make_work, state.versions.take_requests(settings, idle.ready, state.personal))]
         if state.versions.phase is Phase.OPEN:
             if not state.sent:
                 items.extend(self._make_work(request) for request in self._request_updates(idle))
             elif not state.aggregating:
-                items.append(self._make_work(self._combine()))
+                items.append(self._make_work(self._combine(idle)))
         return items
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
@@ -148,9 +149,13 @@ class Federation(FederatedStrategy):
     def list_live_refs(self) -> Iterable[Ref]:
         state = self.state
         refs = {*state.versions.refs(self.settings), state.server, state.step_state}
-        refs.update(*(by_client.values() for by_client in (state.memory, state.personal, state.residuals)))
+        refs.update(self.list_idle_refs())
         refs.update(ref for sent in state.sent for ref in sent.refs())
         return refs - {NONE}
+
+    def list_idle_refs(self) -> Iterable[Ref]:
+        """Return the values that are read only when their client is sampled."""
+        return chain(self.state.memory.values(), self.state.personal.values(), self.state.residuals.values())
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
@@ -177,13 +182,18 @@ class Federation(FederatedStrategy):
             names = self._sample_sites(idle, random)
         else:
             population = ClientPopulation(settings.population, state.unusable, state.versions.sizes)
-            names = sample_next_available(settings.draw, population, settings.rounds.sampled, self._round, random)
-            if not names:
+            drawn = sample_next_available(settings.draw, population, settings.rounds.sampled, self._round, random)
+            if not drawn:
                 raise RunFailed(
                     f"federate.draw.trace leaves no client available in round {self._round} or later. List more rounds "
                     "in the trace, or lower federate.rounds"
                 )
-            names = select_fastest(settings.draw, population, names, settings.rounds.needed)
+            weighting = state.versions.weighting
+            names = select_fastest(settings.draw, population, [*drawn], settings.rounds.needed, state.discarded)
+            weighting.factors = {name: drawn[name] for name in names if drawn[name] != 1}
+            weighting.missed = sorted(drawn.keys() - names)
+            if settings.waits_for_retries:
+                state.discarded |= dict.fromkeys(weighting.missed)
         state.requested.update(dict.fromkeys(names))
         return names
 
@@ -221,8 +231,10 @@ class Federation(FederatedStrategy):
             local = state.versions.build_local_params(clients[0], settings)
             kind, params = (
                 MEAN_UPDATE,
-                {"clients": [*map(int, clients)], "local": local, "equal": settings.draw.by_samples},
+                {"clients": [*map(int, clients)], "local": local, "equal": settings.equal_weights},
             )
+        if factors := state.versions.weighting.factors:
+            params = {**params, "factors": {client: factors.get(client, 1.0) for client in clients}}
         inputs = {"weights": state.versions.weights}
         return WorkRequest(kind, inputs, {**params, "first_id": first_id}, Place(), Counts.QUORUM)
 
@@ -239,13 +251,35 @@ class Federation(FederatedStrategy):
             params = {**params, RETRY: state.discarded.pop(client)}
         return WorkRequest(SINGLE_UPDATE, {k: ref for k, ref in inputs.items() if ref}, params, place, Counts.QUORUM)
 
-    def _combine(self) -> WorkRequest:
+    def _combine(self, idle: WorkerAvailability) -> WorkRequest:
         state = self.state
         state.aggregating = True
         inputs = build_combine_inputs(state.sent, state.versions.weights, state.server)
         inputs = {**inputs, "step_state": state.step_state} if state.step_state else inputs
-        params = build_combine_params(self.settings, state.sent, state.versions.number)
+        params = build_combine_params(self.settings, state.sent, state.versions.number, *self._weigh(idle))
         return WorkRequest("combine", inputs, params, self.settings.combine_place, Counts.REQUIRED)
+
+    def _weigh(self, idle: WorkerAvailability) -> tuple[Sequence[float], float]:
+        """Return the weight of each counted update, and the factor on their mean."""
+        state, settings, weighting = self.state, self.settings, self.state.versions.weighting
+        clients = [update.client for update in state.sent]
+        weights = [
+            (1.0 if settings.equal_weights else u.weight) * weighting.factors.get(u.client, 1) for u in state.sent
+        ]
+        if not settings.unbiased:
+            return weights, 1.0
+        pulls = weights = [*map(mul, weights, weighting.settle_missed(clients, settings.rounds.sampled))]
+        if settings.rule["name"] == "fednova":  # it multiplies its mean by the cohort's mean number of steps
+            steps = fsum(weight * update.metrics["steps"] for weight, update in zip(weights, state.sent, strict=True))
+            per_step = fsum(weights) / (steps or 1)
+            pulls = [weight * per_step for weight in weights]
+
+        def is_present(client: str) -> bool:
+            if not settings.simulated:
+                return client in idle.ready
+            return client not in state.unusable and settings.draw.is_traced_in(int(client), self._round)
+
+        return weights, weighting.scale_step(clients, pulls, is_present)
 
     # -- results ------------------------------------------------------------------------------------------------------
 
@@ -287,6 +321,7 @@ class Federation(FederatedStrategy):
             state.in_flight.pop(completed.work.id, None)
         if self.settings.waits_for_retries:
             state.discarded |= {client: work_id for work_id, client in state.in_flight.items()}
+        state.versions.weighting.missed += state.in_flight.values()
         state.in_flight.clear()
         for completed in sorted(counted, key=lambda completed: completed.work.id):
             if completed.work.kind != SINGLE_UPDATE:
@@ -347,6 +382,7 @@ class Federation(FederatedStrategy):
         state.sent, state.aggregating, state.attempt = [], False, 0
         state.requested.clear()
         state.failing_sites.clear()
+        state.versions.weighting.missed.clear()
         return row
 
 
