@@ -20,6 +20,7 @@ from ripieno.orchestrator.text_formatting import format_duration, rank_metric
 from ripieno.orchestrator.verbs.compress.charts import chart_layers, chart_sizes
 from ripieno.orchestrator.verbs.federate.results.charts import chart_client_metrics, chart_client_weights, chart_clients
 from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates, chart_classes, chart_cosines
+from ripieno.orchestrator.verbs.search.federated.comparison_table import chart_curves
 from ripieno.orchestrator.verbs.search.results.charts import TrialCharts, chart_importance, chart_policy
 
 SINGLE_MODEL_VERBS = ("train", "federate")
@@ -28,6 +29,7 @@ SINGLE_MODEL_VERBS = ("train", "federate")
 MAX_HEADLINE_METRICS = 4
 
 TABLE_CHARTS: Mapping[str, Callable[[pa.Table], Iterable[Chart]]] = {
+    "curves.arrow": chart_curves,
     "trials.arrow": TrialCharts,
     "importance.arrow": chart_importance,
     "policy.arrow": chart_policy,

@@ -67,7 +67,7 @@ def _plot_series(axes: Axes, chart: Chart, data: Sequence[Series]) -> None:
         color = BY_NAME[series.color] if isinstance(series.color, str) else [BY_NAME[name] for name in series.color]
         style: dict[str, Any] = {"color": color, "label": series.name}
         if series.kind == "area":
-            axes.fill(series.x, series.y, alpha=0.5, linewidth=0, **style)
+            axes.fill(series.x, series.y, alpha=0.5 if series.name else 0.15, linewidth=0, **style)
         elif series.kind == "bars":  # PNG charts have only horizontal bars
             width = 0.8 / len(data)
             axes.barh([y - 0.4 + (number + 0.5) * width for y in series.y], series.x, width, **style)

@@ -114,7 +114,7 @@ def _list_snapshots(run: RecordedRun) -> Iterator[_Candidate]:
         state, read = core.strategy.state, partial(_read_value, run, point)
         load = partial(read, model.weights)
         step, description = point.batches, "the best model in its newest snapshot"
-        if run.spec.federate is not None:
+        if run.spec.verb == "federate":
             step, description = state.versions.number, f"the snapshot of round {state.versions.number:,}"
         elif run.spec.train is not None:
             step, load = state.step, partial(read, state.current)  # `model` may be an earlier, better version

@@ -105,7 +105,7 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         default={},
         description="the hyperparameters to search. With a task, each key is model.NAME, optimizer.NAME, batch_size or "
         "clip_norm. Each value is {float: [low, high]}, {log: [low, high]}, {int: [low, high]} or {choice: [a, b, …]}"
-        ". Required, except for an Optuna objective",
+        ". Federated trials take model.NAME, federate.KEY and seed. Required, except for an Optuna objective",
     )
     constraints: list[str] = Field(
         default=[],
@@ -119,6 +119,13 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         max_length=5,
         description="quantities to optimize in addition to search.metric, each with min or max. For example, "
         "{parameters: min}. The names can be parameters, flops, latency_s, seconds or any metric of the task",
+    )
+    target: float | None = Field(
+        default=None,
+        ge=-1e300,
+        le=1e300,
+        description="value of search.metric for which a federated grid search reports the rounds and bytes needed. "
+        "Default: the best value that every finished trial reached",
     )
     trials: int = Field(
         default=DEFAULT_TRIALS,

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
-from pydantic import BeforeValidator, Field
+from pydantic import BeforeValidator, Field, model_validator
 from pydantic.json_schema import SkipJsonSchema
 
 from ripieno.orchestrator.spec.compress_section import Compress
@@ -20,6 +20,7 @@ from ripieno.orchestrator.spec.distributed_backend_options import Trainer, count
 from ripieno.orchestrator.spec.environment_section import Environment
 from ripieno.orchestrator.spec.external_program_section import Command
 from ripieno.orchestrator.spec.federate_section import Federate
+from ripieno.orchestrator.spec.federated_search import expand_federated_search
 from ripieno.orchestrator.spec.federated_server_section import Serve
 from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.performance_options import Compile, Loader, Profile, Sparse, Watch, read_switch
@@ -53,10 +54,17 @@ MULTI_PROCESS_VERBS = ("train", "search")
 class OneVerb(Section):
     """Base class of mappings with one optional section per verb, exactly one of which is set."""
 
+    @model_validator(mode="before")
+    @classmethod
+    def _expand_federated_search(cls, value: Any) -> Any:
+        return expand_federated_search(value) if isinstance(value, dict) else value
+
     @property
     def given(self) -> tuple[str, ...]:
-        """The verbs whose section is set; exactly one in a validated spec."""
-        return tuple(verb for verb in SECTIONS if getattr(self, verb, None) is not None)
+        """The verbs whose section is set; exactly one in a validated spec. A search's `federate` is part of it."""
+        verbs = tuple(verb for verb in SECTIONS if getattr(self, verb, None) is not None)
+        search: Any = getattr(self, "search", None)
+        return ("search",) if verbs == ("federate", "search") and not (search.objective or search.command) else verbs
 
     @property
     def verb(self) -> str:
@@ -80,7 +88,7 @@ COMPRESS = Field(default=None, description="compression of a trained model into 
 PREDICT = Field(default=None, description="batch inference, with one Parquet row per sample")
 MERGE = Field(default=None, description="model merging and ensembles")
 SEARCH = Field(default=None, description="hyperparameter and architecture search")
-FEDERATE = Field(default=None, description="federated learning")
+FEDERATE = Field(default=None, description="federated learning. Beside `search`, it describes the trials")
 TRAIN = Field(default=None, description="data-parallel training that can skip the slowest workers in each step")
 
 
@@ -275,7 +283,7 @@ class Spec(OneVerb):
     @property
     def compute(self) -> ComputeOptions:
         """The options of every process that runs the task."""
-        loop = self.search or (self.federate and self.federate.local) or (self.merge and self.merge.parents)
+        loop = (self.federate and self.federate.local) or self.search or (self.merge and self.merge.parents)
         options = self.model_dump(include={"loader", "compile", "tf32", "activation_checkpointing", "profile"})
         options |= {"precision": loop.precision if loop else "float32", "seed_batches": self.behavior >= 2}
         options |= {"keyed_shuffle": self.behavior >= 3, "behavior": self.behavior}
@@ -284,11 +292,13 @@ class Spec(OneVerb):
         return msgspec.convert({**options, "hooks": self._encode_hooks()}, ComputeOptions)
 
     def _encode_hooks(self) -> dict[str, Any]:
-        hooks = self.model_dump(include={"sparse", "watch"} if self.train or self.federate else {"sparse"})
+        hooks = self.model_dump(
+            include={"sparse", "watch"} if self.train or (self.federate and not self.search) else {"sparse"}
+        )
         if hooks["sparse"] and (self.federate or (self.train and self.train.local_steps > 1)):
             hooks["sparse"]["every"] = hooks["sparse"]["every"] or SPARSE_EVERY_LOCAL
         loop = (
-            self.train or self.search or (self.federate and self.federate.local) or (self.merge and self.merge.parents)
+            self.train or (self.federate and self.federate.local) or self.search or (self.merge and self.merge.parents)
         )
         sizes = {"batch_size": loop.micro_batch_size or loop.batch_size} if loop else {}
         return {**hooks, **sizes, "enabled": self.behavior >= 2}

@@ -6,6 +6,7 @@ import traceback
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from importlib import import_module
 from math import ceil
 from types import TracebackType
 from typing import Any, TypeAlias
@@ -58,10 +59,20 @@ DEVICE_ERROR_PREFIXES = ("CUDA error: ", "HIP error: ", "Triton Error [", "cuDNN
 
 MAX_CAUSES = 20
 
+FEDERATED_TRIALS = "ripieno.orchestrator.verbs.search.federated.trial_execution"
+
 RunOperation: TypeAlias = Callable[[str, Mapping[str, Tensors], Mapping[str, Json], Context], Outputs]
 
 
-def make_executor(values: Values, context: Context, run: RunOperation = run_kind) -> Execute:
+def run_operation(kind: str, inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
+    """Run an operation of `trainers`, or a federated trial, which needs its verb's strategy."""
+    if kind == "trial" and "federate" in params:
+        outputs: Outputs = import_module(FEDERATED_TRIALS).run_federated_trial(inputs, params, context)
+        return outputs
+    return run_kind(kind, inputs, params, context)
+
+
+def make_executor(values: Values, context: Context, run: RunOperation = run_operation) -> Execute:
     """Return an `Execute` that calls `run` with this context and turns errors into WorkFailed.
 
     SharedMemoryFull propagates, because it is not the work item's fault and would hit the next one too.

@@ -25,6 +25,7 @@ from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun, get_di
 from ripieno.orchestrator.verbs.search.autohas_warnings import warn_of_short_trainings, warn_of_unused_autohas_options
 from ripieno.orchestrator.verbs.search.constraint_validation import apply_constraints, warn_of_unknown_choices
 from ripieno.orchestrator.verbs.search.earlier_search import build_scope, count_trials, resolve_earlier_search
+from ripieno.orchestrator.verbs.search.federated.spec_validation import check_federated_search, plan_federated_dry_run
 from ripieno.orchestrator.verbs.search.spec_validation import is_valid_value, validate_sampling
 from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -95,6 +96,8 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
     if context is not None:
         warn_of_short_trainings(search, space, context)
         yield from check_search_models(context.task, get_trial_defaults(search), space)
+    if spec.federate is not None:
+        yield from check_federated_search(spec, context)
     yield from check_earlier_search(spec, search)
     if search.start is not None:
         yield from check_start(spec, search.start, context)
@@ -117,10 +120,12 @@ def check_earlier_search(spec: Spec, search: Search) -> Iterator[Violation]:
     yield Violation((keys, ("search", "space")), f"{format_keys(keys)}: {why}" + "." * (why[-1] not in ".?"))
 
 
-def plan_dry_run(spec: Spec) -> StageDryRun:
+def plan_dry_run(spec: Spec) -> StageDryRun | None:
     """Plan the first configuration, then each one with a different model, optimizer or batch size."""
     from ripieno.trainers.dry_run import DryRunPlan
 
+    if spec.federate is not None:
+        return plan_federated_dry_run(spec)
     assert spec.search is not None
     search = spec.search
     first = DryRunPlan(

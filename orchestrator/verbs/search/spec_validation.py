@@ -22,6 +22,7 @@ from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
 from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.orchestrator.verbs.search.constraint_validation import apply_constraints, validate_constraints
 from ripieno.orchestrator.verbs.search.earlier_search import complete_config
+from ripieno.orchestrator.verbs.search.federated.spec_validation import validate_federated_search
 
 AUTOHAS: Keys = ("search", "method", "autohas")
 
@@ -49,7 +50,7 @@ def validate_search(spec: Spec) -> Iterator[Violation]:
     assert search is not None
     space, _ = read_space(search.space)
     yield from validate_sampling(spec)
-    yield from _validate_names(space)
+    yield from validate_federated_search(spec) if spec.federate else _validate_names(space)
     yield from _validate_budgets(search)
     yield from _validate_schedule(search, space)
     yield from validate_trial_trainer(spec, search)
@@ -87,6 +88,9 @@ def validate_sampling(spec: Spec) -> Iterator[Violation]:
         yield from (reject((*SPACE, *fault.keys), fault.why) for fault in faults)
         yield from validate_constraints(spec, space)
     yield from _validate_growth(spec, search, None if faults else space)
+    if search.target is not None and not (spec.federate and search.method.name == "grid"):
+        why = "applies only to the table of a grid search over a federation. Remove it."
+        yield reject(("search", "target"), why, ("search", "method"))
     if search.budget_gpu_s is not None and not spec.resources.per_worker.gpu:
         why = "has no effect, because the workers have no GPUs. Use search.budget_s or search.budget_steps."
         yield reject(("search", "budget_gpu_s"), why, ("resources", "per_worker"))

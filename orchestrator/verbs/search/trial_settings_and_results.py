@@ -12,6 +12,7 @@ from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.verbs.search.federated.trial_parameters import build_federated_settings
 from ripieno.orchestrator.verbs.search.preflight_checks import get_trial_defaults
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
     TRIALS,
@@ -51,12 +52,20 @@ def get_search_section(spec: Spec) -> Search:
     return spec.search
 
 
+def get_unit(spec: Spec) -> str:
+    """Return the unit of a trial's length."""
+    return "rounds" if spec.federate else "epochs"
+
+
 def build_trial_settings(spec: Spec) -> TrialPlan:
     """Build the settings that all trials share."""
     search = get_search_section(spec)
     samples, adaptive_timeout = search.validation_samples or 0, spec.times.hard_deadline_s is None
     return TrialPlan(
-        replace(get_trial_defaults(search), keep_groups=spec.behavior >= 2),
+        replace(
+            build_federated_settings(spec) if spec.federate else get_trial_defaults(search),
+            keep_groups=spec.behavior >= 2,
+        ),
         search.metric,
         search.direction,
         every=search.validate_every,
@@ -94,6 +103,7 @@ def build_trial_rows(table: TrialTable, keep: int, plan: TrialPlan) -> Sequence[
             cause=trial.cause,
             objectives={name: trial.others.get(name) for name in plan.objectives},
             on_front=number in table.front,
+            metrics=trial.final,
         )
         for number, trial in sorted(table.trials.items())
     ]
@@ -104,7 +114,11 @@ def build_live_tables(spec: Spec, strategy: Strategy) -> Mapping[str, pa.Table]:
     assert isinstance(strategy, TrialSearch | Autohas | SupernetSearch)
     search = get_search_section(spec)
     table = build_trial_table(build_trial_rows(strategy.table, search.keep, build_trial_settings(spec)))
-    return {TRIALS: table.replace_schema_metadata({"metric": search.metric, "mode": search.direction})}
+    return {
+        TRIALS: table.replace_schema_metadata(
+            {"metric": search.metric, "mode": search.direction, "unit": get_unit(spec)}
+        )
+    }
 
 
 def write_trials(finished: FinishedRun, table: TrialTable, rows: Sequence[TrialRow], chosen: int) -> Results:
@@ -122,7 +136,7 @@ def write_trials(finished: FinishedRun, table: TrialTable, rows: Sequence[TrialR
         )
         for kept in table.best(search.keep)
     ]
-    objectives = SearchObjectives(search.metric, search.direction, search.objectives)
+    objectives = SearchObjectives(search.metric, search.direction, search.objectives, get_unit(finished.spec))
     return write_search(finished, list(rows), best, objectives, chosen)
 
 

@@ -44,6 +44,7 @@ from ripieno.orchestrator.verbs.search.trial_settings_and_results import (
     build_trial_settings,
     format_config,
     get_search_section,
+    get_unit,
     summarize_front,
     write_trials,
 )
@@ -128,7 +129,8 @@ def _get_goal(spec: Spec) -> Goal:
     epochs = build_searcher(spec).epochs + _count_confirmation_epochs(search)
     shown = ("trials", "confirmation_runs", "stopped_early", f"best_{search.metric}")
     return limit_goal(
-        spec, Goal("epochs", epochs, "epochs of all trials", "finishing the last trials", shown, rounds=False)
+        spec,
+        Goal("epochs", epochs, f"{get_unit(spec)} of all trials", "finishing the last trials", shown, rounds=False),
     )
 
 
@@ -157,12 +159,21 @@ def _write_results(finished: FinishedRun) -> Results:
     return Results(
         children=kept.children,
         tags=tags,
-        rows=[*_summarize_trials(trials, rows), *kept.rows],
+        rows=[*_summarize_trials(trials, rows, get_unit(finished.spec)), *kept.rows, *_write_table(finished, trials)],
         parents=lineage.parents,
     )
 
 
-def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow]) -> Pairs:
+def _write_table(finished: FinishedRun, trials: TrialSearch) -> Pairs:
+    from ripieno.orchestrator.verbs.search.federated.comparison_table import write_comparison
+
+    search = get_search_section(finished.spec)
+    if finished.spec.federate is None or search.method.name != "grid":
+        return ()
+    return write_comparison(search, [*trials.table.trials.values()], finished.files.results)
+
+
+def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow], unit: str) -> Pairs:
     """Summarize the trials as (label, text) rows."""
     statuses: dict[str, int] = {}
     for row in rows:
@@ -187,7 +198,7 @@ def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow]) -> Pairs:
         *(("failed trials" if not n else "", cause) for n, cause in enumerate(trials.table.causes())),
         (
             "training",
-            f"{format_progress(spent, full_epochs * len(rows), 'epochs')} that full trials would take{confirmation}",
+            f"{format_progress(spent, full_epochs * len(rows), unit)} that full trials would take{confirmation}",
         ),
         ("chosen", f"trial {chosen.trial}, {plan.metric} {plan.to_metric(chosen.score):.4g}{confirmed}"),
         ("", format_config(chosen.config)),
@@ -201,7 +212,7 @@ def _plan_trials(spec: Spec, local: LocalTask) -> Pairs:
     confirm_note = f", and {format_amount(confirming)} to confirm the best trials by retraining" if confirming else ""
     possible = count_trials(search, build_scope(spec))
     trials = f"{possible} (all configurations of the space)" if possible < search.trials else f"{search.trials}"
-    planned = f"{trials}, {format_count(epochs, 'epochs')} in total{confirm_note}"
+    planned = f"{trials}, {format_count(epochs, get_unit(spec))} in total{confirm_note}"
     return [
         ("data", f"{samples:,} samples"),
         ("trials", "as many as the budget allows" if _is_open_ended(spec) else planned),
@@ -212,7 +223,7 @@ def _describe_trials(spec: Spec) -> str:
     search = get_search_section(spec)
     options = search.method.options.model_dump(exclude_defaults=True)
     shown = ", ".join(f"{name} {value}" for name, value in options.items())
-    trials = describe_trial_count(spec, f" of {format_count(search.epochs, 'epochs')}")
+    trials = describe_trial_count(spec, f" of {format_count(search.epochs, get_unit(spec))}")
     return f"{f' ({shown})' if shown else ''}, {trials}"
 
 

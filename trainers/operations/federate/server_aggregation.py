@@ -61,6 +61,7 @@ class CombineParams(msgspec.Struct, frozen=True):
         privacy: If set, a differentially private mean replaces the rule.
         split_state: Leave only the rule's state in "server", because clients receive that value.
         scale: A factor on each client's change of the parameters.
+        round: The round, from 1, which seeds the rule. With 0, the work id does.
     """
 
     updates: list[UpdateInfo]
@@ -73,6 +74,7 @@ class CombineParams(msgspec.Struct, frozen=True):
     progress: float = 1.0
     split_state: bool = False
     scale: float = 1.0
+    round: int = 0
 
 
 def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
@@ -93,7 +95,7 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     Exact: Sums run in order of work id. With privacy the result is not reproducible.
     """
     request = msgspec.convert(params, CombineParams)
-    rule = make_rule(request.rule)
+    rule, context = make_rule(request.rule), context.for_work(request.round or context.work_id)
     layout = context.model(request.model).layout
     weights = inputs["weights"]
     for name, value in inputs.items():

@@ -312,6 +312,7 @@ def build_combine_params(
         "optimizer": settings.server_optimizer,
         "privacy": None if settings.privacy is None else {**settings.privacy, "expected": settings.rounds.sampled},
         **({"scale": scale} if scale != 1 else {}),
+        **({"round": version + 1} if settings.seeds_by_round else {}),
         **({"split_state": True} if settings.split_state else {}),
         **settings.encode_progress(version),
         **settings.compressed,

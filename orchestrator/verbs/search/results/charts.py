@@ -38,6 +38,7 @@ class TrialCharts:
         top = min(rows, key=lambda row: row["rank"] or len(rows) + 1, default={"trial": 0, "value": 0.0})
         mode = metadata.get("mode") or ("min" if any(row["value"] > top["value"] for row in rows) else "max")
         self._metric, self._better = metadata.get("metric", "value"), max if mode == "max" else min
+        self._unit = metadata.get("unit", "epochs")
         self._chosen, self._top = int(metadata.get("chosen", top["trial"])), top
         self._ranked = sorted(rows, key=lambda row: row["value"], reverse=mode == "max")
         self._parameters = [name for name in self._columns if name.startswith(CONFIG)][:MAX_PARAMETERS]
@@ -85,7 +86,7 @@ class TrialCharts:
             Series(*_split_points(ends), color="gray", kind="dots"),
             Series(*_split_points(chosen), f"trial {self._chosen}", "red"),
         ]
-        return Chart("learning curves", "a dot marks where a trial stopped", data, "epochs", self._metric, per_row=2)
+        return Chart("learning curves", "a dot marks where a trial stopped", data, self._unit, self._metric, per_row=2)
 
     def chart_fronts(self) -> Iterator[Chart]:
         """Chart the metric against each additional objective."""
@@ -122,8 +123,8 @@ class TrialCharts:
         ends = Counter(f"{row['points'][-1]['epochs'] if row['points'] else 0:.4g}" for row in self._all)
         epochs = sorted(ends, key=float)
         bars = Series(epochs, [ends[end] for end in epochs], kind="bars")
-        caption = "the epochs at which trials stopped"
-        return Chart("trial lengths", caption, [bars], "epochs", "trials", per_row=2, y_is_count=True)
+        caption = f"the {self._unit} at which trials stopped"
+        return Chart("trial lengths", caption, [bars], self._unit, "trials", per_row=2, y_is_count=True)
 
     def _chart_parameter(self, column: str) -> Chart:
         rows = [row for row in self._rows if row[column] is not None]

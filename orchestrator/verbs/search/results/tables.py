@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pyarrow as pa
@@ -51,6 +51,7 @@ class SearchObjectives:
     metric: str
     mode: str
     objectives: Mapping[str, str] = field(default_factory=dict)
+    unit: str = "epochs"  # of a trial's length
 
 
 def write_search(
@@ -60,7 +61,7 @@ def write_search(
     objectives: SearchObjectives,
     chosen: int,
 ) -> Results:
-    """Write the table, the plots and the best models. Return a nested run for each kept trial.
+    """Write the table, the plots and the best models. Return a nested run for each kept or federated trial.
 
     Args:
         rows: All trials.
@@ -71,12 +72,14 @@ def write_search(
     files.results.mkdir(exist_ok=True)
     kept = _save_kept_models(finished, best, objectives)
     write_trial_files(rows, objectives, chosen, files.results)
-    return kept
+    saved = {trial.row.trial for trial in best}
+    others = [row for row in rows if row.trial not in saved] if finished.spec.federate else []
+    return replace(kept, children=[*kept.children, *(_build_child_run(row, objectives) for row in others)])
 
 
 def write_trial_files(rows: Sequence[TrialRow], objectives: SearchObjectives, chosen: int, folder: Path) -> None:
     """Write the trial table and its plots."""
-    metadata = {"metric": objectives.metric, "mode": objectives.mode, "chosen": str(chosen)}
+    metadata = {"metric": objectives.metric, "mode": objectives.mode, "chosen": str(chosen), "unit": objectives.unit}
     table = build_trial_table(rows).replace_schema_metadata(metadata)
     write_arrow(table, folder / TRIALS)
     charts = TrialCharts(table)
@@ -102,19 +105,26 @@ def _save_kept_models(finished: FinishedRun, best: Sequence[KeptTrial], objectiv
         for file in written
     ]
     return Results(
-        [_build_child_run(trial, objectives, model) for trial, model in zip(best, models, strict=True)], rows=storage
+        [
+            _build_child_run(trial.row, objectives, model, trial.epochs)
+            for trial, model in zip(best, models, strict=True)
+        ],
+        rows=storage,
     )
 
 
-def _build_child_run(trial: KeptTrial, objectives: SearchObjectives, model: ModelFiles | None) -> ChildRun:
+def _build_child_run(
+    row: TrialRow, objectives: SearchObjectives, model: ModelFiles | None = None, kept_at: float = 0.0
+) -> ChildRun:
     """Build a trial's nested run. If its best weights are not its last, append their value."""
-    row, name = trial.row, f"validation_{objectives.metric}"
+    name = f"validation_{objectives.metric}"
     points = list(row.points)
-    if row.value is not None and points[-1:] != [(trial.epochs, row.value)]:
-        points.append((trial.epochs, row.value))
+    if kept_at and row.value is not None and points[-1:] != [(kept_at, row.value)]:
+        points.append((kept_at, row.value))
     steps = list(enumerate(points, start=1))
     metrics = [(name, value, step) for step, (_, value) in steps]
-    metrics += [("epochs", epochs, step) for step, (epochs, _) in steps]
+    metrics += [(objectives.unit, epochs, step) for step, (epochs, _) in steps]
+    metrics += [(other, value, len(row.points)) for other, value in row.metrics.items() if other != name]
     return ChildRun(
         key=f"trial-{row.trial}",
         name=f"trial {row.trial}",

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from heapq import nsmallest
+from math import isfinite
 
 from msgspec import Struct
 
@@ -17,6 +18,9 @@ from ripieno.orchestrator.searching.trial_score import WORST, Mode, Scores, add_
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrainingSegment, get_numeric_param
 
 CAUSES = 5  # failure causes listed by name
+
+TRAFFIC, DIVERGED_IN, FINAL = "traffic_bytes", "diverged_in", "final."
+"""Metrics of a federated trial: its bytes so far, the round of its divergence, and the prefix of its last metrics."""
 
 
 class Status(StrEnum):
@@ -44,6 +48,7 @@ class Trial(Struct, omit_defaults=True):
         cause: Why it failed or was interrupted, or "".
         others: Values of the additional objectives.
         distributions, attributes: For an Optuna objective; see `TrialDetails`.
+        traffic, final: For a federation, the bytes sent up to each point, and the metrics after the last round.
     """
 
     config: dict[str, Json]
@@ -60,6 +65,8 @@ class Trial(Struct, omit_defaults=True):
     others: dict[str, float] = {}
     distributions: dict[str, str] = {}
     attributes: dict[str, str] = {}
+    traffic: list[float] = []
+    final: dict[str, float] = {}
 
     def score_objectives(self, objectives: Mapping[str, Mode]) -> tuple[float, ...]:
         """Return the scores of the additional objectives, or nothing if the trial has no score."""
@@ -146,6 +153,11 @@ class TrialTable(
         if value is not None:
             trial.epochs += chain.at - get_numeric_param(completed.work, "start")
             trial.points.append((chain.at, value))
+        if TRAFFIC in (metrics := completed.result.metrics) and value is not None:
+            trial.traffic.append(metrics[TRAFFIC])
+            trial.final = {n.removeprefix(FINAL): v for n, v in metrics.items() if n.startswith(FINAL) and isfinite(v)}
+        if DIVERGED_IN in metrics:
+            trial.cause = f"diverged in round {metrics[DIVERGED_IN]:.0f}: the loss or the weights became NaN or Inf"
 
     def record_end(self, chain: TrainingSegment, status: Status, score: float, others: Scores = ()) -> bool:
         """Record a finished segment, and return True if its checkpoint is the best so far.

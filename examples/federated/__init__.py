@@ -1,0 +1,1 @@
+"""Federated experiments: a comparison table, a search, and personalization."""

@@ -1,0 +1,63 @@
+"""Specs with both `search` and `federate`: each trial is a federation, with some of its keys replaced."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import deepcopy
+from typing import Any
+
+from ripieno.orchestrator.spec.federate_section import Federate
+from ripieno.orchestrator.spec.shared_sections import VerbSection
+
+PREFIX, SEED = "federate.", "seed"
+
+SHARED_KEYS = (*VerbSection.model_fields, "start")
+"""Keys that may be given in either section."""
+
+LISTED_KEYS = ("aggregation", "partition")
+"""Keys of `federate` for which a list of values stands for a grid search, as does a list of seeds."""
+
+
+def expand_federated_search(data: dict[str, Any]) -> dict[str, Any]:
+    """Return unvalidated spec data, with what each section of a federated search implies about the other."""
+    search, federate = data.get("search"), data.get("federate")
+    if search is None and isinstance(federate, dict):
+        listed = {PREFIX + key: federate.get(key) for key in LISTED_KEYS} | {SEED: data.get(SEED)}
+        if space := {name: {"choice": values} for name, values in listed.items() if isinstance(values, list)}:
+            search = {"method": "grid", "space": space}
+            federate = {key: value for key, value in federate.items() if PREFIX + key not in space}
+            data = {key: value for key, value in data.items() if key not in space}
+    if not isinstance(search, dict) or search.get("objective") or search.get("command"):
+        return data
+    if federate is None and isinstance(names := search.get("space"), Mapping):
+        federate = {} if any(str(name).startswith(PREFIX) for name in names) else None
+    if not isinstance(federate, dict):
+        return data
+    federate = {**{key: search[key] for key in search.keys() & {"workers"}}, **federate}
+    implied = {key: federate[key] for key in SHARED_KEYS if key in federate}
+    every = federate.get("evaluate_every")
+    lengths = {
+        "epochs": federate.get("rounds", Federate.model_fields["rounds"].default),
+        "validate_every": isinstance(every, dict) and every.get("rounds"),
+    }
+    implied |= {key: rounds for key, rounds in lengths.items() if type(rounds) is int and rounds > 0}
+    if "grid" in (method if isinstance(method := search.get("method"), dict) else [method]):
+        implied["confirm"] = None
+    return {**data, "search": {**implied, **search}, "federate": federate}
+
+
+def configure_federation(base: Federate, config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the unvalidated `federate` section of the trial with this configuration."""
+    section = base.model_dump(mode="json")
+    for name, value in config.items():
+        if name.startswith(PREFIX):
+            node, (_, *above, last) = section, name.split(".")
+            for key in above:
+                node[key] = node[key] if isinstance(node.get(key), dict) else {}  # such as a rule's bare name
+                node = node[key]
+            if last == "name" and node.get("name") != value and above[-1:] in (["optimizer"], ["server_optimizer"]):
+                searched = {other.removeprefix(name.removesuffix(last)) for other in config}
+                for option in node.keys() - {"lr", "groups", *searched}:  # those of the other optimizer
+                    del node[option]
+            node[last] = deepcopy(value)
+    return section

@@ -1,0 +1,1 @@
+"""Searches whose trials are federated simulations."""

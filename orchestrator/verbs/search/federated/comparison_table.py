@@ -1,0 +1,205 @@
+"""The comparison table of a federated grid search: a row per configuration, with statistics over its seeds."""
+
+from __future__ import annotations
+
+import csv
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from math import inf, log10
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import Any
+
+import pyarrow as pa
+
+from ripieno.orchestrator.result_files.arrow_tables import read_metadata, write_arrow
+from ripieno.orchestrator.result_files.chart_types import PALETTE, Chart, Series, build_band
+from ripieno.orchestrator.result_files.png_charts import draw_charts
+from ripieno.orchestrator.result_files.result_writer_interface import Pairs
+from ripieno.orchestrator.searching.search_space import Choice
+from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
+from ripieno.orchestrator.searching.trial_score import to_score
+from ripieno.orchestrator.spec import Search
+from ripieno.orchestrator.spec.federated_search import PREFIX, SEED
+from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
+
+CURVES = "curves.arrow"
+ROUNDS, BYTES = "rounds_to_target", "bytes_to_target"
+MAX_PANELS, MAX_PRINTED = 12, 40
+
+LATEX = {
+    **{sign: f"\\{sign}" for sign in "&%$#_{}"},
+    "\\": r"\textbackslash{}",
+    "~": r"\textasciitilde{}",
+    "^": r"\textasciicircum{}",
+    "±": r"$\pm$",
+    "–": "--",
+    "<": r"\textless{}",
+    ">": r"\textgreater{}",
+    "|": r"\textbar{}",
+    "[": "{[}",
+    "*": "{*}",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Cell:
+    """One configuration's label for each searched key, and its trials."""
+
+    labels: Sequence[str]
+    trials: list[Trial]
+
+    @property
+    def finished(self) -> list[Trial]:
+        return [trial for trial in self.trials if trial.status is Status.DONE]
+
+    def describe_problems(self) -> str:
+        """Name the seeds that are not in the statistics, and the client updates that the others lost."""
+        lost = [trial for trial in self.trials if trial.status is not Status.DONE]
+        notes = [f"seed {t.config.get(SEED)}: " * (SEED in t.config) + (t.cause or t.status) for t in lost]
+        failed = sum(trial.final.get("failed_updates", 0) for trial in self.finished)
+        return "; ".join([*notes, *([f"{failed:,.0f} client updates diverged or were unusable"] if failed else [])])
+
+
+def write_comparison(search: Search, trials: Sequence[Trial], folder: Path) -> Pairs:
+    """Write table.csv, table.md, table.tex and the curves. Return the table as rows of the summary."""
+    names, cells = _group_trials(search, trials)
+    target = _choose_target(search, cells)
+    samples = [_collect_samples(search, cell, target) for cell in cells]
+    columns = [*dict.fromkeys(name for found in samples for name in found)]
+    with (folder / "table.csv").open("w", newline="", encoding="utf-8") as file:
+        writer = csv.writer(file)
+        statistics = [f"{name}_{part}" for name in columns for part in ("mean", "sd")]
+        writer.writerow([*names, "seeds", "finished", "target", "reached_target", *statistics, "problems"])
+        for cell, found in zip(cells, samples, strict=True):
+            counts = [len(cell.trials), len(cell.finished), target, len(found[ROUNDS])]
+            numbers = [number for name in columns for number in _compute_statistics(found.get(name, []))]
+            writer.writerow([*cell.labels, *counts, *numbers, cell.describe_problems()])
+    metric = search.metric
+    shown = [name for name in (f"test_{metric}", f"personal_{metric}", f"personal_{metric}_worst") if name in columns]
+    shown = shown or [f"validation_{metric}"]
+    rows = [[*names, *(name.replace("_", " ") for name in shown), f"rounds to {target:.3g}", f"MB to {target:.3g}"]]
+    for cell, found in zip(cells, samples, strict=True):
+        entries = [
+            *((found.get(name, []), 4) for name in shown),
+            (found[ROUNDS], 2),
+            ([n / 1e6 for n in found[BYTES]], 3),
+        ]
+        rows.append([*cell.labels, *(_format_entry(values, digits, len(cell.trials)) for values, digits in entries)])
+    notes = [f"{', '.join(cell.labels)}: {text}" for cell in cells if (text := cell.describe_problems())]
+    (folder / "table.md").write_text(_format_markdown(rows, len(names), notes), encoding="utf-8")
+    (folder / "table.tex").write_text(_format_latex(rows, len(names)), encoding="utf-8")
+    curves = pa.Table.from_pylist([*_iter_curve_points(names, cells)]).replace_schema_metadata({"metric": metric})
+    write_arrow(curves, folder / CURVES)
+    draw_charts(chart_curves(curves), folder / "curves.png")
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    printed = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows[:MAX_PRINTED]]
+    where = "mean ± standard deviation over the seeds; see results/table.{csv,md,tex} and curves.png"
+    return [("table", where), *(("", line) for line in (*printed, *notes[:MAX_PRINTED]))]
+
+
+def _group_trials(search: Search, trials: Sequence[Trial]) -> tuple[list[str], list[Cell]]:
+    """Return the searched keys, with the aggregation rule last, and the cells in the order of the space's options."""
+    domains = {parameter.name: parameter.domain for _, parameter in walk_parameters(read_space(search.space)[0])}
+    names = sorted(domains.keys() - {SEED}, key=lambda name: (name.startswith(f"{PREFIX}aggregation"), name))
+
+    def find_position(name: str, value: Any) -> float:
+        domain = domains.get(name)
+        options = [option.value for option in domain.options] if isinstance(domain, Choice) else []
+        return options.index(value) if value in options else value if isinstance(value, int | float) else inf
+
+    cells: dict[str, Cell] = {}
+    for trial in sorted(trials, key=lambda t: [find_position(name, t.config.get(name)) for name in (*names, SEED)]):
+        values = [trial.config.get(name, "") for name in names]
+        cells.setdefault(json.dumps(values), Cell([*map(_format_label, values)], [])).trials.append(trial)
+    return [name.removeprefix(PREFIX) for name in names], [*cells.values()]
+
+
+def _format_label(value: Any) -> str:
+    if isinstance(value, Mapping):
+        return " ".join(
+            f"{k}{' ' if isinstance(v, Mapping) else '='}{_format_label(v)}" for k, v in value.items()
+        ).strip()
+    return f"{value:g}" if isinstance(value, float) else value if isinstance(value, str) else json.dumps(value)
+
+
+def _choose_target(search: Search, cells: Sequence[Cell]) -> float:
+    """Return `search.target`, or else the best validation value that every finished trial reached."""
+    worst = min((trial.score for cell in cells for trial in cell.finished), default=0.0)
+    return to_score(worst, search.direction) if search.target is None else search.target
+
+
+def _collect_samples(search: Search, cell: Cell, target: float) -> dict[str, list[float]]:
+    """Return each quantity's values over the finished seeds."""
+    found: dict[str, list[float]] = {ROUNDS: [], BYTES: []}
+    for trial in cell.finished:
+        for name, value in sorted(trial.final.items()):
+            found.setdefault(name, []).append(value)
+        for (rounds, value), traffic in zip(trial.points, trial.traffic, strict=False):
+            if to_score(value, search.direction) >= to_score(target, search.direction):
+                found[ROUNDS].append(rounds)
+                found[BYTES].append(traffic)
+                break
+    return found
+
+
+def _compute_statistics(values: Sequence[float]) -> tuple[float | None, float | None]:
+    """Return the mean and the sample standard deviation, where they exist."""
+    return fmean(values) if values else None, stdev(values) if len(values) > 1 else None
+
+
+def _format_entry(values: Sequence[float], digits: int, seeds: int) -> str:
+    """Format "mean ± deviation" to the mean's significant `digits`, and say if some of the `seeds` have no value."""
+    mean, deviation = _compute_statistics(values)
+    if mean is None:
+        return "–"
+    magnitude = int(log10(abs(mean) or 1) // 1)
+    form = f".{max(1, digits - 1 - magnitude)}f" if -5 < magnitude < 7 else ".2e"
+    text = " ± ".join(format(number, form) for number in (mean, deviation) if number is not None)
+    return text if len(values) == seeds else f"{text} ({len(values)}/{seeds})"
+
+
+def _format_markdown(rows: Sequence[Sequence[str]], labels: int, notes: Sequence[str]) -> str:
+    def escape(text: str) -> str:
+        return re.sub(r"[\\|*_`<>\[\]&$~]", r"\\\g<0>", " ".join(text.split()))
+
+    head, *body = (f"| {' | '.join(map(escape, row))} |\n" for row in rows)
+    rule = "|" + "---|" * labels + "--:|" * (len(rows[0]) - labels) + "\n"
+    return "".join([head, rule, *body, *(f"\n- {escape(note)}\n" for note in notes)])
+
+
+def _format_latex(rows: Sequence[Sequence[str]], labels: int) -> str:
+    signs = str.maketrans(LATEX)
+    head, *body = (" & ".join(" ".join(text.split()).translate(signs) for text in row) + r" \\" for row in rows)
+    begin = r"\begin{tabular}{" + "l" * labels + "r" * (len(rows[0]) - labels) + r"} % needs \usepackage{booktabs}"
+    return "\n".join([begin, r"\toprule", head, r"\midrule", *body, r"\bottomrule", r"\end{tabular}", ""])
+
+
+def _iter_curve_points(names: Sequence[str], cells: Sequence[Cell]) -> Iterator[dict[str, Any]]:
+    """Yield the rows of CURVES. The last searched key gives the lines, and the others the panels."""
+    for cell in cells:
+        panel = ", ".join(f"{name} {label}" for name, label in zip(names[:-1], cell.labels, strict=False))
+        for points in zip(*(trial.points for trial in cell.finished), strict=False):
+            mean, deviation = _compute_statistics([value for _, value in points])
+            line = "".join(cell.labels[-1:])
+            yield {"panel": panel, "line": line, "round": int(points[0][0]), "mean": mean, "sd": deviation or 0.0}
+
+
+def chart_curves(table: pa.Table) -> Iterator[Chart]:
+    """Chart CURVES: the validation metric by round, with bands of one standard deviation."""
+    panels: dict[str, dict[str, list[tuple[int, float, float, float]]]] = {}
+    for row in table.to_pylist():
+        point = row["round"], row["mean"], row["mean"] - row["sd"], row["mean"] + row["sd"]
+        panels.setdefault(row["panel"], {}).setdefault(row["line"], []).append(point)
+    order = [*dict.fromkeys(name for lines in panels.values() for name in lines)]
+    metric = f"validation {read_metadata(table)['metric']}"
+    for title, lines in [*panels.items()][:MAX_PANELS]:
+        bands, means = [], []
+        for name, points in lines.items():
+            (x, mean, low, high), (lap, color) = zip(*points, strict=True), divmod(order.index(name), len(PALETTE))
+            bands.append(build_band(x, low, high, "", PALETTE[color]))
+            means.append(Series(x, mean, name, PALETTE[color], "dashed" if lap else "line"))
+        caption = "the mean over the seeds, with a band of one standard deviation"
+        yield Chart(title or metric, caption, [*bands, *means], "round", metric, per_row=2)

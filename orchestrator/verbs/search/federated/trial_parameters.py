@@ -1,0 +1,32 @@
+"""The work parameters of federated trials."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ripieno.orchestrator.core.event_and_action_types import Json
+from ripieno.orchestrator.searching.search_space import Config
+from ripieno.orchestrator.searching.trial_settings import TrialSettings
+from ripieno.orchestrator.spec import Spec
+
+
+@dataclass(frozen=True, slots=True)
+class FederatedTrialSettings(TrialSettings):
+    """Settings whose `options` hold the `federate` section. The worker applies the configuration to it."""
+
+    def build_params(self, config: Config) -> dict[str, Json]:
+        arguments = {name: value for name, value in config.items() if name.startswith("model.")}
+        size = config.get("federate.local.batch_size", self.batch_size)
+        return {**TrialSettings.build_params(self, arguments), "batch_size": size, "config": dict(config)}
+
+
+def build_federated_settings(spec: Spec) -> FederatedTrialSettings:
+    """Return the settings that the trials of a federated search share."""
+    search, federate = spec.search, spec.federate
+    assert search is not None and federate is not None  # noqa: PT018
+    options: dict[str, Json] = {
+        "federate": federate.model_dump(mode="json", exclude_defaults=True),
+        "tested": search.method.name == "grid",
+    }
+    local = federate.local
+    return FederatedTrialSettings(local.optimizer.settings, local.batch_size, options, search.build_arguments)
