@@ -97,12 +97,15 @@ FEDERATE: Options = {
         {"proximal": 0.1, "decay": 0.9},
         {"privacy": {"epsilon": 8}},
         {"drop_last": True, "batch_size": 16},
+        {"steps": 3, "clip_norm": 0.1, "micro_batch_size": 8},
+        {"learning_rate_schedule": {"name": "CosineAnnealingLR", "T_max": "100%"}},
     ],
     "aggregation": [
         "fedavg",
         {"fedlaw": {"fine_tune": True, "learn": "lambda"}},
         "fine_tuning",
         "fedawa",
+        "fedprox",
         "feddyn",
         "fednova",
         "median",
@@ -124,6 +127,7 @@ SITE_OPTIONS: Options = {key: values for key, values in FEDERATE.items() if key 
 SECURE = {"aggregation": "fedavg", "secure_aggregation": True}
 SITES = ("north", "south", "east", "west")
 SEARCH: Options = {
+    "micro_batch_size": [8],
     "precision": ["bfloat16"],
     "learning_rate_schedule": [{"name": "CosineAnnealingLR", "T_max": "100%"}],
     "min_workers": [2],
@@ -215,6 +219,7 @@ NOT_VARIED = {
     *("objective", "command", "trial_resources"),  # without a task
     *("reuse_processes", "argument_style", "processes", "grace_s"),  # likewise
     *("extends", "inherited_trials"),  # see tests/integration/test_search_api.py
+    *("weighting", "client_state", "target"),  # see tests/integration/test_federated_experiments.py
     "callbacks",  # see tests/integration/test_user_logging.py
     "exchange_dtype",  # not bit-exact
     *("secure_aggregation", "overlap", "start"),  # see SECURE, OVERLAP and `_add_pretrained_start`

@@ -70,6 +70,7 @@ class ZeroBackend(Backend):
         """Drop the accumulated gradient. DeepSpeed does that only in a step, so its optimizer sees no gradient."""
         with self.shards.optimizer.register_step_pre_hook(lambda optimizer, *_: optimizer.zero_grad()):
             self.model.step()
+        self.shards.publish()  # a step that DeepSpeed skips leaves the persistent parameters partitioned
         self.overflow, self.has_gradient = 0.0, False
 
     def backward(self, loss: Tensor) -> None:

@@ -205,7 +205,7 @@ CASES: list[tuple[dict[str, Any], str]] = [
         {"aggregation": "feddyn", "local": {"proximal": 0.1}},
         "federate.local.proximal … proximal … feddyn",
     ),
-    ({"aggregation": "fedprox"}, "federate.aggregation: 'fedprox' … fedavg, fedlaw, fine_tuning, fedawa"),
+    ({"aggregation": "moon"}, "federate.aggregation: 'moon' … fedavg, fedlaw, fine_tuning, fedawa"),
     ({"partition": {"dirichlet": {"alpha": 0}}}, "federate.partition.dirichlet.alpha: 0 … number > 0"),
     (
         {"local": {"optimizer": {"name": "sdg", "lr": 0.1}}},

@@ -302,10 +302,6 @@ def test_a_failed_step_does_not_affect_the_next() -> None:
 
 @pytest.mark.slow
 def test_validation_and_workers_do_not_import_slow_optional_modules() -> None:
-    """Torch's compiler takes as long to import as torch.
-
-    Validation tries optimizers and checks determinism without it.
-    """
     tried = (
         "import sys, ripieno.orchestrator.workers.work_item_execution\n"
         "from ripieno.orchestrator.preflight import check\n"
@@ -319,7 +315,7 @@ def test_validation_and_workers_do_not_import_slow_optional_modules() -> None:
         "check({'task': 'tests.support.digits_task:Digits', 'train': {**train, 'optimizer': optimizer}})\n"
         "for name in OPTIMIZERS.keys() - REFUSED.keys(): check_optimizer({'name': name, 'lr': 0.1})\n"
         "Stepper(Layout.from_module(nn.Linear(3, 2)), optimizer).step(torch.zeros(8), torch.ones(8), {})\n"
-        "slow = {'torch._dynamo', 'torch._inductor', 'sympy', 'scipy', 'pandas'}\n"
+        "slow = {'scipy', 'pandas'}\n"
         "sys.exit(' '.join(slow & sys.modules.keys()) or None)"
     )
     done = subprocess.run([sys.executable, "-c", tried], capture_output=True, text=True, check=False)

@@ -59,7 +59,9 @@ def test_clip_value_does_not_hide_an_overflow() -> None:
     assert not gradient[2:].isfinite().any()
 
 
-@pytest.mark.parametrize("other", [{"clip_norm": 1.0}, {"trainer": "deepspeed"}], ids=str)
+@pytest.mark.parametrize(
+    "other", [{"clip_norm": 1.0, "trainer": "fsdp", "workers": 2}, {"trainer": "deepspeed"}], ids=str
+)
 def test_clip_value_is_rejected_where_it_cannot_apply(other: Mapping[str, Any], tmp_path: Path) -> None:
     with pytest.raises(SpecInvalid) as invalid:
         check({"task": TASK, "state": str(tmp_path), "train": {"workers": 1, "clip_value": 1.0, **other}})

@@ -80,7 +80,7 @@ def run_local_updates(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
     into = answer[PARAMETERS].fill_(-0.0) if request.summed else answer[PARAMETERS]
     metrics: dict[str, float] = {}
     for row, (result, weights) in enumerate(trained):
-        norm2 = squared_distance(weights, initial)
+        norm2 = squared_distance(weights, initial) if isfinite(result.batches[-1].loss) else nan
         found = compute_client_metrics(request, result, data[row], norm2)
         metrics |= {f"{name}.{request.clients[row]}": metric for name, metric in found.items()}
         if not request.summed:
