@@ -46,6 +46,8 @@ nav:
   - Federated:
       - federate.md
       - aggregation.md
+      - personalization.md
+      - federated-experiments.md
       - differential-privacy.md
       - cross-silo.md
   - Search:

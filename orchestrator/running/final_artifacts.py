@@ -18,6 +18,8 @@ from ripieno.orchestrator.running.final_status_reporting import RunEnd
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.verbs.federate.privacy_report import record_privacy
+from ripieno.orchestrator.verbs.federate.results.personal_models import write_personal_values
+from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
 from ripieno.orchestrator.verbs.predict.batch_inference import Prediction
 from ripieno.orchestrator.verbs.predict.parquet_output import write_predictions
 from ripieno.orchestrator.verbs.registry import FinishedRun
@@ -59,7 +61,9 @@ def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelW
 
 
 def write_table(run: OpenRun, strategy: Strategy) -> None:
-    """Write the table of a prediction, whose failure ends the run. Raises as `write_predictions`."""
+    """Write predictions or personal models, whose failure ends the run. Raises as `write_predictions`."""
+    if isinstance(strategy, Federation) and strategy.state.personal:
+        write_personal_values(strategy.state.personal, run.values, run.files.results)
     if isinstance(strategy, Prediction):
         deque(register_checksums(run.journal.records(), run.values), maxlen=0)  # snapshots omit the parts' checksums
         write_predictions(strategy.parts, run.values, run.files.predictions)

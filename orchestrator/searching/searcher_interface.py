@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from math import ceil
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
@@ -73,6 +74,7 @@ class Scope:
         tried: Configurations of an earlier search, which should not be repeated.
         queued: Configurations to try first.
         is_extension: The earlier search's trials are part of this one, so not even its best are tried again.
+        whole_epochs: An epoch cannot be divided, because it is a federated round.
     """
 
     space: Space
@@ -83,6 +85,18 @@ class Scope:
     tried: tuple[Config, ...] = ()
     queued: tuple[Config, ...] = ()
     is_extension: bool = False
+    whole_epochs: bool = False
+
+    def round_up(self, epochs: float) -> float:
+        """Round a budget up to one at which a trial can pause.
+
+        Args:
+            epochs: The budget.
+
+        Returns:
+            The next whole number with `whole_epochs`, and otherwise the budget itself.
+        """
+        return float(max(1, ceil(epochs - 1e-9))) if self.whole_epochs else epochs
 
     def config(self, trial: int, attempt: int = 0) -> Config:
         """Sample a configuration uniformly, as a function of the seed and the arguments.

@@ -6,7 +6,7 @@ The rungs are the budgets r, r·η, r·η², … up to the full budget.
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
 from math import sqrt
 from typing import Annotated, TypeAlias
@@ -79,7 +79,7 @@ class Brackets:
             startup: Results that a model-based sampler needs at one budget; with fewer it uses a lower budget.
         """
         self._scope, self._eta, self._shares = scope, eta, shares
-        self._budgets = [compute_rung_budgets(first, eta, scope.epochs) for first in firsts]
+        self._budgets = [compute_rung_budgets(first, eta, scope.epochs, scope.round_up) for first in firsts]
         self._proposals, self._model_based, self._startup = Proposals(scope, draw), draw is not sample_uniform, startup
         self._descending = sorted(
             ((bracket, rung) for bracket, budgets in enumerate(self._budgets) for rung in range(len(budgets) - 1)),
@@ -184,7 +184,9 @@ class Brackets:
         return Segment(trial, state.configs[trial], budgets[rung], source, threshold)
 
 
-def compute_rung_budgets(first: float, eta: float, maximum: float) -> tuple[float, ...]:
+def compute_rung_budgets(
+    first: float, eta: float, maximum: float, round_up: Callable[[float], float] = lambda epochs: epochs
+) -> tuple[float, ...]:
     """Return budgets in epochs that grow by eta > 1 from min(first, most) > 0. The last is exactly `maximum`.
 
     Uses multiplication with a tolerance: in floats, log(243) / log(3) is 4.999…, which would lose a rung.
@@ -194,7 +196,7 @@ def compute_rung_budgets(first: float, eta: float, maximum: float) -> tuple[floa
     while budget < maximum * (1 - BUDGET_TOLERANCE):
         budgets.append(budget)
         budget = first * eta ** len(budgets)
-    return (*budgets, maximum)
+    return tuple(dict.fromkeys(map(round_up, (*budgets, maximum))))
 
 
 def sum_rung_epochs(budgets: tuple[float, ...], trials: Iterable[int]) -> float:

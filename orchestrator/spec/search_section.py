@@ -125,7 +125,7 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         ge=-1e300,
         le=1e300,
         description="value of search.metric for which a federated grid search reports the rounds and bytes needed. "
-        "Default: the best value that every finished trial reached",
+        "Default: the best value that half of the configurations reached",
     )
     trials: int = Field(
         default=DEFAULT_TRIALS,

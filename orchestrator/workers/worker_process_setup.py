@@ -64,7 +64,7 @@ class TaskSettings:
         try:
             values = json.loads(encoded)
             settings = cls(str(values["task"]), int(values["seed"]), int(values["threads"]))
-            compute = msgspec.convert({**values.get("compute", {}), "profile": None}, ComputeOptions)
+            compute = msgspec.convert({"behavior": 2, **values.get("compute", {}), "profile": None}, ComputeOptions)
             return replace(settings, deterministic=values["deterministic"], compute=compute)
         except (KeyError, TypeError) as error:
             raise ValueError(

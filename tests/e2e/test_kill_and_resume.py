@@ -18,8 +18,9 @@ import pytest
 from ripieno.orchestrator.core.event_and_action_types import EventBatch, Result
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.journal.reader import JournalReader
+from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.weight_verification import replay
-from ripieno.orchestrator.running.run_lifecycle import resume
+from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from tests.support.digits_runs import open_inline_pool
@@ -190,3 +191,21 @@ def test_a_run_equals_its_replay_after_its_engine_is_killed_too(
     assert results(killed.run) > before
     require_ended_as_its_replay(killed.state)
     until(lambda: have_exited(processes))
+
+
+@pytest.mark.slow
+def test_the_federated_table_resumes_after_a_kill_with_the_same_numbers(tmp_path: Path) -> None:
+    from mlflow import MlflowClient
+
+    example, folder, uri = ROOT / "examples/federated/table.yaml", tmp_path / RUN, f"sqlite:///{tmp_path}/mlflow.db"
+    overrides = [f"state={tmp_path}", f"tracking.uri={uri}", "federate.rounds=4", "search.keep=1", "search.target=0.3"]
+    with running("run", str(example), "--name", RUN, *(f"--set={override}" for override in overrides)) as process:
+        until(lambda: results(folder) >= 24 * 4 // 2, process)
+    assert not (folder / "results/table.csv").exists()
+    resumed = resume(folder, open_pool=open_inline_pool)
+    whole = start(check(example, [*overrides, "tracking.enabled=false"]), open_pool=open_inline_pool)
+    assert (folder / "results/table.csv").read_text() == (whole.folder / "results/table.csv").read_text()
+    client = MlflowClient(uri)
+    experiment = client.get_run(resumed.mlflow_run_id).info.experiment_id
+    children = client.search_runs([experiment], f"tags.mlflow.parentRunId = '{resumed.mlflow_run_id}'")
+    assert sum("test_accuracy" in child.data.metrics for child in children) == len(children) == 24

@@ -14,7 +14,6 @@ import ripieno
 from ripieno import Split
 from ripieno.errors import SourceMissing, SpecInvalid
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.result_files import png_charts
 from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.verbs.federate.results.personal_models import read_personal_value
 from tests.support.digits_runs import StopAfter, open_inline_pool
@@ -38,13 +37,12 @@ def make(tmp_path):
 
 
 @pytest.fixture
-def run(make, monkeypatch):
+def run(make):
     def run(*arguments, **others):
         outcome = start(make(*arguments, **others), open_pool=open_inline_pool)
         assert outcome.outcome == "done", outcome.reason
         return outcome
 
-    monkeypatch.setattr(png_charts, "save_figure", lambda figure, file: None)
     return run
 
 
@@ -171,7 +169,7 @@ def test_a_search_stops_weak_federations_early(run):
     )
     rows = sorted(read_rows(outcome, "trials.arrow"), key=lambda row: row["value"])
     assert rows[0]["config.federate.local.optimizer.lr"] == 0.1
-    assert rows[-1]["epochs"] < rows[0]["epochs"]
+    assert rows[-1]["epochs"] == 1 < rows[0]["epochs"]
 
 
 @pytest.mark.parametrize(
@@ -180,6 +178,7 @@ def test_a_search_stops_weak_federations_early(run):
         ({"local": {"steps": 2, "epochs": 2}}, None, "steps"),
         ({"aggregation": "scaffold", "weighting": "samples"}, None, "weighting"),
         ({"aggregation": "fedbuff", "client_state": True}, None, "client_state"),
+        ({"aggregation": "median", "draw": {"by": "samples"}}, None, "by"),
         ({}, {"batch_size": 3}, "batch_size"),
         ({}, {"epochs": 3}, "epochs"),
         ({}, {"target": 0.5}, "target"),

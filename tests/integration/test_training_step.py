@@ -8,7 +8,6 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import ripieno
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.result_files import png_charts
 from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.trainers import Context, run_kind
 from ripieno.trainers.model_execution_options import ComputeOptions
@@ -54,8 +53,7 @@ def make_spec(verb, options, state):
 
 @pytest.mark.parametrize("name", [n if n == "all" else pytest.param(n, marks=pytest.mark.slow) for n in OPTIONS])
 @pytest.mark.parametrize("verb", VERBS)
-def test_a_step_option_equals_the_plain_loop(verb, name, tmp_path, monkeypatch):
-    monkeypatch.setattr(png_charts, "save_figure", lambda figure, file: None)
+def test_a_step_option_equals_the_plain_loop(verb, name, tmp_path):
     outcome = start(check(make_spec(verb, OPTIONS[name], tmp_path)), open_pool=open_inline_pool)
     assert outcome.model_file, outcome.reason
     expected, tolerance = train_plainly(OPTIONS[name]), 2e-6 if verb in ("local steps", "clients together") else 0

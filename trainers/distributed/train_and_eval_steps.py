@@ -18,6 +18,7 @@ from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.deepspeed_zero import ZeroBackend
 from ripieno.trainers.distributed.distributed_model import GangModel
 from ripieno.trainers.distributed.rank_collectives import Ranks
+from ripieno.trainers.hooks.task_hooks import has_hook
 from ripieno.trainers.operations.evaluate import collect_metrics
 from ripieno.trainers.operations.operation_interface import Json
 from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
@@ -67,6 +68,11 @@ class GangStep(TrainingStep):
         context = replace(context, split_step=ranks.split_step)
         super().__init__(model, options, context, model.engine.shards.optimizer, **others)
         self._ranks, self._shares = ranks, _GangShares(0, ranks, context)
+
+    def apply_gradient(self, progress: float = 1.0) -> None:
+        super().apply_gradient(progress)
+        for parameter in self.parameters if self.hooks and has_hook(self.context.task, "after_step") else ():
+            torch.distributed.broadcast(parameter.detach(), 0)  # the hook may have read buffers, which differ by rank
 
     def seed_rngs(self, work_id: int) -> AbstractContextManager[None]:
         if (rank := self._ranks.rank) == 0:  # it matches a single process

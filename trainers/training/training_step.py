@@ -132,6 +132,7 @@ class TrainingStep:
         self._scaler = LossScale(self.scale)
         self._retries = self.precision == "float16" and not (given and given.fixed_scale)
         # Runs before behavior version 3 replay only with their own scales and rounding.
+        self._loading_precision = options.precision if compute.behavior < 3 else "float32"
         self._forgets_scale = compute.behavior < 3 and not given
         self._always_accumulates = compute.behavior < 3 and bool(given) and self.parameters[0].dtype is torch.float64
 
@@ -241,7 +242,8 @@ class TrainingStep:
         return Shares(len(indices), is_whole=is_whole, may_read_late=is_whole and self.before_last is None)
 
     def _load_batch(self, indices: Tensor) -> Any:
-        return self.context.batch(self._split, indices)
+        with autocast(self._loading_precision, self.context.device):
+            return self.context.batch(self._split, indices)
 
     def _forward(self, indices: Tensor) -> tuple[Tensor, Scalar]:
         module = self.model.module.bind() if isinstance(self.model.module, Supernet) else self.model.module

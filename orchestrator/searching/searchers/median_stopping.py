@@ -65,7 +65,7 @@ class Median:
         startup: Startup = 10,
     ) -> None:
         self._scope, self._compared, self._model_based = scope, compared, propose not in ("evenly", "sobol")
-        self._interval = scope.epochs / 10 if interval is None else interval
+        self._interval = scope.round_up(scope.epochs / 10 if interval is None else interval)
         self._proposals = Proposals(scope, SAMPLERS[propose](startup))
         self.state = State()
 

@@ -108,7 +108,7 @@ class Pbt:
     ) -> None:
         self._scope, self._quantile, self._resample = scope, quantile, resample
         self._model_based = explore == "gp"
-        self._interval = scope.epochs / 5 if interval is None else interval
+        self._interval = scope.round_up(scope.epochs / 5 if interval is None else interval)
         configs = [*scope.queued, *map(scope.config, range(len(scope.queued), scope.trials))]
         self.state = State([Member(dict(config)) for config in configs])
 

@@ -58,7 +58,7 @@ class SuccessiveHalving:
             while count_survivors(trials, eta, halvings) > 1:
                 halvings += 1
             first = scope.epochs / eta**halvings
-        self._rungs = compute_rung_budgets(first, eta, scope.epochs)
+        self._rungs = compute_rung_budgets(first, eta, scope.epochs, scope.round_up)
         self.state = State()
 
     def next(self) -> Segment | None:

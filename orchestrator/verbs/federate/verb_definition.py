@@ -32,7 +32,6 @@ from ripieno.orchestrator.verbs.federate.privacy_report import (
 )
 from ripieno.orchestrator.verbs.federate.spec_validation import validate_federate
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import ClientSampling
-from ripieno.orchestrator.verbs.federate.strategy.client_weighting import ClientWeighting
 from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
 from ripieno.orchestrator.verbs.federate.strategy.secure_aggregation import SecureFederation
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
@@ -107,7 +106,8 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
 
 
 def _build_client_evaluation(spec: Spec, federate: Federate) -> ClientEvaluationSettings | None:
-    default = EvaluateClients() if federate.personal and spec.behavior >= 3 else None
+    is_private = federate.privacy or federate.local.privacy
+    default = EvaluateClients() if federate.personal and spec.behavior >= 3 and not is_private else None
     if (options := federate.evaluate_clients or default) is None:
         return None
     return ClientEvaluationSettings(
@@ -123,7 +123,8 @@ def _needs_only_mean(federate: Federate) -> bool:
 
 def _needs_correction(federate: Federate) -> bool:
     """Return whether rounds count only some of the available clients, in a mean that must be unbiased."""
-    is_partial = federate.sampled_clients < federate.population or federate.draw.dropout or not federate.waits_for_all
+    has_gaps = federate.draw.dropout or federate.draw.day or federate.draw.trace
+    is_partial = federate.sampled_clients < federate.population or has_gaps or not federate.waits_for_all
     return bool(is_partial) and federate.follows_weights and federate.weighting != "cohort"
 
 
@@ -275,7 +276,7 @@ def _write_results(finished: FinishedRun) -> Results:
         save_privacy_events(sums, finished.files.results)
     private = [*report_client_privacy(finished.spec), *report_sample_privacy(finished.spec, sums)]
     rows = [*write_client_metrics(finished.strategy.state.versions, finished.files.results), *rows]
-    rows = [*_write_personal(finished), *rows, *_warn_of_slow_clients(finished.strategy.state.versions.weighting)]
+    rows = [*_describe_personal(finished), *rows, *finished.strategy.state.versions.weighting.list_warnings()]
     rows = [*rows, *private, *finished.strategy.excluded.rows(), *finished.strategy.state.traffic.rows()]
     tags = {**lineage.tags, **{f"ripieno.{name}": text for name, text in private}}
     return Results(
@@ -286,12 +287,11 @@ def _write_results(finished: FinishedRun) -> Results:
     )
 
 
-def _write_personal(finished: FinishedRun) -> Pairs:
-    from ripieno.orchestrator.verbs.federate.results.personal_models import ARCHIVE, write_personal_values
+def _describe_personal(finished: FinishedRun) -> Pairs:
+    from ripieno.orchestrator.verbs.federate.results.personal_models import ARCHIVE
 
     if not (isinstance(finished.strategy, Federation) and (refs := finished.strategy.state.personal)):
         return ()
-    write_personal_values(refs, finished.values, finished.files.results)
     saved = f"{format_count(len(refs), 'clients')} in results/{ARCHIVE}"
     if not _get_section(finished.spec).personal:
         return [("client state", saved)]
@@ -299,13 +299,6 @@ def _write_personal(finished: FinishedRun) -> Pairs:
         ("personal models", f"{saved}; load one with ripieno.load(RUN, client={min(refs, key=int)})"),
         ("", "test and validation metrics are those of the global model, whose personal tensors are untrained"),
     ]
-
-
-def _warn_of_slow_clients(weighting: ClientWeighting) -> Pairs:
-    if not (slow := weighting.list_underweighted()):
-        return ()
-    problem = f"the model underrepresents {format_count(len(slow), 'clients')} that missed most rounds"
-    return [("warning", f"{problem}, such as {slow[0]}. Raise federate.deadline_s, or set federate.wait_for_retries")]
 
 
 def _make_partition_tags(federate: Federate) -> Mapping[str, str]:

@@ -63,7 +63,15 @@ def build_scope(spec: Spec) -> Scope:
         queued = [*drop_duplicates(queued, (trial.config for trial in earlier if trial.score > WORST))]
     configs = tuple(trial.config for trial in tried)
     return Scope(
-        space, spec.seed, search.trials, search.epochs, tuple(known), configs, tuple(queued), bool(search.extends)
+        space,
+        spec.seed,
+        search.trials,
+        search.epochs,
+        tuple(known),
+        configs,
+        tuple(queued),
+        bool(search.extends),
+        bool(spec.federate),
     )
 
 

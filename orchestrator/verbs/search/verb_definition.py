@@ -168,9 +168,14 @@ def _write_table(finished: FinishedRun, trials: TrialSearch) -> Pairs:
     from ripieno.orchestrator.verbs.search.federated.comparison_table import write_comparison
 
     search = get_search_section(finished.spec)
-    if finished.spec.federate is None or search.method.name != "grid":
+    if (federate := finished.spec.federate) is None:
         return ()
-    return write_comparison(search, [*trials.table.trials.values()], finished.files.results)
+    is_grid = search.method.name == "grid"
+    rows = [*write_comparison(search, [*trials.table.trials.values()], finished.files.results)] if is_grid else []
+    if trials.chosen.config.get("federate.personal", federate.personal):
+        note = "the saved model and its metrics lack them. To get them, run the chosen configuration without `search`"
+        rows.append(("personal models", note))
+    return rows
 
 
 def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow], unit: str) -> Pairs:

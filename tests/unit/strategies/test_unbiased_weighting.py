@@ -16,6 +16,7 @@ from ripieno.orchestrator.verbs.federate.strategy.client_sampling import (
     ClientSampling,
     sample_clients,
 )
+from ripieno.orchestrator.verbs.federate.strategy.client_weighting import ClientWeighting
 from ripieno.orchestrator.verbs.federate.verb_definition import FEDERATE
 
 GIANT, GRADED = [910] + [10] * 9, [400, 200, 100, 100, 50, 50, 40, 30, 20, 10]
@@ -104,3 +105,15 @@ def test_a_factor_is_the_inverse_of_the_inclusion_probability():
         assert len(drawn) == 4
         total.update(drawn)
     assert [total[str(client)] for client in range(10)] == pytest.approx([10_000] * 10, rel=0.12)
+
+
+def test_one_false_weight_does_not_slow_later_rounds():
+    weighting = ClientWeighting()
+    weighting.scale_step(["a", "b"], [1e9, 100.0], lambda client: True)
+    assert weighting.scale_step(["a", "b"], [100.0, 100.0], lambda client: True) == 1
+
+
+def test_clients_that_take_turns_count_by_their_sizes():
+    trace = {str(client): [[n, n] for n in range(1 + client, 301, 2)] for client in (0, 1)}
+    _, history = simulate([900, 100], rounds=300, draw={"trace": trace})
+    assert fmean(history[100:]) == pytest.approx(0.95, abs=0.01)

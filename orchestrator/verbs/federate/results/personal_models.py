@@ -15,6 +15,7 @@ ARCHIVE = "clients.zip"
 
 def write_personal_values(refs: Mapping[str, Ref], values: Values, folder: Path) -> None:
     """Write the archive, with one client's value in memory at a time."""
+    folder.mkdir(exist_ok=True)
     with ZipFile(folder / ARCHIVE, "w") as archive:
         for client in sorted(refs, key=int):
             archive.writestr(f"{client}.safetensors", b"".join(encode(values.get(refs[client]))))

@@ -41,13 +41,15 @@ class ClientSampling:
         """True if sampling needs the clients' sizes."""
         return self.by_samples or bool(self.speeds)
 
-    def is_traced_in(self, client: int, round_: int) -> bool:
-        """Return False if the trace makes the client unavailable in this round."""
-        return (spans := self.trace.get(str(client))) is None or any(first <= round_ <= last for first, last in spans)
+    def has_left(self, client: str, round_: int) -> bool:
+        """Return True if the trace makes the client unavailable from this round on."""
+        return client in self.trace and all(last < round_ for _, last in self.trace[client])
 
     def is_available_in(self, client: int, round_: int) -> bool:
         """Return True if the client is available in this round, counted from 1."""
-        if not self.is_traced_in(client, round_):
+        if (spans := self.trace.get(str(client))) is not None and not any(
+            first <= round_ <= last for first, last in spans
+        ):
             return False
         if not self.day:
             return True

@@ -7,7 +7,7 @@ proportionality gives the same optimum. It is estimated from the rounds so far, 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from math import fsum
 
 from msgspec import Struct
@@ -18,6 +18,7 @@ MAX_STEP = 1.5
 MAX_REPAID = 3.0
 """The number of missed rounds that one update can make up for."""
 
+SHRINKAGE, SLOW_STEP = 10.0, 0.5
 TOLERANCE = 0.01  # a step this close to 1 is 1, so that nearly equal clients give plain averaging
 
 
@@ -29,7 +30,8 @@ class ClientWeighting(Struct):
         missed: The clients of this round that were too slow.
         owed: By client, the missed rounds that it has not made up for.
         total, squares, peak: The sum, the sum of squares and the maximum of the cohorts' mean weights.
-        heaviest: The client with the most weight in the cohort of `peak`.
+        heaviest, heaviest_weight: The client with the most weight in the cohort of `peak`, and that weight.
+        rounds, steps: The number and the sum of the steps so far.
     """
 
     factors: dict[str, float] = {}
@@ -39,6 +41,9 @@ class ClientWeighting(Struct):
     squares: float = 0.0
     peak: float = 0.0
     heaviest: str = ""
+    heaviest_weight: float = 0.0
+    rounds: int = 0
+    steps: float = 0.0
 
     def settle_missed(self, counted: Collection[str], planned: int) -> list[float]:
         """Return the number of rounds that each counted client stands for. A round samples `planned` clients."""
@@ -54,18 +59,44 @@ class ClientWeighting(Struct):
         return rounds
 
     def scale_step(self, clients: Sequence[str], weights: Sequence[float], is_present: Callable[[str], bool]) -> float:
-        """Return the factor on the cohort's mean update. The estimate starts again if its heaviest client has left."""
-        if self.heaviest and not is_present(self.heaviest):
+        """Return the factor on the cohort's mean update.
+
+        The estimate starts again if its heaviest client has left, or now reports far less.
+        """
+        has_shrunk = (
+            self.heaviest in clients and weights[clients.index(self.heaviest)] < self.heaviest_weight / SHRINKAGE
+        )
+        if has_shrunk or (self.heaviest and not is_present(self.heaviest)):
             self.total = self.squares = self.peak = 0.0
         mean = fsum(weights) / (len(clients) + len(self.missed))
         if not mean > 0:
             return 1.0
         self.total, self.squares = self.total + mean, self.squares + mean * mean
         if mean > self.peak:
-            self.peak, (_, self.heaviest) = mean, max(zip(weights, clients, strict=True))
+            self.peak, (self.heaviest_weight, self.heaviest) = mean, max(zip(weights, clients, strict=True))
         step = mean / max(self.squares / self.total, self.peak / MAX_STEP)  # the first minimizes E(step - 1)²
+        self.rounds, self.steps = self.rounds + 1, self.steps + step
         return 1.0 if abs(step - 1) < TOLERANCE else step
 
     def list_underweighted(self) -> list[str]:
         """Return the clients that miss more rounds than they can make up for, worst first."""
         return sorted((name for name, owed in self.owed.items() if owed > 2 * MAX_REPAID), key=lambda c: -self.owed[c])
+
+    def list_warnings(self) -> Iterator[tuple[str, str]]:
+        """Yield rows for the run's summary."""
+        if slow := self.list_underweighted():
+            yield (
+                "warning",
+                (
+                    f"the model underrepresents clients that missed most rounds: {len(slow):,}, such as client {slow[0]}. "
+                    "Raise federate.deadline_s, or set federate.wait_for_retries"
+                ),
+            )
+        if self.steps < SLOW_STEP * self.rounds:
+            yield (
+                "warning",
+                (
+                    f"the clients' sizes differ so much that unbiased rounds took {self.steps / self.rounds:.2g} of a full "
+                    "step on average. Set federate.draw.by: samples, or accept a bias with federate.weighting: cohort"
+                ),
+            )

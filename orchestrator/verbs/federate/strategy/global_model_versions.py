@@ -168,6 +168,8 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
         self.record_version(completed, settings)
         for update in updates:
             self.private_steps.add(update.client, update.metrics)
+        if settings.unbiased:
+            metrics = {**metrics, "step_scale": float(str(completed.work.params.get("scale", 1)))}
         return Row(self.number, summarize_round(self.number, updates, metrics))
 
     def model(self, arguments: Mapping[str, Json]) -> Model | None:

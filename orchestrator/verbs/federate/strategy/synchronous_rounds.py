@@ -277,7 +277,7 @@ class Federation(FederatedStrategy):
         def is_present(client: str) -> bool:
             if not settings.simulated:
                 return client in idle.ready
-            return client not in state.unusable and settings.draw.is_traced_in(int(client), self._round)
+            return client not in state.unusable and not settings.draw.has_left(client, self._round)
 
         return weights, weighting.scale_step(clients, pulls, is_present)
 

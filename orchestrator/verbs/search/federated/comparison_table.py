@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf, log10
 from pathlib import Path
-from statistics import fmean, stdev
+from statistics import fmean, median_low, stdev
 from typing import Any
 
 import pyarrow as pa
@@ -126,9 +126,9 @@ def _format_label(value: Any) -> str:
 
 
 def _choose_target(search: Search, cells: Sequence[Cell]) -> float:
-    """Return `search.target`, or else the best validation value that every finished trial reached."""
-    worst = min((trial.score for cell in cells for trial in cell.finished), default=0.0)
-    return to_score(worst, search.direction) if search.target is None else search.target
+    """Return `search.target`, or else the best validation value that all seeds of half of the cells reached."""
+    scores = [min(trial.score for trial in cell.finished) for cell in cells if cell.finished]
+    return to_score(median_low(scores or [0.0]), search.direction) if search.target is None else search.target
 
 
 def _collect_samples(search: Search, cell: Cell, target: float) -> dict[str, list[float]]:

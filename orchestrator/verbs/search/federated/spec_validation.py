@@ -33,6 +33,7 @@ SPACE: Keys = ("search", "space")
 LOCAL_KEYS = (*TrainOptions.__struct_fields__, "optimizer", "learning_rate_schedule")
 FIXED_KEYS = (*SHARED_KEYS, "rounds", "evaluate_every", "local.precision")
 PBT_KEYS = ("local.optimizer.", "local.proximal", "local.steps", "local.epochs", "local.batch_size", "local.clip_")
+MAX_STATE_BYTES = 8 << 30
 MAX_COMBINATIONS = 200  # up to this many are all validated; above it, each option is validated once
 
 
@@ -105,7 +106,29 @@ def _validate_trial(spec: Spec) -> Iterator[Violation]:
 def check_federated_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
     """Run the preflight checks of `federate` once for each choice and each end of a range."""
     if not any(validate_federated_search(spec)):
-        yield from _check_trials(spec, lambda trial: FEDERATE.preflight(trial, context), combined=False)
+        yield from _check_trials(spec, lambda trial: _check_trial(trial, context), combined=False)
+
+
+def _check_trial(spec: Spec, context: Context | None) -> Iterator[Violation]:
+    yield from FEDERATE.preflight(spec, context)
+    federate = spec.federate
+    if federate is None or context is None or not federate.keeps_client_values:
+        return
+    from ripieno.trainers.weights.personalized_parameters import find_personal_spans
+
+    try:
+        layout = context.model(federate.build_arguments).layout
+    except (Exception, SystemExit):  # errors of the user's model are reported elsewhere
+        return
+    elements = sum(span.stop - span.start for span in find_personal_spans(layout, federate.personal))
+    elements += layout.size * bool(federate.compression or federate.aggregation.rule.control)
+    clients = min(federate.population, federate.rounds * federate.sampled_clients)
+    if (size := clients * elements * layout.dtype.itemsize) > MAX_STATE_BYTES:
+        why = (
+            f"is {federate.population:,}, so a trial would hold {size / 1e9:,.1f} GB of client state in memory. Use "
+            "fewer clients, or run each configuration without `search`, which keeps that state on disk."
+        )
+        yield reject(("federate", "clients"), why)
 
 
 def plan_federated_dry_run(spec: Spec) -> StageDryRun | None:

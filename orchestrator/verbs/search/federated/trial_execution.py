@@ -159,6 +159,8 @@ class _Simulation:
             evaluation.record(
                 self._execute(0, request.kind, request.inputs, {**request.params, "model": settings.model})
             )
+        if settings.personal and not evaluation.answers:
+            raise ValueError(f"no personal model can be validated: {next(iter(evaluation.failures.values()))}")
         return evaluation.combine(evaluation.list_names([]))
 
     def export(self) -> Tensors:
