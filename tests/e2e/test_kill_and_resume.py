@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from textwrap import dedent
+from zipfile import ZipFile
 
 import psutil
 import pytest
@@ -209,3 +210,36 @@ def test_the_federated_table_resumes_after_a_kill_with_the_same_numbers(tmp_path
     experiment = client.get_run(resumed.mlflow_run_id).info.experiment_id
     children = client.search_runs([experiment], f"tags.mlflow.parentRunId = '{resumed.mlflow_run_id}'")
     assert sum("test_accuracy" in child.data.metrics for child in children) == len(children) == 24
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_the_state_of_100000_clients_stays_out_of_memory_through_a_resume(tmp_path: Path) -> None:
+    spec, folder, peak = tmp_path / "spec.yaml", tmp_path / RUN, 0
+    spec.write_text(f"""
+        task: tests.support.federated_tasks:Hoarding
+        state: {tmp_path}
+        tracking: {{enabled: false}}
+        times: {{snapshot_s: 1}}
+        federate:
+          {{workers: 2, prefetch: 4, clients: 100000, clients_per_round: 200, rounds: 100, aggregation: fedavg,
+           partition: {{drawn: {{samples: 4}}}}, client_state: true}}
+    """)
+
+    def count_stored() -> int:
+        nonlocal peak
+        with suppress(FileNotFoundError):
+            peak = max(peak, sum(file.name.endswith(".own") for file in get_shared_memory_path(folder).iterdir()))
+        return len([*folder.glob("values/*.own.*")])
+
+    with running("run", str(spec), "--name", RUN) as process:
+        while count_stored() < 12_000:
+            assert process.poll() is None, process.communicate()[0]
+            time.sleep(1)
+    with running("resume", RUN, "--state", str(tmp_path)) as process:
+        while process.poll() is None:
+            count_stored()
+            time.sleep(0.5)
+        assert process.returncode == 0, process.communicate()[0]
+    with ZipFile(folder / "results/clients.zip") as archive:
+        assert 0 < peak < len(archive.namelist()) / 2

@@ -54,3 +54,11 @@ class Shifted(Task):
         data = TensorDataset(inputs + 5 * owners[:, None], (inputs.sum(1) > 0).long())
         data.clients = owners
         return data
+
+
+class Hoarding(Skewed):
+    """Each client stores 64 KiB, filled with its number."""
+
+    def after_step(self, model, step):
+        if client := get_federated_client():
+            assert client.state.setdefault("hoard", torch.full((1 << 14,), float(client.id)))[0] == int(client.id)

@@ -56,7 +56,7 @@ def test_a_round_without_available_clients_waits_for_the_next_one() -> None:
         sampled = [
             sample_next_available(draw, ClientPopulation(2), 2, round_, Random(0)) for round_ in (4, 10, 900_000_002)
         ]
-        assert sampled == [["1"], ["0"], ()]
+        assert sampled == [{"1": 1}, {"0": 1}, {}]
 
 
 def test_clients_are_sampled_in_proportion_to_their_samples() -> None:

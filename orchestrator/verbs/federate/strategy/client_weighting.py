@@ -88,7 +88,7 @@ class ClientWeighting(Struct):
             yield (
                 "warning",
                 (
-                    f"the model underrepresents clients that missed most rounds: {len(slow):,}, such as client {slow[0]}. "
+                    f"the model underrepresents {len(slow):,} of the clients, such as {slow[0]}, as too slow. "
                     "Raise federate.deadline_s, or set federate.wait_for_retries"
                 ),
             )
@@ -96,7 +96,7 @@ class ClientWeighting(Struct):
             yield (
                 "warning",
                 (
-                    f"the clients' sizes differ so much that unbiased rounds took {self.steps / self.rounds:.2g} of a full "
+                    f"client sizes differ so much that unbiased rounds took {self.steps / self.rounds:.2g} of a full "
                     "step on average. Set federate.draw.by: samples, or accept a bias with federate.weighting: cohort"
                 ),
             )
