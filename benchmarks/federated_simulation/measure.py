@@ -33,8 +33,8 @@ MODELS: Mapping[str, Mapping[str, int]] = {
 }
 REPETITIONS, QUICK = 5, 2
 TARGETS: Mapping[str, Sequence[tuple[str, float]]] = {
-    "mlp": (("plain loops", 0.95), ("pfl-research", 1.15), ("Flower", 30.0)),
-    "cnn": (("plain loops", 0.95), ("pfl-research", 1.0), ("Flower", 4.0)),
+    "mlp": (("plain loops", 0.95), ("pfl-research", 1.5), ("Flower", 30.0)),
+    "cnn": (("plain loops", 0.95), ("pfl-research", 1.25), ("Flower", 4.0)),
     "small": (("plain loops", 1.0), ("pfl-research", 1.15), ("Flower", 30.0)),
 }
 """Target ratios of Ripieno's clients/s to each baseline's."""

@@ -20,7 +20,7 @@ def read_scalars(scalars: Mapping[K, Scalar]) -> dict[K, float]:
     unread = {
         key: value.detach().reshape(()).double()
         for key, value in scalars.items()
-        if isinstance(value, Tensor) and not value.is_cpu
+        if type(value) not in (float, bool) and isinstance(value, Tensor) and not value.is_cpu  # the first is faster
     }
     read = dict(zip(unread, torch.stack(list(unread.values())).tolist(), strict=True)) if unread else {}
     return {key: read[key] if key in read else float(value) for key, value in scalars.items()}

@@ -211,8 +211,9 @@ class TrainingStep:
             if self.interruptible and self.is_interrupted():
                 self.zero_grad()
                 raise Interrupted(number, len(parts))
-            loss, weight = self._forward(part if len(part) else indices[:1])  # a rank without samples keeps in step
-            if (share := shares.add(loss, weight, len(part))) is None:
+            size = part.numel()
+            loss, weight = self._forward(part if size else indices[:1])  # a rank without samples keeps in step
+            if (share := shares.add(loss, weight, size)) is None:
                 continue
             if self.before_last is not None and number == len(parts) - 1:
                 self.before_last(shares.read(dict), self.scale * shares.total)
@@ -239,7 +240,7 @@ class TrainingStep:
 
     def _make_shares(self, indices: Tensor, parts: int) -> Shares:
         is_whole = parts == 1 and not self._always_accumulates
-        return Shares(len(indices), is_whole=is_whole, may_read_late=is_whole and self.before_last is None)
+        return Shares(indices.numel(), is_whole=is_whole, may_read_late=is_whole and self.before_last is None)
 
     def _load_batch(self, indices: Tensor) -> Any:
         with autocast(self._loading_precision, self.context.device):
@@ -249,7 +250,7 @@ class TrainingStep:
         module = self.model.module.bind() if isinstance(self.model.module, Supernet) else self.model.module
         batch = self._load_batch(indices)
         with autocast(self.precision, self.context.device):
-            return start_loss(self.context.task, module, batch, len(indices))
+            return start_loss(self.context.task, module, batch, indices.numel())
 
     def _backward(self, loss: Tensor) -> None:
         torch.autograd.backward(loss)
@@ -286,7 +287,7 @@ class Shares:
 
     def add(self, loss: Tensor, weight: Scalar, samples: int) -> float | None:
         """Return a micro-batch's share, or None if it needs no backward pass. Raises MetricsInvalid."""
-        mean: Scalar = loss.detach()
+        mean: Scalar = loss.item() if loss.is_cpu else loss.detach()
         if isinstance(weight, Tensor) and not weight.is_cpu:
             if self._may_read_late and loss.requires_grad:
                 self._losses, self._weight, self.is_late = [(mean, 1.0)], weight, True

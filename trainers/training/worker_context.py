@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import lru_cache, partial
 from itertools import islice
 from typing import Any, Generic, TypeVar
 
@@ -52,6 +52,7 @@ EVALUATION_BATCH = 250
 """Default evaluation batch size."""
 
 
+_derive_cached = lru_cache(maxsize=4)(derive_seed)
 _encode_key = json.JSONEncoder(sort_keys=True).encode  # `json.dumps` would build an encoder at every call
 
 
@@ -297,7 +298,7 @@ class Context:
             micro_batch_size: The size of the parts in which each step will be loaded.
         """
         options = self.task._compute
-        seeded = ((indices, derive_seed(self.seed, "transforms", epoch)) for epoch, indices in steps)
+        seeded = ((indices, _derive_cached(self.seed, "transforms", epoch)) for epoch, indices in steps)
         for indices, seed in self._read_ahead(split, seeded, lambda step: self.split_step(step, micro_batch_size)):
             self._steps.seed = seed if options.seed_batches else None
             if options.profile is not None:
