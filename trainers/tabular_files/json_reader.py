@@ -17,6 +17,7 @@ import pyarrow as pa
 
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tabular_files.column_types import find_common_type, mark_unreadable
+from ripieno.trainers.tabular_files.leaf_layout import LEAF_COLUMNS, is_leaf, iterate_leaf_records, narrow_floats
 from ripieno.trainers.tabular_files.path_resolution import get_suffix
 from ripieno.trainers.tabular_files.text_decoding import open_text
 
@@ -27,15 +28,15 @@ CONVERSION_ERRORS = (pa.ArrowException, OverflowError, UnicodeError, RecursionEr
 def read_json_records(file: Path, strings: Collection[str] = ()) -> Any:
     """Read objects, one per line or in an array, as a table. A missing key is a null.
 
-    A .json file may also hold the array under one key, or a table in one of the layouts of pandas' `to_json`.
+    A .json file may also hold the array under one key, a table in a layout of pandas' `to_json`, or LEAF's users.
 
     Args:
         strings: Columns to read as strings. Values of other types become their JSON text.
     Raises:
         DataInvalid: The file is not JSON, or does not hold objects.
     """
-    records = _iterate_records(open_text(file), file)
-    chunks: dict[str, list[Any]] = {}
+    records, leaf = _open_records(open_text(file), file)
+    chunks: dict[str, list[Any]] = {name: [pa.nulls(0)] for name in LEAF_COLUMNS if leaf}
     problems: dict[str, str] = {}
     count = 0
     while chunk := list(islice(records, CHUNK_RECORDS)):
@@ -53,9 +54,11 @@ def read_json_records(file: Path, strings: Collection[str] = ()) -> Any:
                 except CONVERSION_ERRORS as error:
                     problems[name] = _describe_mismatch(chunks[name], values, count, error)
         count += len(chunk)
-    if not count:
+    if not count and not leaf:
         raise DataInvalid(str(file), "the file holds no records")
     columns = [pa.nulls(count) if name in problems else pa.chunked_array(parts) for name, parts in chunks.items()]
+    if leaf:
+        columns = [column.cast(narrow_floats(column.type)) for column in columns]
     fields = [pa.field(name, column.type) for name, column in zip(chunks, columns, strict=True)]
     fields = [mark_unreadable(field, problems[field.name]) if field.name in problems else field for field in fields]
     return pa.table(columns, schema=pa.schema(fields))
@@ -87,20 +90,17 @@ def _describe_mismatch(chunks: list[Any], values: Sequence[Any], start: int, err
     return f"{problem}. Give all values one type"
 
 
-def _iterate_records(text: IO[str], file: Path) -> Iterator[Any]:
+def _open_records(text: IO[str], file: Path) -> tuple[Iterator[Any], bool]:
+    """Return the records, and whether the file has LEAF's layout."""
     head = list(islice((line.strip() for line in text if line.strip()), 2))
     text.seek(0)
     if len(head) == 2 and all(line.startswith("{") and line.endswith("}") for line in head):
-        for number, line in enumerate(text, 1):
-            yield from _decode_values(line, file, number)
-        return
+        return (value for number, line in enumerate(text, 1) for value in _decode_values(line, file, number)), False
     values = list(_decode_values(text.read(), file, 1))
-    if len(values) == 1 and isinstance(values[0], list):
-        yield from values[0]
-    elif len(values) == 1 and isinstance(values[0], dict) and get_suffix(file) == ".json":
-        yield from _unwrap_document(values[0])
-    else:
-        yield from values
+    if len(values) == 1 and isinstance(values[0], dict) and get_suffix(file) == ".json":
+        leaf = is_leaf(values[0])
+        return iterate_leaf_records(values[0], file) if leaf else iter(_unwrap_document(values[0])), leaf
+    return iter(values[0] if len(values) == 1 and isinstance(values[0], list) else values), False
 
 
 def _decode_values(text: str, file: Path, first_line: int) -> Iterator[Any]:

@@ -58,7 +58,7 @@ class ArrowData(Dataset[Any]):
         transform: Takes a batch's columns and returns the batch, e.g. `lambda x, y: (x / 255, y)`. Random transforms
             must use the global generators of torch, NumPy or Python.
         cache: Folder for converted files, on a local disk with enough space.
-        clients: Column that identifies each row's client, for `partition: natural`.
+        clients: Column that identifies each row's client, for `partition: natural`. In LEAF's files it is "users".
         classes: The values of the last column. Each is replaced by its index in this list.
         nulls: What to do with missing values in the columns used: "error", "drop" their rows, or fill them from a
             mapping of column names to values.
