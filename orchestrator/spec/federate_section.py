@@ -259,7 +259,7 @@ class Privacy(GaussianMechanism):
 
 
 class Proxy(Section):
-    """A small class-balanced labeled dataset that the server holds."""
+    """A small labeled dataset that the server holds."""
 
     samples: int = Field(
         default=200,
@@ -272,6 +272,11 @@ class Proxy(Section):
         default="validation",
         description="data split that the server's own samples come from. Only validation is allowed, because train "
         "would expose client data and test would bias the final metrics",
+    )
+    balanced: bool = Field(
+        default=False,
+        description="if true, all classes count equally in the server's own samples, as in the FedLAW paper. If "
+        "false, each class counts by its share of the validation split",
     )
 
 

@@ -32,6 +32,7 @@ class Federation:
     seed: int = 3
     work_id: int = 0
     partition_seed: int = 1
+    proxy_balanced: bool = False
 
     def __post_init__(self) -> None:
         self.context = Context(self.task, self.seed)
@@ -94,7 +95,12 @@ class Federation:
             "updates": updates,
             "rule": self.rule,
             "population": self.clients,
-            "proxy": {"split": Split.VALIDATION, "samples": self.proxy_samples},
+            "proxy": {
+                "split": Split.VALIDATION,
+                "samples": self.proxy_samples,
+                "balanced": self.proxy_balanced,
+                "simulated": True,
+            },
             "compression": self.compression,
             "optimizer": self.server_optimizer,
         }

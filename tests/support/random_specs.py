@@ -78,6 +78,7 @@ TRAIN: Options = {
 }
 OVERLAP = {"local_steps": 3, "overlap": True}
 FEDERATE: Options = {
+    "proxy": [{"samples": 50, "balanced": True}],
     "min_workers": [2],
     "model": [{"width": 16}],
     "frozen": [["0.*"]],
@@ -207,7 +208,7 @@ ANY: Options = {
     "loader": [{"num_workers": 1}],
 }
 NOT_VARIED = {
-    *("workers", "clients", "rounds", "proxy", "trials", "space", "mode"),  # set in every spec here
+    *("workers", "clients", "rounds", "trials", "space", "mode"),  # set in every spec here
     *("start_from", "continues", "registered_as", "sources", "base"),  # need other runs or MLflow
     *("trainer", "budget_gpu_s"),  # set by the caller, or needs GPUs
     *("compile", "tf32", "activation_checkpointing", "profile"),  # see tests/integration/test_compute_options.py

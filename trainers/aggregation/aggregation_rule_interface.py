@@ -110,7 +110,8 @@ class ClientRound(NamedTuple):
 class ProxyData(Protocol):
     """The server's labeled samples (`federate.proxy`), on which a rule can evaluate and train models.
 
-    All `weights` have the format of `Cohort.weights`.
+    Samples are repeated so that batches and scores have the class shares of the validation split, unless
+    `federate.proxy.balanced` is set. All `weights` have the format of `Cohort.weights`.
     """
 
     def loss_and_gradient(self, weights: Tensors, batch: Any) -> tuple[float, Tensor]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import log
 from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, TypeAlias
 
-from msgspec import Meta
+from msgspec import Meta, structs
 
 from ripieno.trainers.aggregation.aggregation_rule_interface import (
     AggregationResult,
@@ -37,6 +37,9 @@ class FedLaw(Rule, frozen=True):
     previous global model's, significantly or while γ < GAMMA_THRESHOLD, only λ is learned and the result is fine-tuned
     on the proxy set. With few non-IID clients no mixture is good, and γ would otherwise shrink the model until training
     stalls.
+
+    Unless the proxy set is class-balanced, all this uses one half of it, and the result replaces FedAvg only if its
+    loss on the other half is significantly lower. If the proxy set lacks a class, FedAvg is used.
 
     Exact: zero epochs give FedAvg bit for bit. Floating-point buffers are averaged with λ and never scaled by γ.
     Metrics: gamma, lambda.CLIENT, proxy_loss_before (FedAvg's), proxy_loss_after (the result's), guarded (1 if a guard
@@ -75,7 +78,8 @@ class FedLaw(Rule, frozen=True):
         bool,
         Meta(
             description="if true, the server fine-tunes the averaged model instead of scaling it whenever accuracy "
-            "drops on the server's own samples (federate.proxy). The paper has no such check"
+            "drops on the server's own samples (federate.proxy). Unless their classes are balanced, it also keeps "
+            "FedAvg's model if held-out samples do not confirm a gain. The paper has no such checks"
         ),
     ] = True
     fine_tune: Annotated[
@@ -87,6 +91,26 @@ class FedLaw(Rule, frozen=True):
     ] = False
 
     def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
+        from ripieno.trainers.training.federated_server_data import is_weighted
+
+        if not (self.epochs and self.guard and is_weighted(proxy)):
+            return self._learn(cohort, proxy)
+        kept = fedavg = structs.replace(self, epochs=0)._learn(cohort, proxy)
+        if not proxy.drawn.missing and len(halves := proxy.halve()) == 2:
+            learning, held_out = halves
+            learned = self._learn(cohort, learning)
+            # Scaling up a model that knows only the class shares lowers the loss now, but slows later rounds.
+            if self.learn == "both" and learned.metrics["gamma"] > 1 and not proxy.beats_majority(learned.weights):
+                learned = structs.replace(self, learn="lambda")._learn(cohort, learning)
+                learned = learned._replace(metrics={**learned.metrics, "guarded": 1.0})
+            if held_out.is_better(learned.weights, fedavg.weights):
+                kept = learned
+        before = proxy.judge(fedavg.weights).loss
+        after = before if kept is fedavg else proxy.judge(kept.weights).loss
+        losses = {"proxy_loss_before": before, "proxy_loss_after": after}
+        return kept._replace(metrics={"guarded": 1.0, "clamped": 0.0, **kept.metrics, **losses})
+
+    def _learn(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
         from ripieno.trainers.aggregation.fedlaw_weight_optimization import Mixture, learn_mixture
         from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 class FineTuning(Rule, frozen=True):
     """FedAvg followed by fine-tuning on the proxy set: the baseline for FedLAW.
 
-    SGD starts from the mean, with fresh optimizer state each round. If it diverges, FedAvg is used.
+    SGD starts from the mean, with fresh optimizer state each round. If it diverges, or if the proxy set lacks a class,
+    FedAvg is used.
 
     Metrics: proxy_loss_before (FedAvg's) and proxy_loss_after (the result's).
     """
@@ -38,8 +39,10 @@ class FineTuning(Rule, frozen=True):
     batch_size: ProxyBatch = 128
 
     def combine(self, cohort: Cohort, proxy: ProxyData) -> AggregationResult:
+        from ripieno.trainers.training.federated_server_data import is_weighted
+
         mean = average_cohort(cohort)
-        if not self.epochs:
+        if not self.epochs or (is_weighted(proxy) and proxy.drawn.missing):
             return AggregationResult(mean, {}, {})
         before = proxy.judge(mean).loss
         tuned = self.fine_tune(mean, proxy)

@@ -14,26 +14,43 @@ from ripieno.trainers.errors import LabelsMissing
 LABEL_ATTRIBUTES = ("labels", "targets")
 
 
-def read_labels(dataset: Dataset[Any]) -> Tensor:
+def read_labels(dataset: Dataset[Any], binary: bool = False) -> Tensor:
     """Return the labels, int64 [samples].
 
     Uses the attribute `labels` or `targets`, else a TensorDataset's last tensor, else the last element of each sample.
+    With `binary`, the targets of a binary cross entropy (0.0 or 1.0, [samples] or [samples, 1]) are labels too.
 
     Raises:
         LabelsMissing: There is not exactly one integer per sample.
     Cost: free with an attribute or a TensorDataset; otherwise loads every sample.
     """
     if isinstance(dataset, Subset):
-        return read_labels(dataset.dataset)[torch.as_tensor(dataset.indices)]
+        return read_labels(dataset.dataset, binary)[torch.as_tensor(dataset.indices)]
     count = len(dataset)  # type: ignore[arg-type]  # torch's Dataset does not declare __len__
     for name in LABEL_ATTRIBUTES:
         if hasattr(dataset, name):
-            return _validate_labels(getattr(dataset, name), count, f"its attribute {name!r}")
+            return _validate_labels(getattr(dataset, name), count, f"its attribute {name!r}", binary)
     if isinstance(dataset, TensorDataset):
-        return _validate_labels(dataset.tensors[-1], count, "its last tensor")
+        return _validate_labels(dataset.tensors[-1], count, "its last tensor", binary)
     return _validate_labels(
-        [_get_label(dataset[index]) for index in range(count)], count, "the last element of its samples"
+        [_get_label(dataset[index]) for index in range(count)], count, "the last element of its samples", binary
     )
+
+
+def list_classes(dataset: Dataset[Any], readable: int) -> set[int]:
+    """Return the labels that occur, except negative ones, which mark unlabeled samples. Raises LabelsMissing.
+
+    Cost: if samples must be loaded, at most 2,000 of the first `readable` are, so a rare class may be overlooked.
+    """
+    whole = dataset
+    while isinstance(whole, Subset):
+        whole = whole.dataset
+    if isinstance(whole, TensorDataset) or any(hasattr(whole, name) for name in LABEL_ATTRIBUTES):
+        labels = read_labels(dataset, binary=True)
+    else:
+        found = [_get_label(dataset[index]) for index in range(0, readable, readable // 2_000 + 1)]
+        labels = _validate_labels(found, len(found), "the last element of its samples", binary=True)
+    return set(labels[labels >= 0].unique().tolist())
 
 
 def read_classes(dataset: Dataset[Any], by: str = "") -> Tensor:
@@ -63,11 +80,13 @@ def _get_label(sample: Any) -> Any:
     return sample[-1]
 
 
-def _validate_labels(labels: Any, count: int, where: str) -> Tensor:
+def _validate_labels(labels: Any, count: int, where: str, binary: bool) -> Tensor:
     try:
         tensor = torch.as_tensor(labels)
     except (TypeError, ValueError, RuntimeError) as error:
         raise LabelsMissing(f"{where} cannot be converted to a tensor ({error})") from error
+    if binary and tensor.shape in ((count,), (count, 1)) and bool(((tensor == 0) | (tensor == 1)).all()):
+        return tensor.flatten().long()
     if tensor.shape != (count,) or tensor.is_floating_point() or tensor.is_complex():
         raise LabelsMissing(f"{where} is {tensor.dtype} of shape {list(tensor.shape)} for {count:,} samples")
     return tensor.long()

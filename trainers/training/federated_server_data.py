@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import nan, sqrt
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
 
+import torch
 from torch import Tensor
 
+from ripieno.trainers.data.proxy_sampling import ProxySamples
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.losses import compute_mean_loss, run_batch_backward
+from ripieno.trainers.tasks.losses import compute_loss, compute_mean_loss
 from ripieno.trainers.tasks.metric_accumulation import MetricState
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.local_training_epochs import TrainingPlan, train_epochs
 from ripieno.trainers.training.subset_loader import SubsetLoader
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
+
+FOLDS = 10
+STANDARD_ERRORS = 2.0
 
 
 class ProxyScore(NamedTuple):
@@ -49,12 +54,13 @@ class ProxyScore(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Proxy:
-    """A class-balanced, seeded subset of a split, loaded on first use. Any method may raise LabelsMissing.
+    """A seeded subset of a split, loaded on first use; see `Context.draw_proxy`.
 
     Attributes:
         arguments: The arguments of `Task.model`.
         samples: The size of the subset.
         fixed_tensors: Entries for frozen parameters, used if the weights passed in have none.
+        part: If set, these samples are used instead of the whole subset.
     """
 
     context: Context
@@ -62,46 +68,86 @@ class Proxy:
     split: Split
     samples: int
     fixed_tensors: Tensors = field(default_factory=dict)
+    balanced: bool = True
+    simulated: bool = False
+    part: ProxySamples | None = None
 
     def loss_and_gradient(self, weights: Tensors, batch: Any) -> tuple[float, Tensor]:
         """Return the loss and the flat gradient [P], in eval mode so that buffers do not change."""
         model = self._load_model(weights)
         model.module.eval()
         with self.context.randomness():
-            loss, _ = run_batch_backward(self.context.task, model.module, batch)
+            loss, weight = compute_loss(self.context.task, model.module, batch)
+            if weight:
+                loss.backward()
         return loss.item(), model.take_gradient()[PARAMETERS]
 
     def judge(self, weights: Tensors) -> ProxyScore:
         """Evaluate the weights on all samples."""
-        task, model = self.context.task, self._load_model(weights)
+        task, model, indices = self.context.task, self._load_model(weights), self._mix(self.drawn)
         model.module.eval()
         with self.context.evaluation_mode():
-            loss = compute_mean_loss(task, model.module, self.context.batches(self.split, self._indices))
+            loss = compute_mean_loss(task, model.module, self.context.batches(self.split, indices))
             collected = MetricState()
-            for size, batch in self.context.batches(self.split, self._indices):
+            for size, batch in self.context.batches(self.split, indices):
                 collected.add(task.metrics(model.module, batch), size)
-        return ProxyScore(loss, collected.means().get("accuracy", nan), len(self._indices))
+        return ProxyScore(loss, collected.means().get("accuracy", nan), len(self.drawn.indices))
 
     def batches(self, batch_size: int, epochs: int) -> Iterator[Any]:
         """Yield the batches of all epochs."""
-        data = self._make_loader(batch_size)
+        data, epochs = self._make_loader(batch_size, epochs)
         return (batch for epoch in range(epochs) for _, batch in data.epoch(epoch))
 
     def trained(self, weights: Tensors, batch_size: int, plan: TrainingPlan) -> Tensors:
         """Return the weights after fine-tuning on the proxy dataset in train mode."""
         model = self._load_model(weights)
+        data, epochs = self._make_loader(batch_size, plan.epochs)
         with self.context.randomness():
-            train_epochs(model, self.context.task, self._make_loader(batch_size), plan)
+            train_epochs(model, self.context.task, data, replace(plan, epochs=epochs))
         return model.weights()
 
-    @property
-    def _indices(self) -> Tensor:
-        return self.context.balanced(self.split, self.samples)
+    def halve(self) -> list[Proxy]:
+        """Return two stratified halves of weighted samples, which are the same in every round."""
+        return [replace(self, part=half) for half in self.drawn.split(2)]
 
-    def _make_loader(self, batch_size: int) -> SubsetLoader:
-        return SubsetLoader(self.context, self.split, self._indices, batch_size)
+    def beats_majority(self, weights: Tensors) -> bool:
+        """Return whether the accuracy is known to be significantly above that of predicting the largest class."""
+        score = self.judge(weights)
+        return score.accuracy <= 1 and score._replace(accuracy=self.drawn.majority).is_below(score)
+
+    def is_better(self, weights: Tensors, baseline: Tensors) -> bool:
+        """Return whether the loss is significantly below the baseline's, in a paired t-test over stratified folds."""
+        folds = self.drawn.split(FOLDS)
+        gains = self._compute_losses(baseline, folds) - self._compute_losses(weights, folds)
+        return len(folds) == FOLDS and bool(gains.mean() > STANDARD_ERRORS * gains.std() / sqrt(FOLDS))
+
+    @property
+    def drawn(self) -> ProxySamples:
+        return self.part or self.context.draw_proxy(self.split, self.samples, self.balanced, self.simulated)
+
+    def _compute_losses(self, weights: Tensors, folds: list[ProxySamples]) -> Tensor:
+        module = self._load_model(weights).module.eval()
+        with self.context.evaluation_mode():
+            batches = (self.context.batches(self.split, self._mix(fold)) for fold in folds)
+            return torch.tensor([compute_mean_loss(self.context.task, module, fold) for fold in batches])
+
+    def _mix(self, samples: ProxySamples) -> Tensor:
+        """Return the indices to evaluate. Classes are mixed, because a loss may depend on a batch's composition."""
+        indices, random = samples.repeat(), torch.Generator().manual_seed(0)
+        return indices if samples.weights is None else indices[torch.randperm(len(indices), generator=random)]
+
+    def _make_loader(self, batch_size: int, epochs: int) -> tuple[SubsetLoader, int]:
+        """Return a loader and its epochs. Weighted samples form one long epoch, so that rare ones take turns."""
+        size = len(self.drawn.indices)
+        loader = SubsetLoader(self.context, self.split, self.drawn.repeat(epochs * size), min(batch_size, size))
+        return loader, epochs if self.drawn.weights is None else min(epochs, 1)
 
     def _load_model(self, weights: Tensors) -> FlatModel:
         model = self.context.model(self.arguments)
         model.load({**self.fixed_tensors, **weights})
         return model
+
+
+def is_weighted(proxy: object) -> TypeGuard[Proxy]:
+    """Return whether a proxy set follows a split that is imbalanced, lacks a class or has no labels."""
+    return isinstance(proxy, Proxy) and proxy.drawn.weights is not None

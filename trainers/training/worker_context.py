@@ -17,9 +17,10 @@ from torch.utils.data import Dataset, default_collate
 
 from ripieno.trainers.data.batch_collation import CPU, Collate, load_batch, move_batch
 from ripieno.trainers.data.batch_loader import BatchLoader
-from ripieno.trainers.data.class_labels import read_labels
+from ripieno.trainers.data.class_labels import list_classes, read_labels
 from ripieno.trainers.data.client_partition import ClientIndices, Partition, partition_dataset
 from ripieno.trainers.data.dataset_comparison import fingerprint_dataset
+from ripieno.trainers.data.proxy_sampling import ProxySamples, weigh_samples
 from ripieno.trainers.data.sharded_dataset import count_random_access
 from ripieno.trainers.errors import LabelsMissing, SamplesMissing
 from ripieno.trainers.mixed_precision import autocast
@@ -124,7 +125,7 @@ class Context:
         default_factory=lambda: (SingleItemCache(), SingleItemCache())
     )
     _partitions: SingleItemCache[ClientIndices] = field(default_factory=SingleItemCache)
-    _proxies: SingleItemCache[Tensor] = field(default_factory=SingleItemCache)
+    _proxies: SingleItemCache[ProxySamples] = field(default_factory=SingleItemCache)
     _drawn: SingleItemCache[Tensor] = field(default_factory=SingleItemCache)
     _prepared: SingleItemCache[Mapping[str, float]] = field(default_factory=SingleItemCache)
     _fingerprints: dict[Split, Mapping[str, float]] = field(default_factory=dict)
@@ -255,17 +256,25 @@ class Context:
         """Return the class of each sample, int64 [samples]. Raises LabelsMissing; see `read_labels`."""
         return read_labels(self.dataset(split))
 
-    def balanced(self, split: Split, samples: int) -> Tensor:
-        """Return the indices of a seeded subset of a split, class-balanced if the split has labels."""
+    def draw_proxy(self, split: Split, samples: int, balanced: bool = True, simulated: bool = False) -> ProxySamples:
+        """Draw a seeded subset of a split, class-balanced if the split has labels. The last result is cached.
 
-        def draw() -> Tensor:
-            try:
-                labels = self.labels(split)
-            except LabelsMissing:
-                labels = torch.zeros(self.samples(split), dtype=torch.int64)
-            return sample_balanced(labels, samples, self.seed)
+        Unless `balanced`, it is weighted to follow the split. The training labels are read only if `simulated`.
+        """
 
-        return self._proxies.get((split, samples), draw)
+        def draw() -> ProxySamples:
+            labels, known = torch.zeros(self.samples(split), dtype=torch.int64), set[int]()
+            with suppress(LabelsMissing):
+                labels = read_labels(self.dataset(split), binary=not balanced)
+                if simulated:
+                    train = self.dataset(Split.TRAIN)
+                    known = list_classes(train, count_random_access(train))
+                elif labels.unique().tolist() in ([0], [1]):
+                    known = {0, 1}
+            drawn = weigh_samples(indices := sample_balanced(labels, samples, self.seed), labels, known)
+            return ProxySamples(indices, None, drawn.missing) if balanced else drawn
+
+        return self._proxies.get((split, samples, balanced, simulated), draw)
 
     def sample_subset(self, split: Split, samples: int) -> Tensor:
         """Return the sorted indices of a seeded random subset. Smaller subsets are contained in larger ones.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import suppress
 from math import inf
@@ -33,6 +34,8 @@ def check_federate(spec: Spec, context: Context | None) -> Iterator[Violation]:
         yield from check_optimizer_section(("federate", "server_optimizer"), federate.server_optimizer)
     if context is not None:
         yield from _check_data(context, federate)
+        if spec.behavior >= 3 and federate.aggregation.rule.uses_proxy:
+            _warn_of_missing_classes(context, federate)
         yield from _check_personal(context, federate)
         yield from _check_dp_sgd_model(context, federate)
     yield from _check_budgets(spec, federate, _count_samples_per_client(context, federate))
@@ -71,10 +74,26 @@ def _check_proxy_disjoint(context: Context, samples: int) -> Iterator[Violation]
 
     train, proxy = context.dataset(Split.TRAIN), context.dataset(Split.VALIDATION)
     with suppress(Exception):  # errors of the user's dataset are reported elsewhere
-        if datasets_overlap(proxy, context.balanced(Split.VALIDATION, samples), train, _count_samples(train)):
+        if datasets_overlap(proxy, context.draw_proxy(Split.VALIDATION, samples).indices, train, _count_samples(train)):
             why = "come from the validation split, but many are also in the training split, so the server would learn "
             why += "from its clients' private samples. Make Task.data return disjoint splits."
             yield reject(("federate", "proxy", "samples"), why, ("task",))
+
+
+def _warn_of_missing_classes(context: Context, federate: Federate) -> None:
+    proxy, missing = federate.proxy, list[int]()
+    with suppress(Exception, SystemExit):  # errors of the user's dataset are reported elsewhere
+        missing += context.draw_proxy(
+            Split.VALIDATION, proxy.samples, proxy.balanced, not federate.has_real_sites
+        ).missing
+    if missing:
+        logging.getLogger("ripieno").warning(
+            "warning: federate.proxy has no sample of these classes: %s%s. %s Give the validation split samples of "
+            "every class, and set federate.proxy.samples to several times the number of classes.",
+            ", ".join(map(str, missing[:20])),
+            f" and {len(missing) - 20:,} more" if missing[20:] else "",
+            "The model may forget them." if proxy.balanced else "By default, fedlaw and fine_tuning then use FedAvg.",
+        )
 
 
 def _check_personal(context: Context, federate: Federate) -> Iterator[Violation]:

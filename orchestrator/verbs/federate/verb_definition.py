@@ -70,7 +70,7 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
         },
         optimizer=local.optimizer.settings,
         rule=aggregation.settings,
-        proxy=federate.proxy.model_dump(),
+        proxy=_encode_proxy(spec, federate),
         decay=local.decay,
         control=aggregation.rule.control,
         privacy=federate.privacy.model_dump(exclude={"delta", "epsilon"}) if federate.privacy else None,
@@ -114,6 +114,12 @@ def _needs_only_mean(federate: Federate) -> bool:
     )
     per_client = rule.control or federate.personal or federate.compression or federate.privacy or federate.local.privacy
     return rule.of_mean and waits_for_all and not (per_client or federate.has_real_sites)
+
+
+def _encode_proxy(spec: Spec, federate: Federate) -> Mapping[str, Json]:
+    if spec.behavior < 3:
+        return federate.proxy.model_dump(exclude={"balanced"})
+    return {**federate.proxy.model_dump(), "simulated": not federate.has_real_sites}
 
 
 def _encode_sample_privacy(privacy: SamplePrivacy) -> Mapping[str, Json]:

@@ -45,10 +45,12 @@ class UpdateInfo(msgspec.Struct, frozen=True):
 
 
 class ProxySet(msgspec.Struct, frozen=True):
-    """A class-balanced subset of a split, used only by rules that learn on the server."""
+    """The arguments of `Context.draw_proxy`. The defaults are those of behavior versions 1 and 2."""
 
     split: Split
     samples: int
+    balanced: bool = True
+    simulated: bool = False
 
 
 class CombineParams(msgspec.Struct, frozen=True):
@@ -105,7 +107,8 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     elif request.privacy is not None:
         combined = compute_private_mean(weights, updates, request.privacy, _select_rule_state(server))
     else:
-        proxy = Proxy(context, request.model, request.proxy.split, request.proxy.samples, select_frozen(weights))
+        options = msgspec.structs.asdict(request.proxy)
+        proxy = Proxy(context, request.model, fixed_tensors=select_frozen(weights), **options)
         with context.randomness():  # also seeds random augmentation of the proxy samples
             combined = rule.combine(Cohort(weights, updates, request.population, _select_rule_state(server)), proxy)
     if updates and (request.optimizer is not None or has_step_hooks(context.task)):

@@ -78,7 +78,7 @@ class FederationSettings:
         local: Client training: {"epochs", "batch_size", "drop_last"}.
         optimizer: Client optimizer: {"name", "lr", …}.
         rule: Aggregation rule: {"name", options…}.
-        proxy: The server's proxy dataset: {"split", "samples"}.
+        proxy: The server's proxy dataset; see `ProxySet`.
         decay: Factor in (0, 1] on the client learning rate per round.
         control: Kind of client state that corrects drift, see `Rule`; "" for none.
         server_optimizer: Optimizer applied to the aggregated update: {"name", "lr", …}. None applies it unchanged.

@@ -1,0 +1,60 @@
+"""The samples of a federated server's proxy set, and the weights that give them their split's class shares."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+import torch
+from torch import Tensor
+
+MAX_REPEATS = 20
+"""Bound on the cost of evaluating weighted samples, in passes over them."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProxySamples:
+    """Samples of a split. Weights are applied by repeating samples, which works with any loss and metric.
+
+    Attributes:
+        indices: int64 [N], grouped by class if there are weights.
+        weights: The number of the split's samples that each one stands for, float64 [N]. None for a class-balanced set.
+        missing: The classes of the training data that have no sample here.
+        majority: The share of the split's largest class; 1 without labels.
+    """
+
+    indices: Tensor
+    weights: Tensor | None = None
+    missing: tuple[int, ...] = ()
+    majority: float = 1.0
+
+    def repeat(self, count: int = 0) -> Tensor:
+        """Return `count` indices in proportion to the weights, by systematic resampling. Default: enough for all."""
+        if self.weights is None:
+            return self.indices
+        total = self.weights.sum()
+        count = count or min(round(float(total / self.weights.min())), MAX_REPEATS * len(self.indices))
+        return self.indices[torch.searchsorted(self.weights.cumsum(0), (torch.arange(count) + 0.5) * total / count)]
+
+    def split(self, parts: int) -> list[ProxySamples]:
+        """Deal weighted samples into at most `parts` disjoint, stratified parts."""
+        assert self.weights is not None
+        return [
+            replace(self, indices=self.indices[first::parts], weights=self.weights[first::parts])
+            for first in range(min(parts, len(self.indices)))
+        ]
+
+
+def weigh_samples(indices: Tensor, labels: Tensor, training_classes: set[int]) -> ProxySamples:
+    """Weight a class-balanced draw from a split with these `labels`, unless the split is balanced too.
+
+    A split counts as balanced if the χ² distance of its class shares from equal ones is at most 0.1, and at most the
+    expected distance of a random draw of this size.
+    """
+    _, classes, sizes = labels.unique(return_inverse=True, return_counts=True)
+    missing = tuple(sorted(training_classes - set(labels[indices].tolist())))
+    distance = len(sizes) * (sizes / len(labels)).square().sum() - 1
+    if not missing and len(sizes) > 1 and distance <= min(0.1, (len(sizes) - 1) / len(indices)):
+        return ProxySamples(indices)
+    majority = max(sizes.tolist(), default=0) / max(len(labels), 1)
+    drawn, order = classes[indices].sort(stable=True)
+    return ProxySamples(indices[order], sizes[drawn].double() / drawn.bincount()[drawn], missing, majority)
