@@ -4,8 +4,8 @@ Twenty clients share 10,000 Fashion-MNIST images, partitioned by Dir(α). They t
 local SGD epochs per round, using the real worker operations. All clients, or five sampled ones, take part in each
 round. The result is the mean over the last rounds. Rules that need a proxy set get the same 200 validation images.
 
-`--part` takes ALPHA-CLIENTS-EPOCHS (`0.1-5-1`), one rule (`fedawa`), or `pfllib`. Each part reports the targets that it
-can decide.
+`--part` takes ALPHA-CLIENTS-EPOCHS (`0.1-5-1`), one rule (`fedawa`), `pfllib`, or `imbalanced`, which runs only on
+request. Each part reports the targets that it can decide.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from random import Random
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
-from benchmarks.fedlaw import pfllib_reproduction
+from benchmarks.fedlaw import imbalanced_data, pfllib_reproduction
 from benchmarks.harness import Report, Target
 from benchmarks.method_accuracy.fedlaw import CLIENTS, DECAY, LR, MLP, OPTIMIZER
 from ripieno.testing.federated_rounds import Federation
@@ -161,8 +161,10 @@ def measure(*, quick: bool, part: str = "") -> Report:
     Raises:
         ValueError: The part is unknown.
     """
+    if part == imbalanced_data.PART:
+        return imbalanced_data.compare(quick)
     size = QUICK if quick else WHOLE
-    parts = (pfllib_reproduction.PART, *(case.part for case in PLACES), *METHODS)
+    parts = (imbalanced_data.PART, pfllib_reproduction.PART, *(case.part for case in PLACES), *METHODS)
     if part not in ("", *parts):
         raise ValueError(f"no part {part!r}: {'; '.join(parts)}")
     cells = [(method, case) for case in PLACES for method in METHODS if part in ("", case.part, method)]
