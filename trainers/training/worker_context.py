@@ -256,6 +256,10 @@ class Context:
         """Return the class of each sample, int64 [samples]. Raises LabelsMissing; see `read_labels`."""
         return read_labels(self.dataset(split))
 
+    def balanced(self, split: Split, samples: int) -> Tensor:
+        """Return the indices of a seeded subset of a split, class-balanced if the split has labels."""
+        return self.draw_proxy(split, samples).indices
+
     def draw_proxy(self, split: Split, samples: int, balanced: bool = True, simulated: bool = False) -> ProxySamples:
         """Draw a seeded subset of a split, class-balanced if the split has labels. The last result is cached.
 

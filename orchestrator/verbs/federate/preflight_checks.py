@@ -74,7 +74,7 @@ def _check_proxy_disjoint(context: Context, samples: int) -> Iterator[Violation]
 
     train, proxy = context.dataset(Split.TRAIN), context.dataset(Split.VALIDATION)
     with suppress(Exception):  # errors of the user's dataset are reported elsewhere
-        if datasets_overlap(proxy, context.draw_proxy(Split.VALIDATION, samples).indices, train, _count_samples(train)):
+        if datasets_overlap(proxy, context.balanced(Split.VALIDATION, samples), train, _count_samples(train)):
             why = "come from the validation split, but many are also in the training split, so the server would learn "
             why += "from its clients' private samples. Make Task.data return disjoint splits."
             yield reject(("federate", "proxy", "samples"), why, ("task",))
