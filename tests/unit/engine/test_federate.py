@@ -231,3 +231,8 @@ def test_personalized_clients_are_evaluated_with_their_own_heads_and_replay_exac
 def test_trimmed_mean_warns_when_it_trims_nothing(tmp_path: Path) -> None:
     spec = federated(tmp_path, rounds=1, clients_per_round=4, aggregation="trimmed_mean")
     assert "trims nothing" in dict(start(spec, open_pool=open_inline_pool).rows)["warning"]
+
+
+def test_the_summary_names_the_classes_that_the_proxy_set_lacks(tmp_path: Path) -> None:
+    spec = federated(tmp_path, rounds=1, proxy={"samples": 7})
+    assert sum(map(str.isdigit, dict(start(spec, open_pool=open_inline_pool).rows)["warning"])) == 3

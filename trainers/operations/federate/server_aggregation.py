@@ -86,7 +86,7 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     Outputs: "weights", and "server" and "step_state" unless they are empty.
 
     Metrics: counted, dropped, samples, update_norm (‖new - old weights‖), sum_norm2, mean_norm2, coherence (for at
-    least two clients; see `Spread`), and the rule's own.
+    least two clients; see `Spread`), proxy_lacks.CLASS (for at most 20 classes), and the rule's own.
 
     Raises:
         WeightsMismatch, RuleUnknown, and the errors of `Proxy`.
@@ -111,6 +111,9 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
         proxy = Proxy(context, request.model, fixed_tensors=select_frozen(weights), **options)
         with context.randomness():  # also seeds random augmentation of the proxy samples
             combined = rule.combine(Cohort(weights, updates, request.population, _select_rule_state(server)), proxy)
+            if rule.uses_proxy and not proxy.balanced:
+                lacking = {f"proxy_lacks.{label}": 1.0 for label in proxy.drawn.missing[:20]}
+                combined = combined._replace(metrics={**combined.metrics, **lacking})
     if updates and (request.optimizer is not None or has_step_hooks(context.task)):
         combined = _take_server_step(request, weights, combined, server, context)
     by_id = {info.id: info for info in request.updates}

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 WORST = "_worst"  # suffix of the worst tenth's mean; see `client_metrics`
 LAMBDA = "lambda."  # prefix of a client's aggregation weight
+LACKS = "proxy_lacks."  # prefix of a class without proxy samples
 
 
 MAX_LISTED, MAX_REASON_CHARACTERS = 3, 200
@@ -42,6 +43,9 @@ def write_federation(finished: FinishedRun, partition: Tensors) -> Pairs:
     if rounds and (federate := finished.spec.federate):
         warning = federate.aggregation.check_cohort_size(int(min(row.metrics["counted"] for row in rounds)))
         pairs += [("warning", warning)] if warning else []
+        if lacking := ", ".join(name.removeprefix(LACKS) for name in rounds[-1].metrics if name.startswith(LACKS)):
+            effect = "by default, fedlaw and fine_tuning then use FedAvg"
+            pairs.append(("warning", f"federate.proxy has no sample of the classes {lacking}; {effect}"))
     pairs += _summarize_client_spread(rounds[-1].metrics if rounds else {})
     if partition:
         write_partition(partition, folder / "partition.arrow")
