@@ -370,6 +370,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "rules_one_epoch": compare_rules(1),
     "rules_five_epochs": compare_rules(5),
+    "imbalanced": Table(
+        "fedlaw --part imbalanced", "fedlaw_imbalanced", {"Rule": "rule", "Setting": "setting"},
+        pivot=("data", lambda row: f"{row['ratio']:.3f} ({row['worst seed']:.3f})"),
+    ),
     "pfllib": Table(
         "fedlaw --part pfllib", "fedlaw_pfllib", {"Round": lambda row: "Accuracy, %"},
         where=lambda row: row["PFLlib's setting, rounds"] % 20 == 0, pivot=("PFLlib's setting, rounds", "accuracy %"),
