@@ -74,7 +74,7 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
         },
         optimizer=local.optimizer.settings,
         rule=aggregation.settings,
-        proxy=federate.proxy.model_dump(),
+        proxy=_encode_proxy(spec, federate),
         decay=local.decay,
         schedule=resolve_percentages(schedule.settings, federate.rounds) if schedule else None,
         seeds_by_round=spec.behavior >= 3,
@@ -126,6 +126,12 @@ def _needs_correction(federate: Federate) -> bool:
     has_gaps = federate.draw.dropout or federate.draw.day or federate.draw.trace
     is_partial = federate.sampled_clients < federate.population or has_gaps or not federate.waits_for_all
     return bool(is_partial) and federate.follows_weights and federate.weighting != "cohort"
+
+
+def _encode_proxy(spec: Spec, federate: Federate) -> Mapping[str, Json]:
+    if spec.behavior < 3:
+        return federate.proxy.model_dump(exclude={"balanced"})
+    return {**federate.proxy.model_dump(), "simulated": not federate.has_real_sites}
 
 
 def _encode_sample_privacy(privacy: SamplePrivacy) -> Mapping[str, Json]:

@@ -45,10 +45,12 @@ class UpdateInfo(msgspec.Struct, frozen=True):
 
 
 class ProxySet(msgspec.Struct, frozen=True):
-    """A class-balanced subset of a split, used only by rules that learn on the server."""
+    """The arguments of `Context.draw_proxy`. The defaults are those of behavior versions 1 and 2."""
 
     split: Split
     samples: int
+    balanced: bool = True
+    simulated: bool = False
 
 
 class CombineParams(msgspec.Struct, frozen=True):
@@ -88,7 +90,7 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     Outputs: "weights", and "server" and "step_state" unless they are empty.
 
     Metrics: counted, dropped, samples, update_norm (‖new - old weights‖), sum_norm2, mean_norm2, coherence (for at
-    least two clients; see `Spread`), and the rule's own.
+    least two clients; see `Spread`), proxy_lacks.CLASS (for at most 20 classes), and the rule's own.
 
     Raises:
         WeightsMismatch, RuleUnknown, and the errors of `Proxy`.
@@ -109,10 +111,14 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     elif request.privacy is not None:
         combined = compute_private_mean(weights, updates, request.privacy, _select_rule_state(server))
     else:
-        proxy = Proxy(context, request.model, request.proxy.split, request.proxy.samples, select_frozen(weights))
         scaled = updates if request.scale == 1 else [_scale_update(update, request.scale) for update in updates]
+        options = msgspec.structs.asdict(request.proxy)
+        proxy = Proxy(context, request.model, fixed_tensors=select_frozen(weights), **options)
         with context.randomness():  # also seeds random augmentation of the proxy samples
             combined = rule.combine(Cohort(weights, scaled, request.population, _select_rule_state(server)), proxy)
+            if rule.uses_proxy and not proxy.balanced:
+                lacking = {f"proxy_lacks.{label}": 1.0 for label in proxy.drawn.missing[:20]}
+                combined = combined._replace(metrics={**combined.metrics, **lacking})
     if updates and (request.optimizer is not None or has_step_hooks(context.task)):
         combined = _take_server_step(request, weights, combined, server, context)
     by_id = {info.id: info for info in request.updates}
