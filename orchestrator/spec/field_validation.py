@@ -12,6 +12,7 @@ from typing import Any
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
+from ripieno.orchestrator.spec.federated_search import SHARED_KEYS
 from ripieno.orchestrator.spec.json_schema_lookup import (
     describe_allowed,
     get_description,
@@ -145,6 +146,7 @@ def validate_fields(source: Source) -> tuple[Spec, tuple[Problem, ...]]:
         except ValidationError as invalid:
             found = (error for error in invalid.errors(include_url=False) if error["type"] != DEPENDENT_DEFAULT_ERROR)
             errors = [(_convert_location(error["loc"], data), error) for error in found]
+        errors = [(keys, error) for keys, error in errors if not _is_implied(error, data)] or errors
         if not problems:  # later passes find only errors caused by the repairs
             sentences = (_describe_error(keys, error, data) for keys, error in errors[:MAX_REPORTED])
             problems = {keys: Problem(source.place(keys), keys, message) for keys, message in sentences}
@@ -153,6 +155,16 @@ def validate_fields(source: Source) -> tuple[Spec, tuple[Problem, ...]]:
         for keys, error in errors:
             _repair(data, keys[:-1] if error["type"] == "missing" and _get_placeholder(keys) is None else keys)
     raise SpecInvalid((*sanitized.problems, *problems.values()))
+
+
+def _is_implied(error: ErrorDetails, data: Any) -> bool:
+    """Return whether an error is about a key that a federated search copied from the other section."""
+    match error["loc"]:
+        case ("then", int(number), *rest):
+            return _is_implied({**error, "loc": tuple(rest)}, data["then"][number])
+        case ("search" | "federate" as verb, key, *_) if key in SHARED_KEYS:
+            return data.get(verb) is None or (error["type"] != "missing" and key not in data[verb])
+    return False
 
 
 def _convert_location(loc: Sequence[str | int], data: Any) -> Keys:
@@ -171,6 +183,8 @@ def _convert_location(loc: Sequence[str | int], data: Any) -> Keys:
 
 def _repair(data: Any, keys: Keys) -> None:
     """Remove the innermost mapping key on the path, or insert its placeholder. An invalid stage is emptied."""
+    if not keys:
+        return
     while isinstance(keys[-1], int) and keys[:-1] != ("then",):
         keys = keys[:-1]
     for key, following in pairwise(keys):

@@ -125,8 +125,6 @@ def test_an_invalid_evaluation_of_a_site_is_rejected(more):
         {"privacy": {"epsilon": 8}, "clients": 40},
         {"local": {"privacy": {"epsilon": 8}}},
         {"secure_aggregation": True, "clients": "sites"},
-        {"personal": ["2.*"]},
-        {"together": 2},
     ],
 )
 def test_options_that_conflict_with_client_evaluation_are_rejected(other):

@@ -106,7 +106,7 @@ def test_a_compiled_run_trains_the_same_model(case, tmp_path):
     ("section", "keys", "rejected"),
     [
         ({"train": {**TRAIN, "gradients_per_round": 4, "exchange": "central"}}, LOADER, ("loader", "num_workers")),
-        ({"federate": {**SECTIONS["federate"]["federate"], "together": 2}}, {"compile": True}, ("compile",)),
+        ({"federate": {**SECTIONS["federate"]["federate"], "local": {"privacy": {}}}}, {"profile": True}, ("profile",)),
         (SECTIONS["train"], {"compile": {"backend": "eager", "mode": "default"}}, ("compile", "mode")),
     ],
 )

@@ -147,19 +147,19 @@ def test_a_buffered_trial_does_not_depend_on_its_segments(run):
 
 
 def test_the_table_has_the_statistics_of_its_seeds_and_names_a_diverged_cell(run):
-    rules = ["fedavg", "scaffold", {"scaffold": {"server_lr": 1e6}}]
+    rules = ["fedavg", "scaffold", "feddyn", {"fedprox": {"mu": 1e6}}]
     space = {"federate.aggregation": {"choice": rules}, "seed": {"choice": [0, 1]}}
     outcome = run(DIGITS, SMALL | {"rounds": 5}, search={"method": "grid", "space": space, "target": 0})
-    fedavg, scaffold, diverged = read_rows(outcome, "table.csv")
+    fedavg, scaffold, feddyn, diverged = read_rows(outcome, "table.csv")
     alone = [run(DIGITS, SMALL | {"rounds": 5}, seed=seed).metrics["test_loss"] for seed in (0, 1)]
     assert [float(fedavg[f"test_loss_{name}"]) for name in ("mean", "sd")] == pytest.approx(
         [fmean(alone), stdev(alone)]
     )
     assert float(fedavg["rounds_to_target_mean"]) == 1
-    assert [float(row["bytes_to_target_mean"]) / MODEL_BYTES for row in (fedavg, scaffold)] == [3 * 2, 3 * 3]
+    assert [float(row["bytes_to_target_mean"]) / MODEL_BYTES for row in (fedavg, scaffold, feddyn)] == [6, 9, 6]
     assert (diverged["finished"], diverged["test_loss_mean"], diverged["problems"].count("diverged")) == ("0", "", 2)
-    assert all(r"server\_lr" in (outcome.folder / "results" / name).read_text() for name in ("table.md", "table.tex"))
-    assert len(read_rows(outcome, "curves.arrow")) == 2 * 5
+    assert all("fedprox mu" in (outcome.folder / "results" / name).read_text() for name in ("table.md", "table.tex"))
+    assert len(read_rows(outcome, "curves.arrow")) == 3 * 5
 
 
 def test_a_search_stops_weak_federations_early(run):
@@ -197,3 +197,17 @@ def test_a_setting_that_cannot_apply_is_rejected_by_name(make, federate, search,
     with pytest.raises(SpecInvalid) as invalid:
         make(DIGITS, federate, search=None if search is None else {"space": space, **search})
     assert [problem.keys[-1] for problem in invalid.value.problems] == [key]
+
+
+def test_clients_that_train_together_hold_out_the_same_samples(run):
+    alone, together = (run(DIGITS, SMALL | {"evaluate_clients": True, "together": n}).metrics for n in (1, 3))
+    assert together["clients_loss"] == pytest.approx(alone["clients_loss"], rel=1e-4)
+
+
+@pytest.mark.parametrize("search", [None, {"metric": "loss"}])
+def test_lists_make_a_grid_and_errors_name_the_written_key(make, search):
+    assert make(DIGITS, SMALL, seed=[0, 1], search=search).search.space == {"seed": {"choice": [0, 1]}}
+    for key, value in (("workers", 0), ("frozen", 3)):
+        with pytest.raises(SpecInvalid) as invalid:
+            make(DIGITS, {key: value}, seed=[0, 1], search=search)
+        assert [problem.keys for problem in invalid.value.problems] == [("federate", key)]

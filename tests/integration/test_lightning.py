@@ -23,7 +23,8 @@ from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Context
 from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.rng_seeding import seed_rngs
-from ripieno.trainers.tasks.losses import compute_raw_loss
+from ripieno.trainers.training.training_loop_options import TrainOptions
+from ripieno.trainers.training.training_step import TrainingStep
 from tests.support.digits_runs import open_inline_pool
 
 RUN: dict[str, Any] = {
@@ -197,8 +198,10 @@ def test_a_module_built_in_eval_mode_keeps_mixed_precision():
         training_step=lambda self, batch: self(batch[0]).sum() * self.training,
     )
     task._compute = ComputeOptions(precision="bfloat16")
-    model = task.model().train()
-    losses = [compute_raw_loss(task, model, (torch.ones(2, 64), None), 2)[0] for _ in range(2)]
+    context = Context(task, 0)
+    step = TrainingStep(context.model({}), TrainOptions(), context)
+    step.model.module.train()
+    losses = [step._forward(torch.arange(2))[0] for _ in range(2)]
     assert [(loss.item(), loss.dtype) for loss in losses] == [(0, torch.bfloat16)] * 2
 
 

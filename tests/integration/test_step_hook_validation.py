@@ -68,7 +68,6 @@ def test_the_dry_run_accepts_good_hooks(tmp_path, section):
     [
         ("train.trainer", {"train": {**TRAIN, "trainer": "fsdp"}, "resources": {"per_worker": {"cpu": 2}}}),
         ("train.overlap", {"train": {**TRAIN, "workers": 2, "local_steps": 2, "overlap": True}}),
-        ("federate.together", {"federate": {**FEDERATE, "together": 2}}),
         ("search.method.autohas", {"search": {"workers": 1, "space": SEARCH["space"], "method": "autohas"}}),
     ],
 )

@@ -91,7 +91,8 @@ def _warn_of_missing_classes(context: Context, federate: Federate) -> None:
     if missing:
         logging.getLogger("ripieno").warning(
             "warning: federate.proxy has no sample of these classes: %s%s. %s Give the validation split samples of "
-            "every class, and set federate.proxy.samples to several times the number of classes.",
+            "every class, and set federate.proxy.samples to several times the number of classes. For regression, make "
+            "the targets floating-point.",
             ", ".join(map(str, missing[:20])),
             f" and {len(missing) - 20:,} more" if missing[20:] else "",
             "The model may forget them." if proxy.balanced else "By default, fedlaw and fine_tuning then use FedAvg.",

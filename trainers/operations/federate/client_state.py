@@ -45,7 +45,7 @@ def export_state(client: FederatedClient) -> Tensors:
         is_plain = isinstance(tensor, Tensor) and tensor.layout is torch.strided and is_storable(tensor.dtype)
         if not (is_plain and isinstance(name, str)):
             problem = (
-                f"put a {type(tensor).__name__} into client.state[{name!r}]. Store dense tensors under string keys"
+                f"put {type(tensor).__name__} data into client.state[{name!r}]. Store dense tensors under string keys"
             )
             raise HookInvalid("The task", problem)
     dense = torch.contiguous_format

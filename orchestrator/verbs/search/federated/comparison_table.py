@@ -29,6 +29,12 @@ CURVES = "curves.arrow"
 ROUNDS, BYTES = "rounds_to_target", "bytes_to_target"
 MAX_PANELS, MAX_PRINTED = 12, 40
 
+LACKS = "proxy_lacks."
+CLIENT_PROBLEMS = {
+    "unusable_clients": "clients with too few usable samples",
+    "diverged_updates": "client updates that became NaN or Inf",
+}
+
 LATEX = {
     **{sign: f"\\{sign}" for sign in "&%$#_{}"},
     "\\": r"\textbackslash{}",
@@ -59,14 +65,20 @@ class Cell:
         """Name the seeds that are not in the statistics, and the client updates that the others lost."""
         lost = [trial for trial in self.trials if trial.status is not Status.DONE]
         notes = [f"seed {t.config.get(SEED)}: " * (SEED in t.config) + (t.cause or t.status) for t in lost]
-        failed = sum(trial.final.get("failed_updates", 0) for trial in self.finished)
-        return "; ".join([*notes, *([f"{failed:,.0f} client updates diverged or were unusable"] if failed else [])])
+        for name, text in CLIENT_PROBLEMS.items():
+            if count := sum(trial.final.get(name, 0) for trial in self.finished):
+                notes.append(f"{text}, over all seeds: {count:,.0f}")
+        if lacking := {n.removeprefix(LACKS) for trial in self.finished for n in trial.final if n.startswith(LACKS)}:
+            notes.append(f"the proxy set lacks the classes {', '.join(sorted(lacking))}, so built-in rules used FedAvg")
+        return "; ".join(notes)
 
 
 def write_comparison(search: Search, trials: Sequence[Trial], folder: Path) -> Pairs:
     """Write table.csv, table.md, table.tex and the curves. Return the table as rows of the summary."""
     names, cells = _group_trials(search, trials)
     target = _choose_target(search, cells)
+    listed = search.space.get(SEED)
+    seeds = len(read_space({SEED: listed})[0].parameters[0].domain.options) if listed else 1  # type: ignore[union-attr]
     samples = [_collect_samples(search, cell, target) for cell in cells]
     columns = [*dict.fromkeys(name for found in samples for name in found)]
     with (folder / "table.csv").open("w", newline="", encoding="utf-8") as file:
@@ -74,20 +86,20 @@ def write_comparison(search: Search, trials: Sequence[Trial], folder: Path) -> P
         statistics = [f"{name}_{part}" for name in columns for part in ("mean", "sd")]
         writer.writerow([*names, "seeds", "finished", "target", "reached_target", *statistics, "problems"])
         for cell, found in zip(cells, samples, strict=True):
-            counts = [len(cell.trials), len(cell.finished), target, len(found[ROUNDS])]
+            counts = [seeds, len(cell.finished), target, len(found[ROUNDS])]
             numbers = [number for name in columns for number in _compute_statistics(found.get(name, []))]
             writer.writerow([*cell.labels, *counts, *numbers, cell.describe_problems()])
     metric = search.metric
     shown = [name for name in (f"test_{metric}", f"personal_{metric}", f"personal_{metric}_worst") if name in columns]
     shown = shown or [f"validation_{metric}"]
-    rows = [[*names, *(name.replace("_", " ") for name in shown), f"rounds to {target:.3g}", f"MB to {target:.3g}"]]
+    rows = [[*names, *(name.replace("_", " ") for name in shown), f"rounds to {target:.4g}", f"MB to {target:.4g}"]]
     for cell, found in zip(cells, samples, strict=True):
         entries = [
             *((found.get(name, []), 4) for name in shown),
             (found[ROUNDS], 2),
             ([n / 1e6 for n in found[BYTES]], 3),
         ]
-        rows.append([*cell.labels, *(_format_entry(values, digits, len(cell.trials)) for values, digits in entries)])
+        rows.append([*cell.labels, *(_format_entry(values, digits, seeds) for values, digits in entries)])
     notes = [f"{', '.join(cell.labels)}: {text}" for cell in cells if (text := cell.describe_problems())]
     (folder / "table.md").write_text(_format_markdown(rows, len(names), notes), encoding="utf-8")
     (folder / "table.tex").write_text(_format_latex(rows, len(names)), encoding="utf-8")
@@ -97,7 +109,8 @@ def write_comparison(search: Search, trials: Sequence[Trial], folder: Path) -> P
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     printed = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows[:MAX_PRINTED]]
     where = "mean ± standard deviation over the seeds; see results/table.{csv,md,tex} and curves.png"
-    return [("table", where), *(("", line) for line in (*printed, *notes[:MAX_PRINTED]))]
+    best = [("", "the metrics and the model above are those of the best single trial")] if seeds > 1 else []
+    return [*best, ("table", where), *(("", line) for line in (*printed, *notes[:MAX_PRINTED]))]
 
 
 def _group_trials(search: Search, trials: Sequence[Trial]) -> tuple[list[str], list[Cell]]:

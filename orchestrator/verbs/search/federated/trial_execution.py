@@ -58,6 +58,7 @@ class _Progress(Struct):
     strategy: Any = None  # the strategy's state
     pending: list[tuple[int, str, dict[str, str], dict[str, Any]]] = []  # id, kind, inputs and params of waiting work
     traffic: int = 0
+    proxy_lacks: dict[str, float] = {}
 
 
 def run_federated_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
@@ -100,8 +101,10 @@ def run_federated_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json
             final |= {f"test_{name}": value for name, value in tested.items()}
         if not is_personal and simulation.strategy.settings.client_evaluation:
             final |= simulation.evaluate_clients()
-        excluded = simulation.strategy.excluded
-        final["failed_updates"] = float(sum(excluded.times.values()) + excluded.others)
+        excluded, unusable = simulation.strategy.excluded, simulation.strategy.state.unusable
+        final["unusable_clients"] = float(unusable if isinstance(unusable, int) else len(unusable))
+        final["diverged_updates"] = sum(excluded.times.values()) + excluded.others - final["unusable_clients"]
+        final |= simulation.progress.proxy_lacks
         metrics |= {FINAL + name: value for name, value in final.items()}
     if "beaten" in metrics:
         return {}, metrics
@@ -181,19 +184,24 @@ class _Simulation:
         if kind == "init" and self._start is not None:
             outputs = {"weights": self._start}
         if kind in ("local_update", "local_updates"):
-            self.progress.traffic += len(list_clients(work)) * _count_traffic(inputs, outputs, metrics)
+            self.progress.traffic += len(list_clients(work)) * _count_traffic(
+                inputs, outputs, metrics, params.get("control")
+            )
             self.steps += int(sum(value for name, value in metrics.items() if name.partition(".")[0] == "steps"))
             self.has_trained = True
+        self.progress.proxy_lacks |= {name: 1.0 for name in metrics if name.startswith("proxy_lacks.")}
         named = {name: Ref(f"{work_id}.{name}") for name in outputs}
         self.values |= {named[name]: value for name, value in outputs.items()}
         return WorkResult(work, Result(work_id, 0, "", named, metrics, 0.0, 0.0), 0.0)
 
 
-def _count_traffic(inputs: Mapping[str, Tensors], outputs: Mapping[str, Tensors], metrics: Mapping[str, float]) -> int:
+def _count_traffic(
+    inputs: Mapping[str, Tensors], outputs: Mapping[str, Tensors], metrics: Mapping[str, float], kind: str | None
+) -> int:
     """Return the bytes that a real client would download and upload: the shared tensors, and the rule's state."""
     personal = sum(tensor.nbytes for name, tensor in outputs.get(OWN, {}).items() if not name.startswith(STATE))
     model = sum(tensor.nbytes for tensor in select_mutable(inputs["weights"]).values()) - personal
     control = sum(
         tensor.nbytes for value in (inputs.get("server", {}), outputs.get("client", {})) for tensor in value.values()
     )
-    return model + int(metrics.get("sent_bytes", model)) + control
+    return model + int(metrics.get("sent_bytes", model)) + (0 if kind == "feddyn" else control)  # it needs to send none

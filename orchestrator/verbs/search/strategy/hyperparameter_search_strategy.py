@@ -404,7 +404,8 @@ class TrialSearch:
                 raise RunFailed(f"{reason}: {'; '.join(self.table.causes())}", traceback=state.traceback)
             if not state.failed and not state.stepped:
                 raise RunFailed(f"{reason}: {NON_FINITE_DATA_HINT}")
-            raise RunFailed(f"{reason}. Use smaller learning rates or models in search.space, or set search.clip_norm")
+            key = "federate.local" if "federate" in self.settings.plan.training.options else "search"
+            raise RunFailed(f"{reason}. Use smaller learning rates or models in search.space, or set {key}.clip_norm")
 
     def _choose(self) -> Sequence[Row]:
         """Choose the candidate with the best mean score, or the best trial if none was retrained successfully."""
