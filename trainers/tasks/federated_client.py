@@ -32,7 +32,11 @@ class FederatedClient:
 
     @property
     def previous_state(self) -> Mapping[str, Tensor]:
-        """`state` as it was at the start of the round. Empty in the client's first round. Do not modify it."""
+        """`state` as it was at the start of the round. Empty in the client's first round. Do not modify it.
+
+        Raises:
+            RuntimeError: `federate.client_state` is not set.
+        """
         if self._stored is None:
             raise RuntimeError("the client's state is not kept in this run. Set federate.client_state: true")
         return MappingProxyType(self._stored)
