@@ -64,6 +64,7 @@ nav:
       - compress.md
       - chains.md
       - predict.md
+      - model-description.md
   - Clusters:
       - multi-node.md
       - controller.md

@@ -181,6 +181,8 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
         seed_batches: Give each batch its own seed for random transforms. Without it they draw from the step's RNGs, as
             in runs of behavior version 1.
         labels: The classes of a trained model as JSON, which replace those in the task's data.
+        interface: That model's `ModelInterface` as JSON.
+        predicts: The run is a prediction, which passes its model on unchanged.
         shards_weights: The run trains with FSDP or ZeRO-3, so the model may not fit in one process.
         keyed_shuffle: Compute the order of a large dataset per index. Runs before behavior version 3 stored it whole.
         behavior: The run's behavior version.
@@ -194,6 +196,8 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
     activation_checkpointing: bool | tuple[str, ...] = False
     seed_batches: bool = False
     labels: str = ""
+    interface: str = ""
+    predicts: bool = False
     hooks: HookOptions = HookOptions()
     shards_weights: bool = False
     keyed_shuffle: bool = False

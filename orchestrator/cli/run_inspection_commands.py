@@ -85,7 +85,7 @@ def export(
     folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="Folder to create.")],
     state: State = RUNS,
 ) -> None:
-    """Export a run's model for transformers, or its adapter for peft. An unfinished run gives its newest checkpoint."""
+    """Export a run's model with its class names and preprocessing. An unfinished run gives its newest checkpoint."""
     forward_if_remote("export", [run], state, folder)
     add_import_paths(Path.cwd())
     from ripieno.orchestrator.running.newest_checkpoint_lookup import export_newest

@@ -15,6 +15,8 @@ from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.storage.run_lookup import NoSuchRun, find_run
 from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
 from ripieno.trainers import Tensors, decode
+from ripieno.trainers.training.checkpoint_alignment import Origin
+from ripieno.trainers.weights.model_description import read_description
 
 
 class FinalCheckpoint(NamedTuple):
@@ -24,6 +26,7 @@ class FinalCheckpoint(NamedTuple):
         spec: Its stored spec, as JSON.
         state: Its strategy's state, as JSON.
         values: Its stored tensors.
+        origin: Its model's interface.
     """
 
     run: str
@@ -33,6 +36,7 @@ class FinalCheckpoint(NamedTuple):
     spec: Any
     state: Any
     values: PersistedValues
+    origin: Origin
 
     def read(self, ref: Ref) -> Tensors:
         """Load another value of its state. Raises SourceMissing."""
@@ -78,4 +82,5 @@ def load_final_checkpoint(run: str, state: Path) -> FinalCheckpoint:
     epoch = (strategy_state["blocks"]["used"] - strategy_state["batches"]["surplus"]) / strategy_state["blocks"][
         "per_epoch"
     ]
-    return FinalCheckpoint(files.run, weights, optimizer, epoch, spec, strategy_state, values)
+    origin = Origin(files.run, read_description(files.model).interface.to_json(), "continues")
+    return FinalCheckpoint(files.run, weights, optimizer, epoch, spec, strategy_state, values, origin)

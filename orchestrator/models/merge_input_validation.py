@@ -41,8 +41,10 @@ from ripieno.trainers.merging.errors import (
 )
 from ripieno.trainers.merging.model_compatibility_checks import find_base_duplicates
 from ripieno.trainers.merging.per_tensor_options import require_matching_patterns
+from ripieno.trainers.merging.source_alignment import align_names, find_interface_conflicts
 from ripieno.trainers.merging.source_model_interface import Header
 from ripieno.trainers.models.sharded_model_metadata import build_without_values
+from ripieno.trainers.training.checkpoint_alignment import convert_checkpoint
 from ripieno.trainers.weights.flat_parameter_layout import Layout
 
 SOURCES, BASE, METHOD, PARENTS = (("merge", key) for key in ("sources", "base", "method", "parents"))
@@ -315,6 +317,12 @@ def _check_models(spec: Spec, models: MergeInputs, task: Task | None) -> Iterato
         yield from _to_validation_errors(models, opened, duplicates)
         if duplicates:
             return
+    bases = int(models.base is not None)
+    if conflicts := [*find_interface_conflicts(opened[bases:])]:
+        yield from _to_validation_errors(models, opened, conflicts)
+        return
+    aligned = align_names([*opened[bases:], *opened[:bases]])  # the first source decides the names
+    opened = [*aligned[len(models.sources) :], *aligned[: len(models.sources)]]
     yield from _check_patterns(merge, opened[0].headers)
     weights_are_merged = _merges_weights(merge)
     if weights_are_merged:
@@ -426,6 +434,7 @@ def describe_model_mismatch(task: Task, arguments: Mapping[str, Any], source: So
         return f"cannot be loaded: {model} raised {description}"
     forms = {name: (shape, dtype) for name, shape, dtype in layout.forms}
     known = {name for name, _ in layout.names}
+    source = convert_checkpoint(module, layout, source)
     clauses = [
         *(f"{name} is missing" for name in forms if name not in source.headers and not _is_tied(layout, name, source)),
         *(f"{name} is unexpected" for name in source.headers if name not in known),

@@ -12,7 +12,6 @@ from tempfile import gettempdir
 from typing import Any, NamedTuple
 
 import msgspec
-from safetensors import SafetensorError, safe_open
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.orchestrator.errors import BadInput
@@ -21,19 +20,18 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import NoSuchRun, find_run
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.summary.model_hash_verification import ModelFileChanged, verify_model_file
-from ripieno.orchestrator.workers.in_process_task_loading import ARGUMENTS, TASK
 from ripieno.trainers import Tensors, TrainersError
+from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.merging import Source, open_source
 from ripieno.trainers.merging.errors import SourceInvalid
 from ripieno.trainers.merging.io.checkpoint_reader import needs_base
 from ripieno.trainers.merging.io.huggingface_hub_download import resolve_model_path
 from ripieno.trainers.merging.io.peft_base_checkpoint import write_with_base
 from ripieno.trainers.merging.io.shard_writer import MANIFEST
-from ripieno.trainers.merging.io.torch_checkpoint_reader import TorchFile
 from ripieno.trainers.merging.io.weight_delta_reader import SETTINGS as RESIDUAL
 from ripieno.trainers.merging.io.weight_delta_reader import WEIGHTS as CHANGES
 from ripieno.trainers.merging.io.weight_delta_reader import Residual
-from ripieno.trainers.weights.peft_adapter_file import BASE
+from ripieno.trainers.weights.model_description import ModelDescription, read_description
 
 MLFLOW = "mlflow:"
 """Prefix of a reference to an MLflow run."""
@@ -73,6 +71,7 @@ class FoundModel(NamedTuple):
     arguments: Mapping[str, Any] | None
     task: str
     run: str
+    description: ModelDescription = ModelDescription()
 
     def open(self, base: Source | None = None) -> Source:
         """Open the model, applying an adapter or signature to `base`. Raises SourceInvalid."""
@@ -182,25 +181,14 @@ def _require_unmodified(source: str, files: RunFolder, file: Path) -> None:
 
 
 def _read_metadata(name: str, path: Path, run: str, with_base: bool = True) -> FoundModel:
-    """Read a model's metadata. Among folders, only residuals have any."""
-    metadata: Mapping[str, str] = {}
-    if needs_base(path):  # cannot be opened without its base
-        return FoundModel(name, path, None, "", run)
+    """Read a model's description, and check that its tensors can be opened."""
     try:
-        source = open_source(name, path)
-        weights_file = path / CHANGES if isinstance(source, Residual) else path
-        if weights_file.is_file() and not isinstance(source, TorchFile):
-            with safe_open(weights_file, "np") as file:  # "pt" fails on files larger than memory
-                metadata = file.metadata() or {}
-        arguments = msgspec.json.decode(metadata.get(ARGUMENTS, "null"), type=dict[str, Any] | None)
-    except SourceInvalid as error:
+        is_residual = not needs_base(path) and isinstance(open_source(name, path), Residual)
+        description = read_description(path / CHANGES if is_residual else path)
+    except (SourceInvalid, DataInvalid) as error:
         raise SourceMissing(name, f"cannot be used: {error.problem}") from error
-    except (SafetensorError, msgspec.MsgspecError) as error:
-        raise SourceMissing(
-            name, f"cannot be used: its metadata is corrupt ({error}); save or download the model again"
-        ) from error
-    path = _add_base(name, path) if with_base and BASE in metadata else path
-    return FoundModel(name, path, arguments, metadata.get(TASK, ""), run)
+    path = _add_base(name, path) if with_base and description.base else path
+    return FoundModel(name, path, description.arguments, description.task, run, description)
 
 
 def _add_base(source: str, file: Path) -> Path:

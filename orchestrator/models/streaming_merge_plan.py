@@ -9,7 +9,7 @@ from typing import Any
 
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.merge_section import SourceFile
-from ripieno.trainers.merging import Plan, Source, get_method, open_source
+from ripieno.trainers.merging import Plan, Source, align_plan, get_method, open_source
 
 
 def build_merge_plan(spec: Spec) -> Plan:
@@ -20,7 +20,8 @@ def build_merge_plan(spec: Spec) -> Plan:
     method = get_method(name)
     base = None if merge.base is None else _open_file(merge.base)
     sources = tuple(_open_file(source, base) for source in merge.sources)
-    return Plan(method, method.options(options), sources, base if method.needs_base else None, merge.max_worker_count)
+    plan = Plan(method, method.options(options), sources, base if method.needs_base else None, merge.max_worker_count)
+    return align_plan(plan) if spec.behavior >= 3 else plan
 
 
 def get_file_digests(manifest: Mapping[str, Any]) -> Mapping[str, str]:

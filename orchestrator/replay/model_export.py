@@ -1,12 +1,12 @@
-"""Loading a run's model as a module, and exporting it as a transformers or peft folder."""
+"""Loading a run's model as a module, and exporting it as a folder that predicts without its task."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from shutil import move, rmtree
+from shutil import copyfile, move, rmtree
 from zipfile import BadZipFile
 
-from torch import nn
+from torch import Tensor, nn
 
 from ripieno.orchestrator.environment.environment_activation import activate_for_reading
 from ripieno.orchestrator.errors import BadInput
@@ -19,7 +19,10 @@ from ripieno.orchestrator.verbs.federate.results.personal_models import read_per
 from ripieno.orchestrator.workers.model_loading import load_trained_model
 from ripieno.trainers import Task
 from ripieno.trainers.models.flat_parameters import unflatten
+from ripieno.trainers.standalone_predictor import GRAPH_FILE
+from ripieno.trainers.tasks.example_model_inputs import load_call
 from ripieno.trainers.tasks.huggingface_export import save_pretrained
+from ripieno.trainers.weights.exported_model import copy_predictor, save_interface, save_traced
 from ripieno.trainers.weights.flat_parameter_layout import Layout
 from ripieno.trainers.weights.personalized_parameters import personalize
 
@@ -80,14 +83,14 @@ def _load_with_task(run: str, state: Path, checkpoint: Path | None = None) -> tu
 
 
 def export(run: str, state: Path, folder: Path, checkpoint: Path | None = None) -> None:
-    """Export a model with its `save_pretrained` method, with its tokenizer. The folder is created atomically.
+    """Export a model with its `save_pretrained` method, or trace a table's model. The folder is created atomically.
 
     Args:
         checkpoint: A model file of the run, to use instead of its final model. It is moved into the folder if the model
             has no `save_pretrained`.
 
     Raises:
-        NotExported: The folder exists, or the model has no `save_pretrained`. See also `load`.
+        NotExported: The folder exists, or neither way suits the model. See also `load`.
     """
     if folder.exists():
         raise NotExported(run, f"{folder} already exists; choose a new folder")
@@ -95,17 +98,36 @@ def export(run: str, state: Path, folder: Path, checkpoint: Path | None = None) 
     activate_for_reading(spec, started, files.state)
     task, model = _load_with_task(run, state, checkpoint)
     is_pretrained = callable(getattr(model, "save_pretrained", None))
-    if not is_pretrained and checkpoint is None:
-        file = RunFolder(find_run_anywhere(run, state)).model
-        raise NotExported(run, f"the model has no save_pretrained() method. Use its weights file instead: {file}")
+    interface, trained = task._trained, RunFolder(_find_model_run(run, state))
+    if not is_pretrained and checkpoint is None and (interface.kind != "table" or interface.prepared_by):
+        problem = f"the model has no save_pretrained() method. {interface.input_warning}"
+        raise NotExported(run, f"{problem} Use its weights file instead: {trained.model}")
     temporary = folder.with_name(f".{folder.name}.tmp")
     rmtree(temporary, ignore_errors=True)
     try:
         if checkpoint is not None and not is_pretrained:
             temporary.mkdir(parents=True)
             move(checkpoint, temporary / "model.safetensors")
-        else:
+        elif is_pretrained:
             save_pretrained(task, model, temporary)
+        else:
+            _save_table_model(model, trained, temporary)
+        if interface.task and (is_pretrained or checkpoint is None):
+            save_interface(interface, temporary)
+        if interface.prepared_by:
+            task._warn_once(interface.input_warning)
         temporary.rename(folder)
     finally:
         rmtree(temporary, ignore_errors=True)
+
+
+def _save_table_model(model: nn.Module, files: RunFolder, folder: Path) -> None:
+    folder.mkdir(parents=True)
+    try:
+        if not isinstance(save_traced(model, [load_call(files.example)], folder / GRAPH_FILE)[2][0], Tensor):
+            raise TypeError("its output is not a single tensor")
+    except Exception as error:  # from the user's code or torch.export
+        problem = f"the model cannot be traced ({' '.join(str(error).split())[:300]})"
+        raise NotExported(files.run, f"{problem}. Use its weights file instead: {files.model}") from error
+    copyfile(files.model, folder / files.model.name)
+    copy_predictor(folder)

@@ -5,7 +5,6 @@ The files are streamed from weights in bounded pieces. A worker supplies everyth
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterator, Mapping
 from itertools import count
 from pathlib import Path
@@ -35,11 +34,11 @@ from ripieno.orchestrator.storage.run_folder import locate_part
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.storage.uris import join_uri
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.workers.in_process_task_loading import ARGUMENTS, TASK
 from ripieno.trainers import Tensors
 from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.operations.model_file_export import describe_weights, fill_template
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header, view_bytes
+from ripieno.trainers.weights.model_description import ModelDescription
 
 FIRST_WORK_ID = 1 << 40  # larger than any strategy's work ids
 SUFFIX = ".safetensors"
@@ -61,13 +60,13 @@ class ModelWriter:
     def encode_model(
         self, weights: Tensors, arguments: Mapping[str, Any], omit_base: bool = False
     ) -> Iterator[bytes | memoryview]:
-        """Return the pieces of a safetensors file with the task, the `model()` arguments and tied names as metadata."""
+        """Return the pieces of a safetensors file with the model's description as its metadata."""
         params = {"model": arguments, "omit_base": omit_base, **describe_weights(weights)}
         if self._template is None or self._template[0] != params:
             self._template = params, self._request("describe_model", params, "template")
         state, metadata = fill_template(self._template[1], weights)
-        own_arguments = json.dumps(strip_freeze_patterns(arguments), sort_keys=True)
-        return _encode(state, {**metadata, TASK: self._executor.spec.task, ARGUMENTS: own_arguments})
+        description = ModelDescription(self._executor.spec.task, {**strip_freeze_patterns(arguments)}, other=metadata)
+        return _encode(state, description.to_metadata())
 
     def save_example(self, arguments: Mapping[str, Any], file: Path) -> None:
         """Write the model's input for two samples, or the reason why it cannot be determined."""

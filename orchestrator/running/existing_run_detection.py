@@ -32,8 +32,8 @@ bit-exact results, and its behavior version.
 """
 
 RESOLVED_KEYS = re.compile(
-    r"(keep_journal|(compress|merge|predict)\.model|predict\.labels|merge\.(base|sources)|search\.(known|start_from|extends)"
-    r"|federate\.local\.privacy\.before)\b"
+    r"(keep_journal|(compress|merge|predict)\.model|predict\.(labels|interface)|merge\.(base|sources)"
+    r"|search\.(known|start_from|extends)|federate\.local\.privacy\.before)\b"
 )
 """Spec keys that `Verb.resolved` fills in from other runs."""
 

@@ -7,7 +7,6 @@ its completed stages.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from typing import Any
 
@@ -29,8 +28,8 @@ from ripieno.orchestrator.storage.safe_file_writes import private_files
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.user_code.import_path import add_import_paths
-from ripieno.orchestrator.workers.in_process_task_loading import ARGUMENTS, TASK, read_model_arguments
 from ripieno.trainers import Tensors, build_model, decode, load_task
+from ripieno.trainers.weights.model_description import ModelDescription, read_model_arguments
 
 WEIGHTS = "last-snapshot.safetensors"
 """The new run's `start`: the only file that is added to the old run's folder."""
@@ -141,5 +140,5 @@ def _save_weights(run: RecordedRun, value: Tensors) -> None:
         parameter.copy_(part.view(parameter.shape))
     for name, buffer in model.named_buffers():
         buffer.copy_(value.get(f"buffer.{name}", buffer))
-    metadata = {TASK: run.spec.task, ARGUMENTS: json.dumps(arguments, sort_keys=True)}
+    metadata = ModelDescription(run.spec.task, arguments).to_metadata()
     save_model(model, str(run.files.path / WEIGHTS), metadata)

@@ -39,7 +39,7 @@ from ripieno.orchestrator.tracking import FinalRecord, ParentRun, Tracker
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import list_used_splits
-from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
+from ripieno.trainers.weights.model_description import read_model_arguments
 
 
 class StageRunner(Protocol):

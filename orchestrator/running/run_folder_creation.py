@@ -26,10 +26,10 @@ from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.tracking import ModelFiles, load_final
 from ripieno.orchestrator.tracking.git_commit import get_code_commit
 from ripieno.orchestrator.user_code.import_path import list_user_folders
-from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.worker_process_setup import GPU
 from ripieno.trainers import hash_sources, machine
+from ripieno.trainers.weights.model_description import read_model_arguments
 
 
 def create_run_folder(spec: Spec, name: str | None, *, is_stage: bool = False) -> RunFolder:

@@ -27,6 +27,7 @@ from ripieno.orchestrator.storage.run_folder import (
 )
 from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
+from ripieno.orchestrator.verbs.common.check_initial_weights import describe_origin
 from ripieno.orchestrator.verbs.registry import Verb, get_verb
 from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.trainers import Tensors
@@ -65,16 +66,18 @@ class OpenRun:
         inputs = {**self.verb.load_inputs(self.spec), **map_previous_files(self.spec)}
         by_ref = {Ref(GIVEN + name): value for name, value in inputs.items()}
         for ref, value in by_ref.items():
-            self.values.put(ref, self._copy_model(value) if isinstance(value, Path) else value)
+            self.values.put(ref, self._copy_model(ref.removeprefix(GIVEN), value) if isinstance(value, Path) else value)
             self.values.keep([ref])
         return list(by_ref)
 
-    def _copy_model(self, path: Path) -> Tensors:
+    def _copy_model(self, key: str, path: Path) -> Tensors:
         """Copy a model file or a folder of shards into shared memory, one tensor at a time. Raises SourceInvalid."""
         source = open_source(str(path), path)
-        copy = self.values.allocate({name: header.like() for name, header in source.headers.items()})
+        origin = {} if self.spec.predict else describe_origin(self.spec, key, source).to_tensors()
+        copy = self.values.allocate({**{name: header.like() for name, header in source.headers.items()}, **origin})
         for name, tensor in copy.items():
-            pieces = zip(iter_pieces(view_bytes(tensor)), iter_pieces(view_bytes(source.tensor(name))), strict=True)
+            given = origin[name] if name in origin else source.tensor(name)
+            pieces = zip(iter_pieces(view_bytes(tensor)), iter_pieces(view_bytes(given)), strict=True)
             for target, piece in pieces:
                 target[:] = piece
                 drop_pages(target)

@@ -48,3 +48,4 @@ class Predict(VerbSection):
         "this number for slow models or large outputs",
     )
     labels: SkipJsonSchema[str] = ""  # the classes in the model's file, as JSON; recorded by Ripieno
+    interface: SkipJsonSchema[str] = ""  # likewise, the model's columns and preprocessing

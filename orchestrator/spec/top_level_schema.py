@@ -287,7 +287,8 @@ class Spec(OneVerb):
         options = self.model_dump(include={"loader", "compile", "tf32", "activation_checkpointing", "profile"})
         options |= {"precision": loop.precision if loop else "float32", "seed_batches": self.behavior >= 2}
         options |= {"keyed_shuffle": self.behavior >= 3, "behavior": self.behavior}
-        options |= {"labels": self.predict.labels} if self.predict else {}
+        if self.predict:
+            options |= {"labels": self.predict.labels, "interface": self.predict.interface, "predicts": True}
         options["shards_weights"] = bool(self.train and self.train.trainer and self.train.trainer.shards_weights)
         return msgspec.convert({**options, "hooks": self._encode_hooks()}, ComputeOptions)
 

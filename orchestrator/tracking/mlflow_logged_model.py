@@ -14,6 +14,7 @@ from typing import NamedTuple
 import mlflow
 import torch
 from mlflow.entities import LoggedModel, LoggedModelOutput, LoggedModelStatus
+from mlflow.models import Model
 from torch import nn
 
 from ripieno.orchestrator.tracking.final_results_payload import ModelFiles
@@ -21,7 +22,7 @@ from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.model_export_on_worker import export_on_worker
 from ripieno.orchestrator.tracking.pytorch_flavor import export_traced
-from ripieno.orchestrator.tracking.transformers_flavor import export_text_model, is_text_model
+from ripieno.orchestrator.tracking.transformers_flavor import export_classifier, export_text_model, is_text_model
 from ripieno.orchestrator.workers.model_loading import load_trained_model
 from ripieno.run_logging import mute_logging
 from ripieno.trainers import Context, Split, Task
@@ -42,7 +43,7 @@ PROBES = 8  # batches that are searched for other input shapes
 _log = logging.getLogger("ripieno.tracking")
 
 
-RUN, ALIAS = "ripieno.run", "ripieno.alias"
+RUN, ALIAS, INPUTS = "ripieno.run", "ripieno.alias", "ripieno.inputs"
 """Tags of a model version."""
 
 
@@ -103,23 +104,31 @@ def _write_flavor(files: ModelFiles, paths: Sequence[str], folder: Path, logged:
     """Write and check a model that MLflow can load.
 
     The text model of a HuggingFaceTask, or one with an adapter, gets the transformers flavor. Other models are traced;
-    a text model that cannot be traced gets the transformers flavor too.
+    a text model that cannot be traced gets the transformers flavor too. The metadata has the classes and columns.
     """
     if (needed_bytes := EXPORT_COPIES * files.weights.stat().st_size) > memory_bytes():
         raise MemoryError(
             f"exporting the model needs {needed_bytes / 1e9:,.1f} GB, which is more than this host's memory"
         )
     task, model = load_trained_model(files.task, files.arguments, files.weights, paths)
-    is_text = is_text_model(task, model)
+    interface, is_text = task._trained, is_text_model(task, model)
+    is_media = isinstance(task, HuggingFaceTask) and bool(task._media_kind and interface.kind)
+    is_media = is_media and interface.prepared_by != "collate" and hasattr(model, "save_pretrained")
     if not (is_text and (isinstance(task, HuggingFaceTask) or is_adapter(model))):
         try:
-            export_traced(model, _collect_calls(task, model, load_call(files.example)), folder, logged)
-            return
+            export_traced(model, _collect_calls(task, model, load_call(files.example)), folder, logged, interface)
         except Exception:
-            if not is_text:
+            if not (is_text or is_media):
                 raise
             shutil.rmtree(folder, ignore_errors=True)
-    export_text_model(task, model, folder, logged)
+    if is_media:
+        export_classifier(task, model, load_call(files.example), folder, logged)
+    elif not folder.exists():
+        export_text_model(task, model, folder, logged)
+    mlmodel = Model.load(str(folder))
+    known = {"classes": interface.classes, "columns": interface.columns, "inputs": interface.input_warning}
+    mlmodel.metadata = (mlmodel.metadata or {}) | {name: value for name, value in known.items() if value}
+    mlmodel.save(str(folder / "MLmodel"))
 
 
 def _collect_calls(task: Task, model: nn.Module, example: Call) -> list[Call]:
@@ -158,7 +167,7 @@ def _get_or_create_model(run: MlflowRun) -> LoggedModel:
     return logged
 
 
-def register(run: MlflowRun, registered: str, run_name: str) -> bool:
+def register(run: MlflowRun, registered: str, run_name: str, input_warning: str = "") -> bool:
     """Register the run's logged model once, as NAME or NAME@ALIAS. Return False if MLflow cannot load it.
 
     The alias is set only the first time, so sending the run again does not take the alias back from a newer version.
@@ -174,7 +183,8 @@ def register(run: MlflowRun, registered: str, run_name: str) -> bool:
         mlflow.set_tracking_uri(run.client.tracking_uri)  # `register_model` uses MLflow's default client
         mlflow.set_registry_uri(run.client.tracking_uri)
         source = f"models:/{logged.model_id}"
-        version = mlflow.register_model(source, name, await_registration_for=0, tags={RUN: run_name})
+        tags = {RUN: run_name} | ({INPUTS: input_warning} if input_warning else {})
+        version = mlflow.register_model(source, name, await_registration_for=0, tags=tags)
     if alias and version.tags.get(ALIAS) != alias:
         run.client.set_registered_model_alias(name, alias, version.version)
         run.client.set_model_version_tag(name, version.version, ALIAS, alias)

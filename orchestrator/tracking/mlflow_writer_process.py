@@ -193,7 +193,7 @@ class Writer:
         if model := final.model:
             logged = self._try("the model", lambda: _log_model(run, model, started.paths, model_points, self._exported))
             if logged and (name := final.registered):
-                self._try("the registry entry", lambda: self._register(run, name, started.run, folder))
+                self._try("the registry entry", lambda: self._register(run, name, started.run, folder, model))
         if not self._has_spec:
             self._try("spec.json", lambda: run.upload_spec(started))
         if children := final.children:  # the best trials must not wait for the records of thousands of others
@@ -208,13 +208,16 @@ class Writer:
         missing = [f"{', '.join(items)} ({reason})" for reason, items in self._missing.items()]
         return Report(missing, " ".join(dict.fromkeys(self._remarks)), self._registered)
 
-    def _register(self, run: MlflowRun, name: str, run_name: str, folder: Path) -> None:
+    def _register(self, run: MlflowRun, name: str, run_name: str, folder: Path, model: ModelFiles) -> None:
         from ripieno.orchestrator.tracking.mlflow_logged_model import register
+        from ripieno.trainers.weights.model_description import read_description
 
+        warning = read_description(model.weights).interface.input_warning
         # A second `track sync`, or a request that is repeated after a timeout, would add a second version.
         with (folder / LOG).open("ab") as lock, extend_timeout(LONGEST_TIMEOUT_S):
             fcntl.flock(lock, fcntl.LOCK_EX)
-            self._registered = register(run, name, run_name)
+            self._registered = register(run, name, run_name, warning)
+        self._remarks += [warning] if warning and self._registered else []
 
     def _log_all(
         self, run: MlflowRun, messages: Sequence[object], hello: Hello, paths: Sequence[str], records: UserRecords

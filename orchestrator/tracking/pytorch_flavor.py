@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 import platform
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from functools import wraps
+from collections.abc import Iterator, Mapping, Sequence
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -17,65 +14,84 @@ import numpy
 import torch
 from mlflow.entities import LoggedModel
 from mlflow.models import Model, ModelSignature
-from mlflow.types import Schema, TensorSpec
+from mlflow.types import ColSpec, Schema, TensorSpec
+from mlflow.types.schema import AnyType
 from torch import Tensor, nn
-from torch.export import Dim, ShapesCollection
-from torch.utils._pytree import tree_leaves, tree_map_only
 
-from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.model_interface import ModelInterface, flatten_names
+from ripieno.trainers.standalone_predictor import GRAPH_FILE
 from ripieno.trainers.tasks.example_model_inputs import Call
+from ripieno.trainers.weights.exported_model import PREDICTOR, copy_predictor, find_dynamic, save_interface, save_traced
 
-FLAVOR, DATA, GRAPH = "pytorch", "data", "model.pt2"
+FLAVOR, DATA = "pytorch", "data"
 REQUIREMENTS, VIRTUALENV, CONDA = "requirements.txt", "python_env.yaml", "conda.yaml"
 EXAMPLE, SERVED = "input_example.json", "serving_input_example.json"
 
 
-def export_traced(model: nn.Module, calls: Sequence[Call], folder: Path, logged: LoggedModel) -> None:
+def export_traced(
+    model: nn.Module, calls: Sequence[Call], folder: Path, logged: LoggedModel, interface: ModelInterface | None = None
+) -> None:
     """Write the model in MLflow's layout, load it again, and check it on all `calls` and on a single sample.
 
     The result contains no pickle and loads without the user's code. The batch dimension is dynamic, as are the length
     of token ids and every dimension in which the calls differ. A model with a single tensor input and output also gets
-    the `mlflow.pyfunc` flavor.
+    the `mlflow.pyfunc` flavor. For a table's `interface`, that flavor takes the raw columns.
 
     `mlflow.pytorch.save_model` writes the same files, but takes several seconds longer: it imports Lightning and scans
     all installed packages.
     """
-    # Use the largest example, because the export treats a dimension of size 1 as static.
-    call = max(calls, key=lambda example: sum(tensor.numel() for _, tensor in example.tensors()))
-    dynamic = _find_dynamic([dict(example.tensors()) for example in calls], tokens=True)
     (folder / DATA).mkdir(parents=True)
-    torch.export.save(_trace(model, call, dynamic), folder / DATA / GRAPH)
-    loaded = torch.export.load(folder / DATA / GRAPH).module()
-    results = [_run(model, example) for example in calls]
-    checks = list(zip(calls, results, strict=True))
-    with suppress(Exception):  # the first dimension need not be the batch
-        single = Call(*tree_map_only(Tensor, lambda x: x[:1] if x.dim() else x, (call.args, dict(call.kwargs))))
-        checks.append((single, _run(model, single)))
-    for example, expected in checks:
-        actual = _run(loaded, example)
-        torch.testing.assert_close(tree_leaves(actual), tree_leaves(expected), rtol=1e-3, atol=1e-4, equal_nan=True)
+    call, dynamic, results = save_traced(model, calls, folder / DATA / GRAPH_FILE)
     inputs, outputs = Schema(list(_make_specs(dict(call.tensors()), dynamic))), results[0]
     mlmodel = describe_model(logged, ModelSignature(inputs, _make_output_schema(results)))
-    mlmodel.model_size_bytes = (folder / DATA / GRAPH).stat().st_size
+    mlmodel.model_size_bytes = (folder / DATA / GRAPH_FILE).stat().st_size
     mlmodel.add_flavor(FLAVOR, model_data=DATA, pytorch_version=str(torch.__version__), code=None)
-    write_environment(folder)
+    write_environment(
+        folder, *["pillow"] * any(dtype == "image" for dtype, _ in (interface.forms if interface else ()))
+    )
     argument = call.args[0] if len(call.args) == 1 and not call.kwargs else None
-    if isinstance(argument, Tensor) and isinstance(outputs, Tensor):
+    takes_array = isinstance(argument, Tensor) and isinstance(outputs, Tensor)
+    if (
+        interface
+        and interface.kind == "table"
+        and isinstance(outputs, Tensor)
+        and (takes_array or not interface.prepared_by)
+    ):
+        # An array of raw values fits the module too, so one is accepted only if no transform is skipped unnoticed.
+        is_raw = interface.transform is not None and len(interface.transform.steps or ()) == 1
+        takes_array = takes_array and (is_raw or bool(interface.prepared_by))
+        save_interface(interface, folder / DATA, inputs.inputs[0].type.name if takes_array else "")
+        mlmodel.signature = make_column_signature(interface, named=not takes_array)
+        add_predictor(mlmodel, folder, DATA)
+    elif takes_array:
+        mlflow.pyfunc.add_to_model(
+            mlmodel, "mlflow.pytorch", data=DATA, conda_env=CONDA, python_env=VIRTUALENV, model_config={"device": None}
+        )
+    if takes_array and argument is not None:
         (folder / EXAMPLE).write_text(json.dumps(argument.tolist()))
         (folder / SERVED).write_text(json.dumps({"inputs": argument.tolist()}))
         mlmodel.saved_input_example_info = {"artifact_path": EXAMPLE, "serving_input_path": SERVED, "type": "ndarray"}
-        mlflow.pyfunc.add_to_model(
-            mlmodel,
-            loader_module="mlflow.pytorch",
-            data=DATA,
-            conda_env=CONDA,
-            python_env=VIRTUALENV,
-            model_config={"device": None},
-        )
     mlmodel.save(str(folder / "MLmodel"))
 
 
-def describe_model(logged: LoggedModel, signature: ModelSignature) -> Model:
+def add_predictor(mlmodel: Model, folder: Path, data: str) -> None:
+    """Add the `mlflow.pyfunc` flavor that runs `standalone_predictor` on the subfolder `data`."""
+    copy_predictor(folder / "code")
+    mlflow.pyfunc.add_to_model(mlmodel, PREDICTOR, data=data, code="code", conda_env=CONDA, python_env=VIRTUALENV)
+
+
+def make_column_signature(interface: ModelInterface, *, named: bool) -> ModelSignature:
+    """Return the signature of `Predictor`. MLflow allows one form of input, so it is declared only if `named`.
+
+    The predictor checks the types itself, because MLflow refuses integers in a column of floats.
+    """
+    inputs = [ColSpec(AnyType(), name) for name in dict.fromkeys(flatten_names(interface.columns))]
+    are_names = interface.classifies and interface.classes and isinstance(interface.classes[0], str)
+    outputs = Schema([ColSpec("string" if are_names else AnyType(), "prediction")])
+    return ModelSignature(Schema([*inputs]) if named else None, outputs)
+
+
+def describe_model(logged: LoggedModel, signature: ModelSignature | None) -> Model:
     """Return the content of an MLmodel file, without flavors."""
     return Model(
         artifact_path=logged.artifact_location,
@@ -101,64 +117,11 @@ def write_environment(folder: Path, *extra: str) -> None:
     (folder / CONDA).write_text(json.dumps({"name": "mlflow-env", **conda}))
 
 
-def _run(model: nn.Module, call: Call) -> Any:
-    with torch.no_grad(), seed_rngs(0, torch.device("cpu")):
-        return model(*call.args, **call.kwargs)
-
-
-def _find_dynamic(examples: Sequence[Mapping[str, Tensor]], *, tokens: bool = False) -> dict[str, set[int]]:
-    """Return each tensor's first dimension and those that differ between examples; with `tokens`, also the length."""
-    dynamic = {}
-    for name, tensor in examples[0].items():
-        sizes = zip(*(example[name].shape for example in examples), strict=True)
-        length = 1 if tokens and tensor.dim() == 2 and not tensor.is_floating_point() else 0
-        dynamic[name] = {dim for dim, observed in enumerate(sizes) if dim <= length or len(set(observed)) > 1}
-    return dynamic
-
-
-def _trace(model: nn.Module, call: Call, dynamic: Mapping[str, set[int]]) -> torch.export.ExportedProgram:
-    shapes: Any = ShapesCollection()
-    for name, tensor in call.tensors():
-        if dynamic[name]:
-            shapes[tensor] = dict.fromkeys(dynamic[name], Dim.AUTO)
-    kwargs = dict(call.kwargs)
-    with _name_keyword_arguments(model, kwargs):
-        free = shapes.dynamic_shapes(model, call.args, kwargs)
-        return torch.export.export(model, call.args, kwargs, dynamic_shapes=free)
-
-
-@contextmanager
-def _name_keyword_arguments(model: nn.Module, passed: Iterable[str]) -> Iterator[None]:
-    """Temporarily declare the `**kwargs` of `forward`, such as token_type_ids, as named parameters.
-
-    torch.export (2.13) cannot give unnamed inputs dynamic dimensions.
-    """
-    forward = model.forward
-    signature = inspect.signature(forward)
-    named = [parameter for parameter in signature.parameters.values() if parameter.kind is not parameter.VAR_KEYWORD]
-    extra = [name for name in passed if name not in signature.parameters]
-    if not extra:
-        yield
-        return
-
-    @wraps(forward)
-    def explicit(*args: Any, **kwargs: Any) -> Any:
-        return forward(*args, **kwargs)
-
-    added = [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY) for name in extra]
-    explicit.__signature__ = signature.replace(parameters=[*named, *added])  # type: ignore[attr-defined]
-    model.forward = explicit
-    try:
-        yield
-    finally:
-        model.forward = forward
-
-
 def _make_output_schema(results: Sequence[Any]) -> Schema | None:
     """Return the output schema, or None unless the outputs are a tensor or a dict of tensors."""
     named = [{"x0": outputs} if isinstance(outputs, Tensor) else outputs for outputs in results]
     if isinstance(named[0], dict) and named[0] and all(isinstance(value, Tensor) for value in named[0].values()):
-        return Schema(list(_make_specs(named[0], _find_dynamic(named))))
+        return Schema(list(_make_specs(named[0], find_dynamic(named))))
     return None
 
 

@@ -1,9 +1,10 @@
-"""Export of a text model to MLflow's transformers flavor, which takes strings. Writer process only."""
+"""Export of a transformers model that takes raw text, conversations, images or audio. Writer process only."""
 
 from __future__ import annotations
 
-import shutil
+from collections.abc import Mapping
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -12,17 +13,27 @@ import torch
 from mlflow.entities import LoggedModel
 from mlflow.models import Model, ModelSignature
 from mlflow.types import ColSpec, ParamSchema, ParamSpec, Schema
+from msgspec.structs import replace
 
 from ripieno.orchestrator.tracking.pytorch_flavor import (
-    CONDA,
-    VIRTUALENV,
+    add_predictor,
     describe_model,
+    make_column_signature,
     pin_requirements,
     write_environment,
 )
 from ripieno.trainers import Task
+from ripieno.trainers.model_interface import ModelInterface
+from ripieno.trainers.tasks.example_model_inputs import Call
 from ripieno.trainers.tasks.huggingface import get_objective
-from ripieno.trainers.tasks.huggingface_export import find_tokenizer, fits_base_checkpoint, get_base, is_adapter
+from ripieno.trainers.tasks.huggingface_export import (
+    find_tokenizer,
+    fits_base_checkpoint,
+    get_base,
+    is_adapter,
+    save_pretrained,
+)
+from ripieno.trainers.weights.exported_model import save_interface
 
 PIPELINES = {
     "classification": "text-classification",
@@ -30,9 +41,8 @@ PIPELINES = {
     "masked": "fill-mask",
     "causal": "text-generation",
 }
-"""The pipeline for each objective that has one. Other objectives use the loader in `transformers_pyfunc`."""
+"""The pipeline for each objective that has one. Other objectives use `standalone_predictor`, as chat does."""
 
-LOADER = "ripieno_transformers_pyfunc"
 MAX_NEW_TOKENS = 64
 
 
@@ -52,24 +62,34 @@ def export_text_model(task: Task, model: Any, folder: Path, logged: LoggedModel)
     objective, tokenizer = get_objective(type(get_base(model)).__name__), find_tokenizer(task, model)
     ids = torch.arange(14).view(2, 7) % len(tokenizer)
     expected = [(batch, _compute_logits(model, batch)) for batch in (ids, ids[:1, 2:])]
-    if is_adapter(model) and not (objective in PIPELINES and fits_base_checkpoint(model)):
+    interface = task._trained
+    is_chat = interface.kind == "chat"
+    has_pipeline = objective in PIPELINES and not is_chat
+    if is_adapter(model) and not (has_pipeline and fits_base_checkpoint(model)):
         model = model.merge_and_unload()
     columns = getattr(task, "text", ()) if objective in ("classification", "answering", "seq2seq") else ()
     pair = isinstance(columns, tuple) and len(columns) == 2
     names = (("text", "text_pair") if objective in PIPELINES else columns) if pair else (None,)
     generates = objective in ("causal", "seq2seq")
     signature = ModelSignature(
-        Schema([ColSpec("string", name) for name in names]),
+        None if is_chat else Schema([ColSpec("string", name) for name in names]),  # prompts or conversations
         Schema([ColSpec("string", "label"), ColSpec("double", "score")])
         if objective == "classification"
         else Schema([ColSpec("string")]),
-        ParamSchema([ParamSpec("max_new_tokens", "integer", MAX_NEW_TOKENS)]) if generates else None,
+        ParamSchema(
+            [ParamSpec("max_new_tokens", "integer", interface.generation.get("max_new_tokens") or MAX_NEW_TOKENS)]
+        )
+        if generates
+        else None,
     )
     mlmodel = describe_model(logged, signature)
-    if objective in PIPELINES:
-        _save_pipeline(model, tokenizer, objective, folder, mlmodel)
+    if has_pipeline:
+        _save_pipeline(model, tokenizer, objective, folder, mlmodel, interface.generation)
     else:
-        _save_with_loader(model, tokenizer, folder, mlmodel)
+        interface = (
+            interface if is_chat else replace(interface, kind="text", columns=[name or "text" for name in names])
+        )
+        _save_with_predictor(task, model, interface, folder, mlmodel)
 
     loaded = mlflow.pyfunc.load_model(str(folder))
     for batch, logits in expected:
@@ -80,8 +100,10 @@ def export_text_model(task: Task, model: Any, folder: Path, logged: LoggedModel)
         loaded.predict(rows, {"max_new_tokens": 1} if generates else None)
 
 
-def _save_pipeline(model: Any, tokenizer: Any, objective: str, folder: Path, mlmodel: Model) -> None:
-    options: dict[str, Any] = {"truncation": True} if objective == "classification" else {}
+def _save_pipeline(
+    model: Any, tokenizer: Any, objective: str, folder: Path, mlmodel: Model, generation: Mapping[str, Any]
+) -> None:
+    options: dict[str, Any] = {"truncation": True} if objective == "classification" else {**generation}
     if objective == "classification" and model.config.problem_type == "multi_label_classification":
         options["top_k"] = None
     if objective == "tagging":  # by default "O" is left out, and MLflow fails on a text that has no other tag
@@ -98,13 +120,24 @@ def _save_pipeline(model: Any, tokenizer: Any, objective: str, folder: Path, mlm
     )
 
 
-def _save_with_loader(model: Any, tokenizer: Any, folder: Path, mlmodel: Model) -> None:
-    model.save_pretrained(folder / "model")
-    tokenizer.save_pretrained(folder / "model")
-    (folder / "code").mkdir()
-    shutil.copyfile(Path(__file__).with_name("transformers_pyfunc.py"), folder / "code" / f"{LOADER}.py")
-    write_environment(folder, "transformers")
-    mlflow.pyfunc.add_to_model(mlmodel, LOADER, data="model", code="code", conda_env=CONDA, python_env=VIRTUALENV)
+def export_classifier(task: Task, model: Any, example: Call, folder: Path, logged: LoggedModel) -> None:
+    """Add the `mlflow.pyfunc` flavor of an image or audio classifier, and check it on `example`. Modifies `model`."""
+    with torch.no_grad():
+        expected = model(*example.args, **example.kwargs).logits
+    mlmodel = Model.load(str(folder)) if folder.exists() else describe_model(logged, None)
+    mlmodel.signature = make_column_signature(task._trained, named=False)
+    _save_with_predictor(task, model.merge_and_unload() if is_adapter(model) else model, task._trained, folder, mlmodel)
+    with torch.no_grad():
+        actual = mlflow.pyfunc.load_model(str(folder)).get_raw_model().model(*example.args, **example.kwargs).logits
+    torch.testing.assert_close(actual, expected, rtol=1e-2, atol=1e-3)
+
+
+def _save_with_predictor(task: Task, model: Any, interface: ModelInterface, folder: Path, mlmodel: Model) -> None:
+    save_pretrained(task, model, folder / "model")
+    save_interface(interface, folder / "model")
+    packages = {"image": ["pillow", *["torchvision"] * bool(find_spec("torchvision"))], "audio": ["scipy"]}
+    write_environment(folder, "transformers", *packages.get(interface.kind, ()))
+    add_predictor(mlmodel, folder, "model")
     mlmodel.save(str(folder / "MLmodel"))
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import gettempdir
+from typing import TYPE_CHECKING
 
 from ripieno.cluster.certificates import CertificateInvalid, Identity, load_site
 from ripieno.cluster.worker_connections import Address, AddressInvalid, EngineGone, Refused, WorkerSession
@@ -19,6 +20,9 @@ from ripieno.orchestrator.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.workers.worker_main_loop import serve_work
 from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from ripieno.trainers.tasks.task_base_class import Task
+
+if TYPE_CHECKING:
+    from ripieno.trainers import Context
 
 CONNECT_TIMEOUT_S = 600.0
 """Time to keep retrying an unreachable server, before a run and between runs."""
@@ -209,6 +213,7 @@ def _make_executor(site: SiteConfig, training: TaskSettings, session: WorkerSess
         )
     set_data_folder(task, training.task, site.data)
     context = Context(task, training.seed, torch.device(site.device), interrupted=session.interrupted)
+    _require_server_interface(context)
     if site.processes == 1:
         return make_executor(SharedValues(session.folder), context)
     training = replace(
@@ -220,6 +225,24 @@ def _make_executor(site: SiteConfig, training: TaskSettings, session: WorkerSess
         data=str(site.data.resolve()),
     )
     return make_executor(SharedValues(session.folder), context, make_sharded_runner(training, session.interrupted))
+
+
+def _require_server_interface(context: Context) -> None:
+    """Raise CannotJoin if the site's labels or columns mean something else than the server's, even after alignment."""
+    from ripieno.trainers import Split
+    from ripieno.trainers.data.dataset_interface import describe_dataset
+    from ripieno.trainers.model_interface import find_differences
+    from ripieno.trainers.tasks.huggingface import HuggingFaceTask
+
+    if isinstance(context.task, HuggingFaceTask) or not context.task._trained.to_json():  # it encodes labels by name
+        return
+    try:
+        own = describe_dataset(context.dataset(Split.TRAIN))
+    except Exception:  # the first work item reports errors of the data
+        return
+    for difference in find_differences(own, context.task._trained):
+        if difference.renumbers_classes:
+            raise CannotJoin(f"{difference.describe('this site', 'the server')}. Use the server's classes, in order")
 
 
 def set_data_folder(task: Task, folder: str, data: Path) -> None:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Sequence
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from ripieno.cluster.certificates import CertificateInvalid, load_server
 from ripieno.cluster.worker_connections import Address, AddressInvalid
@@ -13,9 +17,10 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.rejected_connection_log import RejectionLog
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
+from ripieno.trainers.model_execution_options import ComputeOptions
 
 
-def build_site_settings(spec: Spec, run: str) -> Sites | None:
+def build_site_settings(spec: Spec, run: str, paths: Sequence[str]) -> Sites | None:
     """Return the site settings, or None if the run has no sites. Raises NoPlace for a bad address or certificate."""
     serve = spec.served
     if serve is None:
@@ -26,10 +31,26 @@ def build_site_settings(spec: Spec, run: str) -> Sites | None:
     except (AddressInvalid, CertificateInvalid) as error:
         raise NoPlace(f"sites cannot be served: {error}") from error
     settings = TaskSettings(
-        spec.task, spec.seed, spec.threads, deterministic=spec.deterministic, compute=spec.compute
+        spec.task,
+        spec.seed,
+        spec.threads,
+        deterministic=spec.deterministic,
+        compute=_describe_server_model(spec, paths),
     ).encode_for_sites()
     rejections = RejectionLog(RunFolder(Path(spec.state).resolve() / run).rejection_log)
     return Sites(address, identity, frozenset(serve.sites), settings, WORKER, refused=rejections)
+
+
+def _describe_server_model(spec: Spec, paths: Sequence[str]) -> ComputeOptions:
+    """Return the options with the classes and columns of the server's data, which every site must follow."""
+    from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+
+    if spec.behavior < 3:
+        return spec.compute
+    description = LocalTask(spec, paths).describe_data()
+    labels = json.dumps(description.labels) if description.labels and description.interface.classes else ""
+    interface = replace(description.interface, task="")  # a site may fit the preprocessing to its own data
+    return replace(spec.compute, labels=labels, interface=interface.to_json())
 
 
 def check_site_address(spec: Spec) -> str:

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
-
-from safetensors import safe_open
 
 from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, LEASE, RESIDENT, Ref, Work, make_resident_ref
@@ -22,9 +18,8 @@ from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor, r
 from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.orchestrator.workers.worker_process_setup import TaskSettings, resolve_device
 from ripieno.trainers import Context, Split, Tensors, load_task, make_deterministic
-from ripieno.trainers.weights.model_file import ARGUMENTS, TASK
-
-__all__ = ["ARGUMENTS", "TASK", "LocalTask", "read_model_arguments"]
+from ripieno.trainers.training.task_interface import describe_task
+from ripieno.trainers.weights.model_description import ModelDescription
 
 
 class LocalTask:
@@ -89,6 +84,11 @@ class LocalTask:
         return self._context.fingerprint_split(split)
 
     @isolate_user_code()
+    def describe_data(self) -> ModelDescription:
+        """Return the classes, columns and preprocessing of the task's data. Builds no model."""
+        return describe_task(self._context, None)
+
+    @isolate_user_code()
     def parameters(self) -> int:
         """Return the model's parameter count."""
         return self._context.outline(self._spec.section.pick_example_model()).layout.parameters
@@ -110,10 +110,3 @@ def _with_resident_outputs(execute: Execute, values: Values) -> Execute:
     return lambda work: (
         (repeat_lease(work, execute_and_rename, values), {}) if work.kind == LEASE else execute_and_rename(work)
     )
-
-
-def read_model_arguments(model: Path) -> dict[str, Any]:
-    """Return the `model()` arguments in a model file's metadata; empty if there are none."""
-    with safe_open(model, "pt") as file:
-        found: dict[str, Any] = json.loads((file.metadata() or {}).get(ARGUMENTS, "{}"))
-    return found

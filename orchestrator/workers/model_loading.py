@@ -2,29 +2,27 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import safe_open
 from torch import nn
 
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.run_logging import mute_logging
 from ripieno.trainers import Task, Tensors, build_model, load_task
 from ripieno.trainers.tasks.previous_stage_outputs import Previous
-from ripieno.trainers.weights.model_file import ARGUMENTS, TASK, load_model, restore_labels
+from ripieno.trainers.weights.model_description import read_description
+from ripieno.trainers.weights.model_file import load_model
 
 
 def open_previous(files: Mapping[str, Tensors], device: torch.device) -> Previous:
     """Return the `Task.previous` for the bytes of a model file and a table."""
 
     def load(file: Path) -> nn.Module:
-        with safe_open(file, "np") as opened:
-            metadata = opened.metadata()
-        return load_trained_model(metadata[TASK], json.loads(metadata[ARGUMENTS]), file, ())[1]
+        description = read_description(file)
+        return load_trained_model(description.task, description.arguments or {}, file, ())[1]
 
     return Previous(files, load, device)
 
@@ -38,6 +36,6 @@ def load_trained_model(
     """
     add_import_paths(*paths)
     with mute_logging():
-        loaded = load_task(task)
-        restore_labels(loaded, weights)
+        loaded, description = load_task(task), read_description(weights)
+        loaded._restore(description.labels, description.interface)
         return loaded, load_model(build_model(loaded, arguments), weights).eval()

@@ -127,7 +127,7 @@ def open_remote_pool(
         ClusterError: The workers cannot be launched.
         NoPlace: The server for sites cannot listen.
     """
-    sites = build_site_settings(spec, started.run)
+    sites = build_site_settings(spec, started.run, started.paths)
     try:
         pool = RemotePool(
             started.run,

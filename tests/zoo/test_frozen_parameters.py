@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
+from ripieno.trainers.weights.model_description import read_model_arguments
 from tests.support.digits_runs import open_inline_pool
 from tests.support.soak_marks import soak_only
 from tests.zoo.test_whole_runs import AUTOHAS, LOCAL, VERBS, make_spec, require_delivered

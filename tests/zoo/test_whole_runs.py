@@ -15,9 +15,9 @@ from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.worker_pools.simulated_pool import Faults
-from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 from ripieno.trainers import Split, build_model
 from ripieno.trainers.training.worker_context import Context
+from ripieno.trainers.weights.model_description import read_model_arguments
 from ripieno.trainers.weights.model_file import load_model
 from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool
 from tests.zoo import tasks

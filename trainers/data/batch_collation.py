@@ -10,6 +10,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset, default_collate
 
+from ripieno.trainers.tasks.huggingface_rows import RowInvalid
+
 CPU = torch.device("cpu")
 
 
@@ -29,7 +31,11 @@ def load_batch(
     elif collate is default_collate and type(dataset) is TensorDataset:
         batch = [tensor.index_select(0, indices) for tensor in dataset.tensors]
     else:
-        batch = collate(load_samples(dataset, indices))
+        try:
+            batch = collate(load_samples(dataset, indices))
+        except RowInvalid as error:
+            error.index = int(indices[min(error.index, len(indices) - 1)])
+            raise
     return move_batch(batch, device)
 
 

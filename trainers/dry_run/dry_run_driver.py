@@ -75,6 +75,8 @@ class _DryRun:
         for split in dict.fromkeys((*self.plan.trained_splits, *self.plan.evaluated_splits)):
             with self._record_errors(FindingTopic.TASK):
                 samples[split] = model_and_data_checks.count_samples(self.context, split)
+        with self._record_errors(FindingTopic.TASK):
+            model_and_data_checks.require_same_order(self.context, [split for split in samples if samples[split]])
         pair = None
         with self._record_errors(FindingTopic.MODEL):
             pair = build_model_pair(self.context, self.plan)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import combinations
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, Tenso
 from ripieno.trainers.data.batch_collation import load_samples
 from ripieno.trainers.data.class_labels import LABEL_ATTRIBUTES
 from ripieno.trainers.data.dataset_comparison import fingerprint_batch
+from ripieno.trainers.data.dataset_interface import describe_dataset
 from ripieno.trainers.data.sharded_dataset import count_random_access
 from ripieno.trainers.dry_run.errors import (
     USER_ERRORS,
@@ -30,6 +32,7 @@ from ripieno.trainers.merging.ensembles.conformal_intervals import require_calib
 from ripieno.trainers.merging.ensembles.predictions import MemberPredictions
 from ripieno.trainers.merging.errors import PredictionsInvalid
 from ripieno.trainers.mixed_precision import autocast
+from ripieno.trainers.model_interface import find_differences
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.operation_interface import Json
 from ripieno.trainers.operations.predict import compute_predictions, predict
@@ -37,6 +40,8 @@ from ripieno.trainers.optimizing.optimizer_construction import export_optimizer_
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.example_model_inputs import CallUnknown
+from ripieno.trainers.tasks.huggingface import HuggingFaceTask
+from ripieno.trainers.tasks.huggingface_chat import find_chat_column
 from ripieno.trainers.tasks.losses import compute_raw_loss
 from ripieno.trainers.tasks.metric_accumulation import MetricState
 from ripieno.trainers.tasks.metrics import IGNORE_INDEX
@@ -47,6 +52,8 @@ from ripieno.trainers.training.worker_context import Context
 
 DRY_RUN_SAMPLES = 8
 """Samples in a dry-run batch, spread over the split. If these fail, a full batch decides."""
+
+CHECKED_CONVERSATIONS = 2_000
 
 
 def count_samples(context: Context, split: Split) -> int:
@@ -61,12 +68,27 @@ def count_samples(context: Context, split: Split) -> int:
     if count:
         load = load_checked_batch if context.collate is default_collate else _try_collate
         load(context, split, pick_spaced_indices(dataset, DRY_RUN_SAMPLES))
+        if isinstance(context.task, HuggingFaceTask) and find_chat_column(context.task, dataset[0]):
+            for indices in pick_spaced_indices(dataset, CHECKED_CONVERSATIONS).split(DRY_RUN_SAMPLES):
+                load_checked_batch(context, split, indices)
     return count
+
+
+def require_same_order(context: Context, splits: Sequence[Split]) -> None:
+    """Check that the splits agree on the index of each class and on the order of their columns."""
+    found = {
+        f"{type(context.task).__name__}.data({split})": describe_dataset(context.dataset(split)) for split in splits
+    }
+    for first, second in combinations(found, 2):
+        for difference in find_differences(found[first], found[second]):
+            if difference.is_reordering or difference.renumbers_classes:
+                raise CheckFailed(f"{difference.describe(first, second)}. Use one list for all splits")
 
 
 def load_checked_batch(context: Context, split: Split, indices: Tensor) -> Any:
     """Load these samples as a batch."""
     fix = ". Samples must be tensors, arrays or numbers of equal shapes; otherwise define Task.collate"
+    fix = "" if isinstance(context.task, HuggingFaceTask) else fix
     with report_user_errors(f"making a batch of {type(context.task).__name__}.data({split})", fix):
         return context.batch(split, indices)
 

@@ -17,6 +17,7 @@ from ripieno.trainers.merging.model_compatibility_checks import (
     incompatible,
     unusable,
 )
+from ripieno.trainers.merging.source_alignment import align_plan
 from ripieno.trainers.merging.source_model_interface import InMemory, Source, of_model, wrap_weights
 from ripieno.trainers.merging.streaming_merge import Kept, merge
 
@@ -30,6 +31,7 @@ __all__ = [
     "Plan",
     "Recipe",
     "Source",
+    "align_plan",
     "describe",
     "describe_bytes",
     "differences",

@@ -9,6 +9,7 @@ import errno
 import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias, TypeVar
@@ -33,6 +34,7 @@ from ripieno.trainers.merging.io.weight_delta_writer import RESIDUAL, write_resi
 from ripieno.trainers.merging.method_interface import Options, Recipe
 from ripieno.trainers.merging.model_compatibility_checks import find_base_duplicates
 from ripieno.trainers.merging.single_tensor_merge import TensorOrigin
+from ripieno.trainers.merging.source_alignment import align_plan
 from ripieno.trainers.merging.source_model_interface import Source
 
 BAD_PATH_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.ENOENT, errno.ENAMETOOLONG)
@@ -164,12 +166,15 @@ def _plan_from_arguments(request: Request, errors: list[TrainersError]) -> Plan 
         _collect_error(
             errors, MergeError, lambda: method.require_sources(len(found), with_base=with_base, options=given)
         )
+    plan = Plan(method or get_method("uniform"), options or {}, sources, base, request.threads)
     if sources and len(sources) == len(found) and with_base == (base is not None):
-        same = [] if base is None or method is None or not method.needs_base else find_base_duplicates(base, sources)
-        errors.extend(same or _check_models(request, sources if base is None else (base, *sources)))
+        if base is not None and plan.method.needs_base and (same := find_base_duplicates(base, sources)):
+            errors.extend(same)
+        else:
+            plan = _align_and_check(request, plan, errors)
     if method is None or options is None:
         return None
-    return Plan(method, options, sources, base if method.needs_base else None, request.threads)
+    return plan if method.needs_base else replace(plan, base=None)
 
 
 def _open(name: str, base: Source | None = None) -> Source:
@@ -190,15 +195,15 @@ def _plan_from_config(request: Request, errors: list[TrainersError]) -> Plan | N
 
     note = partial(print, f"{request.method}: note:", file=sys.stderr)
     plan = _collect_error(errors, MergeError, lambda: read_mergekit_plan(Path(request.method), request.threads, note))
-    if plan is not None:
-        errors.extend(_check_models(request, plan.models))
-    return plan
+    return plan and _align_and_check(request, plan, errors)
 
 
-def _check_models(request: Request, models: Sequence[Source]) -> Sequence[MergeError]:
-    """Return the errors that prevent merging these models."""
-    mismatches = find_mismatches(models, keep_heads=request.keep_heads)
-    return mismatches or find_incompatibilities(models, allow_unrelated=request.allow_unrelated)
+def _align_and_check(request: Request, plan: Plan, errors: list[TrainersError]) -> Plan:
+    """Return the plan with aligned models, and append the errors that prevent merging them."""
+    if aligned := _collect_error(errors, MergeError, lambda: align_plan(plan, keep_heads=request.keep_heads)):
+        mismatches = find_mismatches(aligned.models, keep_heads=request.keep_heads)
+        errors.extend(mismatches or find_incompatibilities(aligned.models, allow_unrelated=request.allow_unrelated))
+    return aligned or plan
 
 
 def _is_occupied(out: Path) -> bool:

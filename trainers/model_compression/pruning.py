@@ -76,31 +76,41 @@ def allocate(costs: Sequence[Sequence[int]], distortions: Sequence[Sequence[floa
 
 def _measure_distortions(model: CompressibleModel, choices: Sequence[Sequence[int]]) -> list[list[float]]:
     """Return the squared change of the outputs when one matrix alone keeps each number of weights."""
-    batches = list(model.iter_batches())
-    references = [model.compute_outputs(batch) for batch in batches]
-
-    def measure(name: str, count: int) -> float:
-        replaced = {name: _keep_largest(model.tensors[name], count).to_dense().to(model.device)}
-        changes = (model.compute_outputs(batch, replaced) - ref for batch, ref in zip(batches, references, strict=True))
-        return sum(float(change.nan_to_num(1e9, 1e9, -1e9).square().sum()) for change in changes)
-
-    return [[measure(name, count) for count in row] for name, row in zip(model.matrices, choices, strict=True)]
+    thresholds = [
+        [_find_threshold(magnitudes, count) for count in row]
+        for magnitudes, row in zip(
+            (_list_magnitudes(model.tensors[name]) for name in model.matrices), choices, strict=True
+        )
+    ]
+    totals = [[0.0] * len(row) for row in choices]
+    for batch in model.iter_batches():  # outermost, so that only one batch's outputs are in memory
+        reference = model.compute_outputs(batch)
+        for layer, name in enumerate(model.matrices):
+            for choice, count in enumerate(choices[layer]):
+                pruned = _keep_largest(model.tensors[name], count, thresholds[layer][choice]).to_dense()
+                change = model.compute_outputs(batch, {name: pruned.to(model.device)}).sub_(reference)
+                totals[layer][choice] += float(change.nan_to_num_(1e9, 1e9, -1e9).square_().sum())
+                del change
+    return totals
 
 
 def _list_magnitudes(tensor: FactoredTensor) -> Tensor:
     return torch.cat([factor.values.float().abs().reshape(-1) for factor in tensor.factors])
 
 
-def _keep_largest(tensor: FactoredTensor, count: int) -> FactoredTensor:
-    masks = iter(_mask_largest(_list_magnitudes(tensor), count).split([f.values.numel() for f in tensor.factors]))
+def _keep_largest(tensor: FactoredTensor, count: int, threshold: float | None = None) -> FactoredTensor:
+    mask = _mask_largest(_list_magnitudes(tensor), count, threshold)
+    masks = iter(mask.split([f.values.numel() for f in tensor.factors]))
     return tensor.map(lambda factor: Factor(factor.values.where(next(masks).reshape(factor.values.shape), 0)))
 
 
-def _mask_largest(magnitudes: Tensor, count: int) -> Tensor:
+def _find_threshold(magnitudes: Tensor, count: int) -> float:
+    return float(np.partition(magnitudes.numpy(), -count)[-count]) if count else inf
+
+
+def _mask_largest(magnitudes: Tensor, count: int, threshold: float | None = None) -> Tensor:
     """Mark exactly `count` of the largest elements. Ties go to the first."""
-    if not count:
-        return torch.zeros_like(magnitudes, dtype=torch.bool)
-    threshold = float(np.partition(magnitudes.numpy(), -count)[-count])
+    threshold = _find_threshold(magnitudes, count) if threshold is None else threshold
     mask = magnitudes > threshold
     mask[(magnitudes == threshold).nonzero()[: count - int(mask.sum()), 0]] = True
     return mask

@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import msgspec
 import pyarrow as pa
 import torch
-from torch.utils.data import Dataset, Subset
 
-from ripieno.trainers.data.arrow.dataset import ArrowData, map_columns
+from ripieno.trainers.data.prediction_inputs import load_new_files
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.weight_and_optimizer_initialization import initialize
 from ripieno.trainers.tabular_files.prediction_table import INDEX, encode_table, make_table
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, prediction_mode
-from ripieno.trainers.tasks.huggingface import HuggingFaceTask
-from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context, SingleItemCache
 
@@ -50,25 +46,21 @@ class _Source:
         self.caches: dict[str, Any] = {}
         if request.files:
             with context.for_work(0).randomness():
-                dataset = load_new_files(context.task, request.files)
+                dataset, self.kept = load_new_files(context.task, request.files, request.keep)
             self.caches = {"_datasets": {self.split: dataset}, "_loaders": {}, "_fingerprints": {}}
         context = self.enter(context)
         dataset, self.samples = context.dataset(self.split), context.samples(self.split)
         name = ", ".join(request.files) or f"{type(context.task).__name__}.data({self.split})"
         if not self.samples:
             raise DataInvalid(name, "has no samples to predict")
-        self.targets = Targets.from_dataset(dataset)
-        keep = (
-            dataset.list_unread_columns() if request.keep is None and isinstance(dataset, ArrowData) else request.keep
+        self.targets = Targets.from_dataset(dataset)._replace(
+            outputs=self.task._trained.classes, from_files=bool(request.files)
         )
-        if request.files and keep:
-            self.kept = map_columns(request.files, keep, dataset._strings if isinstance(dataset, ArrowData) else ())
-            if len(self.kept) != self.samples:
-                problem = f"has {len(self.kept):,} rows, but Task.load_files returns {self.samples:,} samples"
-                raise DataInvalid(
-                    name,
-                    f"{problem}, so the input's columns cannot be copied to the predictions. Set predict.keep to []",
-                )
+        if self.kept.num_columns and len(self.kept) != self.samples:
+            problem = f"has {len(self.kept):,} rows, but Task.load_files returns {self.samples:,} samples"
+            raise DataInvalid(
+                name, f"{problem}, so the input's columns cannot be copied to the predictions. Set predict.keep to []"
+            )
         with prediction_mode(context.task, self.targets):
             fingerprint = [*context.fingerprint_split(self.split).values()]
         self.metrics = {"samples": float(self.samples), **({"fingerprint": fingerprint[0]} if fingerprint else {})}
@@ -133,24 +125,3 @@ def try_prediction(params: Mapping[str, Json], context: Context) -> None:
     request = msgspec.convert(params, PredictRowsParams)
     source = _Source(request, context)
     source.predict(msgspec.structs.replace(request, count=min(TRIED_SAMPLES, source.samples)), context)
-
-
-def load_new_files(task: Task, files: Sequence[str]) -> Dataset[Any]:
-    """Return `Task.load_files`, or else read the files like the task's own data. Raises DataInvalid."""
-    if (dataset := task.load_files([*map(Path, files)])) is not None:
-        return dataset
-    if isinstance(task, HuggingFaceTask):
-        names = task.text
-        strings = () if task.head.endswith("ForTokenClassification") else names  # tagging takes lists of words
-        return ArrowData(files, names, lambda *columns: dict(zip(names, columns, strict=True)), strings=strings)
-    data = task.data(Split.TEST)
-    while isinstance(data, Subset):
-        data = data.dataset
-    if type(data) is not ArrowData:
-        name = type(task).__name__
-        raise DataInvalid(
-            ", ".join(files),
-            f"{name}.data(test) is a {type(data).__name__} and not an ArrowData, so Ripieno does not know how to read "
-            f"samples from files. Define {name}.load_files(files)",
-        )
-    return data.with_files(files)

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from ripieno.trainers.model_compression.method_registry import apply_pipeline, build_pipeline
 from ripieno.trainers.model_compression.model_calibration_wrapper import CompressibleModel, select_parameters
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, make_safetensors_header
+from ripieno.trainers.training.task_interface import describe_task
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.compressed_model_file import COMPRESSED, CompressedModel, pack_model
-from ripieno.trainers.weights.model_file import ARGUMENTS, TASK, describe_labels
 
 
 class CompressParams(msgspec.Struct, frozen=True):
@@ -54,7 +54,7 @@ def compress_model(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
     file = {COMPRESSED: pack_model(model.tensors, entropy=model.entropy_coded)}
     del model
     weights = layout.flatten_state(CompressedModel(file[COMPRESSED], "the candidate").decode_all())
-    metadata = {**describe_labels(context.task), TASK: request.task, ARGUMENTS: json.dumps(request.model)}
+    metadata = replace(describe_task(context, flat.module), task=request.task, arguments=request.model).to_metadata()
     tied = {name: first for name, first in layout.names if name != first}
     source = layout.to_untied_state(inputs["weights"])
     sizes = {"size_bytes": _measure_file(file, metadata), "source_bytes": _measure_file(source, metadata | tied)}

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 import torch
+from msgspec.structs import replace
 from torch import Tensor
 
 from ripieno.trainers.merging.io.peft_base_checkpoint import find_base_reference
@@ -18,11 +19,10 @@ from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.example_model_inputs import CallUnknown, record_call, save_call
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, view_bytes
+from ripieno.trainers.training.task_interface import describe_task
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.compressed_model_file import COMPRESSED
 from ripieno.trainers.weights.flat_parameter_layout import BUFFER, FROZEN, PARAMETERS
-from ripieno.trainers.weights.model_file import describe_labels
-from ripieno.trainers.weights.peft_adapter_file import BASE
 
 EXAMPLE_SAMPLES = 2  # samples in MLflow's input example; tracing with one would fix the batch dimension
 
@@ -58,10 +58,11 @@ def describe_model(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
         WeightsMismatch: The described weights do not fit the model.
     """
     request = msgspec.convert(params, DescribeModel)
-    if COMPRESSED in request.forms:  # already the contents of a file
-        encoded = json.dumps({"metadata": describe_labels(context.task)}).encode()
-        return {"template": {"layout": _to_tensor(encoded)}}, {}
     module, layout = context.outline(request.model)
+    known = describe_task(context, module)
+    if COMPRESSED in request.forms:  # already the contents of a file
+        encoded = json.dumps({"metadata": known.to_metadata()}).encode()
+        return {"template": {"layout": _to_tensor(encoded)}}, {}
     weights = {
         name: torch.empty(shape, dtype=getattr(torch, dtype), device="meta")
         for name, (dtype, shape) in request.forms.items()
@@ -70,14 +71,14 @@ def describe_model(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
         weights[FROZEN] = torch.tensor(request.frozen_hash, dtype=torch.uint8)
     state = layout.to_untied_state(weights)
     fresh = {name: state[name] for name in layout.frozen if f"{FROZEN}.{name}" not in weights}
-    metadata = {name: first for name, first in layout.names if name != first} | describe_labels(context.task)
+    known = replace(known, other={name: first for name, first in layout.names if name != first})
     if request.omit_base and (base := find_base_reference(module, fresh)):
         fresh = {name: tensor for name, tensor in fresh.items() if name not in base.tensors}
-        metadata[BASE] = msgspec.json.encode(base).decode()
+        known = replace(known, base=base)
     frozen = {f"{FROZEN}.{name}": tensor for name, tensor in fresh.items()}
     description = {
         "trained": [[piece.name, piece.shape] for piece in layout.pieces],
-        "metadata": metadata,
+        "metadata": known.to_metadata(),
     }
     return {"template": {"layout": _to_tensor(json.dumps(description).encode()), **frozen}}, {}
 

@@ -16,7 +16,12 @@ from ripieno.trainers.optimizing.functional_optimizer import Stepper, is_element
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.pretrained_weight_loading import load_pretrained, stream_initial_weights
+from ripieno.trainers.training.checkpoint_alignment import align_checkpoint
+from ripieno.trainers.training.pretrained_weight_loading import (
+    has_custom_start,
+    load_pretrained,
+    stream_initial_weights,
+)
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import ParameterSlice
 
@@ -41,7 +46,7 @@ def initialize(inputs: Mapping[str, Tensors], params: Mapping[str, Json], contex
     """Output "weights", as built by `torch.manual_seed(seed); task.model(…)`, and the initial "optimizer" state.
 
     Optional inputs:
-        given: A pretrained state dict to take the weights from; see `Task.start`.
+        given: A pretrained state dict to take the weights from; see `align_checkpoint` and `Task.start`.
         weights, optimizer, progress: The final state of a run to continue. The first two are output unchanged.
             "progress" holds scalars, and tensors named "<output>/<name>" that form further outputs.
     Metrics: parameters, <split>_samples, and each scalar of "progress".
@@ -65,13 +70,16 @@ def initialize(inputs: Mapping[str, Tensors], params: Mapping[str, Json], contex
     if "progress" in inputs:
         layout.require_fits("weights", inputs["weights"])
         carried = {name: {**inputs[name]} for name in ("weights", "optimizer")}
-        for key, tensor in inputs["progress"].items():
+        for key, tensor in align_checkpoint(inputs["progress"], request.model, context, converts=False).items():
             output, _, name = key.partition("/")
             if name:
                 carried.setdefault(output, {})[name] = tensor
             else:
                 metrics[key] = float(tensor)
         return carried, metrics
+    if "given" in inputs:
+        converts = request.source or not has_custom_start(context.task)
+        inputs = {"given": align_checkpoint(inputs["given"], request.model, context, converts=converts)}
     if context.task._compute.shards_weights:
         weights = stream_initial_weights(request.model, inputs.get("given"), context)
     elif "given" not in inputs:

@@ -34,12 +34,17 @@ SPACES = "[ '\u00a0\u202f\u2019]"  # thousands separators that are never decimal
 OTHER_MARK = {".": ",", ",": "."}
 
 
+class Verbatim(tuple[str, ...]):
+    """Columns to read as strings that also keep the spaces within their quotes and at their ends."""
+
+
 class Row(NamedTuple):
     """The cells of a row, stripped of surrounding spaces, and the lines of the file that it spans."""
 
     line: int
     last_line: int
     cells: list[str]
+    written: list[str]
 
 
 class Delimited(NamedTuple):
@@ -61,7 +66,8 @@ def read_delimited(file: Path, strings: Collection[str] = ()) -> Delimited:
     limit = csv.field_size_limit(sys.maxsize)
     try:
         separator = _detect_separator(text, file)
-        cells, lines = _read_cells(_iterate_rows(text, file, separator, _detect_quoting(text, file, separator)), file)
+        rows = _iterate_rows(text, file, separator, _detect_quoting(text, file, separator))
+        cells, lines = _read_cells(rows, file, strings if isinstance(strings, Verbatim) else ())
     finally:
         csv.field_size_limit(limit)
     table = infer_types(cells, lines, separator, strings)
@@ -78,7 +84,7 @@ def _iterate_rows(text: IO[str], file: Path, separator: str, quoted: bool = True
     try:
         for cells in reader:
             if any(stripped := [cell.strip() for cell in cells]):
-                yield Row(line, reader.line_num, stripped)
+                yield Row(line, reader.line_num, stripped, cells)
             line = reader.line_num + 1
     except csv.Error as error:
         fix = 'Enclose the whole cell in quotes, and write a quote inside it as ""'
@@ -129,7 +135,7 @@ def _find_header(rows: Sequence[Row]) -> int:
     return 0
 
 
-def _read_cells(rows: Iterator[Row], file: Path) -> tuple[Any, list[int]]:
+def _read_cells(rows: Iterator[Row], file: Path, verbatim: Collection[str]) -> tuple[Any, list[int]]:
     """Return the rows below the header as a table of strings, and their line numbers."""
     sample = list(islice(rows, SAMPLED_ROWS))
     if not sample:
@@ -153,7 +159,10 @@ def _read_cells(rows: Iterator[Row], file: Path) -> tuple[Any, list[int]]:
                 fix = "Give every row one cell per column, and put quotes around cells that contain the separator"
                 raise DataInvalid(str(file), f"{problem}{len(names)}. {fix}")
         lines += [row.line for row in chunk]
-        columns = [[row.cells[number] or None for row in chunk] for number in range(len(names))]
+        columns = [
+            [(row.written if name in verbatim else row.cells)[number] or None for row in chunk]
+            for number, name in enumerate(names)
+        ]
         batches.append(pa.record_batch(columns, schema=schema))
     cells = pa.Table.from_batches(batches, schema)
     unnamed = (name for name in names if name == INDEX_COLUMN or name.startswith("Unnamed: "))

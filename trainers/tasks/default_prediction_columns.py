@@ -20,10 +20,14 @@ class Targets(NamedTuple):
     Attributes:
         classes: The class names by index, if it has any.
         placeholder: The value that stands in for every target, if the dataset has no labels.
+        outputs: The class names of the model's outputs, if its description has them.
+        from_files: The samples come from `predict.files`.
     """
 
     classes: Sequence[Any] = ()
     placeholder: Tensor | None = None
+    outputs: Sequence[Any] = ()
+    from_files: bool = False
 
     @classmethod
     def from_dataset(cls, dataset: object) -> Targets:
@@ -70,7 +74,13 @@ def make_default_columns(outputs: Any, targets: Any, known: Targets, *, classifi
     if (example := known.placeholder if targets is None else targets) is not None:
         classifies = example.dtype in INTEGER_DTYPES and example.dim() == 1
     if classifies and outputs.dim() == 2 and outputs.shape[1] > 1:
-        return make_class_columns(outputs, targets, known.classes)
+        if len(known.outputs) != outputs.shape[1] or [*map(str, known.outputs)] == [*map(str, known.classes)]:
+            return make_class_columns(outputs, targets, known.classes)
+        if targets is not None and known.classes:
+            ids = {str(name): index for index, name in enumerate(known.outputs)}
+            renumbered = {index: ids.get(str(name), -1) for index, name in enumerate(known.classes)}
+            targets = torch.tensor([renumbered.get(index, -1) for index in targets.tolist()])
+        return make_class_columns(outputs, targets, known.outputs)
     return make_value_columns(outputs, targets)
 
 

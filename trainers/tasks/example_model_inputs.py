@@ -17,6 +17,8 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
+from ripieno.trainers.tensors.safetensors_encoding import same_bits
+
 Shape: TypeAlias = Any
 """Structure of an argument as JSON: {"tensor": name}, {"value" | "numpy": …} or {"list" | "tuple" | "dict": …}."""
 
@@ -119,6 +121,15 @@ def record_inference_call(task: ModelCaller, model: nn.Module, batch: Any) -> Ca
             "or define Task.predict"
         )
     return call
+
+
+def passes_inputs_unchanged(task: ModelCaller, model: nn.Module, batch: Sequence[Any]) -> bool:
+    """Return whether evaluation calls the model with exactly the tensors of a batch that precede its targets."""
+    evaluate, inputs = task.metrics if task._has_custom_metrics else task.loss, batch[:-1] or batch
+    calls = _record_calls(evaluate, model, tree_map_only(Tensor, Tensor.clone, batch), first_only=True)[0]
+    if not calls or calls[0].kwargs or len(calls[0].args) != len(inputs):
+        return False
+    return all(isinstance(a, Tensor) and same_bits(a, b) for a, b in zip(calls[0].args, inputs, strict=True))
 
 
 def _select_call(calls: Sequence[Call], inputs: Any) -> Call:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import inspect
-import json
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import cached_property
 from importlib import import_module
@@ -14,21 +13,24 @@ from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import default_collate
 
+from ripieno.trainers.model_interface import ModelInterface, list_label_names
 from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.standalone_predictor import load_processor
 from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.huggingface_interface import restore_preprocessing
 from ripieno.trainers.tasks.huggingface_labels import (
-    align_word_labels,
+    align_head,
+    find_dataset_classes,
     get_class_id,
     infer_numeric_config,
     renumber,
     require_class_ids,
     require_distinct,
-    strip_left_padding,
     to_python,
 )
 from ripieno.trainers.tasks.huggingface_predictions import predict_batch
+from ripieno.trainers.tasks.huggingface_rows import LABELS, MEDIA_INPUTS, SPAN, collate_rows, find_inputs, read_row
 from ripieno.trainers.tasks.metrics import (
     IGNORE_INDEX,
     MetricValue,
@@ -38,8 +40,8 @@ from ripieno.trainers.tasks.metrics import (
 )
 from ripieno.trainers.tasks.task_base_class import Task
 
-LABELS = "labels"
-SPAN = ("start_positions", "end_positions")
+ROWS = "ripieno_rows"  # the entry of a batch with its samples, from which `predict` takes their texts
+SAMPLED_MEDIA = 200  # images and audio are slow to load
 SAMPLED_LABELS = 10_000  # rows from which numeric labels are inferred
 
 OBJECTIVES = {
@@ -55,8 +57,6 @@ OBJECTIVES = {
     "ForConditionalGeneration": "seq2seq",
 }
 """Training objectives by the suffix of a transformers class. Other classes need rows with `labels`."""
-
-TOKEN_OBJECTIVES = ("causal", "masked", "tagging")  # with one label per input token
 
 
 def get_objective(class_name: str) -> str:
@@ -82,8 +82,8 @@ def silence_transformers(*, warnings: bool = True) -> Iterator[None]:
 class HuggingFaceTask(Task):
     """A task that fine-tunes a pretrained transformers model. Subclasses set `checkpoint` and define `data`.
 
-    A sample is a mapping, as in the `datasets` library. It has text columns, `input_ids`, or other model inputs such as
-    `pixel_values`, and the labels that `head` needs. Batches are built by transformers' data collators.
+    A sample is a mapping, as in the `datasets` library. It has text columns, chat `messages`, an `image`, an `audio` or
+    model inputs such as `input_ids`, and the labels that `head` needs. transformers' collators build the batches.
     """
 
     checkpoint: ClassVar[str]
@@ -95,11 +95,17 @@ class HuggingFaceTask(Task):
     text: ClassVar[tuple[str, ...]] = ("text",)
     """The column to tokenize, or two columns that form a pair."""
 
+    media_column: ClassVar[str] = ""
+    """The column with the image or audio: a path, bytes or a decoded value. The default is `image` or `audio`."""
+
+    chat_template: ClassVar[str] = ""
+    """A Jinja template for conversations. The default is the tokenizer's."""
+
     target: ClassVar[str] = ""
     """The column with the labels or the target text. The default is `label` or `labels`."""
 
     classes: ClassVar[Sequence[str | int]] = ()
-    """The class names in order of their ids. The default is the sorted string labels of the training data.
+    """The class names in order of their ids. The default is the dataset's own, or its sorted string labels.
 
     If all names are integers, an integer label is a name and not an id.
     """
@@ -127,12 +133,17 @@ class HuggingFaceTask(Task):
         inferred = self.label_config
         if "id2label" in config:
             config["id2label"] = {int(index): name for index, name in config["id2label"].items()}
+        if (names := inferred.get("id_names")) and config.get("num_labels", len(names)) == len(names):
+            config.setdefault("id2label", dict(enumerate(names)))  # unlike string labels, ids fit any names
         if names := inferred.get("names"):
             self._check_classes(config.setdefault("id2label", dict(enumerate(names))), config.get("num_labels"))
         if "id2label" in config:
             config.setdefault("label2id", {name: index for index, name in config["id2label"].items()})
             config.setdefault("num_labels", len(config["id2label"]))
-        config = {**{key: value for key, value in inferred.items() if key != "names"}, **config}
+        config = {
+            **{key: value for key, value in inferred.items() if key not in ("names", "id_names", "numbered")},
+            **config,
+        }
         is_regression = inferred.get("problem_type") == config.get("problem_type") == "regression"
         if is_regression and config["num_labels"] != inferred["num_labels"]:
             raise ValueError(
@@ -146,9 +157,13 @@ class HuggingFaceTask(Task):
         with silence_transformers(warnings=self._has_reported_loading):
             model: Any = self._head_class.from_pretrained(self.checkpoint, **config)
         self._has_reported_loading = True
+        if self._aligns_classes and self._objective in ("classification", "tagging"):
+            align_head(
+                model, self._checkpoint_classes, numbered=bool(inferred.get("numbered")) and "id2label" not in config
+            )
         if self._objective == "causal":
             self._require_causal(model.config)
-        if self.head.endswith("ForSequenceClassification") and "pad_token_id" not in config:
+        if self.head.endswith("ForSequenceClassification") and not self._media_kind and "pad_token_id" not in config:
             model.config.pad_token_id = self.tokenizer.pad_token_id  # decoders need it to find the last token
         module: nn.Module = model
         return module
@@ -161,7 +176,26 @@ class HuggingFaceTask(Task):
         positions = getattr(self._config, "max_position_embeddings", None) or 0
         limit = min(tokenizer.model_max_length, positions) if positions > 0 else tokenizer.model_max_length
         tokenizer.model_max_length = self.max_length or limit
+        if self.chat_template and isinstance(self.chat_template, str):
+            tokenizer.chat_template = self.chat_template
         return tokenizer
+
+    @cached_property
+    def processor(self) -> Any:
+        """The checkpoint's image processor or audio feature extractor."""
+        with silence_transformers():
+            return load_processor(self._media_kind, self.checkpoint)
+
+    def preprocess_row(self, row: dict[str, Any]) -> Mapping[str, Any]:
+        """Prepare one row before it is tokenized, in training, in evaluation and in `predict` on new files.
+
+        Args:
+            row: A copy of the row. In new files, it may have no label.
+
+        Returns:
+            The row with its changes, such as a prompt around its text. The default changes nothing.
+        """
+        return row
 
     @cached_property
     def label_config(self) -> dict[str, Any]:
@@ -175,14 +209,16 @@ class HuggingFaceTask(Task):
         try:
             with seed_rngs(torch.initial_seed(), torch.device("cpu")):  # a random split must not change the weights
                 rows: Any = self.data(Split.TRAIN)
-            first = next(label for index in range(len(rows)) if (label := self._get_label(rows[index])) != [])
+            first = next(
+                label for index in range(len(rows)) if (label := self._get_label(read_row(self, rows[index]))) != []
+            )
         except Exception:  # this machine may have no data; where data is needed, the error is raised again
             return config
         is_list = isinstance(first, list)
         if not isinstance(first[0] if is_list else first, str):
             return config | self._infer_from_numbers(rows, first)
         if not config:
-            labels = (self._get_label(rows[index]) for index in range(len(rows)))
+            labels = (self._get_label(read_row(self, rows[index])) for index in range(len(rows)))
             found = {name for label in labels for name in (label if is_list else [label]) if name}
             known = [name for _, name in sorted(getattr(self._config, "id2label", {}).items())]
             config["names"] = known if found <= set(known) else sorted(map(str, found))
@@ -194,9 +230,24 @@ class HuggingFaceTask(Task):
     def _infer_from_numbers(self, rows: Any, first: Any) -> dict[str, Any]:
         """Return `num_labels` and `problem_type` for numeric labels, of which `first` is one."""
         labels = [first]
-        if "input_ids" in rows[0] or self.text[0] in rows[0]:  # images and audio are too slow to load
-            labels += [self._get_label(rows[index]) for index in range(0, len(rows), 1 + len(rows) // SAMPLED_LABELS)]
-        return infer_numeric_config(labels, self._objective, getattr(self._config, "num_labels", 2))
+        is_text = find_inputs(self, read_row(self, rows[0]))[0] in ("text", "tokens")
+        if is_text or self._aligns_classes:
+            step = 1 + len(rows) // (SAMPLED_LABELS if is_text or isinstance(rows, list) else SAMPLED_MEDIA)
+            labels += [self._get_label(read_row(self, rows[index])) for index in range(0, len(rows), step)]
+        config = infer_numeric_config(labels, self._objective, getattr(self._config, "num_labels", 2))
+        if len(self.classes) or not self._aligns_classes or config.get("problem_type") == "regression":
+            return config
+        names, known = find_dataset_classes(rows, self._label_columns), self._checkpoint_classes
+        ids = [item for label in labels for item in (label if isinstance(label, list) else [label]) if item is not None]
+        count = config["num_labels"] if "problem_type" in config else max(ids) + 1
+        if len(names) >= count:
+            return {**config, "id_names": names}
+        if len(known) == count:
+            self._warn_once(
+                f"the labels are numbers, which are taken to mean the checkpoint's classes {known[:10]}. To confirm or "
+                "change that, set `classes` in the task."
+            )
+        return {**config, "numbered": True} if len(known) > count else config
 
     def collate(self, samples: list[Any]) -> dict[str, Any]:
         """Tokenize, truncate and pad the samples on the right, and build the labels that `head` needs.
@@ -210,36 +261,12 @@ class HuggingFaceTask(Task):
         Raises:
             ValueError: A column is missing, or a label or text is invalid.
         """
-        first = samples[0]
-        if isinstance(self.text, str) or len(self.text) > 2:
-            raise ValueError(
-                f"the task's `text` is {self.text!r}, but must be a tuple of one or two columns, such as ('text',)"
-            )
-        if "input_ids" not in first and self.text[0] not in first:
-            inputs = {name: value for name, value in first.items() if name not in self._label_columns}
-            if column := next((name for name, value in inputs.items() if isinstance(value, str)), ""):
-                raise ValueError(
-                    f"there is no column {self.text[0]!r}; if the column {column!r} holds the text, set text = "
-                    f"({column!r},) in the task"
-                )
-            if self._objective in ("causal", "masked") and "messages" in first:
-                raise ValueError(
-                    f"there is no column {self.text[0]!r}; turn the column 'messages' into text with "
-                    "self.tokenizer.apply_chat_template(messages, tokenize=False)"
-                )
-            return dict(default_collate([{name: row[name] for name in inputs} | self._encode(row) for row in samples]))
-        rows = [self._tokenize(row) for row in samples]
-        transformers = import_module("transformers")
-        if self._objective == "masked" and LABELS not in rows[0]:
-            collator = transformers.DataCollatorForLanguageModeling
-        elif self._objective == "tagging":
-            collator = transformers.DataCollatorForTokenClassification
-        elif self._objective != "classification" and isinstance(rows[0].get(LABELS), list):
-            # Also for causal models: DataCollatorForLanguageModeling ignores every EOS token if EOS is the padding.
-            collator = transformers.DataCollatorForSeq2Seq
-        else:
-            collator = transformers.DataCollatorWithPadding
-        return dict(collator(self._right_padding_tokenizer)(rows))
+        batch = collate_rows(self, samples)
+        is_default = (type(self).predict, type(self).collate) == (HuggingFaceTask.predict, HuggingFaceTask.collate)
+        predicts = self._predicted_targets is not None and is_default
+        if predicts and self._objective in ("causal", "answering") and self._compute.behavior >= 3:
+            batch[ROWS] = [read_row(self, sample) for sample in samples]
+        return batch
 
     def loss(self, model: nn.Module, batch: Any) -> Weighted:
         """Compute the model's own loss.
@@ -272,7 +299,7 @@ class HuggingFaceTask(Task):
             accuracy = compute_accuracy(outputs.logits.transpose(1, 2), labels)
         elif labels.dim() == 1:
             accuracy = compute_accuracy(outputs.get("logits"), labels)
-        elif self._objective == "classification" and _get_config(model).problem_type == "multi_label_classification":
+        elif self._objective == "classification" and get_config(model).problem_type == "multi_label_classification":
             accuracy = ((outputs.logits > 0) == (labels > 0.5)).all(1).double().mean()
         return {"loss": loss} if accuracy is None else {"accuracy": accuracy, "loss": loss}
 
@@ -286,20 +313,38 @@ class HuggingFaceTask(Task):
         Returns:
             The columns by name.
         """
-        config, labels = _get_config(model), batch.get(LABELS)
+        config, labels = get_config(model), batch.get(LABELS)
         if labels is not None and self._class_ids:
             labels = renumber(labels, list(self._class_ids), config.id2label)
-        inputs = {name: value for name, value in batch.items() if name not in (LABELS, *SPAN)}
-        return predict_batch(self, model, config, inputs, labels)
+        inputs = {name: value for name, value in batch.items() if name not in (LABELS, ROWS, *SPAN)}
+        return predict_batch(self, model, config, inputs, labels, batch.get(ROWS, ()))
 
-    def _restore_labels(self, labels: str) -> None:
-        if labels:
-            self.label_config = json.loads(labels)
+    def _restore(self, labels: dict[str, Any] | None, interface: ModelInterface) -> None:
+        super()._restore(labels, interface)
+        if labels is None and interface.classes and self._compute.predicts:  # a folder that transformers wrote
+            key = "names" if "names" in self.label_config else "id_names"
+            labels = {**self.label_config, key: interface.classes, "num_labels": len(interface.classes)}
+        if labels is not None:
+            self.label_config = labels
             self._has_reported_loading = True  # the file replaces the newly initialized weights
+        restore_preprocessing(self, interface)
 
-    def _is_unlabeled(self, row: Mapping[str, Any]) -> bool:
-        """Return whether a row is to be predicted and has no label, which is then no error."""
-        return self._predicted_targets is not None and self._get_label(row) in (None, "")
+    @property
+    def _aligns_classes(self) -> bool:
+        return self._compute.behavior >= 3
+
+    @property
+    def _checkpoint_classes(self) -> list[str]:
+        return list_label_names(getattr(self._config, "id2label", None))
+
+    @property
+    def _media_kind(self) -> str:
+        """The raw input of a classifier, "image" or "audio", or ""."""
+        if self._objective != "classification":
+            return ""
+        if self.head.endswith("ForSequenceClassification"):  # also the name of some audio models
+            return "audio" if getattr(self._head_class, "main_input_name", "") in MEDIA_INPUTS["audio"] else ""
+        return "image" if self.head.endswith("ForImageClassification") else "audio"
 
     @property
     def _objective(self) -> str:
@@ -380,104 +425,40 @@ class HuggingFaceTask(Task):
         label = list(label) if isinstance(label, tuple) else to_python(label)
         return None if isinstance(label, float) and isnan(label) else label  # pandas' missing value
 
-    def _encode(self, row: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the labels of a row, with class names replaced by ids."""
-        if self._is_unlabeled(row):
-            return {}
-        if self._objective not in ("classification", "tagging"):
-            return next(({LABELS: row[name]} for name in self._label_columns if name in row), {})
-        label = self._get_label(row)
-        if label is None or label == "":
-            raise ValueError(
-                f"a row has no label in the column {self._label_columns[0]!r}; its columns are {list(row)}. Remove "
-                "unlabeled rows, or name the label column with `target` in the task"
-            )
-        if not isinstance(label, list):
-            return {LABELS: get_class_id(label, self._class_ids, numbers_are_names=self._has_integer_names)}
-        are_names = self._has_integer_names and self._objective == "tagging"  # otherwise a multi-hot vector
-        ids = [get_class_id(item, self._class_ids, numbers_are_names=are_names) for item in label]
-        if self._objective == "tagging":
-            return {LABELS: ids}
-        if all(isinstance(item, str) for item in label):
-            ids = [index in ids for index in range(len(self._class_ids))]
-        elif any(isinstance(item, int) and item not in (0, 1) for item in label) and float not in map(type, label):
-            raise ValueError(
-                f"a row has the labels {label}, which could be class ids or regression targets. For multi-label "
-                "classification, give class names or a multi-hot list of 0s and 1s. For regression, give floats"
-            )
-        return {LABELS: torch.tensor(ids, dtype=torch.float32)}
+    def _call_model(self, model: nn.Module, inputs: Mapping[str, Any]) -> Any:
+        """Call the model. Audio clips are evaluated one by one, as in serving, since padding changes results."""
+        is_padded = self._media_kind == "audio" and "input_values" in inputs and "attention_mask" in inputs
+        if model.training or not is_padded or self._compute.shards_weights or self._compute.behavior < 3:
+            return model(**inputs)
+        parts = [
+            model(**{name: x[row, None] if name == LABELS else x[row, None, :length] for name, x in inputs.items()})
+            for row, length in enumerate(inputs["attention_mask"].sum(1).tolist())
+        ]
+        loss = torch.stack([part.loss for part in parts]).mean() if LABELS in inputs else None
+        return type(parts[0])(loss=loss, logits=torch.cat([part.logits for part in parts]))
 
-    def _tokenize(self, row: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the unpadded model inputs and labels of a row."""
-        if self._objective != "answering":  # answer labels are token positions, which stripping would shift
-            row = strip_left_padding(row, () if self._objective in TOKEN_OBJECTIVES else self._label_columns)
-        label = self._encode(row).get(LABELS)
-        if "input_ids" not in row:
-            texts = [row[column] for column in self.text]
-            if invalid := [column for column in self.text if not isinstance(row[column], str | list)]:
-                raise ValueError(f"the column {invalid[0]!r} has the value {row[invalid[0]]!r}, but must hold text")
-            words = isinstance(texts[0], list)
-            if words and self._is_byte_level:  # in running text, a word's first token includes the space before it
-                texts = [[*text[:1], *(f" {word}" for word in text[1:])] for text in texts]
-            tokens = self.tokenizer(*texts, truncation=True, is_split_into_words=words)
-            if words and self._objective == "tagging" and label is not None:
-                label = align_word_labels(label, tokens.word_ids(), len(texts[0]))
-            row = {**row, **tokens}
-        elif self.max_length and len(row["input_ids"]) > self.max_length:
-            raise ValueError(
-                f"a row has {len(row['input_ids'])} input_ids, but max_length is {self.max_length}; truncate the texts "
-                "when you tokenize them, or remove max_length"
-            )
-        inputs = {name: to_python(value) for name, value in row.items() if name in self._input_columns}
-        is_plain_text = self._objective == "causal" and not self.target  # the tokens are also the labels
-        if self._is_unlabeled(row) and not is_plain_text:
-            return inputs
-        if self._objective == "answering":
-            if not all(name in inputs for name in SPAN):
-                raise ValueError(
-                    f"{self.head} needs the indices of the answer's first and last token; add the columns "
-                    f"{' and '.join(SPAN)}"
-                )
-            return inputs
-        label = self._make_token_labels(inputs, to_python(label))
-        return inputs if label is None else {**inputs, LABELS: label}
-
-    def _make_token_labels(self, inputs: dict[str, Any], label: Any) -> Any:
-        """Return the labels of a tokenized row; None lets the collator mask it. A completion is added to `inputs`."""
-        ids = inputs["input_ids"]
-        if self._objective in TOKEN_OBJECTIVES and isinstance(label, list):
-            if len(label) != len(ids):
-                raise ValueError(f"a row has {len(label)} labels for {len(ids)} tokens; give one label per token")
+    def _renumber_ids(self, label: Any) -> Any:
+        """Convert the data's class ids to those of a trained model, which may order the classes differently."""
+        if not self._trained.classes or self._has_integer_names:
             return label
-        if self._objective == "masked":
-            return None
-        if self._objective == "causal" and not self.target:
-            mask = inputs.get("attention_mask", [1] * len(ids))
-            return [token if attended else IGNORE_INDEX for token, attended in zip(ids, mask, strict=True)]
-        if label is None:
-            raise ValueError(
-                f"{self.head} needs labels, but a row has none in the column {self._label_columns[0]!r}. Set `target` "
-                'in the task to the column that holds the labels or the target text, as in target = "summary"'
-            )
-        if self._objective == "causal":
-            prompt, completion = self._fit_completion(ids, label)
-            inputs.clear()
-            inputs["input_ids"] = [*prompt, *completion]
-            return [*[IGNORE_INDEX] * len(prompt), *completion]
-        return self.tokenizer(text_target=label, truncation=True)["input_ids"] if isinstance(label, str) else label
+        if isinstance(label, list) and self._objective == "tagging":
+            return [*map(self._renumber_ids, label)]
+        names = self.label_config.get("names") or self.label_config.get("id_names")
+        if not names or type(label) is not int or not 0 <= label < len(self._own_classes):
+            return label
+        return get_class_id(
+            self._own_classes[label], {name: i for i, name in enumerate(names)}, numbers_are_names=False
+        )
 
-    def _fit_completion(self, prompt: list[int], text: str) -> tuple[list[int], list[int]]:
-        """Return the tokens of a prompt and its completion. As in a pair of texts, the longer is truncated first."""
-        completion = [*self.tokenizer(text, add_special_tokens=False)["input_ids"], self.tokenizer.eos_token_id]
-        limit = self.tokenizer.model_max_length
-        if len(prompt) + len(completion) > limit:
-            self._warn_once(
-                f"some prompts and completions together exceed max_length ({limit}), and are truncated. "
-                "To keep them whole, raise max_length in the task."
-            )
-        length = max(limit - len(completion), limit // 2)
-        prompt = prompt[-length:] if self.tokenizer.truncation_side == "left" else prompt[:length]
-        return prompt, completion[: limit - len(prompt)]
+    @cached_property
+    def _own_classes(self) -> list[str]:
+        names: Sequence[Any] = self.classes
+        if not len(names) and self._predicted_targets is not None:
+            names = self._predicted_targets.classes
+        if not len(names):
+            with suppress(Exception), seed_rngs(0, torch.device("cpu")):  # this machine may have no data
+                names = find_dataset_classes(self.data(Split.TRAIN), self._label_columns)
+        return [*map(str, names)]
 
     def _forward(self, model: nn.Module, batch: Mapping[str, Any]) -> tuple[Weighted, Any, Tensor]:
         """Return the loss, the outputs, and the labels in the model's numbering."""
@@ -492,16 +473,16 @@ class HuggingFaceTask(Task):
                 f"{self.head} needs labels, but the batch has only {list(batch)}; return `labels` from `collate`"
             )
         if self._objective in ("classification", "tagging") and not labels.is_floating_point():
-            config = _get_config(model)
+            config = get_config(model)
             if config.num_labels > 1 and getattr(config, "problem_type", None) != "regression":
                 require_class_ids(labels, len(self._class_ids) or config.num_labels)
         if self._class_ids:
-            labels = renumber(labels, list(self._class_ids), _get_config(model).id2label)
-        outputs = model(**{**batch, LABELS: labels})
+            labels = renumber(labels, list(self._class_ids), get_config(model).id2label)
+        outputs = self._call_model(model, {**batch, LABELS: labels})
         predicted = labels[:, 1:] if self._objective == "causal" else labels
         return Weighted(outputs.loss, count_cross_entropy_targets(predicted, len(labels))), outputs, labels
 
 
-def _get_config(model: nn.Module) -> Any:
+def get_config(model: nn.Module) -> Any:
     """Return the configuration of a transformers model, which may be inside a wrapper."""
     return next(module.config for module in model.modules() if hasattr(module, "config"))

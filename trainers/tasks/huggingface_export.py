@@ -51,6 +51,9 @@ def save_pretrained(task: Task, model: Any, folder: Path) -> None:
         deepcopy(model).unload().save_pretrained(folder)
     if (tokenizer := find_tokenizer(task, model)) is not None:
         tokenizer.save_pretrained(folder)
+    if isinstance(task, HuggingFaceTask) and task._trained.processor:
+        task.processor.save_pretrained(folder)
+        return
     for name in PROCESSOR_FILES:
         if file := _find_file(getattr(model, "name_or_path", ""), name):
             shutil.copyfile(file, folder / name)

@@ -8,7 +8,10 @@ from unicodedata import normalize
 
 import torch
 from torch import Tensor
+from torch.utils.data import Subset
 
+from ripieno.trainers.model_interface import find_head, find_order, list_label_names
+from ripieno.trainers.tasks.default_prediction_columns import Targets
 from ripieno.trainers.tasks.metrics import IGNORE_INDEX
 
 
@@ -28,6 +31,31 @@ def infer_numeric_config(labels: Sequence[Any], objective: str, known_classes: i
     count = max(numeric, default=0) + 1
     are_ids = isinstance(count, int) and count <= 2 * len(numeric)  # class ids are dense, unlike prices
     return {"num_labels": count} if are_ids and count > known_classes > 1 else {}
+
+
+def find_dataset_classes(rows: Any, columns: Sequence[str]) -> list[str]:
+    """Return the names of a dataset's class ids: torchvision's `classes`, or those of a `datasets.ClassLabel`."""
+    while isinstance(rows, Subset):
+        rows = rows.dataset
+    features = getattr(rows, "features", None)
+    label = next((features[name] for name in columns if isinstance(features, Mapping) and name in features), None)
+    return [*map(str, getattr(getattr(label, "feature", label), "names", None) or Targets.from_dataset(rows).classes)]
+
+
+@torch.no_grad()
+def align_head(model: Any, known: Sequence[str], *, numbered: bool) -> None:
+    """Order the rows of a checkpoint's head like the model's classes. With `numbered`, forget its class names."""
+    config, parameters = model.config, dict(model.named_parameters())
+    if numbered:
+        config.id2label = {index: f"LABEL_{index}" for index in range(config.num_labels)}
+        config.label2id = {name: index for index, name in config.id2label.items()}
+    if order := find_order(known, names := list_label_names(config.id2label)):
+        if not (head := find_head({name: value.shape for name, value in parameters.items()}, len(order))):
+            raise ValueError(
+                f"the checkpoint has the classes {known}, but the task has {names}; use the checkpoint's order"
+            )
+        for name in head:
+            parameters[name].copy_(parameters[name][order])
 
 
 def require_distinct(names: set[Any]) -> None:

@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 
+from ripieno.trainers.standalone_predictor import continue_prompts, extract_answer, find_span
 from ripieno.trainers.tasks.default_prediction_columns import (
     Targets,
     make_class_columns,
     make_default_columns,
     make_value_columns,
 )
+from ripieno.trainers.tasks.huggingface_rows import find_inputs
 from ripieno.trainers.tasks.metrics import IGNORE_INDEX
-
-MAX_ANSWER_TOKENS = 30  # as in transformers' question-answering pipeline
 
 
 def classify(logits: Tensor, labels: Tensor | None, config: Any) -> dict[str, Any]:
@@ -50,50 +50,39 @@ def tag(logits: Tensor, labels: Tensor | None, ids: Tensor, config: Any, tokeniz
     return {"tokens": [tokenizer.convert_ids_to_tokens(row) for row in select(ids)], **named}
 
 
-def answer(outputs: Any, inputs: Mapping[str, Tensor], tokenizer: Any) -> dict[str, Any]:
-    """Return the most likely span of each sample, as text and as token indices."""
-    ids, padding = inputs["input_ids"].cpu(), inputs["attention_mask"].cpu() == 0
-    starts, ends = (
-        logits.cpu().float().masked_fill(padding, -torch.inf).softmax(1)
-        for logits in (outputs.start_logits, outputs.end_logits)
-    )
-    best = [
-        torch.outer(*pair).triu().tril(MAX_ANSWER_TOKENS - 1).flatten().max(0)
-        for pair in zip(starts, ends, strict=True)
-    ]
-    spans = [divmod(int(index), ids.shape[1]) for _, index in best]
-    texts = [row[start : end + 1] for row, (start, end) in zip(ids, spans, strict=True)]
-    return {
-        "prediction": tokenizer.batch_decode(texts, skip_special_tokens=True),
-        "confidence": torch.stack([confidence for confidence, _ in best]),
-        "start": [start for start, _ in spans],
-        "end": [end for _, end in spans],
-    }
+def answer(outputs: Any, inputs: Mapping[str, Tensor], tokenizer: Any, texts: Sequence[list[str]]) -> dict[str, Any]:
+    """Return the most likely span of each sample, as text and as token indices. `texts` are those before tokenizing."""
+    found = []
+    for row, (starts, ends) in enumerate(zip(outputs.start_logits.cpu(), outputs.end_logits.cpu(), strict=True)):
+        if texts:
+            found.append(extract_answer(starts, ends, tokenizer(*texts[row], truncation=True), texts[row]))
+        else:
+            span = find_span(starts, ends, inputs["attention_mask"][row].cpu() != 0)
+            found.append(
+                (tokenizer.decode(inputs["input_ids"][row, span[0] : span[1] + 1], skip_special_tokens=True), *span)
+            )
+    text, start, end, confidence = zip(*found, strict=True)
+    return {"prediction": text, "confidence": torch.tensor(confidence), "start": start, "end": end}
 
 
-def generate(
-    model: Any,
-    inputs: Mapping[str, Tensor],
-    labels: Tensor | None,
-    tokenizer: Any,
-    options: Mapping[str, Any],
-    *,
-    causal: bool,
-) -> dict[str, Any]:
+def generate(task: Any, model: Any, inputs: Mapping[str, Tensor], labels: Tensor | None) -> dict[str, Any]:
     """Return the generated text. A causal model's prompt is the tokens that have no label."""
-    prompt_length = 0
-    if causal:
+    tokenizer = task.tokenizer
+    if task._objective == "causal":
         used = inputs["attention_mask"] != 0
         used = used if labels is None else used & (labels == IGNORE_INDEX)
         prompts = [row[mask].tolist() for row, mask in zip(inputs["input_ids"].cpu(), used.cpu(), strict=True)]
-        padded = tokenizer.pad({"input_ids": prompts}, padding_side="left", return_tensors="pt")
-        inputs = {name: padded[name].to(used.device) for name in ("input_ids", "attention_mask")}
-        prompt_length = inputs["input_ids"].shape[1]
-    generated = model.generate(**inputs, **{"pad_token_id": tokenizer.pad_token_id, **options}).cpu()
-    texts = {"prediction": generated[:, prompt_length:]}
-    if labels is not None:
-        texts["target"] = labels.cpu().masked_fill(labels.cpu() == IGNORE_INDEX, tokenizer.pad_token_id)
-    return {name: tokenizer.batch_decode(ids, skip_special_tokens=True) for name, ids in texts.items()}
+        texts = continue_prompts(model, tokenizer, prompts, task.generation)
+    else:
+        generated = model.generate(**inputs, **{"pad_token_id": tokenizer.pad_token_id, **task.generation})
+        texts = tokenizer.batch_decode(generated.cpu(), skip_special_tokens=True)
+    targets = [] if labels is None else [row[row != IGNORE_INDEX].tolist() for row in labels.cpu()]
+    if not any(targets):
+        return {"prediction": texts}
+    return {
+        "prediction": texts,
+        "target": [tokenizer.decode(ids, skip_special_tokens=True) if ids else None for ids in targets],
+    }
 
 
 def score_tokens(logits: Tensor, labels: Tensor) -> dict[str, Any]:
@@ -104,21 +93,26 @@ def score_tokens(logits: Tensor, labels: Tensor) -> dict[str, Any]:
 
 
 def predict_batch(
-    task: Any, model: Any, config: Any, inputs: Mapping[str, Any], labels: Tensor | None
+    task: Any, model: Any, config: Any, inputs: Mapping[str, Any], labels: Tensor | None, rows: Sequence[Any]
 ) -> dict[str, Any]:
     """Return the columns for a `HuggingFaceTask`, given labels in the model's numbering."""
     objective = task._objective
-    if objective == "seq2seq" or (objective == "causal" and (labels is None or task.target)):
-        return generate(model, inputs, labels, task.tokenizer, task.generation, causal=objective == "causal")
-    outputs = model(**inputs)
+    kind = find_inputs(task, rows[0])[0] if rows else task._trained.kind
+    if objective == "seq2seq" or (objective == "causal" and (labels is None or task.target or kind == "chat")):
+        return generate(task, model, inputs, labels)
+    outputs = task._call_model(model, inputs)
     if objective == "classification":
         return classify(outputs.logits, labels, config)
     if objective == "tagging":
         return tag(outputs.logits, labels, inputs["input_ids"], config, task.tokenizer)
     if objective == "answering":
-        return answer(outputs, inputs, task.tokenizer)
+        has_text = rows and kind == "text" and isinstance(rows[0][task.text[0]], str) and task.tokenizer.is_fast
+        texts = [[row[column] for column in task.text] for row in rows] if has_text else []
+        return answer(outputs, inputs, task.tokenizer, texts)
     if objective == "causal" and labels is not None:
-        return score_tokens(outputs.logits[:, :-1], labels[:, 1:])
+        is_prompt = task._predicted_targets and task._predicted_targets.from_files and task._compute.behavior >= 3
+        scores = score_tokens(outputs.logits[:, :-1], labels[:, 1:])
+        return generate(task, model, inputs, None) | scores if is_prompt else scores
     if objective == "masked" and labels is not None:
         return score_tokens(outputs.logits, labels)
     return make_default_columns(outputs, None, Targets(), classifies=False)

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, default_collate
 
 from ripieno.trainers.model_execution_options import ComputeOptions
+from ripieno.trainers.model_interface import ModelInterface
 from ripieno.trainers.tasks.after_step_context import HOOK_ARGUMENTS, Step
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, make_default_columns
@@ -49,6 +50,7 @@ class Task(ABC):
     """The model and table of the previous stage, if the spec's `previous` provides them. Not for use in `model`."""
 
     _predicted_targets: Targets | None = None  # set while batches are loaded for `predict`
+    _trained = ModelInterface()  # set by `_restore`
     _compute = ComputeOptions()  # set from the spec by `load_task`
 
     def __init_subclass__(cls, **arguments: Any) -> None:
@@ -264,7 +266,7 @@ class Task(ABC):
             files: The paths in `predict.files`.
 
         Returns:
-            A map-style dataset whose samples `collate` accepts. The default, None, reads the `text` columns for a
+            A map-style dataset whose samples `collate` accepts. The default, None, reads the input columns for a
             `HuggingFaceTask`, and otherwise the columns of the `ArrowData` that `data` returns for the test split.
         """
         return None
@@ -277,8 +279,9 @@ class Task(ABC):
     def _has_custom_order(self) -> bool:
         return type(self).order is not Task.order
 
-    def _restore_labels(self, labels: str) -> None:  # noqa: B027
-        """Use the classes that a model file recorded as JSON, if any. Adapters to other libraries override it."""
+    def _restore(self, labels: dict[str, Any] | None, interface: ModelInterface) -> None:
+        """Follow a trained model's description, whatever the data are now. Adapters to other libraries extend it."""
+        self._trained = interface
 
     def _warn_of_differences(self, model: nn.Module) -> None:  # noqa: B027
         """Warn where training would surprise a user of another library. Called by the dry run, on a spare model."""

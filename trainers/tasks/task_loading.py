@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import json
 import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -11,6 +12,7 @@ import torch
 
 from ripieno.trainers.errors import ArgumentInvalid, TaskInvalid
 from ripieno.trainers.model_execution_options import ComputeOptions
+from ripieno.trainers.model_interface import ModelInterface
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tasks.class_import_by_name import CPU, PATH_SEPARATOR, ImportPathError, import_object
 from ripieno.trainers.tasks.task_base_class import Task
@@ -50,7 +52,7 @@ def load_task(given: str, folders: Sequence[Path] = (), compute: ComputeOptions 
         task: Task = task_class()
     if compute is not None:
         task._compute = compute
-        task._restore_labels(compute.labels)
+        task._restore(json.loads(compute.labels or "null"), ModelInterface.from_json(compute.interface))
         if compute.tf32 is not None:
             torch.backends.cuda.matmul.allow_tf32 = torch.backends.cudnn.allow_tf32 = compute.tf32
     return task

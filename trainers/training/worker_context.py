@@ -20,11 +20,13 @@ from ripieno.trainers.data.batch_loader import BatchLoader
 from ripieno.trainers.data.class_labels import list_classes, read_labels
 from ripieno.trainers.data.client_partition import ClientIndices, Partition, partition_dataset
 from ripieno.trainers.data.dataset_comparison import fingerprint_dataset
+from ripieno.trainers.data.dataset_interface import conform_dataset
 from ripieno.trainers.data.proxy_sampling import ProxySamples, weigh_samples
 from ripieno.trainers.data.sharded_dataset import count_random_access
 from ripieno.trainers.errors import LabelsMissing, SamplesMissing
 from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.model_execution_options import Precision
+from ripieno.trainers.model_interface import ModelInterface
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.model_construction import build_model
 from ripieno.trainers.models.sharded_model_metadata import Outline, build_outline, build_without_values
@@ -130,6 +132,7 @@ class Context:
     _drawn: SingleItemCache[Tensor] = field(default_factory=SingleItemCache)
     _prepared: SingleItemCache[Mapping[str, float]] = field(default_factory=SingleItemCache)
     _fingerprints: dict[Split, Mapping[str, float]] = field(default_factory=dict)
+    _interfaces: dict[Split, ModelInterface] = field(default_factory=dict)
 
     def for_work(self, work_id: int) -> Context:
         """Return the context for the work item with this id."""
@@ -375,7 +378,7 @@ class Context:
         """Return the cached result of `Task.data`."""
         if split not in self._datasets:
             with seed_rngs(self.run_seed, self.device):
-                self._datasets[split] = self.task.data(split)
+                self._datasets[split] = conform_dataset(self.task, self.task.data(split))
         return self._datasets[split]
 
 

@@ -6,47 +6,19 @@ are the final models of peft runs and of `compress`; see `peft_adapter_file` and
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file, save_file
 from torch import nn
 
 from ripieno.trainers.errors import ModelUnsupported
-from ripieno.trainers.tasks.huggingface import HuggingFaceTask
-from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, same_bits
 from ripieno.trainers.weights.compressed_model_file import COMPRESSED, CompressedModel
 from ripieno.trainers.weights.flat_parameter_layout import Layout
+from ripieno.trainers.weights.model_description import read_description
 from ripieno.trainers.weights.parameter_and_buffer_lookup import iter_slots
-from ripieno.trainers.weights.peft_adapter_file import read_base_reference
 from ripieno.trainers.weights.quantized_parameters import list_quantized_parts
-
-TASK, ARGUMENTS = "ripieno.task", "ripieno.model"
-"""Metadata keys of model files: the task as package.module:Class, and its model arguments as JSON."""
-
-LABELS = "ripieno.labels"
-"""The metadata key of `HuggingFaceTask.label_config`."""
-
-
-def describe_labels(task: Task) -> dict[str, str]:
-    """Return the metadata from which `restore_labels` rebuilds the classes that the task found in its data."""
-    return {LABELS: json.dumps(task.label_config)} if isinstance(task, HuggingFaceTask) else {}
-
-
-def restore_labels(task: Task, file: Path) -> None:
-    """Make the task use the classes that a model file was trained with, whatever its data are now."""
-    task._restore_labels(read_labels(file))
-
-
-def read_labels(file: Path) -> str:
-    """Return the classes in a model file's metadata as JSON, or "" if it has none or is of another format."""
-    try:
-        return _read_metadata(file).get(LABELS, "")
-    except (OSError, SafetensorError):
-        return ""
 
 
 def save_model(layout: Layout, weights: Tensors, file: Path, metadata: Mapping[str, str]) -> None:
@@ -71,15 +43,10 @@ def load_model(module: nn.Module, file: Path) -> nn.Module:
     if COMPRESSED in stored:
         stored = CompressedModel(stored[COMPRESSED], str(file)).decode_all()
     found = {first.get(name, name): tensor for name, tensor in stored.items()}
-    if base := read_base_reference(_read_metadata(file)):
+    if base := read_description(file).base:
         found |= base.verify(file, layout.frozen)
     module.load_state_dict({**found, **{name: found[key] for name, key in first.items() if key in found}})
     return module
-
-
-def _read_metadata(file: Path) -> Mapping[str, str]:
-    with safe_open(file, "np") as opened:
-        return opened.metadata() or {}
 
 
 def require_loadable(layout: Layout, weights: Tensors, fresh: nn.Module) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
@@ -10,9 +9,6 @@ from torch import Tensor
 
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, fingerprint
-
-BASE = "ripieno.base"
-"""The metadata key of a `BaseReference`."""
 
 
 class BaseReference(msgspec.Struct, frozen=True):
@@ -38,8 +34,3 @@ class BaseReference(msgspec.Struct, frozen=True):
             )
             raise DataInvalid(str(file), problem)
         return omitted
-
-
-def read_base_reference(metadata: Mapping[str, str]) -> BaseReference | None:
-    """Return the reference in a model file's metadata, if it has one. Raises msgspec.MsgspecError."""
-    return msgspec.json.decode(metadata.get(BASE, "null"), type=BaseReference | None)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation, reject
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.models.model_reference_resolution import FoundModel
     from ripieno.trainers import Context
     from ripieno.trainers.merging import Source
+    from ripieno.trainers.training.checkpoint_alignment import Origin
 
 
 def check_start(spec: Spec, start: str, context: Context | None, *, unchanged: bool = False) -> Iterator[Violation]:
@@ -42,6 +43,28 @@ def check_start(spec: Spec, start: str, context: Context | None, *, unchanged: b
         yield reject(keys, why, (spec.verb, "model"), ("task",))
 
 
+def describe_origin(spec: Spec, key: str, source: Source) -> Origin:
+    """Describe the model that the run takes as its input "start", "base" or "source.N". Raises SourceInvalid."""
+    from ripieno.trainers.merging.io.config_files import read_source_interface
+    from ripieno.trainers.training.checkpoint_alignment import Origin
+
+    name, interface = getattr(spec.section, "start", None) or source.name, read_source_interface(source).to_json()
+    return Origin(name, interface, "base" if key == "base" else "source" if spec.merge or spec.compress else "start")
+
+
+def find_interface_error(origin: Origin, arguments: Mapping[str, Any], context: Context) -> str:
+    """Describe why a model's classes or preprocessing do not suit the task, or return ""."""
+    from ripieno.trainers.errors import DataInvalid
+    from ripieno.trainers.training.checkpoint_alignment import compare_with_task
+
+    try:
+        compare_with_task(origin, arguments, context)
+    except (Exception, SystemExit) as error:  # the dry run reports errors of the user's code
+        if isinstance(error, DataInvalid) and error.file == origin.name:
+            return f"does not suit the task: {error.problem}."
+    return ""
+
+
 def _find_tensor_error(spec: Spec, model: FoundModel, context: Context, unchanged: bool) -> str:
     """Describe what is wrong with the tensors, or return ""."""
     from ripieno.trainers.merging import find_unusable_values
@@ -51,6 +74,8 @@ def _find_tensor_error(spec: Spec, model: FoundModel, context: Context, unchange
         source = model.open()
     except SourceInvalid as invalid:
         return f"cannot be read: {invalid.problem}."
+    if why := find_interface_error(describe_origin(spec, "start", source), spec.section.build_arguments, context):
+        return why
     if why := _find_load_error(spec, model, source, context, unchanged):
         return why
     for error in find_unusable_values([source], allow_unrelated=True):

@@ -15,7 +15,8 @@ from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.trainers.weights.privacy_loss_metadata import Ledger, PrivacyEvent, PrivacyRecord, read_privacy_record
+from ripieno.trainers.weights.model_description import read_privacy_record
+from ripieno.trainers.weights.privacy_loss_metadata import Ledger, PrivacyEvent, PrivacyRecord
 
 PRIVACY_FILE = "privacy.json"
 """Results file with the sample-level privacy events of the most exposed client, including earlier runs'."""

@@ -15,7 +15,8 @@ from ripieno.orchestrator.verbs.federate.strategy.privacy_spent import PrivateSt
 from ripieno.orchestrator.verbs.federate.strategy.secure_aggregation import SecureFederation
 from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
 from ripieno.trainers.training.privacy_accounting import compute_epsilon, compute_sampling
-from ripieno.trainers.weights.privacy_loss_metadata import Ledger, PrivacyEvent, write_privacy_record
+from ripieno.trainers.weights.model_description import write_privacy_record
+from ripieno.trainers.weights.privacy_loss_metadata import Ledger, PrivacyEvent
 
 SAMPLES = "privacy of samples"
 EXAMPLE_SITE_SAMPLES = 1000

@@ -10,6 +10,7 @@ from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation, reject
 from ripieno.orchestrator.strategies.batch_assignment import count_blocks_per_epoch
+from ripieno.orchestrator.verbs.common.check_initial_weights import describe_origin, find_interface_error
 from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section, check_scheduler
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun
 from ripieno.orchestrator.verbs.merge.strategy.candidate_model import DATA_DEPENDENT_METHODS
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 def check_merge(spec: Spec, context: Context | None) -> Iterator[Violation]:
     """Run the preflight checks of `merge`. Cost: reads every source once, and downloads those in MLflow."""
-    from ripieno.orchestrator.models.merge_input_validation import validate_merge_inputs
+    from ripieno.orchestrator.models.merge_input_validation import find_merge_inputs, validate_merge_inputs
 
     merge = spec.merge
     assert merge is not None
@@ -31,8 +32,12 @@ def check_merge(spec: Spec, context: Context | None) -> Iterator[Violation]:
             blocks = count_blocks_per_epoch(context.samples(Split.TRAIN), parents.batch_size, parents.drop_last)
             steps = ceil(max(parents.epochs, parents.start_epochs) * (blocks if schedule.per == "round" else 1))
             yield from check_scheduler("merge.parents", schedule, parents.optimizer, steps - 1)
-    yield from validate_merge_inputs(spec, None if context is None else context.task)
+    yield from (problems := [*validate_merge_inputs(spec, None if context is None else context.task)])
     if context is not None:
+        for keys, model in () if problems else find_merge_inputs(spec).sources:
+            origin = describe_origin(spec, "source", model.open())
+            if why := find_interface_error(origin, model.arguments or merge.model, context):
+                yield reject(keys, why, ("task",))
         yield from _check_source_data(context, merge)
 
 

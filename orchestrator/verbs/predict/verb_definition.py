@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
+from copy import copy
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -50,12 +53,15 @@ def _find_model(spec: Spec) -> FoundModel:
 
 
 def _resolve(spec: Spec) -> Spec:
-    """Record the model's arguments and classes. The journal is kept whole, because it has the parts' checksums."""
-    from ripieno.trainers.weights.model_file import read_labels
-
+    """Record the model's description. The journal is kept whole, because it has the parts' checksums."""
     spec = resolve_start(spec)
     predict, model = _get_section(spec), _find_model(spec)
-    recorded = {"model": {**(model.arguments or {}), **predict.model}, "labels": read_labels(model.path)}
+    labels, interface = model.description.labels, model.description.interface.to_json()
+    recorded = {
+        "model": {**(model.arguments or {}), **predict.model},
+        "labels": "" if labels is None else json.dumps(labels),
+        "interface": interface if spec.behavior >= 3 else "",
+    }
     return spec.model_copy(update={"predict": predict.model_copy(update=recorded), "keep_journal": "all"})
 
 
@@ -86,7 +92,7 @@ def _check(spec: Spec, context: Context | None) -> Iterator[Violation]:
     from ripieno.trainers.dry_run import describe_user_error
     from ripieno.trainers.errors import DataInvalid
     from ripieno.trainers.operations.batch_inference import try_prediction
-    from ripieno.trainers.weights.model_file import restore_labels
+    from ripieno.trainers.training.task_interface import describe_interface
 
     predict = _get_section(spec)
     try:
@@ -98,7 +104,11 @@ def _check(spec: Spec, context: Context | None) -> Iterator[Violation]:
         return
     arguments = {**((model and model.arguments) or {}), **predict.model}
     if model is not None:
-        restore_labels(context.task, model.path)
+        try:
+            context.task._restore(model.description.labels, model.description.interface)
+        except DataInvalid as error:
+            yield reject(("predict", "start"), f"does not suit the task: {error.problem}.", ("task",))
+            return
         if why := describe_model_mismatch(context.task, arguments, model.open()):
             yield reject(
                 ("predict", "start"),
@@ -106,6 +116,9 @@ def _check(spec: Spec, context: Context | None) -> Iterator[Violation]:
             )
             return
     try:
+        if model is None:
+            context = replace(context, task=copy(context.task))  # the other stages share the task
+            context.task._trained = describe_interface(context, None)
         try_prediction({**_encode_source(predict), "model": arguments}, context)
     except (Exception, SystemExit) as error:  # the user's code may raise anything
         if spec.resources.per_worker.gpu and not isinstance(error, DataInvalid):

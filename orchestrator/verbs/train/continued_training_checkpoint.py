@@ -45,4 +45,5 @@ def pack_final_state(
     for warning in warnings:
         warn_about_difference(checkpoint.run, warning)
     progress = {name: torch.tensor(number, dtype=torch.float64) for name, number in numbers.items()}
+    progress |= checkpoint.origin.to_tensors()
     return {"weights": checkpoint.weights, "optimizer": checkpoint.optimizer, "progress": progress | join_names(values)}

@@ -15,7 +15,7 @@ from ripieno.orchestrator.spec.validation_errors import Keys, Violation, reject
 from ripieno.orchestrator.storage.run_folder import SHARED_ROOT_VARIABLE
 from ripieno.orchestrator.strategies.batch_assignment import UNBOUNDED, Blocks, count_blocks_per_epoch
 from ripieno.orchestrator.strategies.training.learning_rate_scaling import count_schedule_steps
-from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
+from ripieno.orchestrator.verbs.common.check_initial_weights import check_start, find_interface_error
 from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section, check_scheduler
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun, get_distributed_trainer
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -88,6 +88,8 @@ def _check_continues(spec: Spec, train: Train, run: str, context: Context | None
         )
         yield reject(("train", "max_steps"), why, keys)
     if context is not None and previous == must_match:
+        if why := find_interface_error(before.origin, train.build_arguments, context):
+            yield reject(keys, why, ("task",))
         yield from _check_optimizer_state(train, before, context)
 
 

@@ -17,7 +17,7 @@ from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.worker_pools.simulated_pool import Faults
-from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
+from ripieno.trainers.weights.model_description import read_model_arguments
 from tests.support.digits_runs import make_virtual_opener, open_inline_pool
 from tests.support.digits_task import Digits
 from tests.support.soak_marks import soak_only

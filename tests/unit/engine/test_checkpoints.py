@@ -9,8 +9,8 @@ import pytest
 from safetensors.torch import load_file
 
 from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 from ripieno.trainers import fingerprint
+from ripieno.trainers.weights.model_description import read_model_arguments
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 from tests.support.soak_marks import soak_only
 

@@ -22,12 +22,12 @@ from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.worker_pools.simulated_pool import Faults
-from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 from ripieno.orchestrator.workers.worker_launch import OpenPool
 from ripieno.trainers import Split, build_model, unflatten
 from ripieno.trainers.merging.ensembles.ensemble import Ensemble, Stacked
 from ripieno.trainers.merging.io.checkpoint_reader import SafetensorsFile
 from ripieno.trainers.weights.flat_parameter_layout import Layout
+from ripieno.trainers.weights.model_description import read_model_arguments
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 from tests.support.digits_task import Digits
 from tests.support.invalid_tasks import Price

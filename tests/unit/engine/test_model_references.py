@@ -20,7 +20,7 @@ from ripieno.orchestrator.models.model_reference_resolution import (
 )
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.model_hash_verification import hash_model_files
-from ripieno.orchestrator.workers.in_process_task_loading import ARGUMENTS, TASK
+from ripieno.trainers.weights.model_description import ARGUMENTS, TASK
 
 
 def saved(file: Path, width: int) -> Path:

@@ -28,8 +28,8 @@ from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.summary.time_saved import estimate_time_saved
 from ripieno.orchestrator.text_formatting import format_progress
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 from ripieno.trainers import Split, build_model
+from ripieno.trainers.weights.model_description import read_model_arguments
 from tests.support.digits_runs import StopAfter, open_inline_pool
 from tests.support.digits_task import Digits
 from tests.support.soak_marks import soak_only

@@ -25,8 +25,9 @@ from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.verbs.registry import FinishedRun, get_verb
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.simulated_pool import Faults
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask, read_model_arguments
+from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.trainers import Split
+from ripieno.trainers.weights.model_description import read_model_arguments
 from tests.support.digits_runs import StopAfter, make_virtual_opener
 from tests.support.digits_task import Digits
 from tests.support.soak_marks import soak_only

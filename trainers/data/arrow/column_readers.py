@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec
-from io import BytesIO
 from math import prod
 from typing import Any, Protocol, TypeAlias
 
@@ -15,10 +14,9 @@ from torch import Tensor
 
 from ripieno.trainers.data.arrow.column_layout import Layout
 from ripieno.trainers.errors import DataInvalid
+from ripieno.trainers.standalone_predictor import decode_pixels
 
 Array: TypeAlias = np.ndarray[Any, Any]
-
-CONVERSIONS = {"1": "L", "CMYK": "RGB", "YCbCr": "RGB"}  # these modes' channels are ambiguous in an array
 
 
 class Column(Protocol):
@@ -186,26 +184,12 @@ def require_pillow(column: str) -> None:
 
 
 def decode_image(encoded: bytes, column: str) -> Tensor:
-    """Decode an image to [channels, height, width], with Pillow's pixel values and its EXIF orientation applied.
-
-    A palette image gives its indices. The dtype is uint8, int32 for 16- and 32-bit integers, or float32.
-
-    Raises:
-        DataInvalid: Pillow cannot decode the bytes.
-    Cost: 0.1 ms for a 28x28 PNG.
-    """
-    from PIL import Image, ImageOps
-
+    """Return the result of `decode_pixels`. Raises DataInvalid. Cost: 0.1 ms for a 28x28 PNG."""
     try:
-        with Image.open(BytesIO(encoded)) as opened:
-            ImageOps.exif_transpose(opened, in_place=True)
-            pixels = np.array(opened.convert(CONVERSIONS[opened.mode]) if opened.mode in CONVERSIONS else opened)
+        return decode_pixels(encoded)
     except (OSError, SyntaxError, ValueError) as error:
         problem = f"has a value that Pillow cannot decode ({error}). For the raw bytes, select {column}.bytes"
         raise DataInvalid(f"column {column!r}", problem) from error
-    if pixels.dtype.kind == "u" and pixels.itemsize > 1:  # torch has few operations for uint16
-        pixels = pixels.astype(np.int32)
-    return torch.from_numpy(pixels[None] if pixels.ndim == 2 else np.ascontiguousarray(pixels.transpose(2, 0, 1)))
 
 
 def stack_images(images: list[Tensor]) -> Tensor | list[Tensor]:

@@ -103,22 +103,25 @@ class Selection:
             for batch in file.batches:
                 columns = self._convert(batch, schema, fills, file.file)
                 if self.classes:
-                    columns[self.label] = self._encode_classes(columns[self.label], file.file)
+                    columns[self.label] = self._encode_classes(columns[self.label], file)
                 yield pa.record_batch(list(columns.values()), schema=target)
 
         recipe = f"{file.recipe} {self} {[str(kind) for kind in schema.types]}"
         return map_converted(file.file, cache, recipe, lambda: (target, convert()))
 
-    def _encode_classes(self, labels: Any, file: Path) -> Any:
+    def _encode_classes(self, labels: Any, source: MappedFile) -> Any:
+        file = source.file
         numbers = {value: number for number, value in enumerate(self.classes)}
         if len(numbers) < len(self.classes):
             raise DataInvalid(str(file), f"classes has duplicates: {list(self.classes)}")
         try:
             return pa.array([numbers[value] for value in labels.to_pylist()], pa.int64())
         except KeyError as error:
+            written = (value for batch in source.batches for value in get_column(batch, self.label).to_pylist())
+            rows = (f" in data row {row:,}" for row, value in enumerate(written, 1) if value == error.args[0])
             problem = (
-                f"column {self.label!r} has the value {error}, which is not in classes: {list(self.classes)}. "
-                "Add the value to `classes`"
+                f"column {self.label!r} has the value {error}{next(rows, '')}, which is not in classes: "
+                f"{list(self.classes)}. Add the value to `classes`"
             )
             raise DataInvalid(str(file), problem) from None
         except TypeError:

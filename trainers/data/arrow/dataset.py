@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pyarrow as pa
 import torch
 from torch import Tensor
 from torch.utils.data import Dataset
@@ -26,7 +25,7 @@ from ripieno.trainers.data.arrow.column_readers import (
 from ripieno.trainers.data.arrow.column_selection import Nulls, Selection
 from ripieno.trainers.data.arrow.memory_mapped_file import MappedFile, map_data_file
 from ripieno.trainers.errors import DataInvalid, LabelsMissing, suggest_name
-from ripieno.trainers.tabular_files.column_types import conform_batch, list_data_columns, select_schema
+from ripieno.trainers.tabular_files.column_types import list_data_columns
 from ripieno.trainers.tabular_files.path_resolution import Paths, resolve_data_files
 
 CACHE = Path("~/.cache/ripieno/arrow")
@@ -271,14 +270,6 @@ class ArrowData(Dataset[Any]):
     def __reduce__(self) -> tuple[Any, ...]:
         state = {"_classes": self._classes, "_placeholder": self._placeholder}
         return type(self), self._arguments, state  # another process maps the files itself
-
-
-def map_columns(path: Paths, names: Sequence[str], strings: Collection[str] = ()) -> Any:
-    """Return columns of files as a memory-mapped `pyarrow.Table`, with their nulls. Raises DataInvalid."""
-    files = [map_data_file(file, CACHE.expanduser(), strings) for file in resolve_data_files(path)]
-    schema = select_schema({file.file: file.schema for file in files}, names)
-    batches = [conform_batch(batch, schema, file.file) for file in files for batch in file.batches]
-    return pa.Table.from_batches(batches, schema)
 
 
 def _unbatch(batch: Any) -> Any:

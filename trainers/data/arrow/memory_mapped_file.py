@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from ripieno.trainers.errors import DataInvalid
+from ripieno.trainers.tabular_files.csv_reader import Verbatim
 from ripieno.trainers.tabular_files.data_file_reader import (
     detect_format,
     open_ipc,
@@ -54,7 +55,8 @@ def map_data_file(file: DataFile, cache: Path, strings: Collection[str] = ()) ->
     direct = not file.partition and detect_format(file.path) == "Arrow"
     if direct and (opened := _open(file.path, file.path, "")):
         return opened
-    return map_converted(file.path, cache, repr((file.partition, sorted(strings))), lambda: read_batches(file, strings))
+    recipe = repr((file.partition, sorted(strings))) + " verbatim" * isinstance(strings, Verbatim)
+    return map_converted(file.path, cache, recipe, lambda: read_batches(file, strings))
 
 
 def map_converted(file: Path, cache: Path, recipe: str, read: Callable[[], tuple[Any, Iterator[Any]]]) -> MappedFile:

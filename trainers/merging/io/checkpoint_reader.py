@@ -31,6 +31,7 @@ from ripieno.trainers.merging.source_model_interface import Header, Source, get_
 from ripieno.trainers.tensors.file_sha256 import read_file_identity
 from ripieno.trainers.tensors.safetensors_encoding import decode
 from ripieno.trainers.weights.compressed_model_file import COMPRESSED, DTYPES, CompressedModel
+from ripieno.trainers.weights.model_description import read_json_object
 from ripieno.uri_detection import describe_uri
 
 INDEX = "model.safetensors.index.json"
@@ -234,10 +235,7 @@ def _open_weights_file(name: str, path: Path) -> Source:
 
 def read_model_config(folder: Path) -> dict[str, Any]:
     """Return the contents of a folder's config.json, or {} if there is no valid one."""
-    try:
-        return msgspec.convert(json.loads((folder / CONFIG_FILE).read_bytes()), dict[str, Any])
-    except (OSError, ValueError, RecursionError):
-        return {}
+    return read_json_object(folder / CONFIG_FILE)
 
 
 def _open_adapter(name: str, folder: Path, base: Source) -> Source:

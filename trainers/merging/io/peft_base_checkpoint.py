@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import torch
-from safetensors import safe_open
+from msgspec.structs import replace
 from safetensors.torch import load_file, save_file
 from torch import nn
 
@@ -14,7 +14,8 @@ from ripieno.trainers.merging.io.checkpoint_reader import open_source
 from ripieno.trainers.merging.io.huggingface_hub_download import resolve_model_path
 from ripieno.trainers.merging.source_model_interface import Source
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, fingerprint, same_bits
-from ripieno.trainers.weights.peft_adapter_file import BASE, BaseReference, read_base_reference
+from ripieno.trainers.weights.model_description import read_description
+from ripieno.trainers.weights.peft_adapter_file import BaseReference
 
 
 def find_base_reference(module: nn.Module, frozen: Tensors) -> BaseReference | None:
@@ -39,9 +40,8 @@ def find_base_reference(module: nn.Module, frozen: Tensors) -> BaseReference | N
 
 def write_with_base(file: Path, target: Path) -> None:
     """Write a complete copy of a model file that refers to a base checkpoint. Raises TrainersError or OSError."""
-    with safe_open(file, "pt") as opened:
-        metadata = opened.metadata()
-    reference = read_base_reference(metadata)
+    description = read_description(file)
+    reference = description.base
     assert reference is not None
     *preferred, last = reference.locations
     source = _open_base(next((folder for folder in preferred if Path(folder).is_dir()), last))
@@ -51,8 +51,9 @@ def write_with_base(file: Path, target: Path) -> None:
         for name, (stored, dtype) in reference.tensors.items()
         if stored in source.headers and dtype in dtypes
     }
-    del metadata[BASE]
-    save_file({**reference.verify(file, base), **load_file(file)}, target, metadata)
+    save_file(
+        {**reference.verify(file, base), **load_file(file)}, target, replace(description, base=None).to_metadata()
+    )
 
 
 def _open_base(location: str) -> Source:

@@ -23,7 +23,7 @@ from torch import Tensor
 
 from ripieno.trainers.merging.errors import DiskTooSmall, ResultNonFinite, SourceNonFinite
 from ripieno.trainers.merging.io.checkpoint_reader import INDEX, SINGLE
-from ripieno.trainers.merging.io.config_files import copy_config_files
+from ripieno.trainers.merging.io.config_files import copy_config_files, read_source_interface
 from ripieno.trainers.merging.io.file_hashes import Digests
 from ripieno.trainers.merging.merge_plan import Plan
 from ripieno.trainers.merging.nan_checks import count_non_finite, is_finite, is_mask
@@ -32,7 +32,8 @@ from ripieno.trainers.merging.source_model_interface import Header, Source
 from ripieno.trainers.merging.streaming_merge import MergedTensor, merge
 from ripieno.trainers.tensors.file_sha256 import FileDigest
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header, view_bytes
-from ripieno.trainers.weights.privacy_loss_metadata import PrivacyRecord, read_privacy_record
+from ripieno.trainers.weights.model_description import ModelDescription, read_privacy_record
+from ripieno.trainers.weights.privacy_loss_metadata import PrivacyRecord
 from ripieno.uri_detection import describe_uri
 
 MANIFEST = "merge.json"
@@ -188,7 +189,10 @@ def merge_to_folder(
         if (free := shutil.disk_usage(staging).free) < needed:
             raise DiskTooSmall(str(folder), needed, free)
         records = (read_privacy_record(model.files) or PrivacyRecord.unknown(model.name) for model in plan.models)
-        writer = ShardWriter(staging, shard_log, shard_bytes, seen, PrivacyRecord.combine(records).to_metadata())
+        description = ModelDescription(
+            interface=read_source_interface(plan.sources[0]), privacy=PrivacyRecord.combine(records)
+        )
+        writer = ShardWriter(staging, shard_log, shard_bytes, seen, description.to_metadata())
         manifest = _write_staged(staging, writer, plan, folder)
         shard_log.close()
         (folder / MANIFEST).unlink(missing_ok=True)

@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial, reduce
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 import torch
-from torch import Tensor
 
 from ripieno.trainers.errors import suggest_name
 from ripieno.trainers.merging.errors import ConfigurationInvalid
@@ -32,17 +31,13 @@ from ripieno.trainers.merging.mergekit.config import (
 )
 from ripieno.trainers.merging.mergekit.methods import weighted_nuslerp
 from ripieno.trainers.merging.mergekit.tokenizer import OutputTokenizer
+from ripieno.trainers.merging.source_alignment import HEAD, MergeInput, unify_names
 from ripieno.trainers.merging.source_model_interface import Header, Source
 
 LAYER = re.compile(r"(?P<stack>(?:.*?\.)?(?:layers?|h|blocks?)\.)(?P<index>\d+)(?P<rest>\..+)")
 INPUT_SIDE = re.compile(r"embed(?!_out)|wte|wpe|emb_")
 """Matches tensors that come before the first layer. Other tensors outside the layers come after the last."""
 
-STALE_BUFFER = re.compile(r".*(\.attn\.bias|\.attention\.bias|\.masked_bias|\.inv_freq|\.position_ids)")
-"""Matches constants that older versions of transformers saved with the weights."""
-
-EMBEDDING = re.compile(r".*\b(embed_tokens|wte|word_embeddings)\.weight")
-HEAD = "lm_head.weight"
 LAYER_COUNT_KEYS = ("num_hidden_layers", "n_layer", "n_layers", "num_layers")
 PER_LAYER_KEYS = ("layer_types", "layers_block_type", "no_rope_layers")
 """Endings of the configuration keys that have one value per layer."""
@@ -61,20 +56,6 @@ class Placement(NamedTuple):
         if found is None or self.offset is None or model.layer_range is None:
             return name
         return f"{found['stack']}{model.layer_range[0] + self.offset}{found['rest']}"
-
-
-@dataclass(frozen=True, slots=True)
-class MergeInput:
-    """A `Source` whose tensors are renamed, converted or aligned to a vocabulary, and may come from several models."""
-
-    name: str
-    headers: Mapping[str, Header]
-    files: tuple[Path, ...]
-    loaders: Mapping[str, Callable[[], Tensor]]
-    is_aligned: bool
-
-    def tensor(self, name: str) -> Tensor:
-        return self.loaders[name]().to(self.headers[name].dtype)
 
 
 def read_mergekit_plan(file: Path, threads: int, note: Callable[[str], None]) -> Plan:
@@ -149,7 +130,7 @@ def _build_plan(config: Config, threads: int) -> Plan:
     models = {name: base if name == base_name else _open_model(name, base) for name in names}
     models = {base_name: base, **models} if config.base_model else models
     folders = {name: _find_folder(model) for name, model in models.items()}
-    originals, models = [base, *models.values()], _unify_names(models, folders)
+    originals, models = [base, *models.values()], unify_names(models, folders)
     tokenizer = OutputTokenizer(config, models, folders, _locate)
 
     placements = [_place_tensors(slices, slot, models) for slot in range(len(slices[0].sources))]
@@ -169,35 +150,6 @@ def _build_plan(config: Config, threads: int) -> Plan:
         dtype=getattr(torch, config.out_dtype) if config.out_dtype else None,
         write_configs=partial(_write_configs, config, originals, tokenizer, HEAD in inputs[first].headers),
     )
-
-
-def _unify_names(models: Mapping[str, Source], folders: Mapping[str, Path]) -> dict[str, Source]:
-    """Hide the differences in how the models were saved: name prefixes, stale buffers and tied heads."""
-    reference = next(iter(models.values())).headers
-    prefixes = {name.partition(".")[0] for name in reference}
-    is_tied = {
-        key: read_model_config(folder).get("tie_word_embeddings") is not False for key, folder in folders.items()
-    }
-    some_lack_head = any(HEAD not in model.headers for model in models.values())
-    needs_head = any(HEAD in model.headers and not is_tied[key] for key, model in models.items())
-    unified: dict[str, Source] = {}
-    for key, model in models.items():
-        names = {}
-        for name in model.headers:
-            spellings = (name, name.partition(".")[2], *(f"{prefix}.{name}" for prefix in sorted(prefixes)))
-            names[next((key for key in spellings if key in reference), name)] = name
-        embeddings = [name for name in model.headers if EMBEDDING.fullmatch(name)]
-        if needs_head and is_tied[key] and len(embeddings) == 1:
-            names.setdefault(HEAD, embeddings[0])
-        elif some_lack_head and not needs_head:
-            names.pop(HEAD, None)
-        for name in [name for name in names if STALE_BUFFER.fullmatch(name)]:
-            if not all(name in other.headers for other in models.values()):
-                del names[name]
-        headers = {name: model.headers[stored] for name, stored in names.items()}
-        loaders = {name: partial(model.tensor, stored) for name, stored in names.items()}
-        unified[key] = MergeInput(model.name, headers, model.files, loaders, is_aligned=False)
-    return unified
 
 
 def _order_sources(part: Slice, config: Config, method: Method) -> Slice:

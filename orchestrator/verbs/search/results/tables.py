@@ -8,7 +8,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pyarrow as pa
-from safetensors import safe_open
 
 from ripieno.orchestrator.core.event_and_action_types import Json, Ref
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
@@ -29,9 +28,9 @@ from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
     format_config_value,
 )
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
-from ripieno.orchestrator.workers.in_process_task_loading import read_model_arguments
 from ripieno.trainers.merging import MergeError, describe_bytes, find_mismatches, open_source
 from ripieno.trainers.merging.io.weight_delta_writer import ResidualSummary, write_residual
+from ripieno.trainers.weights.model_description import read_description, read_model_arguments
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,8 +192,7 @@ def _pack_residual(file: Path, best: Path, share: float) -> ResidualSummary | No
     if find_mismatches([base, model]):
         return None
     try:
-        with safe_open(file, "np") as opened:
-            packed = write_residual(model, base, folder, share, opened.metadata())
+        packed = write_residual(model, base, folder, share, read_description(file).to_metadata())
     except MergeError:
         return None
     file.unlink()

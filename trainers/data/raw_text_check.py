@@ -1,0 +1,65 @@
+"""Detection of a `Task.data` that changes the texts which it reads from files."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from ripieno.trainers.data.sharded_dataset import count_random_access
+from ripieno.trainers.errors import DataInvalid
+from ripieno.trainers.tabular_files.data_file_reader import read_table
+from ripieno.trainers.tabular_files.path_resolution import FORMATS, get_suffix
+
+MAX_BYTES = 1 << 27  # of the files that are read again
+COMPARED_ROWS = 2_000
+MISSING = ("", "nan", "None")  # what `str` and `fillna` make of an empty cell
+
+_watchers: list[set[Path]] = []
+
+
+def are_texts_unchanged(load: Callable[[], Any], columns: Sequence[str]) -> bool | None:
+    """Return whether the rows from `load` have the texts of the data files that it opens. None if it opens none."""
+    _watch_opened_files()
+    _watchers.append(opened := set[Path]())
+    try:
+        rows = load()
+        count = count_random_access(rows)
+        sample = [rows[index] for index in range(0, count, 1 + count // COMPARED_ROWS)]
+    finally:
+        _watchers.pop()
+    files = [file for file in opened if file.name and get_suffix(file) in FORMATS and file.is_file()]
+    if sum(file.stat().st_size for file in files) > MAX_BYTES or not all({*columns} <= {*row} for row in sample):
+        return None
+    verdicts: list[bool | None] = []
+    for column in columns:
+        strings, written = [column] * isinstance(sample[0][column], str), set[str]()
+        for file in files:
+            with suppress(DataInvalid):  # such as a configuration file
+                written.update(_iter_texts(read_table(file, [column], strings)[column].to_pylist()))
+        used = {*_iter_texts([row[column] for row in sample])}.difference(MISSING)
+        verdicts.append(used <= written if written else None)
+    return False if False in verdicts else all(verdicts) or None
+
+
+def _iter_texts(value: Any) -> Iterator[str]:
+    if isinstance(value, str):
+        yield " ".join(value.split())  # readers differ in what they do with spaces and line ends
+    elif isinstance(value, Mapping):
+        yield from _iter_texts(value.get("content"))
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _iter_texts(item)
+
+
+@cache  # an audit hook cannot be removed
+def _watch_opened_files() -> None:
+    def note(event: str, arguments: tuple[Any, ...]) -> None:
+        if _watchers and event == "open" and not isinstance(arguments[0], int):
+            _watchers[-1].add(Path(os.fsdecode(arguments[0])))
+
+    sys.addaudithook(note)

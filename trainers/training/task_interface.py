@@ -1,0 +1,85 @@
+"""The interface of the model that a task trains."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+import torch
+from msgspec.structs import replace
+from torch import nn
+
+from ripieno.run_logging import mute_logging
+from ripieno.trainers.data.batch_collation import load_batch
+from ripieno.trainers.data.dataset_interface import describe_dataset
+from ripieno.trainers.data.raw_text_check import are_texts_unchanged
+from ripieno.trainers.model_interface import ModelInterface, flatten_names, list_label_names
+from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.example_model_inputs import passes_inputs_unchanged
+from ripieno.trainers.tasks.huggingface import HuggingFaceTask, get_config
+from ripieno.trainers.tasks.huggingface_interface import describe_rows
+from ripieno.trainers.tasks.task_base_class import Task
+from ripieno.trainers.training.worker_context import Context
+from ripieno.trainers.weights.model_description import ModelDescription
+
+
+def describe_task(context: Context, module: nn.Module | None) -> ModelDescription:
+    """Return the part of a model's description that needs its task and data."""
+    task = context.task
+    labels = task.label_config if isinstance(task, HuggingFaceTask) else None
+    if task._compute.behavior < 3 or task._compute.predicts:
+        return ModelDescription(labels=labels, interface=task._trained)
+    return ModelDescription(labels=labels, interface=describe_interface(context, module))
+
+
+def find_split(context: Context) -> Split | None:
+    """Return a split that has samples on this machine. Training data comes last, because it may be augmented."""
+    for split in (Split.VALIDATION, Split.TEST, Split.TRAIN):
+        with suppress(Exception):  # where data is needed, the error is raised again
+            if context.samples(split):
+                return split
+    return None
+
+
+def describe_interface(context: Context, module: nn.Module | None, split: Split | None = None) -> ModelInterface:
+    """Return the interface as far as this machine's data shows it. Without `module`, only the data is examined."""
+    task, interface, split = context.task, ModelInterface(), split or find_split(context)
+    with seed_rngs(context.run_seed, context.device), mute_logging():
+        if split is not None:
+            if split not in context._interfaces:
+                context._interfaces[split] = _describe_split(context, split)
+            interface = context._interfaces[split]
+            if module is not None and interface.kind == "table" and not interface.prepared_by:
+                batch = load_batch(context.dataset(split), torch.zeros(2, dtype=torch.int64), context.device)
+                if not passes_inputs_unchanged(task, module, batch):
+                    interface = replace(interface, prepared_by="metrics" if task._has_custom_metrics else "loss")
+    if isinstance(task, HuggingFaceTask) and task._objective in ("classification", "tagging"):
+        names = task.label_config.get("names") or task.label_config.get("id_names", [])
+        with suppress(StopIteration, AttributeError):  # a custom model may have no configuration
+            names = names if module is None else list_label_names(get_config(module).id2label)
+        interface = replace(interface, classes=names)
+    return replace(interface, task=type(task).__name__) if interface != ModelInterface() else interface
+
+
+def _describe_split(context: Context, split: Split) -> ModelInterface:
+    task, data = context.task, context.dataset(split)
+    if not isinstance(task, HuggingFaceTask):
+        interface = describe_dataset(data)
+        collates = interface.kind and type(task).collate is not Task.collate
+        return replace(interface, prepared_by="collate") if collates else interface
+    own = [
+        name
+        for name in ("preprocess_row", "collate")
+        if getattr(type(task), name) is not getattr(HuggingFaceTask, name)
+    ]
+    interface = ModelInterface()
+    with suppress(Exception):  # a custom `collate` may take any samples, and the default one reports invalid rows
+        interface = describe_rows(task, data[0])
+        if interface.kind in ("text", "chat") and not interface.prepared_by:
+            interface = replace(interface, unverified=True)
+            unchanged = are_texts_unchanged(partial(task.data, split), flatten_names(interface.columns))
+            if unchanged is False:
+                return replace(interface, prepared_by="data", unverified=False)
+            interface = replace(interface, unverified=not unchanged)
+    return replace(interface, prepared_by=own[0]) if own else interface
