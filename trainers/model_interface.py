@@ -46,8 +46,9 @@ class ModelInterface(msgspec.Struct, frozen=True, omit_defaults=True):
         columns: The input columns in order. An inner list is concatenated into one tensor.
         forms: The dtype ("image" if encoded) and the shape per row of each entry of `columns`.
         classifies: A table's targets are class indices.
+        all_floats: Each of a table's input columns has one float per row.
         fills: The replacements of missing values, by column.
-        tokenizer: A hash of the vocabulary, and the added tokens by ID.
+        tokenizer: A hash of the vocabulary, the tokens of a test sentence, and the added tokens by ID.
         processor: The settings of the image processor or audio feature extractor.
         generation: The arguments of `generate`.
         prepared_by: The task's method that prepares inputs in a way that this record does not hold.
@@ -60,9 +61,11 @@ class ModelInterface(msgspec.Struct, frozen=True, omit_defaults=True):
     columns: list[str | list[str]] = []
     forms: list[tuple[str, list[int]]] = []
     classifies: bool = False
+    all_floats: bool = False
     fills: dict[str, Any] = {}
     transform: Transform | None = None
     tokenizer: dict[str, Any] = {}
+    max_length: int | None = None
     chat_template: Any = None
     processor: dict[str, Any] = {}
     generation: dict[str, Any] = {}

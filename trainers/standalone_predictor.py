@@ -199,9 +199,10 @@ def find_span(start_logits: Tensor, end_logits: Tensor, allowed: Tensor) -> tupl
 def extract_answer(start_logits: Tensor, end_logits: Tensor, tokens: Any, texts: Sequence[str]) -> tuple[Any, ...]:
     """Return the answer as it is written in the last of the tokenized texts, followed by the result of `find_span`."""
     inside = torch.tensor([part == len(texts) - 1 for part in tokens.sequence_ids()])
-    if not inside.any():
-        return "", 0, 0, 0.0
-    start, end, probability = find_span(start_logits[: len(inside)], end_logits[: len(inside)], inside)
+    starts, ends = start_logits[: len(inside)], end_logits[: len(inside)]
+    if not inside.any() or (not inside[0] and starts.argmax() == ends.argmax() == 0):  # unanswerable
+        return "", 0, 0, float(starts.softmax(0)[0] * ends.softmax(0)[0])
+    start, end, probability = find_span(starts, ends, inside)
     return texts[-1][tokens.token_to_chars(start).start : tokens.token_to_chars(end).end], start, end, probability
 
 
@@ -272,7 +273,7 @@ class Predictor:
                 else given.astype(object).where(given.notna(), None).to_dict("records")
             )
         elif isinstance(given, Mapping):
-            cells = {name: v.item() if isinstance(v, np.ndarray) and not v.ndim else v for name, v in given.items()}
+            cells = _unwrap_scalars(given)
             if any(map(_is_one_cell, cells.values())):
                 given = [cells]
             else:
@@ -283,7 +284,7 @@ class Predictor:
             row
             if isinstance(row, Mapping) and (self.kind == "table" or not {"array", "bytes"} & {*row})
             else {self.columns[0]: row}
-            for row in given
+            for row in map(_unwrap_scalars, given)
         ]
 
     def _get_cell(self, row: Mapping[str, Any], name: str) -> Any:
@@ -361,6 +362,15 @@ def require_room(prompt: Sequence[int], config: Any) -> None:
     """Raise ValueError if a prompt leaves no position for an answer."""
     if 0 < (limit := getattr(config, "max_position_embeddings", None) or 0) <= len(prompt):
         raise ValueError(f"the conversation has {len(prompt)} tokens, but the model's context is {limit}; shorten it")
+
+
+def _unwrap_scalars(value: Any) -> Any:
+    """Replace the zero-dimensional arrays that MLflow makes of a request's cells."""
+    if isinstance(value, Mapping):
+        return {name: _unwrap_scalars(cell) for name, cell in value.items()}
+    if isinstance(value, list) and value and isinstance(value[0], Mapping):
+        return [*map(_unwrap_scalars, value)]
+    return value.item() if isinstance(value, np.ndarray) and not value.ndim else value
 
 
 def _is_one_cell(value: Any) -> bool:

@@ -81,14 +81,15 @@ def add_predictor(mlmodel: Model, folder: Path, data: str) -> None:
 
 
 def make_column_signature(interface: ModelInterface, *, named: bool) -> ModelSignature:
-    """Return the signature of `Predictor`. MLflow allows one form of input, so it is declared only if `named`.
+    """Return the signature of `Predictor`, which checks its inputs itself.
 
-    The predictor checks the types itself, because MLflow refuses integers in a column of floats.
+    MLflow enforces one form of input, and truncates a float in a column of integers. The inputs are therefore declared
+    only if they are `named` columns of floats.
     """
-    inputs = [ColSpec(AnyType(), name) for name in dict.fromkeys(flatten_names(interface.columns))]
+    inputs = [ColSpec("double", name) for name in dict.fromkeys(flatten_names(interface.columns))]
     are_names = interface.classifies and interface.classes and isinstance(interface.classes[0], str)
     outputs = Schema([ColSpec("string" if are_names else AnyType(), "prediction")])
-    return ModelSignature(Schema([*inputs]) if named else None, outputs)
+    return ModelSignature(Schema([*inputs]) if named and interface.all_floats else None, outputs)
 
 
 def describe_model(logged: LoggedModel, signature: ModelSignature | None) -> Model:

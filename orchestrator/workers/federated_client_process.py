@@ -234,14 +234,17 @@ def _require_server_interface(context: Context) -> None:
     from ripieno.trainers.model_interface import find_differences
     from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 
-    if isinstance(context.task, HuggingFaceTask) or not context.task._trained.to_json():  # it encodes labels by name
-        return
+    task = context.task
     try:
         own = describe_dataset(context.dataset(Split.TRAIN))
     except Exception:  # the first work item reports errors of the data
         return
-    for difference in find_differences(own, context.task._trained):
-        if difference.renumbers_classes:
+    if own.classes and not task._trained.classes:
+        task._warn_once(
+            f"the server has no data with class names, so make sure that every site has {own.classes}, in order."
+        )
+    for difference in find_differences(own, task._trained):
+        if difference.renumbers_classes and not isinstance(task, HuggingFaceTask):  # that renumbers its labels
             raise CannotJoin(f"{difference.describe('this site', 'the server')}. Use the server's classes, in order")
 
 

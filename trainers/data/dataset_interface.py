@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from copy import copy
 from typing import Any
 
+import pyarrow as pa
 import torch
 from msgspec.structs import replace
 from torch import Tensor
@@ -15,8 +16,9 @@ from ripieno.trainers.data.arrow.column_readers import VariableLengthColumn
 from ripieno.trainers.data.arrow.dataset import ArrowData
 from ripieno.trainers.data.arrow.transform_recording import record_transform
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.model_interface import ModelInterface, find_differences, flatten_names, to_plain
+from ripieno.trainers.model_interface import ModelInterface, Transform, find_differences, flatten_names, to_plain
 from ripieno.trainers.standalone_predictor import run_steps
+from ripieno.trainers.tabular_files.column_types import select_schema
 from ripieno.trainers.tasks.default_prediction_columns import Targets
 from ripieno.trainers.tasks.metrics import INTEGER_DTYPES
 from ripieno.trainers.tasks.task_base_class import Task
@@ -42,7 +44,10 @@ def describe_dataset(data: Any) -> ModelInterface:
     ]
     target = (data.batch_of(rows) if data.transform else data._gather(rows))[-1]
     classifies = isinstance(target, Tensor) and target.dtype in INTEGER_DTYPES and target.dim() == 1
-    return replace(interface, forms=forms, classifies=classifies)
+    all_floats = all(
+        map(pa.types.is_floating, select_schema({file.file: file.schema for file in data._sources}, names).types)
+    )
+    return replace(interface, forms=forms, classifies=classifies, all_floats=all_floats)
 
 
 def conform_dataset(task: Task, data: Any) -> Any:
@@ -61,6 +66,10 @@ def conform_dataset(task: Task, data: Any) -> Any:
         return data
     own = describe_dataset(data)
     found = {difference.subject: difference for difference in find_differences(trained, own)}
+    if trained.transform == Transform() and data.transform:
+        task._warn_once(
+            f"the transform in {name} cannot be compared with that of the training. Make sure that it is the same."
+        )
     is_reordered = "input columns" in found and found["input columns"].is_reordering
     follows = is_reordered or trained.task == type(task).__name__
     path, _, transform, cache, clients, classes, nulls, strings = data._arguments
@@ -79,6 +88,7 @@ def conform_dataset(task: Task, data: Any) -> Any:
             transform = _make_transform(trained, data)
     for subject, difference in found.items():
         used = "the model's" if follows or subject == "classes" else "the task's"
+        used += " for the inputs" * (subject == "transform")
         task._warn_once(f"{difference.describe('the model', name)}. Using {used}.")
     return ArrowData(path, columns, transform, cache, clients, classes, nulls, strings) if found else data
 

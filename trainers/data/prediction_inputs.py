@@ -14,8 +14,9 @@ from torch.utils.data import Subset
 from ripieno.trainers.data.arrow.dataset import CACHE, ArrowData
 from ripieno.trainers.data.arrow.memory_mapped_file import map_data_file
 from ripieno.trainers.data.dataset_interface import conform_dataset
+from ripieno.trainers.data.raw_text_check import are_texts_unchanged
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.model_interface import find_order
+from ripieno.trainers.model_interface import find_order, flatten_names
 from ripieno.trainers.tabular_files.column_types import conform_batch, get_problem, list_data_columns, select_schema
 from ripieno.trainers.tabular_files.csv_reader import Verbatim
 from ripieno.trainers.tabular_files.data_file_reader import detect_format
@@ -78,8 +79,12 @@ def _read_like_test_data(task: Task, files: Sequence[str]) -> ArrowData:
 def _require_raw_inputs(task: HuggingFaceTask, where: str) -> None:
     trained, name = task._trained, type(task).__name__
     fix = f"{name}.preprocess_row(row), which applies to files too, or define {name}.load_files(files)"
-    if type(task).preprocess_row is not HuggingFaceTask.preprocess_row:
-        return
+    if task._overrides("preprocess_row"):
+        if trained.prepared_by != "data":
+            return
+        with suppress(Exception):  # the preparation may have moved since the training
+            if are_texts_unchanged(task, Split.TEST, flatten_names(trained.columns)) is not False:
+                return
     if trained.prepared_by in ("data", "preprocess_row"):
         problem = f"the model was trained on inputs that {trained.task}.{trained.prepared_by} had prepared"
         raise DataInvalid(where, f"{problem}, and new files bypass that method. Move the preparation to {fix}")
@@ -117,7 +122,7 @@ def _read_rows(task: HuggingFaceTask, files: Sequence[str]) -> tuple[_Rows, list
     strings = [name for name in names if name in present and not pa.types.is_nested(schemas[0].field(name).type)]
     strings = [name for name in strings if name not in (MESSAGES, "tools", "chat_template_kwargs")]
     unread = [name for name in present if name not in names]
-    if type(task).preprocess_row is HuggingFaceTask.preprocess_row:
+    if not task._overrides("preprocess_row"):
         return _Rows(_map_columns(files, names, strings)), unread
     used = [name for name in present if name not in (*task._label_columns, "answers")]
     unreadable = [name for name in used if any(get_problem(schema.field(name)) for schema in schemas)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -14,6 +14,8 @@ from ripieno.trainers.data.sharded_dataset import count_random_access
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tabular_files.data_file_reader import read_table
 from ripieno.trainers.tabular_files.path_resolution import FORMATS, get_suffix
+from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 
 MAX_BYTES = 1 << 27  # of the files that are read again
 COMPARED_ROWS = 2_000
@@ -22,12 +24,12 @@ MISSING = ("", "nan", "None")  # what `str` and `fillna` make of an empty cell
 _watchers: list[set[Path]] = []
 
 
-def are_texts_unchanged(load: Callable[[], Any], columns: Sequence[str]) -> bool | None:
-    """Return whether the rows from `load` have the texts of the data files that it opens. None if it opens none."""
+def are_texts_unchanged(task: HuggingFaceTask, split: Split, columns: Sequence[str]) -> bool | None:
+    """Return whether `Task.data` returns the texts of the data files that it opens. None if it opens none."""
     _watch_opened_files()
     _watchers.append(opened := set[Path]())
     try:
-        rows = load()
+        rows = task.data(split)
         count = count_random_access(rows)
         sample = [rows[index] for index in range(0, count, 1 + count // COMPARED_ROWS)]
     finally:
@@ -42,6 +44,9 @@ def are_texts_unchanged(load: Callable[[], Any], columns: Sequence[str]) -> bool
             with suppress(DataInvalid):  # such as a configuration file
                 written.update(_iter_texts(read_table(file, [column], strings)[column].to_pylist()))
         used = {*_iter_texts([row[column] for row in sample])}.difference(MISSING)
+        normalizer = getattr(getattr(task.tokenizer, "backend_tokenizer", None), "normalizer", None)
+        if normalizer and not used <= written:  # lowercasing, for example, means nothing to an uncased tokenizer
+            used, written = ({*map(normalizer.normalize_str, texts)} for texts in (used, written))
         verdicts.append(used <= written if written else None)
     return False if False in verdicts else all(verdicts) or None
 

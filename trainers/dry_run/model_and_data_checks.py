@@ -42,6 +42,7 @@ from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.example_model_inputs import CallUnknown
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.huggingface_chat import find_chat_column
+from ripieno.trainers.tasks.huggingface_rows import read_row
 from ripieno.trainers.tasks.losses import compute_raw_loss
 from ripieno.trainers.tasks.metric_accumulation import MetricState
 from ripieno.trainers.tasks.metrics import IGNORE_INDEX
@@ -68,7 +69,12 @@ def count_samples(context: Context, split: Split) -> int:
     if count:
         load = load_checked_batch if context.collate is default_collate else _try_collate
         load(context, split, pick_spaced_indices(dataset, DRY_RUN_SAMPLES))
-        if isinstance(context.task, HuggingFaceTask) and find_chat_column(context.task, dataset[0]):
+        task = context.task
+        if (
+            isinstance(task, HuggingFaceTask)
+            and not task._overrides("collate")
+            and find_chat_column(task, read_row(task, dataset[0]))
+        ):
             for indices in pick_spaced_indices(dataset, CHECKED_CONVERSATIONS).split(DRY_RUN_SAMPLES):
                 load_checked_batch(context, split, indices)
     return count

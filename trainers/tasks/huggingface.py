@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
-from ripieno.trainers.model_interface import ModelInterface, list_label_names
+from ripieno.trainers.model_interface import ModelInterface, find_order, list_label_names
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.standalone_predictor import load_processor
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -116,6 +116,7 @@ class HuggingFaceTask(Task):
     generation: ClassVar[Mapping[str, Any]] = {"max_new_tokens": 64, "do_sample": False}
     """The arguments of the model's `generate`, with which `predict` writes text."""
 
+    _has_earlier_model = False  # restored from a file without an interface, which may omit an unaligned head
     _has_reported_loading = False  # transformers lists the newly initialized weights only once
 
     def model(self, **config: Any) -> nn.Module:
@@ -238,10 +239,18 @@ class HuggingFaceTask(Task):
         if len(self.classes) or not self._aligns_classes or config.get("problem_type") == "regression":
             return config
         names, known = find_dataset_classes(rows, self._label_columns), self._checkpoint_classes
-        ids = [item for label in labels for item in (label if isinstance(label, list) else [label]) if item is not None]
+        ids = [
+            item
+            for label in labels
+            for item in (label if isinstance(label, list) else [label])
+            if isinstance(item, int)
+        ]
+        if not ids and "problem_type" not in config:
+            return config
         count = config["num_labels"] if "problem_type" in config else max(ids) + 1
         if len(names) >= count:
-            return {**config, "id_names": names}
+            size = config.get("num_labels", getattr(self._config, "num_labels", 2))  # a larger head keeps its rows
+            return {**config, "id_names": [*names, *(f"LABEL_{index}" for index in range(len(names), size))]}
         if len(known) == count:
             self._warn_once(
                 f"the labels are numbers, which are taken to mean the checkpoint's classes {known[:10]}. To confirm or "
@@ -262,7 +271,7 @@ class HuggingFaceTask(Task):
             ValueError: A column is missing, or a label or text is invalid.
         """
         batch = collate_rows(self, samples)
-        is_default = (type(self).predict, type(self).collate) == (HuggingFaceTask.predict, HuggingFaceTask.collate)
+        is_default = not (self._overrides("predict") or self._overrides("collate"))
         predicts = self._predicted_targets is not None and is_default
         if predicts and self._objective in ("causal", "answering") and self._compute.behavior >= 3:
             batch[ROWS] = [read_row(self, sample) for sample in samples]
@@ -290,7 +299,7 @@ class HuggingFaceTask(Task):
         Returns:
             `loss` and `accuracy`. A multi-label sample or an answer span counts only if all of it is correct.
         """
-        loss, outputs, labels = self._forward(model, batch)
+        loss, outputs, labels = self._forward(model, batch, evaluates=True)
         accuracy: MetricValue = None
         if self._objective == "answering":
             spans = torch.stack([outputs.start_logits.argmax(1), outputs.end_logits.argmax(1)], dim=1)
@@ -321,6 +330,7 @@ class HuggingFaceTask(Task):
 
     def _restore(self, labels: dict[str, Any] | None, interface: ModelInterface) -> None:
         super()._restore(labels, interface)
+        self._has_earlier_model = labels is not None and not (interface.task or interface.kind)
         if labels is None and interface.classes and self._compute.predicts:  # a folder that transformers wrote
             key = "names" if "names" in self.label_config else "id_names"
             labels = {**self.label_config, key: interface.classes, "num_labels": len(interface.classes)}
@@ -329,9 +339,12 @@ class HuggingFaceTask(Task):
             self._has_reported_loading = True  # the file replaces the newly initialized weights
         restore_preprocessing(self, interface)
 
+    def _overrides(self, method: str) -> bool:
+        return getattr(type(self), method) is not getattr(HuggingFaceTask, method)
+
     @property
     def _aligns_classes(self) -> bool:
-        return self._compute.behavior >= 3
+        return self._compute.behavior >= 3 and not self._has_earlier_model
 
     @property
     def _checkpoint_classes(self) -> list[str]:
@@ -428,7 +441,7 @@ class HuggingFaceTask(Task):
     def _call_model(self, model: nn.Module, inputs: Mapping[str, Any]) -> Any:
         """Call the model. Audio clips are evaluated one by one, as in serving, since padding changes results."""
         is_padded = self._media_kind == "audio" and "input_values" in inputs and "attention_mask" in inputs
-        if model.training or not is_padded or self._compute.shards_weights or self._compute.behavior < 3:
+        if not is_padded or self._compute.shards_weights or self._compute.behavior < 3:
             return model(**inputs)
         parts = [
             model(**{name: x[row, None] if name == LABELS else x[row, None, :length] for name, x in inputs.items()})
@@ -444,7 +457,11 @@ class HuggingFaceTask(Task):
         if isinstance(label, list) and self._objective == "tagging":
             return [*map(self._renumber_ids, label)]
         names = self.label_config.get("names") or self.label_config.get("id_names")
-        if not names or type(label) is not int or not 0 <= label < len(self._own_classes):
+        if not names or {*names}.isdisjoint(self._own_classes):  # such as "neg" and "NEGATIVE"
+            return label
+        if isinstance(label, list) and len(label) == len(order := find_order(self._own_classes, names)):
+            return [label[index] for index in order]
+        if type(label) is not int or not 0 <= label < len(self._own_classes):
             return label
         return get_class_id(
             self._own_classes[label], {name: i for i, name in enumerate(names)}, numbers_are_names=False
@@ -460,7 +477,9 @@ class HuggingFaceTask(Task):
                 names = find_dataset_classes(self.data(Split.TRAIN), self._label_columns)
         return [*map(str, names)]
 
-    def _forward(self, model: nn.Module, batch: Mapping[str, Any]) -> tuple[Weighted, Any, Tensor]:
+    def _forward(
+        self, model: nn.Module, batch: Mapping[str, Any], *, evaluates: bool = False
+    ) -> tuple[Weighted, Any, Tensor]:
         """Return the loss, the outputs, and the labels in the model's numbering."""
         if self._objective == "answering":
             outputs, spans = model(**batch), torch.stack([batch[name] for name in SPAN], dim=1)
@@ -478,7 +497,8 @@ class HuggingFaceTask(Task):
                 require_class_ids(labels, len(self._class_ids) or config.num_labels)
         if self._class_ids:
             labels = renumber(labels, list(self._class_ids), get_config(model).id2label)
-        outputs = self._call_model(model, {**batch, LABELS: labels})
+        inputs = {**batch, LABELS: labels}
+        outputs = self._call_model(model, inputs) if evaluates else model(**inputs)
         predicted = labels[:, 1:] if self._objective == "causal" else labels
         return Weighted(outputs.loss, count_cross_entropy_targets(predicted, len(labels))), outputs, labels
 

@@ -53,9 +53,13 @@ def _describe_preprocessing(task: HuggingFaceTask, kind: str) -> ModelInterface:
     size, tokens = tokenizer.vocab_size, sorted((index, token) for token, index in tokenizer.get_vocab().items())
     digest = sha256(json.dumps([pair for pair in tokens if pair[0] < size]).encode()).hexdigest()
     identity = {"vocabulary": f"{size} tokens, sha256 {digest[:16]}"}
+    identity["test sentence"] = tokenizer("The Café costs $12.", verbose=False)["input_ids"]
     identity |= {f"token {index}": token for index, token in tokens[size : size + 500]}
     return ModelInterface(
-        kind=kind, tokenizer=identity, chat_template=tokenizer.chat_template if kind == "chat" else None
+        kind=kind,
+        tokenizer=identity,
+        max_length=task.max_length,
+        chat_template=tokenizer.chat_template if kind == "chat" else None,
     )
 
 
@@ -65,14 +69,19 @@ def restore_preprocessing(task: HuggingFaceTask, trained: ModelInterface) -> Non
         return
     name = type(task).__name__
     for difference in find_differences(trained, _describe_preprocessing(task, trained.kind)):
-        if difference.subject == "tokenizer":
+        if difference.subject == "tokenizer" and [*difference.first] != ["test sentence"]:
             raise DataInvalid(
                 name, f"{difference.describe('the model', 'the task')}. Restore the tokenizer of the training"
             )
-        task._warn_once(f"{difference.describe('the model', name)}. Using the model's.")
+        used = "task's" if difference.subject == "tokenizer" else "model's"  # `Task.model` may yet adjust it
+        task._warn_once(f"{difference.describe('the model', name)}. Using the {used}.")
         if difference.subject == "processor":
             task.processor = type(task.processor).from_dict(
                 json.loads(task.processor.to_json_string()) | trained.processor
             )
+    if trained.tokenizer and trained.max_length != task.max_length:
+        task._warn_once(
+            f"the model has max_length {trained.max_length}, but {name} has {task.max_length}. Using the task's."
+        )
     if trained.chat_template:
         task.tokenizer.chat_template = trained.chat_template

@@ -97,7 +97,7 @@ def predict_batch(
 ) -> dict[str, Any]:
     """Return the columns for a `HuggingFaceTask`, given labels in the model's numbering."""
     objective = task._objective
-    kind = find_inputs(task, rows[0])[0] if rows else task._trained.kind
+    kind = find_inputs(task, rows[0])[0] if rows else "" if task._overrides("collate") else task._trained.kind
     if objective == "seq2seq" or (objective == "causal" and (labels is None or task.target or kind == "chat")):
         return generate(task, model, inputs, labels)
     outputs = task._call_model(model, inputs)

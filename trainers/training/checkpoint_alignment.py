@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -105,8 +106,9 @@ def convert_checkpoint(module: nn.Module, layout: Layout, source: Source) -> Sou
         loaded, report = type(model).from_pretrained(
             None, config=deepcopy(model.config), state_dict=state, dtype=model.dtype, output_loading_info=True
         )
-        if not report["missing_keys"]:
-            if unused := sorted(name for name in report["unexpected_keys"] if not STALE_BUFFER.fullmatch(name)):
+        unused = sorted(name for name in report["unexpected_keys"] if not STALE_BUFFER.fullmatch(name))
+        if not report["missing_keys"] and not any(re.search(r"\.\d+\.", name) for name in unused):  # further layers
+            if unused:
                 message = "warning: the model does not use %d tensors of %s, such as %s."
                 getLogger("ripieno").warning(message, len(unused), source.name, unused[0])
             return InMemory(source.name, loaded.state_dict())

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import partial
 
 import torch
 from msgspec.structs import replace
 from torch import nn
 
 from ripieno.run_logging import mute_logging
+from ripieno.trainers.data.arrow.transform_recording import get_rng_states
 from ripieno.trainers.data.batch_collation import load_batch
 from ripieno.trainers.data.dataset_interface import describe_dataset
 from ripieno.trainers.data.raw_text_check import are_texts_unchanged
@@ -52,7 +52,8 @@ def describe_interface(context: Context, module: nn.Module | None, split: Split 
             interface = context._interfaces[split]
             if module is not None and interface.kind == "table" and not interface.prepared_by:
                 batch = load_batch(context.dataset(split), torch.zeros(2, dtype=torch.int64), context.device)
-                if not passes_inputs_unchanged(task, module, batch):
+                before = get_rng_states()  # a loss that draws random numbers augments its inputs
+                if not passes_inputs_unchanged(task, module, batch) and get_rng_states() == before:
                     interface = replace(interface, prepared_by="metrics" if task._has_custom_metrics else "loss")
     if isinstance(task, HuggingFaceTask) and task._objective in ("classification", "tagging"):
         names = task.label_config.get("names") or task.label_config.get("id_names", [])
@@ -68,17 +69,13 @@ def _describe_split(context: Context, split: Split) -> ModelInterface:
         interface = describe_dataset(data)
         collates = interface.kind and type(task).collate is not Task.collate
         return replace(interface, prepared_by="collate") if collates else interface
-    own = [
-        name
-        for name in ("preprocess_row", "collate")
-        if getattr(type(task), name) is not getattr(HuggingFaceTask, name)
-    ]
+    own = [name for name in ("preprocess_row", "collate") if task._overrides(name)]
     interface = ModelInterface()
     with suppress(Exception):  # a custom `collate` may take any samples, and the default one reports invalid rows
         interface = describe_rows(task, data[0])
         if interface.kind in ("text", "chat") and not interface.prepared_by:
             interface = replace(interface, unverified=True)
-            unchanged = are_texts_unchanged(partial(task.data, split), flatten_names(interface.columns))
+            unchanged = are_texts_unchanged(task, split, flatten_names(interface.columns))
             if unchanged is False:
                 return replace(interface, prepared_by="data", unverified=False)
             interface = replace(interface, unverified=not unchanged)

@@ -35,15 +35,16 @@ def record_transform(data: ArrowData) -> Transform | None:
     rows = torch.linspace(0, len(data) - 1, sum(SIZES), dtype=torch.float64).long().split(list(SIZES))
     steps, probe = None, []
     with seed_rngs(0, torch.device("cpu")), torch.no_grad():
-        before = _get_rng_states()
+        before = get_rng_states()
         with suppress(Exception):  # the user's code, or an operation that cannot be recorded
             steps = _record_steps(transform, data, rows, count)
         with suppress(Exception):  # the user's code may reject made-up rows
             probe = _probe(transform, data._gather(rows[0]), count)
-        return Transform(steps, probe) if _get_rng_states() == before else None
+        return Transform(steps, probe) if get_rng_states() == before else None
 
 
-def _get_rng_states() -> bytes:
+def get_rng_states() -> bytes:
+    """Return a value that changes whenever a global CPU generator is used."""
     return pickle.dumps((random.getstate(), np.random.get_state(), torch.get_rng_state().numpy()))
 
 

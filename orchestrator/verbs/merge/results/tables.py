@@ -29,6 +29,7 @@ from ripieno.orchestrator.verbs.merge.strategy.candidate_model import MergeEntry
 from ripieno.orchestrator.verbs.merge.strategy.merge_settings import NEGATIVE_FLIPS
 from ripieno.orchestrator.verbs.merge.strategy.model_similarity_diagnostics import AFTER, BEFORE, COSINES
 from ripieno.trainers import fingerprint
+from ripieno.trainers.training.checkpoint_alignment import ORIGIN
 
 MAX_CANDIDATES_SHOWN = 12
 """Maximum number of candidates printed, best first. The table has all of them."""
@@ -184,7 +185,8 @@ def _build_manifest(finished: FinishedRun, strategy: MergeStrategy, chosen: Merg
 
 def _hash_source(finished: FinishedRun, number: int) -> str:
     """Hash the run's stored copy of a source."""
-    return fingerprint(finished.values.get(Ref(f"{GIVEN}source.{number}")))
+    stored = finished.values.get(Ref(f"{GIVEN}source.{number}"))
+    return fingerprint({name: tensor for name, tensor in stored.items() if name != ORIGIN})
 
 
 @dataclass(frozen=True, slots=True)
