@@ -135,7 +135,7 @@ def process_media(processor: Any, kind: str, value: Any) -> dict[str, Tensor]:
         return dict(processor(decode_audio(value, rate), sampling_rate=rate, return_tensors="pt"))
     image = open_image(value)
     if not isinstance(image, np.ndarray | Tensor):
-        image = image.convert("L" if np.shape(getattr(processor, "image_mean", None)) == (1,) else "RGB")
+        image = image.convert("L" if np.shape(getattr(processor, "image_mean", ())) == (1,) else "RGB")
     return dict(processor(image, return_tensors="pt"))
 
 
@@ -239,7 +239,8 @@ class Predictor:
         """
         if self.kind == "table" and (tensor := self._read_unnamed(model_input)) is not None:
             return self.model(tensor).numpy()
-        results, options = [], {**self.interface.get("generation", {}), **(params or {})}
+        results: list[Any] = []
+        options = {**self.interface.get("generation", {}), **(params or {})}
         for number, row in enumerate(self._list_rows(model_input), 1):
             try:
                 results.append(self._read_features(row) if self.kind == "table" else self._predict_row(row, options))

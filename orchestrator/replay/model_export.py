@@ -18,6 +18,7 @@ from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.verbs.federate.results.personal_models import read_personal_value
 from ripieno.orchestrator.workers.model_loading import load_trained_model
 from ripieno.trainers import Task
+from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.models.flat_parameters import unflatten
 from ripieno.trainers.standalone_predictor import GRAPH_FILE
 from ripieno.trainers.tasks.example_model_inputs import load_call
@@ -76,10 +77,14 @@ def _find_model_run(run: str, state: Path) -> Path:
     return folder
 
 
-def _load_with_task(run: str, state: Path, checkpoint: Path | None = None) -> tuple[Task, nn.Module]:
+def _load_with_task(
+    run: str, state: Path, checkpoint: Path | None = None, *, for_export: bool = False
+) -> tuple[Task, nn.Module]:
     folder = _find_model_run(run, state)
     found = find_models(str(checkpoint or f"run:{folder.name}"), folder.parent, with_base=False)[0]
-    return load_trained_model(found.task, found.arguments or {}, found.path, read_run(folder).started.paths)
+    return load_trained_model(
+        found.task, found.arguments or {}, found.path, read_run(folder).started.paths, for_export=for_export
+    )
 
 
 def export(run: str, state: Path, folder: Path, checkpoint: Path | None = None) -> None:
@@ -96,7 +101,10 @@ def export(run: str, state: Path, folder: Path, checkpoint: Path | None = None) 
         raise NotExported(run, f"{folder} already exists; choose a new folder")
     files, _, started, spec = read_run(find_run_anywhere(run, state))
     activate_for_reading(spec, started, files.state)
-    task, model = _load_with_task(run, state, checkpoint)
+    try:
+        task, model = _load_with_task(run, state, checkpoint, for_export=True)
+    except DataInvalid as error:
+        raise NotExported(run, str(error)) from error
     is_pretrained = callable(getattr(model, "save_pretrained", None))
     interface, trained = task._trained, RunFolder(_find_model_run(run, state))
     if not is_pretrained and checkpoint is None and (interface.kind != "table" or interface.prepared_by):

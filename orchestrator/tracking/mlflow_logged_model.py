@@ -110,7 +110,7 @@ def _write_flavor(files: ModelFiles, paths: Sequence[str], folder: Path, logged:
         raise MemoryError(
             f"exporting the model needs {needed_bytes / 1e9:,.1f} GB, which is more than this host's memory"
         )
-    task, model = load_trained_model(files.task, files.arguments, files.weights, paths)
+    task, model = load_trained_model(files.task, files.arguments, files.weights, paths, for_export=True)
     interface, is_text = task._trained, is_text_model(task, model)
     is_media = isinstance(task, HuggingFaceTask) and bool(task._media_kind and interface.kind)
     is_media = is_media and interface.prepared_by != "collate" and hasattr(model, "save_pretrained")

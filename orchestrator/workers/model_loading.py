@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from msgspec.structs import replace
 from torch import nn
 
 from ripieno.orchestrator.user_code.import_path import add_import_paths
@@ -28,14 +29,18 @@ def open_previous(files: Mapping[str, Tensors], device: torch.device) -> Previou
 
 
 def load_trained_model(
-    task: str, arguments: Mapping[str, Any], weights: Path, paths: Sequence[str]
+    task: str, arguments: Mapping[str, Any], weights: Path, paths: Sequence[str], *, for_export: bool = False
 ) -> tuple[Task, nn.Module]:
     """Return the task and its model, on the CPU in evaluation mode.
 
-    `arguments` go to `Task.model`, and `paths` are import folders.
+    `arguments` go to `Task.model`, and `paths` are import folders. Only `for_export` does the task need the model's
+    tokenizer or processor.
     """
     add_import_paths(*paths)
     with mute_logging():
         loaded, description = load_task(task), read_description(weights)
-        loaded._restore(description.labels, description.interface)
-        return loaded, load_model(build_model(loaded, arguments), weights).eval()
+        loaded._restore(description.labels, replace(description.interface, tokenizer={}, processor={}))
+        model = load_model(build_model(loaded, arguments), weights).eval()
+        if for_export:
+            loaded._restore(description.labels, description.interface)
+        return loaded, model

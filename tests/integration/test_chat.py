@@ -86,7 +86,10 @@ def test_a_conversation_that_teaches_nothing_is_named_before_training(tiny, mess
     "section",
     [
         {"train": TRAIN | {"epochs": 16}},
-        {"search": TRAIN | {"epochs": 16, "trials": 2, "searcher": "grid", "space": {"optimizer.lr": [1e-5, 0.02]}}},
+        {
+            "search": TRAIN
+            | {"epochs": 16, "trials": 2, "method": "grid", "space": {"optimizer.lr": {"choice": [1e-5, 0.02]}}}
+        },
         {"federate": {"workers": 1, "clients": 2, "rounds": 4, "local": LOOP}},
     ],
     ids=lambda section: next(iter(section)),
@@ -102,7 +105,9 @@ def test_a_chat_model_answers_by_every_route(tiny, task, section, monkeypatch):
     assert list(found.prediction) == list(found.target) == answers * 12
 
     export(trained.run, Path("runs"), Path("exported"))
-    generated = pipeline("text-generation", "exported")(converse("good"), do_sample=False, max_new_tokens=5)
+    generated = pipeline("text-generation", "exported", tokenizer="exported")(
+        converse("good"), do_sample=False, max_new_tokens=5
+    )
     assert generated[0]["generated_text"][-1]["content"].strip() == answers[0]
     served, conversations = load_logged(trained), [converse(prompt) for prompt in REPLIES]
     rows = [{"messages": messages} for messages in conversations]

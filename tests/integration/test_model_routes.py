@@ -23,7 +23,14 @@ from tests.support import raw_input_tasks as tasks
 from tests.support.model_routes import LOOP, STILL, TRAIN, invoke, load_logged, predict, run, serve
 from tests.support.raw_input_tasks import CLASSES
 
-SEARCH = {**TRAIN, "epochs": 1, "trials": 2, "keep": 2, "searcher": "grid", "space": {"optimizer.lr": [0.001, 0.002]}}
+SEARCH = {
+    **TRAIN,
+    "epochs": 1,
+    "trials": 2,
+    "keep": 2,
+    "method": "grid",
+    "space": {"optimizer.lr": {"choice": [0.001, 0.002]}},
+}
 VERBS = {
     "train": {"train": TRAIN},
     "federate": {

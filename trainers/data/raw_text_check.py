@@ -13,7 +13,7 @@ from typing import Any
 from ripieno.trainers.data.sharded_dataset import count_random_access
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tabular_files.data_file_reader import read_table
-from ripieno.trainers.tabular_files.path_resolution import FORMATS, get_suffix
+from ripieno.trainers.tabular_files.path_resolution import FORMATS, READ_EVENT, get_suffix
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 
@@ -64,7 +64,7 @@ def _iter_texts(value: Any) -> Iterator[str]:
 @cache  # an audit hook cannot be removed
 def _watch_opened_files() -> None:
     def note(event: str, arguments: tuple[Any, ...]) -> None:
-        if _watchers and event == "open" and not isinstance(arguments[0], int):
+        if _watchers and event in ("open", READ_EVENT) and not isinstance(arguments[0], int):
             _watchers[-1].add(Path(os.fsdecode(arguments[0])))
 
     sys.addaudithook(note)

@@ -148,7 +148,7 @@ def _order_classes(state: Tensors, order: list[int], arguments: Mapping[str, Any
     return None
 
 
-def _list_heads(names: Sequence[str]) -> Iterator[Sequence[str]]:
+def _list_heads(names: Sequence[str]) -> Iterator[list[str]]:
     """Yield the tensors that may form the head: all of them, the last layers together, then each layer alone."""
     layers = list(dict.fromkeys(name.rpartition(".")[0] for name in names))
     for group in (*(layers[start:] for start in range(len(layers))), *([layer] for layer in layers[:-1])):

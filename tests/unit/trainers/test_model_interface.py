@@ -146,7 +146,7 @@ def test_a_site_follows_the_servers_classes_and_columns():
     rows = pd.read_csv("train.csv").iloc[::-1, ::-1].query("label != 'low'")
     Path("site").mkdir()
     rows.to_csv("site/train.csv", index=False)
-    spec = Spec.model_validate({"task": "tests.support.raw_input_tasks:Unscaled", "federate": {}})
+    spec = Spec.model_validate({"task": "tests.support.raw_input_tasks:Unscaled", "federate": {"workers": 1}})
     site = load_task(spec.task, compute=_describe_server_model(spec, ()))
     site.folder = Path("site")
     _require_server_interface(context := Context(site, 0))

@@ -58,9 +58,9 @@ def _record_steps(transform: Callable[..., Any], data: ArrowData, rows: Sequence
         inputs = list(batch[:-1] if len(columns) > 1 else batch)
         recordings.append([*recorder.steps, recorder.encode(inputs)])
     steps: list[Any] = _unify(*recordings)
-    for size in (SIZES[-1], 1):  # a row's result must not depend on the other rows
-        found = run_steps(steps, data._gather(rows[-1][:size])[:count])
-        torch.testing.assert_close(found, [part[:size] for part in inputs], rtol=1e-4, atol=1e-5, equal_nan=True)
+    for some in (slice(None), slice(1), slice(-1, None)):  # a row's result must not depend on the other rows
+        found = run_steps(steps, data._gather(rows[-1][some])[:count])
+        torch.testing.assert_close(found, [part[some] for part in inputs], rtol=1e-4, atol=1e-5, equal_nan=True)
     return steps
 
 
@@ -96,7 +96,7 @@ class _Recorder(TorchFunctionMode):
         name, kwargs = func.__name__, kwargs or {}
         if name in QUERIES or all(self._find(leaf) is None for leaf in tree_leaves((args, kwargs))):
             return func(*args, **kwargs)
-        if name.strip("_") not in OPERATIONS:
+        if name.strip("_") not in OPERATIONS or name in ("__bool__", "__int__", "__float__"):
             raise ValueError(f"{name} cannot be recorded")
         namespace = next((key for key, owner in NAMESPACES.items() if getattr(owner, name, None) is func), "Tensor")
         self.steps.append([namespace, name, self.encode(list(args)), {k: self.encode(v) for k, v in kwargs.items()}])
