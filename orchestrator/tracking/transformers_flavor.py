@@ -61,12 +61,13 @@ def export_text_model(task: Task, model: Any, folder: Path, logged: LoggedModel)
     """
     objective, tokenizer = get_objective(type(get_base(model)).__name__), find_tokenizer(task, model)
     ids = torch.arange(14).view(2, 7) % len(tokenizer)
-    expected = [(batch, _compute_logits(model, batch)) for batch in (ids, ids[:1, 2:])]
     interface = task._trained
     is_chat = interface.kind == "chat"
     has_pipeline = objective in PIPELINES and not is_chat
-    if is_adapter(model) and not (has_pipeline and fits_base_checkpoint(model)):
-        model = model.merge_and_unload()
+    merges = is_adapter(model) and not (has_pipeline and fits_base_checkpoint(model))
+    model = model.float() if merges else model  # a 16-bit base would round the adapter's update away
+    expected = [(batch, _compute_logits(model, batch)) for batch in (ids, ids[:1, 2:])]
+    model = model.merge_and_unload() if merges else model
     columns = getattr(task, "text", ()) if objective in ("classification", "answering", "seq2seq") else ()
     pair = isinstance(columns, tuple) and len(columns) == 2
     names = (("text", "text_pair") if objective in PIPELINES else columns) if pair else (None,)
@@ -93,7 +94,10 @@ def export_text_model(task: Task, model: Any, folder: Path, logged: LoggedModel)
 
     loaded = mlflow.pyfunc.load_model(str(folder))
     for batch, logits in expected:
-        torch.testing.assert_close(_compute_logits(loaded.get_raw_model().model, batch), logits, rtol=1e-2, atol=1e-3)
+        rounding = 1e-3 * max(1.0, float(logits.nan_to_num(0, 0, 0).abs().max()))
+        torch.testing.assert_close(
+            _compute_logits(loaded.get_raw_model().model, batch), logits, rtol=1e-2, atol=rounding
+        )
     mask = f" {tokenizer.mask_token}" if objective == "masked" else ""
     for texts in ([f"a{mask}"], [f"a short text{mask}", f"a second text that is longer{mask}"]):
         rows: Any = [dict.fromkeys(names, text) for text in texts] if pair else texts

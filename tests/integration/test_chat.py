@@ -209,4 +209,4 @@ def test_two_merged_adapters_answer_through_a_real_server(example):
     merged = run(merge["task"], merge=merge["merge"] | {"sources": sources}, tracking={})
     with serve("models:/town@best", merged.tracking_uri) as post:
         assert "Mill" in post({"messages": converse("Where is the library?")}).json()[0]
-        assert "Harbor" in post({"inputs": ["Where is the pool?"]}).json()["predictions"][0]
+        assert "dawn" in post({"inputs": ["When does the pool open?"]}).json()["predictions"][0]
