@@ -310,3 +310,36 @@ def test_a_checkpoint_whose_names_transformers_maps_is_a_start_and_a_base(checkp
     models += [type(models[0]).from_pretrained(folder) for folder in (checkpoint, "merged")]
     for a, b, base, found in zip(*(model.parameters() for model in models), strict=True):
         torch.testing.assert_close(found, a + b - base)
+
+
+def test_a_regression_on_encoded_images_and_filled_cells_is_served(monkeypatch):
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    files = [Path(f"test-{number:02}.png").read_bytes() for number in range(0, 24, 4)]
+    rows = [{"scan": {"bytes": file, "path": ""}, "age": n / 2 or None, "y": n / 3} for n, file in enumerate(files)]
+    pq.write_table(pa.Table.from_pylist(rows), "scans.parquet")
+
+    def transform(scan, age, y):
+        return torch.stack([(scan / 255).mean((1, 2, 3)), age.float()], dim=1), y.float()
+
+    data = tasks.ArrowData("scans.parquet", transform=transform, nulls={"age": 9.0})
+    monkeypatch.setattr(tasks.Table, "data", lambda self, split: data)
+    monkeypatch.setattr(tasks.Table, "model", lambda self: torch.nn.Linear(2, 1))
+    monkeypatch.setattr(
+        tasks.Table, "loss", lambda self, model, batch: (model(batch[0])[:, 0] - batch[1]).square().mean()
+    )
+    served = load_logged(trained := run("Table", train=STILL))
+    request = [{"scan": base64.b64encode(row["scan"]["bytes"]).decode(), "age": row["age"]} for row in rows]
+    for key in ("inputs", "dataframe_records"):
+        errors = pd.DataFrame(invoke(served, {key: request})["predictions"]).prediction - np.arange(6) / 3
+        assert (errors**2).mean() == pytest.approx(trained.metrics["test_loss"], rel=1e-5)
+
+
+def test_columns_of_floats_are_named_in_the_signature():
+    for file in Path().glob("*.csv"):
+        pd.read_csv(file).astype({"evening": float}).to_csv(file, index=False)
+    served = load_logged(trained := run("Table", train=STILL))
+    assert served.metadata.get_input_schema().input_names() == ["morning", "evening"]
+    assert_reported(trained, *read_answer(invoke(served, make_request("table"))))
+    assert_reported(trained, *read_answer(invoke(served, Path("test.csv").read_text(), "text/csv")))
