@@ -97,7 +97,10 @@ def _refuse(origin: Origin, difference: Difference, context: Context, cause: str
 def convert_checkpoint(module: nn.Module, layout: Layout, source: Source) -> Source:
     """Let transformers load tensors that its model names differently. Return `source` if that gives no whole model."""
     dtypes, first = {name: dtype for name, _, dtype in layout.forms}, dict(layout.names)
-    fits = all(name in first and header.dtype == dtypes[first[name]] for name, header in source.headers.items())
+    fits = all(
+        name in first and header.dtype == dtypes.get(first[name], header.dtype)
+        for name, header in source.headers.items()
+    )
     if fits or not hasattr(type(module), "base_model_prefix"):
         return source
     model: Any = module
