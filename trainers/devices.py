@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import logging
-from time import perf_counter
+from functools import cache
+from math import inf
+from time import perf_counter, sleep
 from typing import Any
 
 import torch
+
+POLL_S = 0.0002
+CALIBRATION_CYCLES = 10_000_000
 
 
 def find_accelerator() -> torch.device | None:
@@ -30,6 +35,33 @@ def limit_memory(device: torch.device, fraction: float) -> None:
         )
     else:
         set_fraction(float(fraction))
+
+
+def wait_for_event(event: torch.Event, timeout_s: float | None = None) -> bool:
+    """Return whether the device reaches an event in time. Unlike a synchronization, this wait can be given up."""
+    ends_s = perf_counter() + (inf if timeout_s is None else timeout_s)
+    while not event.query():
+        if perf_counter() > ends_s:
+            return False
+        sleep(POLL_S)
+    return True
+
+
+def occupy_stream(device: torch.device, seconds: float) -> bool:
+    """Queue a kernel that runs for this long. Return False if the device has no such kernel."""
+    if (spin := getattr(torch.get_device_module(device), "_sleep", None)) is not None:
+        spin(int(seconds * _measure_cycles_per_s(device)))
+    return spin is not None
+
+
+@cache
+def _measure_cycles_per_s(device: torch.device) -> float:
+    for _ in range(2):  # the first launch loads the kernel
+        stopwatch = Stopwatch(device)
+        torch.get_device_module(device)._sleep(CALIBRATION_CYCLES)
+        stopwatch.stop()
+        torch.accelerator.current_stream(device).synchronize()
+    return CALIBRATION_CYCLES / stopwatch.read_s()
 
 
 class Stopwatch:

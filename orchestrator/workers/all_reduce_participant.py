@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from pathlib import Path
 from queue import SimpleQueue
@@ -52,6 +52,7 @@ from ripieno.orchestrator.workers import injected_slowdown
 from ripieno.orchestrator.workers.lease_execution import LeaseLoop, Operations
 from ripieno.orchestrator.workers.work_item_execution import classify_error
 from ripieno.trainers import Context, Tensors, run_kind
+from ripieno.trainers.devices import occupy_stream, wait_for_event
 from ripieno.trainers.distributed import TRAINER
 from ripieno.trainers.errors import ExchangeAborted, Interrupted, OverlapUnsafe
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
@@ -81,6 +82,9 @@ Metrics: TypeAlias = Mapping[str, float]
 Outcome: TypeAlias = tuple[Mapping[str, Ref], Metrics]
 
 ABORTED = Failure(Cause.CANCELLED, "the attempt was aborted")
+
+BACKWARD_PER_FORWARD = 2.0
+"""The usual ratio of their durations, for an injected slowdown on an accelerator."""
 
 PER_STEP = ("reduce", "step")
 """Control work that waits for the device itself, as far as it has to."""
@@ -160,7 +164,7 @@ class Member:
         try:
             if TRAINER in work.params:
                 return {}, self._execute_on_values(work, weights, gradient, options.get("inner"))
-            with intercept_exits():
+            with intercept_exits(), self._finish_on_device():
                 if STOP_AFTER in work.params:
                     return {}, self._take_local_steps(work, weights, gradient, options.get("inner"))
                 return {}, self._compute_gradient(work, weights, gradient, options["overlap"] and self._may_overlap)
@@ -170,6 +174,15 @@ class Member:
             self._may_overlap &= not isinstance(error, OverlapUnsafe)
             gradient.fail(failed := WorkFailed(classify_error(error)))
             raise failed from error
+
+    @contextmanager
+    def _finish_on_device(self) -> Iterator[None]:
+        """End a pass only when its kernels have run. Until then, this worker is busy and its weights stay allocated."""
+        try:
+            yield
+        finally:
+            if self._stream is not None:
+                wait_for_event(torch.accelerator.current_stream(self._context.device).record_event())
 
     def _post_pass(self, votes: QuorumAllReduce, work: Work, own: Pass) -> None:
         """Have the main thread compute a gradient of a lease."""
@@ -212,14 +225,16 @@ class Member:
         slowdown = injected_slowdown.Slowdown(self._slow_factor, lambda: gradient.dropped)
 
         def announce(metrics: Metrics) -> None:
-            delay_s = self._extra_s(work, perf_counter() - started_s)
+            delay_s = self._extra_s(work, forward_s := perf_counter() - started_s)
             if not injected_slowdown.sleep(delay_s, partial(self._delays_step, gradient)):
                 raise Interrupted(0, 1)
             if leased is None:
                 self._answer(self._session.current, ({}, metrics), started_s)
             else:
                 leased[0].announce(leased[1], metrics, gradient)
-            slowdown.start()
+            extra_s = 0.0 if gradient.dropped else (self._slow_factor - 1) * BACKWARD_PER_FORWARD * forward_s
+            if extra_s and not occupy_stream(context.device, extra_s):
+                slowdown.start()
 
         context = replace(self._context, interrupted=partial(self._is_interrupted, gradient)).for_work(work.id)
         request = msgspec.convert(work.params, GradientParams)
@@ -403,10 +418,7 @@ class Member:
 
     @contextmanager
     def _use_stream(self, *, wait: bool) -> Iterator[None]:
-        """On an accelerator, keep this thread's kernels from queueing behind those of a late gradient.
-
-        The stream is reused, because torch caches memory per stream.
-        """
+        """On an accelerator, keep this thread's kernels from queueing behind those of a late gradient."""
         device, stream = self._context.device, self._stream
         with nullcontext() if stream is None else torch.get_device_module(device).stream(stream):
             yield
@@ -464,8 +476,8 @@ class Member:
         gathered = GatheredStore(self._mailbox, self._generation, to_all, to_first, rank, size)
         relayed = RelayedStore(self._mailbox, self._generation, to_all)
         self._leases = self._make_lease_loop(self._group)
-        if self._context.device.type != "cpu":  # the previous stream may be stuck in an abandoned operation
-            self._stream = torch.get_device_module(self._context.device).Stream() if size > 1 else None
+        if self._context.device.type != "cpu":
+            self._switch_stream(self._exchange_stream if size > 1 else None)
 
         def connect(group: Group) -> list[tuple[int, int]]:
             unreachable = find_unreachable(gathered, rank, size, self._address) if size > 1 else []
@@ -475,6 +487,18 @@ class Member:
 
         unreachable = self._block_on(connect, params["timeout_s"])
         return {}, {f"unreachable.{source}.{target}": 1.0 for source, target in unreachable if rank == 0}
+
+    @cached_property
+    def _exchange_stream(self) -> Any:
+        """One stream for all groups, because torch caches memory per stream. An abort unblocks it."""
+        return torch.get_device_module(self._context.device).Stream(priority=-1)
+
+    def _switch_stream(self, stream: Any) -> None:
+        """Hand the replica to another stream; None is the default stream."""
+        if stream is not self._stream and self._replica is not None:
+            default = torch.get_device_module(self._context.device).default_stream()
+            self._replica.record_stream(default if stream is None else stream)
+        self._stream = stream  # `_serve` waits for the previous one before the next control work
 
     def _make_lease_loop(self, group: Group) -> LeaseLoop:
         votes = QuorumAllReduce(group, self._leases.votes if self._leases else None)
@@ -515,9 +539,8 @@ class Member:
         return {}, {"checksum": float(self._require_replica(params["version"]).checksum())}
 
     def _measure_link(self, work: Work, params: Any) -> Outcome:
-        rate = self._block_on(
-            lambda group: group.measure_rate(params["from"], params["to"], params["bytes"]), params["timeout_s"]
-        )
+        ring, first = (params["from"], params["to"], params["bytes"]), params.get("receives_first", False)
+        rate = self._block_on(lambda group: group.measure_rate(*ring, receives_first=first), params["timeout_s"])
         return {}, {"bytes_per_s": rate}
 
     def _reduce(self, work: Work, params: Any, leased: Group | None = None) -> Outcome:

@@ -46,6 +46,24 @@ class Layers(Digits):
         return nn.Sequential(Meter(), *blocks, nn.Linear(width, 10))
 
 
+class Deep(nn.Module):
+    def __init__(self, frozen: int) -> None:
+        super().__init__()
+        self.meter, self.blocks = Meter(), nn.ModuleList(nn.Linear(256, 256) for _ in range(32))
+        self.blocks[:frozen].requires_grad_(False)
+
+    def forward(self, inputs):
+        hidden = self.meter(inputs).repeat(1, 4).requires_grad_()
+        for block in self.blocks:
+            hidden = hidden + 0.1 * block(hidden).tanh()
+        return hidden
+
+
+class Shardable(Digits):
+    def model(self, frozen: int = 0) -> nn.Module:
+        return Deep(frozen)
+
+
 class Clamping(Task):
     """Modifies one weight behind autograd's back."""
 

@@ -8,6 +8,7 @@ from threading import Condition
 import torch
 from torch import Tensor
 
+from ripieno.trainers.devices import wait_for_event
 from ripieno.trainers.errors import BackwardTimeout
 from ripieno.trainers.tensors.device_transfer import Scalar
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
@@ -17,8 +18,12 @@ from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS, U
 class LocalGradient:
     """A gradient that the compute thread writes and the exchange thread reads.
 
+    On an accelerator, `wait` returns when the kernels have run, not when they are queued. A stream that waited for
+    them instead could not give up, so a slow GPU would hold up the all-reduce on all members.
+
     Attributes:
         tensors: Flat gradient of each trainable parameter; None if it is unused or not computed yet.
+        flat: After `finish_from`, the vector that `tensors` are views of.
         buffers: The model's buffers after the pass, once it has finished.
         metrics: Metrics that are known only after the pass.
         unread: Scalars of a pass that was counted before its end. They are still on the device.
@@ -31,6 +36,7 @@ class LocalGradient:
 
     def __init__(self, parameters: int) -> None:
         self.tensors: list[Tensor | None] = [None] * parameters
+        self.flat: Tensor | None = None
         self.buffers: Tensors = {}
         self.metrics: dict[str, float] = {}
         self.unread: Mapping[str, Scalar] = {}
@@ -53,7 +59,8 @@ class LocalGradient:
         """
         layout.require_fits("a gradient", value)
         unused = set(value[UNUSED].tolist()) if UNUSED in value else set()
-        parts = value[PARAMETERS].split_with_sizes([piece.size for piece in layout.pieces])
+        self.flat = value[PARAMETERS]
+        parts = self.flat.split_with_sizes([piece.size for piece in layout.pieces])
         buffers = {name: tensor for name, tensor in value.items() if name.startswith(BUFFER)}
         self.finish([None if number in unused else part for number, part in enumerate(parts)], buffers)
 
@@ -69,7 +76,8 @@ class LocalGradient:
     def finish(self, tensors: Iterable[Tensor | None], buffers: Tensors) -> None:
         """Make everything available that `publish` has not."""
         rest = {n: t.reshape(-1) for n, t in enumerate(tensors) if t is not None and self.tensors[n] is None}
-        if device := next((tensor.device for tensor in (*rest.values(), *buffers.values()) if not tensor.is_cpu), None):
+        outputs = (*self.tensors, *rest.values(), *buffers.values(), *self.unread.values())
+        if device := next((t.device for t in outputs if isinstance(t, Tensor) and not t.is_cpu), None):
             self._end = torch.accelerator.current_stream(device).record_event()
         with self._changed:
             for number, tensor in rest.items():
@@ -114,12 +122,11 @@ class LocalGradient:
             return complete or self._finished or self._error is not None
 
         with self._changed:
-            if not self._changed.wait_for(ready, self.timeout_s):
-                raise BackwardTimeout(
-                    f"the backward pass made no progress for {self.timeout_s:g} s; check the model for hangs"
-                )
+            is_queued = self._changed.wait_for(ready, self.timeout_s)
             if self._error is not None:
                 raise self._error
-        for event in [self._end] if missing is None else {self._events.get(n, self._end) for n in missing}:
-            if event is not None:
-                event.wait()
+        events = [self._end] if missing is None else [self._events.get(n, self._end) for n in missing]
+        if not (is_queued and all(wait_for_event(event, self.timeout_s) for event in events if event is not None)):
+            raise BackwardTimeout(
+                f"the backward pass made no progress for {self.timeout_s:g} s; check the model for hangs"
+            )

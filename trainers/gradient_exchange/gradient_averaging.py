@@ -52,6 +52,7 @@ def average(
     wire_dtype: WireDtype = "int32",
     measure: Callable[[Tensor], Mapping[str, Scalar]] = lambda mean: {},
     out: Tensor | None = None,
+    buckets: Sequence[Bucket] = (),
 ) -> MeanGradient:
     """Average the gradients of a step. Every member calls this; one without a gradient contributes zeros.
 
@@ -66,7 +67,8 @@ def average(
         group: The members.
         wire_dtype: "bfloat16" halves the bytes, and its bits depend on the group.
         measure: Called with the flat mean. Its scalars are read when the device has finished.
-        out: An earlier mean gradient to overwrite.
+        out: An earlier mean gradient to overwrite, or the `flat` of the first of `own`.
+        buckets: Replaces the default of `plan_buckets`.
     Returns:
         The same mean on every member. With peers, the device has finished computing it.
     Raises:
@@ -86,11 +88,12 @@ def average(
         bucket, result = in_flight.popleft()
         bucket.unpack(result(), mean)
 
-    for bucket in plan_buckets(tuple(piece.size for piece in layout.pieces)):
+    for bucket in buckets or plan_buckets(tuple(piece.size for piece in layout.pieces)):
         terms = []
         for position, gradient in own.items():
             gradient.wait(segment.parameter for segment in bucket.segments)
-            terms.append((bucket.pack(gradient.tensors, dtype, mean.device), shares[position]))
+            if not gradient.withdrawn:
+                terms.append((bucket.pack(gradient.tensors, dtype, mean.device), shares[position]))
         in_flight.append((bucket, start(terms, bucket.allocate(mean, dtype), group)))
         if len(in_flight) > IN_FLIGHT:
             finish_oldest()
@@ -99,19 +102,21 @@ def average(
     buffers = BufferMean(weights, own, samples, len(layout.pieces), group, mean.device)
     while in_flight:
         finish_oldest()
-    measured, flags = _read_and_verify(measure(mean), list(own.values()), buffers.flags)
+    measured, flags = _read_and_verify(measure(mean), list(own.values()), buffers.flags, group)
     return MeanGradient(mean, *buffers.finish(flags), measured)
 
 
 def _read_and_verify(
-    scalars: Mapping[str, Scalar], own: Sequence[LocalGradient], flags: Tensor
+    scalars: Mapping[str, Scalar], own: Sequence[LocalGradient], flags: Tensor, group: Group
 ) -> tuple[Mapping[str, float], list[int]]:
     """Read the scalars and the flags, and verify the gradients, with one wait for the device."""
-    parts = [scalars, *(gradient.unread for gradient in own), {"flags": flags}]
+    parts = [scalars, *({} if gradient.withdrawn else gradient.unread for gradient in own), {"flags": flags}]
     tensors = {
         (i, name): value for i, part in enumerate(parts) for name, value in part.items() if isinstance(value, Tensor)
     }
     copies = copy_to_host(tensors)
+    if group.size > 1:
+        group.require_open()
     measured, *unread = (
         read_scalars({name: copies.get((index, name), value) for name, value in part.items()})
         for index, part in enumerate(parts[:-1])
@@ -132,9 +137,10 @@ def _concat_gradient(
     gradient.wait()
     mean = torch.empty_like(weights[PARAMETERS]) if out is None else out
     pairs = zip(gradient.tensors, layout.pieces, strict=True)
-    torch.cat([mean.new_zeros(piece.size) if t is None else t.to(mean.device) for t, piece in pairs], out=mean)
+    if mean is not gradient.flat:
+        torch.cat([mean.new_zeros(piece.size) if t is None else t.to(mean.device) for t, piece in pairs], out=mean)
     buffers = {name: new for name, new in gradient.buffers.items() if not new.is_cpu or differ(new, weights[name])}
-    measured, _ = _read_and_verify(measure(mean), [gradient], torch.empty(0))
+    measured, _ = _read_and_verify(measure(mean), [gradient], torch.empty(0), Group(mean.device))
     return MeanGradient(mean, buffers, frozenset(gradient.list_unused()), measured)
 
 
@@ -163,7 +169,7 @@ def _copy_bits(terms: Terms, out: Tensor, group: Group) -> Callable[[], Tensor]:
 
 
 def _sum_floats(terms: Terms, out: Tensor, group: Group) -> Callable[[], Tensor]:
-    out.zero_()
-    for blocks, share in terms:
-        out.add_(blocks, alpha=share)
-    return group.start_sum(out.bfloat16())
+    total = torch.mul(*terms[0], out=out) if terms else out.zero_()
+    for blocks, share in terms[1:]:
+        total.add_(blocks, alpha=share)
+    return group.start_sum(total.bfloat16())

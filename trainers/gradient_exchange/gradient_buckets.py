@@ -62,13 +62,14 @@ class Bucket(NamedTuple):
 
 
 @lru_cache(maxsize=1)
-def plan_buckets(sizes: tuple[int, ...]) -> Sequence[Bucket]:
+def plan_buckets(sizes: tuple[int, ...], capacity: int = 0) -> Sequence[Bucket]:
     """Divide parameters of these sizes into buckets, the last parameter first.
 
     The whole blocks of a large parameter get buckets of their own. Everything else shares buckets.
+    `capacity` overrides the elements of a full bucket, up to LARGEST.
     """
     start = sum(sizes)
-    capacity = min(max(start // BUCKETS, SMALLEST), LARGEST)
+    capacity = min(capacity or max(start // BUCKETS, SMALLEST), LARGEST)
     buckets: list[Bucket] = []
     shared: list[Segment] = []
     filled = 0

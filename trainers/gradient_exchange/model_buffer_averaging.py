@@ -49,7 +49,10 @@ class BufferMean:
         device: torch.device,
     ) -> None:
         self._before = {name: weights[name] for name in sorted(weights) if name.startswith(BUFFER)}
-        self._after = {position: {**self._before, **gradient.buffers} for position, gradient in own.items()}
+        self._after = {
+            position: {**self._before, **({} if gradient.withdrawn else gradient.buffers)}
+            for position, gradient in own.items()
+        }
         self._samples, self._group, self._device = samples, group, device
         flags = torch.zeros(len(self._before) + parameters, dtype=torch.uint8, device=device)
         for position, gradient in own.items():

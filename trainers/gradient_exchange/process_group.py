@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.distributed import PrefixStore, Store
 
 from ripieno.trainers.errors import ExchangeAborted
+from ripieno.trainers.gradient_exchange import nccl_backend
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
 TIMEOUT = timedelta(minutes=10)
@@ -31,12 +32,17 @@ INLINE_BYTES, HEADER_BYTES = 504, 8
 
 UNUSED_TAG = 1 << 30
 
+PROBE_CHUNK_BYTES = 1 << 23
+
 
 class Group:
     """The members of one generation of the exchange. A new group has only this process in it.
 
     Methods block and raise `ExchangeAborted` when the network fails or `close` is called. Gloo does not wake a
     half-received message even then, so call them in a thread that can be abandoned, on buffers that nobody else uses.
+
+    NCCL's collectives only queue kernels, and an abort on any member may leave garbage on all. A result is valid once
+    every member has waited for its device and then passed `require_open`.
 
     Attributes:
         changing_buffers: Names of the model's buffers that changed in a step of this group, equal on all members.
@@ -49,7 +55,8 @@ class Group:
         self._small: Any = None  # on gloo a second group, so that exponents do not queue behind buckets
         self._host: Any = None  # always gloo, so that reading a message does not wait for the device
         self._store: tuple[Store, Store] | None = None  # the backends do not keep a Python store alive
-        self._closed = False
+        self._closed = self._is_initialized = False
+        self._is_nccl = nccl_backend.is_used_for(device)
 
     def connect(self, store: Store, rank: int, size: int, address: str, nccl_store: Store | None = None) -> None:
         """Form a group with the other members.
@@ -65,26 +72,32 @@ class Group:
         if size == 1:
             return
         with _network_errors():
-            if self._device.type == "cuda":
-                options = dist.ProcessGroupNCCL.Options()
-                options._timeout = TIMEOUT
-                # One communicator: two that are used in different orders can deadlock.
-                self._bulk = self._small = dist.ProcessGroupNCCL(nccl_store or store, rank, size, options)
-                self._host = _make_gloo(PrefixStore("small", store), rank, size, address)
+            self._host = _make_gloo(PrefixStore("small", store), rank, size, address)
+            if self._is_nccl:  # one communicator: two that are used in different orders can deadlock
+                self._bulk = self._small = nccl_backend.create(nccl_store or store, rank, size, TIMEOUT)
             else:
-                self._bulk = _make_gloo(PrefixStore("bulk", store), rank, size, address)
-                self._host = self._small = _make_gloo(PrefixStore("small", store), rank, size, address)
+                self._bulk, self._small = _make_gloo(PrefixStore("bulk", store), rank, size, address), self._host
         if self._closed:  # closed by another thread while connecting
             self.close()
-        self.maximum(torch.zeros(1, device=self._device)).item()  # NCCL connects at its first collective
+        self.maximum(torch.zeros(1, device=self._device)).item()  # waits for NCCL's initialization
+        self._is_initialized = True
+        self.require_open()
 
     @property
     def connected(self) -> bool:
         return self._store is not None and not self._closed
 
     def require_open(self) -> None:
+        """Raise ExchangeAborted if a collective that has ended on this member may have failed."""
+        if self._is_nccl and (bulk := self._bulk) is not None and nccl_backend.has_failed(bulk):
+            raise ExchangeAborted("NCCL reported a failed collective; set NCCL_DEBUG=WARN to see the cause")
         if self._closed:
             raise ExchangeAborted("the process group is closed")
+
+    def confirm(self) -> None:
+        """Return only if all members call this, each after its own check of the preceding collectives."""
+        if self._is_nccl:
+            self.gather(b"")
 
     def close(self) -> None:
         """Break all connections, which makes pending operations fail here and on the peers. Returns at once."""
@@ -145,47 +158,62 @@ class Group:
     def send(self, tensors: Tensors, rank: int) -> None:
         """Send tensors to a member that calls `receive`."""
         forms = [(name, str(t.dtype).removeprefix("torch."), list(t.shape), t.is_cpu) for name, t in tensors.items()]
-        header = _from_bytes(json.dumps(forms).encode())
+        header, host = _from_bytes(json.dumps(forms).encode()), self._host
         with self._open() as (bulk, _):
-            for tensor in (torch.tensor([len(header)]), header, *tensors.values()):
+            for part in (torch.tensor([len(header)]), header):
+                host.send([part], rank, 0).wait()
+            for tensor in tensors.values():
                 if tensor.numel():
                     bulk.send([_as_bytes(tensor.to(self._device).contiguous())], rank, 0).wait()
+            self._finish_transfer()
+            host.send([torch.ones(1)], rank, 0).wait()
 
     def receive(self, rank: int) -> Tensors:
         """Return new tensors with what a member sends, each on the kind of device that it has there."""
-
-        def receive_one(shape: list[int], dtype: torch.dtype) -> Tensor:
-            tensor = torch.empty(shape, dtype=dtype, device=self._device)
-            if tensor.numel():
-                with self._open() as (bulk, _):
-                    bulk.recv([_as_bytes(tensor)], rank, 0).wait()
-            return tensor
-
-        header = receive_one([int(receive_one([1], torch.int64))], torch.uint8)
-        return {
-            name: receive_one(shape, getattr(torch, dtype)).to("cpu" if on_cpu else self._device)
-            for name, dtype, shape, on_cpu in json.loads(header.cpu().numpy().tobytes())
-        }
-
-    def measure_rate(self, source: int, target: int, size_bytes: int) -> float:
-        """Send to the next member of a ring while receiving from the previous one. Returns the incoming bytes/s."""
-        outgoing, incoming = torch.zeros(2, size_bytes, dtype=torch.uint8, device=self._device)
+        tensors, host = dict[str, Tensor](), self._host
         with self._open() as (bulk, _):
-            for size in (1, size_bytes):  # the first pass only waits for both neighbours
+            host.recv([size := torch.tensor([0])], rank, 0).wait()
+            host.recv([header := torch.empty(int(size), dtype=torch.uint8)], rank, 0).wait()
+            for name, dtype, shape, on_cpu in json.loads(header.numpy().tobytes()):
+                tensor = torch.empty(shape, dtype=getattr(torch, dtype), device=self._device)
+                if tensor.numel():
+                    bulk.recv([_as_bytes(tensor)], rank, 0).wait()
+                tensors[name] = tensor.cpu() if on_cpu else tensor
+            host.recv([torch.empty(1)], rank, 0).wait()  # the sender has not aborted
+            self._finish_transfer()
+        return tensors
+
+    def measure_rate(self, source: int, target: int, size_bytes: int, *, receives_first: bool = False) -> float:
+        """Send to the next member of a ring and receive from the previous one. Returns the incoming bytes/s.
+
+        NCCL runs a member's transfers in order. Set `receives_first` on every other member, or all take turns.
+        """
+        chunks = -(-size_bytes // PROBE_CHUNK_BYTES)
+        outgoing, incoming = torch.zeros(2, size_bytes // chunks, dtype=torch.uint8, device=self._device)
+        with self._open() as (bulk, _):
+
+            def start_sending() -> list[Any]:
+                return [bulk.send([part], target, 0) for part in (outgoing[:1], *[outgoing] * chunks)]
+
+            sent = [] if self._is_nccl and (receives_first or self.rank < source) else start_sending()
+            for parts in ([incoming[:1]], [incoming] * chunks):  # the first pass only waits for the link's turn
                 started_s = perf_counter()
-                if self.rank < source:  # NCCL runs these in order, so one member of the ring must receive first
-                    received, sent = bulk.recv([incoming[:size]], source, 0), bulk.send([outgoing[:size]], target, 0)
-                else:
-                    sent, received = bulk.send([outgoing[:size]], target, 0), bulk.recv([incoming[:size]], source, 0)
-                received.wait()
-                incoming[0].item()  # waits for the device
+                for work in [bulk.recv([part], source, 0) for part in parts]:
+                    work.wait()
+                self._finish_transfer()
                 took_s = perf_counter() - started_s
-                sent.wait()
+            for work in sent or start_sending():
+                work.wait()
         return size_bytes / took_s
+
+    def _finish_transfer(self) -> None:
+        if self._device.type != "cpu":
+            torch.accelerator.current_stream(self._device).synchronize()
+        self.require_open()
 
     @property
     def _is_one_hop(self) -> bool:
-        return self._device.type != "cuda" and self.size <= ONE_HOP_MEMBERS
+        return not self._is_nccl and self.size <= ONE_HOP_MEMBERS
 
     def _gather(self, values: Tensor) -> Tensor:
         """[n] on each member -> [members, n]."""
@@ -215,9 +243,9 @@ class Group:
 
     def _abort(self, backends: list[Any]) -> None:
         """Runs in a thread of its own, because dropping the last reference to a blocked backend blocks."""
-        for backend in backends:
+        for backend in sorted(backends, key=lambda backend: backend.name() == "nccl"):  # gloo tells the peers at once
             if backend.name() == "nccl":
-                backend.abort()
+                nccl_backend.abort(backend, is_initialized=self._is_initialized)
                 continue
             # Gloo's abort() does nothing, but a receive that times out closes every connection of its group.
             for peer in set(range(self.size)) - {self.rank}:

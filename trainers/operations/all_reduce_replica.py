@@ -126,6 +126,12 @@ class Replica:
         """Return all parts as one value, not copied."""
         return join_names(self.parts)
 
+    def record_stream(self, stream: torch.Stream) -> None:
+        """Keep the memory of the present tensors from being reused while this stream still works on them."""
+        for tensor in (*self.tensors().values(), *self._previous.values(), *self._unread.values()):
+            if isinstance(tensor, Tensor) and not tensor.is_cpu:
+                tensor.record_stream(stream)
+
     def shard(self, number: int, count: int) -> Tensors:
         """Return one of `count` shards of a snapshot, not copied. Frozen parameters are left out."""
         return {

@@ -2,7 +2,7 @@
 
 It rejects mixed devices, CPU generators, `.numpy()`, use after a fork and, in strict mode, operations that CUDA cannot
 run deterministically. An index error breaks it for the rest of the process. It counts transfers, synchronizations and
-memory. It has no timing, streams or NCCL, and each process has one device.
+memory. Each process has one device. `streams` and `nccl` list the rules that they simulate.
 
 A backend cannot be unregistered, so the pytest process never registers it. Importing this package is harmless.
 

@@ -10,7 +10,6 @@ import warnings
 from collections.abc import Iterator
 from contextlib import nullcontext
 from functools import cache
-from time import perf_counter
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
@@ -19,9 +18,9 @@ import torch.distributed as dist
 from torch.library import Library, fallthrough_kernel
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from tests.support.standin import kernels
+from tests.support.standin import kernels, nccl, streams
 from tests.support.standin.device_state import MODEL_NAME, NAME, get_capacity_bytes, is_available, state
-from tests.support.standin.memory import patch_storage_methods, set_storage
+from tests.support.standin.memory import patch_storage_methods, record_stream, set_storage
 
 KEY = "PrivateUse1"
 SEED_OFFSET = 0x57A4D1  # like CUDA, the device draws other numbers than the CPU from the same seed
@@ -31,44 +30,6 @@ COLLECTIVES = (
     "allreduce_ allreduce_coalesced_ broadcast_ reduce_ allgather_ _allgather_base_ allgather_into_tensor_coalesced_ "
     "gather_ scatter_ reduce_scatter_ _reduce_scatter_base_ reduce_scatter_tensor_coalesced_ alltoall_base_"
 )
-
-
-def synchronize(*_: Any) -> None:
-    state.check_usable()
-    state.count(syncs=1)
-
-
-class Event:
-    """Kernels have finished when they return, so only waiting on the host has an effect: it is counted."""
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None: ...
-    def wait(self, stream: Any = None) -> None: ...
-
-    synchronize = synchronize
-
-    def record(self, stream: Any = None) -> None:
-        self.recorded_s = perf_counter()
-
-    def elapsed_time(self, end: Event) -> float:
-        return (end.recorded_s - self.recorded_s) * 1e3
-
-    def query(self) -> bool:
-        return True
-
-
-class Stream(nullcontext[None]):
-    """See `Event`."""
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__()
-
-    def wait_event(self, event: Any) -> None: ...
-    def wait_stream(self, stream: Any) -> None: ...
-
-    synchronize = synchronize
-
-    def record_event(self, event: Any = None) -> Any:
-        return event or Event()
 
 
 def _reset_peak(device: Any = None) -> None:
@@ -84,8 +45,8 @@ def _seed(seed: int) -> None:
 
 
 ACCELERATOR_FUNCTIONS = {
-    "synchronize": synchronize,
-    "current_stream": Stream,
+    "synchronize": streams.synchronize,
+    "current_stream": streams.get_current,
     "empty_cache": lambda: None,
     "memory_allocated": lambda device=None: state.allocated_bytes,
     "max_memory_allocated": lambda device=None: state.total.peak_bytes,
@@ -94,10 +55,11 @@ ACCELERATOR_FUNCTIONS = {
 """Functions of both `torch.standin` and `torch.accelerator`. A Python backend cannot supply the latter otherwise."""
 
 MODULE_FUNCTIONS = {
-    "Event": Event,
-    "Stream": Stream,
-    "default_stream": Stream,
-    "stream": nullcontext,
+    "Event": streams.Event,
+    "Stream": streams.Stream,
+    "default_stream": lambda device=None: streams.DEFAULT,
+    "stream": streams.use_stream,
+    "_sleep": streams.sleep_cycles,
     "device": nullcontext,
     "set_device": lambda device: None,
     "current_device": lambda: 0,
@@ -150,12 +112,12 @@ def _patch_python_interfaces() -> None:
         return new.pin_memory() if pin_memory else new
 
     tensor_type: Any = torch.Tensor
+    tensor_type.record_stream = record_stream
     tensor_type.new_empty = new_empty
     tensor_type.pin_memory = pin_memory
     tensor_type.is_pinned = lambda tensor, device=None: "pinned" in vars(tensor.untyped_storage())
     dist.Backend.default_device_backend_map[NAME] = "gloo"
-    for name in ("allgather", "allreduce", "alltoall_base", "recv", "send"):  # called without the dispatcher
-        setattr(dist.ProcessGroupGloo, name, kernels.make_host_method(getattr(dist.ProcessGroupGloo, name)))
+    dist.ProcessGroupNCCL = nccl.ProcessGroupNCCL
 
 
 @cache  # also keeps the libraries, whose kernels are removed when they are freed

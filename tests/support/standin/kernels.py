@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 
 from tests.support.standin.device_state import CPU_RNG, NAME, state
-from tests.support.standin.memory import view_on_device, view_on_host, wrap_storage
+from tests.support.standin.memory import track, view_on_device, view_on_host, wrap_storage
+from tests.support.standin.streams import synchronize
 
 NONDETERMINISTIC = re.compile(
     r"_?adaptive_avg_pool[23]d_backward|adaptive_max_pool2d_backward|avg_pool3d_backward|fractional_max_pool.d_backward"
@@ -52,6 +53,8 @@ def _check_argument(operation: str, argument: Any, value: Any) -> None:
     for tensor in value if in_list else (value,):
         if not isinstance(tensor, Tensor):
             continue
+        if (alias := argument.alias_info) is None or alias.is_write:  # a view touches no memory
+            track(tensor, writes=alias is not None)
         if in_list and argument.name == "indices":
             is_mask = tensor.dtype is torch.bool
             state.count(to_device_bytes=tensor.nbytes * tensor.is_cpu, syncs=int(tensor.is_cpu or is_mask))
@@ -79,7 +82,7 @@ def make_kernel(op: Any) -> Callable[..., Any]:
         if nondeterministic and torch.get_deterministic_debug_mode() == 2 and named.get("reduction") != NO_REDUCTION:
             raise RuntimeError(f"{name}_{NAME} does not have a deterministic implementation")
         if synchronizing:
-            state.count(syncs=1)
+            synchronize()
         if "device" in kwargs:
             kwargs["device"] = torch.device("cpu")
         random = torch.Tag.nondeterministic_seeded in op.tags and not os.environ.get(CPU_RNG)
@@ -125,11 +128,15 @@ def copy_from(source: Any, target: Tensor, non_blocking: bool = False) -> Tensor
     """The kernel behind `copy_` and `to`."""
     state.check_usable()
     if not isinstance(source, Tensor):
-        view_on_host(target).fill_(source)
+        view_on_host(track(target, writes=True)).fill_(source)
         return target
+    track(source, writes=False)
+    track(target, writes=True)
     if source.is_cpu != target.is_cpu and target.numel():
         direction = "to_host_bytes" if target.is_cpu else "to_device_bytes"
-        state.count(**{direction: target.nbytes}, syncs=int(not non_blocking))
+        state.count(**{direction: target.nbytes})
+        if not non_blocking:
+            synchronize()
     view_on_host(target).copy_(view_on_host(source))
     return target
 
@@ -145,11 +152,6 @@ def make_collective(op: Any) -> Callable[..., Any]:
         return results
 
     return collective
-
-
-def make_host_method(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a method of gloo's backend that reaches the device's memory directly, as NCCL does."""
-    return lambda backend, *args: method(backend, *_map_tensors(view_on_host, args))
 
 
 def make_autocast_kernel(op: Any, *, lower: bool) -> Callable[..., Any]:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 import torch
 from torch import Tensor, UntypedStorage
 
 from tests.support.standin.device_state import get_device, state
+from tests.support.standin.streams import RACES, Accesses, Stream
 
 _CPU_KEYS = torch.DispatchKeySet(torch.DispatchKey.CPU)
 _SET = torch.ops.aten.set_.source_Storage_storage_offset
@@ -20,6 +22,7 @@ class Allocation:
 
     def __init__(self, host: UntypedStorage) -> None:
         self.host = host
+        self.accesses = Accesses(host.nbytes()) if RACES in os.environ else None
         self.resize(host.nbytes())
 
     def resize(self, size_bytes: int) -> None:
@@ -38,6 +41,20 @@ def wrap_storage(host: UntypedStorage) -> UntypedStorage:
 
 def get_allocation(storage: UntypedStorage) -> Allocation:
     return vars(storage)["allocation"]
+
+
+def track(tensor: Tensor, *, writes: bool) -> Tensor:
+    """Check and record a use of the tensor on the current stream."""
+    if not tensor.is_cpu and (accesses := get_allocation(tensor.untyped_storage()).accesses) and tensor.numel():
+        first, width = int(tensor.storage_offset()), tensor.element_size()
+        last = first + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+        accesses.add(first * width, (last + 1) * width, writes=writes)
+    return tensor
+
+
+def record_stream(tensor: Tensor, stream: Stream) -> None:
+    if accesses := get_allocation(tensor.untyped_storage()).accesses:
+        accesses.recorded.add(stream)
 
 
 def set_storage(tensor: Tensor, storage: UntypedStorage, offset: int, size: Any, stride: Any = ()) -> Tensor:

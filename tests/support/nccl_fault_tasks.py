@@ -1,0 +1,81 @@
+"""Tasks that inject faults into the stand-in's NCCL and streams."""
+
+from __future__ import annotations
+
+import os
+import signal
+from functools import cache
+from itertools import count
+from pathlib import Path
+from threading import Event
+
+import torch
+from torch import nn
+
+from ripieno.trainers.gradient_exchange import nccl_backend
+from tests.support.device_usage_task import FAULTS
+from tests.support.digits_task import Digits
+from tests.support.standin import nccl, streams
+
+FAULT = "RIPIENO_TEST_NCCL_FAULT"
+WIDTH = 768  # enough for the exchange to overlap with backward
+STALL_S = 8
+
+_passes = count(1)
+
+
+def claim(name: str) -> bool:
+    """Return True in the first call of all processes."""
+    try:
+        Path(os.environ[FAULTS], name).touch(exist_ok=False)
+    except FileExistsError:
+        return False
+    return True
+
+
+@cache
+def _inject(fault: str) -> None:
+    buckets, shard = count(1), os.environ.get("RANK", "0")
+
+    def finish(backend, data):
+        if data.dtype is not torch.int32 or next(buckets) != 4 or not claim(f"{backend.rank}.{shard}"):
+            return
+        if fault == "garbage":  # on all members, although only one sees the error
+            nccl.fill_with_garbage(data)
+            if backend.rank == 1:
+                backend.report_error()
+        elif backend.rank == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        else:
+            if fault == "hanging abort" and backend.rank == 0:
+                backend.abort, nccl_backend.ABORT_S = Event().wait, 0.5
+            raise RuntimeError("remote process exited")
+
+    if fault in ("garbage", "death", "hanging abort"):
+        nccl.ProcessGroupNCCL.finish = finish
+
+
+class Net(nn.Module):
+    def __init__(self, variant: str) -> None:
+        super().__init__()
+        self.layers = nn.ModuleList([nn.Linear(64, WIDTH), nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, 10)])
+        self.layers[0].requires_grad_("frozen" not in variant)
+        self.unused = nn.Linear(3, 3) if "unused" in variant else None
+        if "tied" in variant:
+            self.layers.insert(2, nn.Linear(WIDTH, WIDTH))
+            self.layers[2].weight = self.layers[1].weight
+        if "norm" in variant:
+            self.layers.insert(1, nn.BatchNorm1d(WIDTH))
+
+    def forward(self, inputs):
+        for layer in self.layers:
+            inputs = layer(inputs.tanh())
+        if os.environ.get(FAULT) == "stall" and inputs.requires_grad and next(_passes) == 5 and claim("stall"):
+            inputs.register_hook(lambda _: streams.sleep_cycles(STALL_S * streams.CYCLES_PER_S))
+        return inputs
+
+
+class Faulty(Digits):
+    def model(self, variant: str = "") -> nn.Module:
+        _inject(os.environ.get(FAULT, ""))
+        return Net(variant)
