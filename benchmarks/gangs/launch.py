@@ -52,7 +52,7 @@ def _plain(command: Sequence[str], engine: str, model: Mapping[str, int]) -> Tim
         argv = [sys.executable, *command, engine, str(STEPS), json.dumps(model), str(file)]
         for _ in range(TRIES):
             started_s = time.time()
-            done = subprocess.run(argv, env=_environment(), check=False, capture_output=True, text=True)
+            done = subprocess.run(argv, env=make_environment(), check=False, capture_output=True, text=True)
             if file.exists():
                 break
         else:
@@ -85,7 +85,7 @@ def ripieno(engine: str, model: Mapping[str, int]) -> Timing:
         file.write_text(json.dumps(spec))
         command = [sys.executable, "-m", "ripieno", "run", str(file), "--json"]
         started_s, first_s = time.time(), 0.0
-        with subprocess.Popen(command, env=_environment(), cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
+        with subprocess.Popen(command, env=make_environment(), cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
             for line in process.stdout:
                 if not first_s and line.startswith("{") and json.loads(line).get("event") == "recorded":
@@ -104,7 +104,7 @@ def _step_s(run: Path) -> float:
     return median(item.computed_s for item in local_results[1:]) / LOCAL_STEPS
 
 
-def _environment() -> dict[str, str]:
+def make_environment() -> dict[str, str]:
     overrides = {"PYTHONPATH": f"{ROOT}", "OMP_NUM_THREADS": "1"}
     inherited = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
     return {**inherited, **overrides, "DS_ACCELERATOR": "cpu", "CUDA_VISIBLE_DEVICES": ""}

@@ -15,7 +15,7 @@ from functools import partial
 from statistics import median
 from typing import Any, Literal
 
-from benchmarks.gangs import backup_workers
+from benchmarks.gangs import backup_workers, memory
 from benchmarks.gangs.launch import Timing, ray_train, ripieno, time_plain_loop
 from benchmarks.gangs.settings import BATCH, LOCAL_STEPS, PROCESSES
 from benchmarks.harness import Report, Target
@@ -32,10 +32,12 @@ SYSTEMS: Mapping[tuple[str, str], Callable[[str, Mapping[str, int]], Timing]] = 
 }
 
 
-def measure(*, quick: bool, part: Literal["", "ddp", "fsdp", "deepspeed", "quorums"] = "") -> Report:
-    """Run one trainer, all (""), or "quorums". `quick` runs each system once, with 0.8 instead of 10 million
-    parameters.
+def measure(*, quick: bool, part: Literal["", "ddp", "fsdp", "deepspeed", "quorums", "memory"] = "") -> Report:
+    """Run one trainer, all (""), "quorums" or "memory". `quick` runs each system once, with 0.8 instead of 10
+    million parameters.
     """
+    if part == "memory":
+        return memory.measure(quick=quick)
     if part == "quorums":
         return backup_workers.measure(quick=quick)
     model, repetitions = (SMALL, 1) if quick else ({}, 3)

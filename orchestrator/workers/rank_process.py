@@ -31,6 +31,7 @@ from ripieno.trainers.distributed.distributed_model import Gang
 from ripieno.trainers.distributed.multi_rank_operations import GANG_OPERATIONS
 from ripieno.trainers.distributed.rank_collectives import Ranks
 from ripieno.trainers.distributed.sharded_model_all_reduce import ShardedReplica
+from ripieno.trainers.gradient_exchange import nccl_backend
 from ripieno.trainers.operations.operation_interface import Outputs
 from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header
 
@@ -54,6 +55,8 @@ def serve(argument: str) -> None:
         if SHARDED in params:
             outputs, metrics = replica.run(kind, inputs, params, context)
         else:
+            if kind != "evaluate":  # it may step the backend's optimizer
+                replica.save_inner_state()
             outputs, metrics = GANG_OPERATIONS[kind](inputs, params, context, gang)
         return (outputs if ranks.rank == 0 else {}), metrics
 
@@ -136,6 +139,7 @@ def _init_process_group(settings: RankSettings) -> Ranks:
     }
     backend = "gloo"
     if device.type != "cpu":
+        nccl_backend.configure_process()
         torch.accelerator.set_device_index(local_rank)
         device = torch.device(device.type, torch.accelerator.current_device_index())
         backend = f"cpu:gloo,{device.type}:{dist.get_default_backend_for_device(device)}"

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from threading import Lock
+from threading import Condition
 from typing import Any
 
 from torch.distributed import TCPStore
 
+from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
 from ripieno.orchestrator.core.event_and_action_types import EXPORT, LEASE, RESIDENT, Cause, Failure, Json, Work
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto
 from ripieno.orchestrator.workers.all_reduce_participant import ABORTED, Member, Outcome
 from ripieno.orchestrator.workers.local_rank_supervision import GangEnded
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
 from ripieno.trainers.distributed import RANKS, SHARDED, TRAINER
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.gradient_exchange.rendezvous import listen
+from ripieno.trainers.operations.all_reduce_replica import Replica
 
 
 class GangMember(Member):
@@ -31,7 +34,9 @@ class GangMember(Member):
 
     def __init__(self, gang: Gang, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._gang, self._busy = gang, Lock()
+        self._gang, self._busy = gang, Condition()
+        self._exports: set[int] = set()  # received and not yet read from the ranks, by work id
+        self._drops_gradients = False  # the ranks may still hold some of an abandoned step
         self._trainer: Json = None
         self._sharded = False
         self._reduce_waits = False
@@ -39,13 +44,26 @@ class GangMember(Member):
 
     def execute(self, work: Work) -> Outcome:
         with self._busy:
+            self._busy.wait_for(lambda: not self._exports)  # local steps may overwrite the state that they save
             self._gang.interrupted = lambda: self._reduce_waits or self._session.interrupted()
             if not self._sharded or RESIDENT not in work.params:
                 return super().execute(work)
             options: Any = work.params[RESIDENT]
             self._require_version(options["version"])
-            _, metrics = self._gang.execute(work._replace(params={**work.params, SHARDED: True}))
+            drops, self._drops_gradients = self._drops_gradients, False
+            params = {**work.params, SHARDED: True, "drops_gradients": drops}
+            _, metrics = self._gang.execute(work._replace(params=params))
             return {}, {**metrics, RANKS: float(self._gang.ranks)}
+
+    def _receive(self, received: ReceivedWork) -> None:
+        work = assignment_from_proto(received.assignment, self._session.worker).work
+        if self._sharded and work.kind == EXPORT:
+            self._exports.add(work.id)
+        super()._receive(received)
+
+    def _replace_replica(self, replica: Replica | None, version: int) -> None:
+        self._drops_gradients = True
+        super()._replace_replica(replica, version)
 
     def _forward(self, work: Work, extra_params: Mapping[str, Json] = {}, leased: Group | None = None) -> Outcome:
         """Run control work on the ranks. A late gradient in progress stops at its next micro-batch."""
@@ -117,12 +135,19 @@ class GangMember(Member):
         return self._forward(work)
 
     def _export(self, work: Work, params: Any) -> Outcome:
-        return self._use_shards(work) if self._sharded else super()._export(work, params)
+        if not self._sharded:
+            return super()._export(work, params)
+        with self._busy:
+            try:
+                return self._use_shards(work)
+            finally:
+                self._exports.discard(work.id)
+                self._busy.notify_all()
 
     def _use_shards(self, work: Work, leased: Group | None = None) -> Outcome:
         version: Any = work.params["version"]
         self._require_version(version)
-        return self._forward(work, leased=leased)
+        return self._forward(work, {"drops_gradients": leased is not None}, leased)  # a lease never sums them twice
 
     def _replace_shards(self, work: Work, version: int) -> Outcome:
         self._version = -1

@@ -12,13 +12,16 @@ from torch import nn
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from ripieno import Task
-from ripieno.trainers import Context
+from ripieno.trainers import Context, run_kind
 from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.cross_host_tensor_transfer import Owner, Range, VectorTransfer
-from ripieno.trainers.distributed.distributed_model import Gang, GangModel
+from ripieno.trainers.distributed.distributed_model import BACKENDS, Gang, GangModel
 from ripieno.trainers.distributed.parameter_shards import Shards
 from ripieno.trainers.distributed.rank_collectives import Ranks
+from ripieno.trainers.distributed.sharded_model_all_reduce import ShardedReplica
+from tests.integration.test_device_budgets import train
 from tests.support import standin
+from tests.support.device_usage_task import USAGE, read_steps
 
 M_MMAP_THRESHOLD = -3
 LAYERS, WIDTH = 96, 1024
@@ -90,6 +93,39 @@ def test_one_zero_3_rank_of_eight_holds_only_its_partitions():
     gang.model({"layers": 6}, training, Context(Deep(), 0), {})
     host_bytes = measure_host_peak(lambda: gang.model({}, training, Context(Deep(), 0), {}))
     assert host_bytes <= MODEL_BYTES / 2  # an eighth each for weights, master weights and gradients
+
+
+@pytest.mark.standin
+@pytest.mark.parametrize(
+    ("options", "plain_bytes"),
+    [
+        ({"workers": 1}, 20),  # weights, gradients, two moments, and a temporary of AdamW's foreach kernels
+        pytest.param({"workers": 2}, 20, marks=pytest.mark.soak),
+        pytest.param({"workers": 2, "local_steps": 2}, 24, marks=pytest.mark.soak),  # and the outer momentum
+        pytest.param({"workers": 2, "precision": "bfloat16", "model": {"frozen": 28}}, 6, marks=pytest.mark.soak),
+    ],
+    ids=str,
+)
+def test_an_fsdp_step_needs_little_more_device_memory_than_a_plain_one(tmp_path, options, plain_bytes):
+    (usage := tmp_path / "usage").mkdir()
+    os.environ[USAGE], epochs = str(usage), 0.012 * options["workers"]
+    train(
+        tmp_path, 2, "tests.support.device_usage_task:Shardable", trainer="fsdp", batch_size=2, epochs=epochs, **options
+    )
+    assert max(step.peak_bytes for step in read_steps(usage)) <= 1.25 * plain_bytes * 32 * 256 * 257 / 2
+
+
+@pytest.mark.standin
+def test_an_offloaded_replica_stays_in_host_memory():
+    BACKENDS["deepspeed"] = BACKENDS["fsdp"]  # DeepSpeed does not support the stand-in
+    gang, model = Gang(join_as_one_of_eight(standin.get_device())), {"model": {"layers": 2}}
+    options = {"stage": 2, "config": {"zero_optimization": {"offload_optimizer": {"device": "cpu"}}}}
+    context, trainer = Context(Deep(), 0, gang.ranks.device), {"engine": "deepspeed", "options": options}
+    gang.model(model["model"], TrainerSettings(**trainer), context, {})
+    weights = run_kind("init", {}, model, Context(Deep(), 0))[0]["weights"]
+    with standin.measure() as usage:
+        ShardedReplica(gang).run("load", {"weights": weights}, {**model, "trainer": trainer}, context)
+    assert usage.to_device_bytes == 0
 
 
 @pytest.mark.standin

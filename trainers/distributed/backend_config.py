@@ -55,6 +55,11 @@ class TrainerSettings(StepOptions, frozen=True):
         given = drop_placeholders(self.options.get("config", {})).get("zero_optimization", {})
         return self.options.get("stage", 0) > 1 or bool(given.get("overlap_comm") or given.get("offload_optimizer"))
 
+    @property
+    def offloads_optimizer(self) -> bool:
+        """True if the optimizer's weights and state belong in host memory."""
+        return "offload_optimizer" in list_offloads(self.options.get("config", {}))
+
     def __str__(self) -> str:
         return f"{self.engine} at stage {self.options['stage']}" if "stage" in self.options else self.engine
 

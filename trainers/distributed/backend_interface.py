@@ -19,3 +19,9 @@ class Backend:
 
     model: nn.Module
     shards: Shards
+
+    def free_weights(self) -> None:
+        """Free the trainable weights if the backend allows it, because a replica has their values."""
+
+    def allocate_weights(self) -> None:
+        """Undo `free_weights`. The values are lost."""

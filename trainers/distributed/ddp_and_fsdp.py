@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import register_multi_grad_hook
@@ -66,7 +68,26 @@ def build_fsdp_backend(module: LossModule, layout: Layout, training: TrainerSett
 
     optimizer = build_gang_optimizer(training, layout, trained)
     shards = Shards(optimizer, VectorTransfer(ranks, owners), layout.size, publish=publish)
-    return Backend(module, shards)
+    return FsdpBackend(module, shards)
+
+
+class FsdpBackend(Backend):
+    """Frees its shards as FSDP frees gathered parameters: by resizing their storage, which keeps all views valid."""
+
+    def __init__(self, model: nn.Module, shards: Shards) -> None:
+        super().__init__(model, shards)
+        self._freed: list[tuple[torch.UntypedStorage, int]] = []
+
+    def free_weights(self) -> None:
+        for tensor, _ in () if self._freed else self.shards.owners:
+            storage = cast(DTensor, tensor).to_local().untyped_storage()
+            self._freed.append((storage, storage.size()))
+            storage.resize_(0)
+
+    def allocate_weights(self) -> None:
+        while self._freed:
+            storage, size_bytes = self._freed.pop()
+            storage.resize_(size_bytes)
 
 
 def _zero_unused_gradients(unit: nn.Module, inputs: object, output: object) -> None:

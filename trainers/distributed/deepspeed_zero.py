@@ -16,7 +16,7 @@ from ripieno.trainers.distributed.cross_host_tensor_transfer import Owner, Range
 from ripieno.trainers.distributed.model_with_loss import LossModule
 from ripieno.trainers.distributed.parameter_shards import Shards, iter_offsets
 from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.distributed.rank_optimizer_construction import build_gang_optimizer, record_zero_gradients
+from ripieno.trainers.distributed.rank_optimizer_construction import GRADIENT, build_gang_optimizer
 from ripieno.trainers.mixed_precision import AUTOCAST
 from ripieno.trainers.tensors.device_transfer import Scalar
 from ripieno.trainers.training.training_step import has_non_finite
@@ -58,8 +58,7 @@ class ZeroBackend(Backend):
             owners, publish = [*self._iter_stage3_owners(trained, layout, ranks)], self._publish
         else:
             owners, publish = [*self._iter_partitions(trained, layout, ranks)], self._zero.update_lp_params
-        if training.optimizer is None:  # an overflowing first step is skipped, and needs state to fill with NaN
-            record_zero_gradients(self._zero.optimizer, [owner.tensor for owner in owners])
+        self._records = training.optimizer is None
         self.shards = Shards(self._zero.optimizer, VectorTransfer(ranks, owners), layout.size, publish=publish)
 
     def _check_gradient(self, gradient: Tensor) -> None:
@@ -86,6 +85,8 @@ class ZeroBackend(Backend):
         self.model.step()
         scaler.cur_scale, self.overflow, self.has_gradient = original_scale, 0.0, False
         if self._zero.overflow:
+            for tensor, _ in self.shards.owners if self._records else ():  # the skipped step has recorded nothing
+                self.shards.optimizer.state[tensor][GRADIENT] = torch.empty_like(tensor)
             self.shards.fill_with_nan()
 
     def _iter_partitions(self, trained: Iterable[nn.Parameter], layout: Layout, ranks: Ranks) -> Iterable[Owner]:

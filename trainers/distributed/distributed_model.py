@@ -104,6 +104,7 @@ class GangModel:
         """
         self.layout.require_fits("weights", weights)
         self.engine.model.train()
+        self.engine.allocate_weights()
         self.engine.shards.read(weights[PARAMETERS])
         self.load_buffers(weights)
 

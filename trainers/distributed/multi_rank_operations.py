@@ -73,6 +73,9 @@ from ripieno.trainers.weights.worker_local_tensor_placeholder import split_local
 
 GangOperation: TypeAlias = Callable[[Mapping[str, Tensors], Mapping[str, Json], Context, Gang], Outputs]
 
+IN_PLACE = "in_place"
+"""The parameter of "local_steps" that leaves the optimizer's state in the backend, instead of in "inner"."""
+
 
 def run_local_update(
     inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang
@@ -182,8 +185,11 @@ def compute_gradient(
     model.load(inputs["weights"])
     step = make_gang_step(model, request, context, ranks, interruptible=ranks.local)
     (result,) = step.run([Batch(request.indices(context), seed_id=request.get_rng_context(context).work_id)])
+    if ranks.local:
+        model.engine.free_weights()
     value = allocate_result(model, select_mutable(inputs["weights"]), context, ranks)
     model.engine.shards.write_optimizer_state({GRADIENT: value[PARAMETERS]})
+    model.engine.shards.optimizer.state.clear()
     ranks.barrier()
     metrics = make_metrics(step, result, compute_gang_norm2(value, ranks))
     require_finite(metrics, request.epoch, request.block)
@@ -205,7 +211,8 @@ def run_local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
     model = gang.model(request.model, training, context, inputs["weights"])
     shards, state = model.engine.shards, inputs.get("inner", {})
     model.load(weights)
-    shards.read_optimizer_state(strip_memory(state))
+    if IN_PLACE not in params:
+        shards.read_optimizer_state(strip_memory(state))
     step = make_gang_step(model, request, context, ranks, hooks=LoopHooks(model, context, state, local=True))
     (metrics, _), memory = take_local_steps(step, request), step.export_state()
     delta = allocate_result(model, select_mutable(weights), context, ranks)
@@ -216,7 +223,11 @@ def run_local_steps(inputs: Mapping[str, Tensors], params: Mapping[str, Json], c
     ranks.barrier()
     metrics["norm2"] = compute_gang_norm2(delta, ranks)
     require_finite(metrics, *request.blocks[0][:2])
-    return {"gradient": delta, "inner": _write_state(model, memory, context, ranks)}, metrics
+    if ranks.local:
+        model.engine.free_weights()
+        context = replace(context, room=allocate_private)  # the device holds the state only once
+    inner = memory if IN_PLACE in params else _write_state(model, memory, context, ranks)
+    return {"gradient": delta, "inner": inner}, metrics
 
 
 def evaluate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context, gang: Gang) -> Outputs:
@@ -238,6 +249,7 @@ def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
         metrics |= context.fingerprint_split(split_)
     assert request.model is not None, "a gang has one model"
     model = gang.model(request.model, training, context, {})
+    model.engine.allocate_weights()
     model.engine.model.train()
     ranks, block = gang.ranks, get_block(context.order(0), 0, request.batch_size)
     step = make_gang_step(model, request, context, ranks)
@@ -246,6 +258,7 @@ def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
         metrics |= measure_workload(
             block, float(ranks.all_reduce_sum(torch.tensor([flops]))), context, devices=ranks.size
         )
+    model.engine.shards.optimizer.state.clear()
     model.require_lockstep()
     return {}, {**metrics, "rehearsed": 1.0, "parameters": float(model.layout.parameters)}
 

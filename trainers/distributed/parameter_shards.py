@@ -69,7 +69,7 @@ class Shards:
             if whole.dim():
                 with self._delivery.fill_vector(whole) as buffer:
                     for owner, value in values:
-                        _write(buffer, owner, torch.zeros_like(owner.tensor) if value is None else value)
+                        _write(buffer, owner, value)
             else:
                 for value in (value for _, value in values if value is not None):
                     whole.copy_(value)
@@ -91,6 +91,14 @@ class Shards:
                     self._read(buffer, owner, state[key])
                 else:
                     state[key] = whole.to(devices.get(id(owner.tensor), "cpu"), copy=True)
+
+    def has_uniform_state(self) -> bool:
+        """Return whether all tensors have the same state keys and step counts, as after `read_optimizer_state`."""
+        states = [self.optimizer.state.get(owner.tensor, {}) for owner in self.owners]
+        if any(state.keys() != states[0].keys() for state in states):
+            return False
+        counts = (torch.stack([state[key] for state in states]) for key, first in states[0].items() if not first.dim())
+        return all(bool((values == values[0]).all()) for values in counts)
 
     def fill_with_nan(self) -> None:
         """Fill weights and optimizer state with NaN, to expose an overflow whose step the backend skipped."""
@@ -123,7 +131,7 @@ def _is_per_element(value: Tensor, owner: Owner) -> bool:
     return value.dim() > 0 and value.shape == owner.tensor.shape
 
 
-def _write(flat: Tensor, owner: Owner, tensor: Tensor) -> None:
-    local = _view_local(tensor)
+def _write(flat: Tensor, owner: Owner, tensor: Tensor | None) -> None:
+    """Copy an owner's tensor to its ranges. None stands for zeros."""
     for start, offset, size in owner.ranges:
-        flat[start : start + size].copy_(local[offset : offset + size])
+        flat[start : start + size] = 0 if tensor is None else _view_local(tensor)[offset : offset + size]

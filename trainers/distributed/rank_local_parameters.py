@@ -1,4 +1,4 @@
-"""One rank's own view of a sharded model: a flat vector of just the elements that it owns, on its device."""
+"""One rank's own view of a sharded model: a flat vector of just the elements that it owns."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from ripieno.trainers.optimizing.optimizer_construction import parse_state_name
 from ripieno.trainers.optimizing.optimizer_state_serialization import STATE
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_parameter_layout import ParameterSlice, is_shardable
+from ripieno.trainers.weights.flat_parameter_layout import BUFFER, ParameterSlice, is_shardable
 
 
 def can_shard(model: GangModel, optimizer: Mapping[str, Any], ranks: Ranks) -> bool:
@@ -43,6 +43,7 @@ class LocalView:
 
     Attributes:
         layout: The model's, with each parameter cut down to this rank's elements, possibly none.
+        shards: Reads and writes local vectors.
     """
 
     def __init__(self, model: GangModel, ranks: Ranks) -> None:
@@ -60,30 +61,32 @@ class LocalView:
             for owner in whole.owners
         ]
         single = Ranks(0, 1, ranks.device, first_host_size=1)
-        self._shards = Shards(whole.optimizer, VectorTransfer(single, owners), self.layout.size, whole.publish)
+        self.shards = Shards(whole.optimizer, VectorTransfer(single, owners), self.layout.size, whole.publish)
 
     @contextmanager
     def activate(self) -> Iterator[None]:
         """Make the model read and write local vectors instead of whole ones."""
         model = self.model
         whole = model.layout, model.engine.shards
-        model.layout, model.engine.shards = self.layout, self._shards
+        model.layout, model.engine.shards = self.layout, self.shards
         try:
             yield
         finally:
             model.layout, model.engine.shards = whole
 
-    def scatter(self, windows: Sequence[Tensors]) -> dict[str, Tensor]:
+    def scatter(self, windows: Sequence[Tensors], device: torch.device) -> dict[str, Tensor]:
         """Return this rank's copy of a value, which may be split into consecutive windows along its first dimension."""
         local: dict[str, Tensor] = {}
         for key, first in windows[0].items():
             pieces = [window[key] for window in windows if key in window]
             if not is_shardable(key, first):
                 local[key] = torch.cat(pieces) if len(pieces) > 1 else first.clone()
+                if key.partition("/")[2].startswith(BUFFER):
+                    local[key] = local[key].to(device)
                 continue
             bounds = list(accumulate(map(len, pieces), initial=self._find_offset(key)))
             size = self._localize(bounds[-1]) - self._localize(bounds[0])
-            shard = torch.empty(size, dtype=first.dtype, device=self._ranks.device)
+            shard = torch.empty(size, dtype=first.dtype, device=device)
             for piece, (start, end) in zip(pieces, pairwise(bounds), strict=True):
                 self._connect(shard, bounds[0], start, end).read(piece)
             if size:
@@ -138,4 +141,4 @@ class LocalView:
         overlaps = ((max(first, start), min(first + size, end)) for first, size in self._ranges)
         before = self._localize(base)
         ranges = [Range(low - start, self._localize(low) - before, high - low) for low, high in overlaps if low < high]
-        return Shards(self._shards.optimizer, VectorTransfer(self._ranks, [Owner(local, ranges)]), end - start)
+        return Shards(self.shards.optimizer, VectorTransfer(self._ranks, [Owner(local, ranges)]), end - start)

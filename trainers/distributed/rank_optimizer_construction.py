@@ -5,10 +5,9 @@ The stand-in stores gradients as optimizer state, so every backend can export th
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
-import torch
-from torch import Tensor, nn, optim
+from torch import nn, optim
 
 from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.optimizing.optimizer_construction import make_optimizer, resolve_group_options
@@ -28,14 +27,8 @@ def build_gang_optimizer(
     return make_optimizer(training.optimizer, parameters, own)
 
 
-def record_zero_gradients(optimizer: optim.Optimizer, stepped: Iterable[Tensor]) -> None:
-    """Record a zero gradient for each tensor."""
-    for tensor in stepped:
-        optimizer.state[tensor][GRADIENT] = torch.zeros_like(tensor, requires_grad=False)
-
-
 class GradientRecorder(optim.Optimizer):
-    """An optimizer whose step only records each gradient, or zeros for a missing one."""
+    """An optimizer whose step only keeps each gradient, uncopied. Clear its state after reading it."""
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         super().__init__(parameters, {"lr": 0.0})  # DeepSpeed requires a learning rate
@@ -43,6 +36,4 @@ class GradientRecorder(optim.Optimizer):
     def step(self, closure: object = None) -> None:  # type: ignore[override]
         for group in self.param_groups:
             for parameter in group["params"]:
-                gradient = parameter.grad
-                kept = torch.zeros_like(parameter) if gradient is None else gradient.clone()
-                self.state[parameter][GRADIENT] = kept.detach()
+                self.state[parameter] = {} if parameter.grad is None else {GRADIENT: parameter.grad.detach()}

@@ -2,6 +2,9 @@
 
 Rank i of every worker forms one group. Operations run on the ranks' main thread, between two micro-batches of a late
 gradient, because two NCCL communicators used in different orders can deadlock.
+
+Besides its shard of the replica, a rank holds two vectors of that size at a time: the backend's weights and gradients
+during a pass, and the flat gradient and the mean after it.
 """
 
 from __future__ import annotations
@@ -21,14 +24,16 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, TCPStore
 
 from ripieno.trainers.distributed.distributed_model import Gang
-from ripieno.trainers.distributed.multi_rank_operations import GANG_OPERATIONS
+from ripieno.trainers.distributed.multi_rank_operations import GANG_OPERATIONS, IN_PLACE
 from ripieno.trainers.distributed.rank_local_parameters import LocalView, can_shard
 from ripieno.trainers.distributed.train_and_eval_steps import parse_training
 from ripieno.trainers.errors import ExchangeAborted, ShardMissing
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import MeanGradient, average
+from ripieno.trainers.gradient_exchange.gradient_buckets import plan_buckets
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.gradient_exchange.rendezvous import describe_machine, find_own_address
+from ripieno.trainers.hooks.step_hooks import strip_memory
 from ripieno.trainers.operations.all_reduce_replica import (
     CHECKSUM_BITS,
     SHARD,
@@ -42,10 +47,15 @@ from ripieno.trainers.operations.all_reduce_replica import (
 from ripieno.trainers.operations.operation_interface import Outputs
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, view_bytes
-from ripieno.trainers.training.worker_context import Context, SingleItemCache
+from ripieno.trainers.training.worker_context import Context, SingleItemCache, allocate_private
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, select_frozen_overrides
 
 POLL_S = 0.02
+
+BUCKETS, SMALLEST_BUCKET = 16, 1 << 16
+"""Buckets per shard, and their minimum elements. Those in flight take memory."""
+
+CPU = torch.device("cpu")
 
 Inputs = Mapping[str, Tensors]
 
@@ -63,7 +73,9 @@ class ShardedReplica:
         self._group: Group | None = None
         self._mean: MeanGradient | None = None
         self._gradients: dict[int, LocalGradient] = {}  # by work id
-        self._inner: dict[str, Tensors] = {}  # by reference
+        self._inner: dict[str, Tensors] = {}  # by reference, in host memory
+        self._in_backend: tuple[str, LocalView] | None = None  # the one whose tensors are in the backend's optimizer
+        self._device = self._ranks.device  # of the replica
         self._views, self._steppers = SingleItemCache[LocalView](), SingleItemCache[Stepper]()
 
     def run(self, kind: str, inputs: Inputs, params: Mapping[str, Any], context: Context) -> Outputs:
@@ -85,7 +97,23 @@ class ShardedReplica:
             "transfer": self._transfer,
             "verify": self._verify,
         }
+        self._device = CPU if parse_training(params).offloads_optimizer else self._ranks.device
         return operations[kind](inputs, params, context)
+
+    def save_inner_state(self) -> None:
+        """Copy the inner optimizer's state out of the backend, before something else uses its optimizer."""
+        if self._in_backend and (ref := self._in_backend[0]) in self._inner:
+            self._inner[ref] = self._read_inner(ref)
+        self._in_backend = None
+
+    def _read_inner(self, ref: str) -> Tensors:
+        if ref not in self._inner:
+            raise ShardMissing("the optimizer state")
+        if not self._in_backend or self._in_backend[0] != ref:
+            return self._inner[ref]
+        shards = self._in_backend[1].shards
+        shards.write_optimizer_state(state := allocate_private(shards.describe_optimizer_state()))
+        return {**state, **self._inner[ref]}
 
     def _view(self, params: Any, context: Context, weights: Tensors) -> LocalView:
         model = self._gang.model(params["model"], parse_training(params), context, weights)
@@ -100,12 +128,12 @@ class ShardedReplica:
         weights = self._replica.weights if self._replica else {}
         model = self._gang.model(params["model"], parse_training(params), context, weights)
         sharded = can_shard(model, params["optimizer"], self._ranks)
-        return {}, {**describe_machine(self._ranks.device), "sharded": float(sharded)}
+        return {}, {**describe_machine(self._device), "sharded": float(sharded)}
 
     def _connect(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
         if self._group is not None:
             self._group.close()
-        self._group, self._mean = Group(self._ranks.device), None
+        self._group, self._mean = Group(self._device), None
 
         def connect(group: Group) -> None:
             host, port = params["store"]
@@ -122,7 +150,8 @@ class ShardedReplica:
         shards = [inputs[f"{SHARD}{number}"] for number in range(sum(name.startswith(SHARD) for name in inputs))]
         frozen = select_frozen_overrides(inputs.get("weights", {}))
         view = self._view(params, context, frozen)
-        tensors = view.scatter(shards or [strip_frozen(join_names(inputs))]) | join_names({"weights": frozen})
+        tensors = view.scatter(shards or [strip_frozen(join_names(inputs))], self._device)
+        tensors |= join_names({"weights": frozen})
         self._replica, self._gradients = Replica.from_tensors(tensors), {}
         return {}, {}
 
@@ -140,10 +169,19 @@ class ShardedReplica:
         """Run the ordinary operation on local vectors, and keep its outputs."""
         weights, options = self._require_replica().weights, params["resident"]
         view, local = self._view(params, context, weights), {"weights": weights}
-        if "inner" in options:
-            local["inner"] = self._inner[options["inner"]]
-        elif "inner" in inputs:
-            local["inner"] = view.scatter([inputs["inner"]])
+        if params.get("drops_gradients"):
+            self._gradients = {}
+        ref, in_place = options.get("inner"), IN_PLACE in options and "audit" not in params
+        if in_place and ref in self._inner and self._in_backend == (ref, view):
+            local["inner"] = self._inner.pop(ref)
+        else:
+            self.save_inner_state()
+            if ref or "inner" in inputs:
+                local["inner"] = self._read_inner(ref) if ref else view.scatter([inputs["inner"]], CPU)
+            if in_place:
+                view.model.engine.allocate_weights()
+                view.shards.read_optimizer_state(strip_memory(local.get("inner", {})))
+        params = {**params, IN_PLACE: True} if in_place else params
         gang = replace(self._gang, ranks=replace(self._ranks, local=True))
         with view.activate():
             outputs, metrics = GANG_OPERATIONS[kind](local, params, replace(context, room=self._allocate), gang)
@@ -154,28 +192,39 @@ class ShardedReplica:
         buffers = self._ranks.broadcast_object(
             {name: tensor.cpu() for name, tensor in value.items() if name != PARAMETERS}
         )
+        buffers = {name: tensor.to(self._device) for name, tensor in buffers.items()}
         gradient = self._gradients[context.work_id] = LocalGradient(len(view.layout.pieces))
         gradient.finish_from(view.layout, {**buffers, PARAMETERS: value[PARAMETERS]})
         if "inner" in outputs:
-            self._inner[f"{context.work_id}.resident_inner"] = outputs["inner"]
+            ref = f"{context.work_id}.resident_inner"
+            self._inner[ref], self._in_backend = outputs["inner"], (ref, view) if in_place else None
+            if in_place and not view.shards.has_uniform_state():  # a replay would read it back uniform
+                self.save_inner_state()
+            if self._in_backend is None:
+                view.shards.optimizer.state.clear()
         return {}, metrics
 
     def _allocate(self, like: Tensors) -> Tensors:
-        """Allocate on the device, except scalars: optimizers keep their step counts on the CPU."""
-        return {
-            name: torch.empty(tensor.shape, dtype=tensor.dtype, device=self._ranks.device if tensor.dim() else "cpu")
-            for name, tensor in like.items()
-        }
+        return {name: torch.empty(t.shape, dtype=t.dtype, device=self._device) for name, t in like.items()}
 
     def _reduce(self, inputs: Inputs, params: Any, context: Context) -> Outputs:
         weights, self._mean = self._require_replica().weights, None
         if any(work_id not in self._gradients for _, work_id in params["own"]):
             raise ShardMissing("the counted gradient")
         own = {position: self._gradients[work_id] for position, work_id in params["own"]}
-        layout = self._view(params, context, weights).layout
-        reduce = partial(
-            average, layout, weights, own, params["weights"], params["samples"], wire_dtype=params["dtype"]
-        )
+        view, out = self._view(params, context, weights), None
+        view.model.engine.free_weights()  # an interrupted pass has not
+        if params.get("drops_gradients"):
+            self._gradients, out = {}, next((gradient.flat for gradient in own.values()), None)
+        layout, shares = view.layout, (params["weights"], params["samples"])
+        sizes = tuple(piece.size for piece in layout.pieces)
+        buckets = plan_buckets(sizes, max(layout.size // BUCKETS, SMALLEST_BUCKET))
+
+        def reduce(group: Group) -> MeanGradient:
+            mean = average(layout, weights, own, *shares, group, params["dtype"], out=out, buckets=buckets)
+            group.confirm()
+            return mean
+
         mean = self._mean = self._block_on(reduce, params, context)
         norm2, size = self._add_up([dot(mean.gradient, mean.gradient), mean.gradient.nbytes])
         return {}, {"mean_norm2": norm2, "gradient_bytes": size}
@@ -208,7 +257,7 @@ class ShardedReplica:
         replica = self._require_replica()
         view = self._view(params, context, replica.weights)
         values = {name: replica.get_part(name) for name in params.get("parts", ())}
-        values |= {name: self._inner[ref] for name, ref in params.get("inner", {}).items()}
+        values |= {name: self._read_inner(ref) for name, ref in params.get("inner", {}).items()}
         outputs = {name: view.gather(value, context) for name, value in values.items()}
         if "shard" in params:
             outputs["shard"] = view.gather(replica.shard(0, 1), context, *params["shard"])

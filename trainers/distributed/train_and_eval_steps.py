@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -15,9 +15,11 @@ from torch.distributed.tensor import DTensor
 
 from ripieno.trainers.distributed import TRAINER
 from ripieno.trainers.distributed.backend_config import TrainerSettings
+from ripieno.trainers.distributed.ddp_and_fsdp import FsdpBackend
 from ripieno.trainers.distributed.deepspeed_zero import ZeroBackend
 from ripieno.trainers.distributed.distributed_model import GangModel
 from ripieno.trainers.distributed.rank_collectives import Ranks
+from ripieno.trainers.distributed.weight_recasting import recast_weights
 from ripieno.trainers.hooks.task_hooks import has_hook
 from ripieno.trainers.operations.evaluate import collect_metrics
 from ripieno.trainers.operations.operation_interface import Json
@@ -59,6 +61,12 @@ def compute_gang_norm2(value: Tensors, ranks: Ranks) -> float:
     return float(ranks.broadcast_object(squared_norm(value[PARAMETERS]) if ranks.rank == 0 else None))
 
 
+def _free_casts(model: GangModel, precision: str, context: Context) -> AbstractContextManager[None]:
+    """Return `recast_weights` where it is needed. It changes the rounding of a weight that is used twice."""
+    is_needed = precision != "float32" and isinstance(model.engine, FsdpBackend)
+    return recast_weights() if is_needed and context.task._compute.behavior >= 3 else nullcontext()
+
+
 class GangStep(TrainingStep):
     """The training step with each batch split among the ranks, for DDP and FSDP. All methods are collective."""
 
@@ -87,7 +95,9 @@ class GangStep(TrainingStep):
         return self._shares
 
     def _forward(self, indices: Tensor) -> tuple[Tensor, Scalar]:
-        loss, weight = self.model.engine.model(partial(super()._forward, indices))
+        is_compiled = self.context.task._compute.compile is not None  # the compiler chooses what to save
+        with nullcontext() if is_compiled else _free_casts(self.model, self.precision, self.context):
+            loss, weight = self.model.engine.model(partial(super()._forward, indices))
         return loss, weight
 
     def _find_overflow(self) -> Scalar:
@@ -147,12 +157,13 @@ class _GangShares(Shares):
 def collect_across_ranks(model: GangModel, split: Split, samples: range, context: Context, ranks: Ranks) -> MetricState:
     """Run `collect_metrics` with the samples split among the ranks. Every rank gets the combined result."""
     own, size = ranks.select_samples(torch.tensor(samples)).tolist(), context.evaluation_batch
-    collected = collect_metrics(
-        model, split, range(own[0], own[-1] + 1) if own else range(0), context, within=model.loss_module
-    )
-    # dummy passes for the other ranks' collectives
-    for _ in range(-(-len(own) // size), -(-ranks.count_largest_share(len(samples)) // size)):
-        collect_metrics(model, split, samples[:1], context, within=model.loss_module)
+    with _free_casts(model, context.evaluation_precision, context):
+        collected = collect_metrics(
+            model, split, range(own[0], own[-1] + 1) if own else range(0), context, within=model.loss_module
+        )
+        # dummy passes for the other ranks' collectives
+        for _ in range(-(-len(own) // size), -(-ranks.count_largest_share(len(samples)) // size)):
+            collect_metrics(model, split, samples[:1], context, within=model.loss_module)
     model.engine.shards.publish()  # reshard, so that `train()` modifies the shards
     model.require_lockstep()
     whole = MetricState.from_parts([part.value() for part in ranks.all_gather_objects(collected)])

@@ -54,7 +54,9 @@ class ReplicaGradients(SyncTraining):
 
     @property
     def _membership(self) -> Membership:
-        return Membership(self._exchange, self.collective.min_workers, self._refuse)
+        return Membership(
+            self._exchange, self.collective.min_workers, self._refuse, grows_probes=self.settings.follows_plan
+        )
 
     @property
     def _active(self) -> bool:
@@ -65,6 +67,12 @@ class ReplicaGradients(SyncTraining):
         """The parameters from which a gang's processes decide whether each can step its own shard."""
         trainer = self.settings.trainer
         return {} if trainer is None else {"gang": trainer, "optimizer": self.settings.step_optimizer}
+
+    @property
+    def _steps_in_place(self) -> bool:
+        """The only gang overwrites its optimizer's state, which saves a copy, since its steps are never late."""
+        settings = self.settings
+        return bool(settings.follows_plan and settings.trainer and settings.local and settings.workers == 1)
 
     def may_ask(self, worker: str) -> bool:
         return super().may_ask(worker) and (not self._active or self._membership.holds_replica(worker))
@@ -198,6 +206,7 @@ class ReplicaGradients(SyncTraining):
         if inner is not None and inner.worker in ("", request.place.worker):
             inputs["inner"] = inner.ref
         resident_inner = {"inner": inputs["inner"]} if is_resident(inputs.get("inner", "")) else {}
+        options |= {"in_place": True} if self._steps_in_place else {}
         self._exchange.requested[self.state.next_id] = request.place.worker
         params = {**request.params, RESIDENT: {**options, **resident_inner, **self._gang_params}}
         return self._work(request._replace(inputs=inputs, params=params))

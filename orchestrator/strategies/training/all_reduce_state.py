@@ -48,6 +48,7 @@ class Members(Struct):
     connected: bool = False
     measurements_due: int = 0  # remaining measurements of the links between hosts
     link_rates: dict[str, float] = {}  # host -> best bytes per second from the host before it in the ring
+    probe_bytes: int = 0  # size of the next measurement, once a link is suspect
 
 
 class Contribution(Struct):

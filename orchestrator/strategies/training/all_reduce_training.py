@@ -163,6 +163,7 @@ class CollectiveTraining(ReplicaGradients):
             dtype, skips_stalled = self.collective.dtype, self.collective.skips_stalled
             return self._start("reduce", step_replay_log.request_reduce(exchange, dtype, skips_stalled))
         snapshot_due = step_replay_log.is_snapshot_due(exchange, self.collective.snapshot_s)
+        snapshot_due &= not (self._steps_in_place and exchange.requested)
         if snapshot_due and (checks := self._verify()):
             return checks
         return (self._take_snapshot() if snapshot_due else []) + (

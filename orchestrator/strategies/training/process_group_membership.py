@@ -26,6 +26,12 @@ MEASUREMENTS = 3
 """A link counts as slow only if the best of this many measurements is."""
 
 PROBE_BYTES = (1 << 19, 1 << 23)
+PROBE_S = (0.1, 1.0)
+"""A suspect link's probe grows to at least the first duration, and doubles until it exceeds the second."""
+
+RISING = 1.25
+"""A rate that rises by this factor with a larger probe was limited by a busy host, not by its link."""
+
 RECENT_STEPS = 9
 WARNINGS = 100
 
@@ -41,9 +47,13 @@ class Membership:
         min_workers: No slow host is excluded if fewer members would be left.
         refuse: Called with a problem and its fix. Returns False once training has begun; the faulty worker is then
             excluded instead.
+        grows_probes: False in runs before behavior version 3.
     """
 
-    def __init__(self, exchange: Exchange, min_workers: int, refuse: Callable[[str, str], bool]) -> None:
+    def __init__(
+        self, exchange: Exchange, min_workers: int, refuse: Callable[[str, str], bool], *, grows_probes: bool = True
+    ) -> None:
+        self._grows_probes = grows_probes
         self._exchange, self._members, self._min_workers, self._refuse = exchange, exchange.members, min_workers, refuse
 
     def holds_replica(self, worker: str) -> bool:
@@ -266,24 +276,29 @@ class Membership:
         """Schedule link measurements after the first exchange with new members, or one twice the median time."""
         recent, members = self._exchange.reduce_s, self._members
         if (not recent or reduce_s > 2 * median(recent)) and len(set(members.hosts.values())) > 2:
-            members.measurements_due, members.link_rates = MEASUREMENTS, {}
+            members.measurements_due, members.link_rates, members.probe_bytes = MEASUREMENTS, {}, 0
         recent[:] = [*recent, reduce_s][-RECENT_STEPS:]
 
     def request_measurement(self) -> Requests:
         """Have one member per host send to the next host, since the ring's total time does not identify a slow link."""
         ranks = {host: (rank, worker) for rank, (worker, host) in enumerate(self._members.hosts.items())}
         ring = list(ranks.values())
-        size = int(min(max(self._exchange.gradient_bytes, PROBE_BYTES[0]), PROBE_BYTES[1]))
         return {
-            worker: {"from": ring[index - 1][0], "to": ring[(index + 1) % len(ring)][0], "bytes": size}
+            worker: {"from": ring[index - 1][0], "to": ring[(index + 1) % len(ring)][0], "bytes": self._probe_bytes}
+            | ({"receives_first": index % 2 == 0} if self._grows_probes else {})
             for index, (_, worker) in enumerate(ring)
         }
+
+    @property
+    def _probe_bytes(self) -> int:
+        return self._members.probe_bytes or int(min(max(self._exchange.gradient_bytes, PROBE_BYTES[0]), PROBE_BYTES[1]))
 
     def take_measurement(self, answers: Sequence[Answer]) -> None:
         """Exclude the host with the slowest link if the others would train more samples per second without it."""
         exchange, members, rates = self._exchange, self._members, self._members.link_rates
         if not members.connected:
             return
+        before = dict(rates)
         for answer in answers:
             host = members.hosts[answer.worker]
             rates[host] = max(rates.get(host, 0.0), answer.metrics.get("bytes_per_s", inf))
@@ -296,6 +311,11 @@ class Membership:
         extra_s = min(slow_s, exchange.reduce_s[-1]) - traffic / fast
         costly = by_host[host] < fast / 2 and extra_s > exchange.round_s * len(on_host) / len(members.hosts)
         needed = len(members.hosts) - len(on_host) < self._min_workers or set(self.list_holders()) <= set(on_host)
+        if costly and self._grows_probes:
+            slowest = min(rates.values())
+            if self._probe_bytes < PROBE_S[1] * slowest:
+                members.probe_bytes = int(max(2 * self._probe_bytes, PROBE_S[0] * slowest))
+            members.measurements_due += rates[host] > RISING * before.get(host, inf)
         members.measurements_due = members.measurements_due - 1 if costly and not needed else 0
         if costly and not needed and not members.measurements_due:
             for worker in on_host:
