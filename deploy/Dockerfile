@@ -16,11 +16,12 @@ RUN apt-get update \
 # Package index for torch; see pytorch.org for CUDA builds. With the CPU index, 2.13.0+cpu is preferred over 2.13.0.
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 
-# On GPUs, Triton compiles its kernel launchers at run time, for torch.compile and bitsandbytes.
+# On GPUs, Triton compiles its kernel launchers at run time, for torch.compile and bitsandbytes. NCCL loads
+# libibverbs for InfiniBand and RoCE, and silently uses TCP without it.
 # hadolint ignore=DL3008
 RUN if [ "${TORCH_INDEX##*/}" != cpu ]; then \
         apt-get update \
-        && apt-get install --yes --no-install-recommends gcc g++ libc6-dev \
+        && apt-get install --yes --no-install-recommends gcc g++ libc6-dev libibverbs1 ibverbs-providers \
         && rm -rf /var/lib/apt/lists/*; \
     fi
 

@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
 # Run one spec as a Slurm job, on a temporary Ray cluster that spans the allocated nodes.
 #
-#   sbatch --nodes=4 --gpus-per-node=8 --time=12:00:00 deploy/slurm.sh train.yaml --name first --resume
+#   sbatch --nodes=4 --gpus-per-node=8 --cpus-per-task=32 --mem=0 --time=12:00:00 deploy/slurm.sh train.yaml \
+#     --set train.workers=32 --set resources.per_worker.gpu=1 --name first --resume
 #
+# A task is a whole node. It needs more CPUs than GPUs: one per worker, plus the aggregator and any data loaders.
 # The run starts once all nodes have joined Ray; the job fails if that takes more than JOIN_TIMEOUT_S (900) seconds.
 # Submit with Ripieno's environment active, from a folder that all nodes share. Two minutes before the time limit, the
 # run saves its state and stops. Submit the same command to resume it.
@@ -22,6 +24,7 @@ RAY_AUTH_TOKEN=$(od -An -N32 -tx1 /dev/urandom | tr -d ' \n')
 export port head folder RAY_AUTH_TOKEN RAY_AUTH_MODE=token
 
 ray_node() {
+  ulimit -l hard  # InfiniBand pins memory, and Slurm passes on the login node's limit
   local options=(--num-cpus="$SLURM_CPUS_PER_TASK" --object-store-memory=104857600 --temp-dir="$folder" --block
     --dashboard-agent-listen-port=$((port + 1)) --min-worker-port=0 --max-worker-port=0)
   if ((SLURM_PROCID == 0)); then  # the node that runs this script

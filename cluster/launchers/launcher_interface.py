@@ -71,6 +71,7 @@ class Member:
         evictable: On a drain it is not killed, but gets DRAIN_SIGNAL and exits with an error when it is ready. The
             evictable members on other nodes get SIGTERM at the same time, unless it is `independent` of them.
         grace_s: Additional time to exit by itself when the launcher closes.
+        defaults: Environment variables that apply only on hosts that do not set them.
     """
 
     name: str
@@ -86,6 +87,7 @@ class Member:
     evictable: bool = False
     independent: bool = False
     grace_s: float = 0.0
+    defaults: Mapping[str, str] = field(default_factory=dict)
 
 
 class Watcher(Protocol):

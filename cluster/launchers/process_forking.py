@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import sys
 from collections.abc import Mapping, Sequence
@@ -36,6 +37,7 @@ def _fork(
     fork_server: ForkServer, member: Member, entry: str, environment: Mapping[str, str], source: str, stdin: int = 0
 ) -> Child:
     """Fork a process. If its environment has `OUTPUT_ENV`, relay its output there under the name `source`."""
+    environment = {**{name: os.environ.get(name, value) for name, value in member.defaults.items()}, **environment}
     fork = partial(fork_server.fork, entry, member.argument, name=member.name, path=sys.path)
     if OUTPUT_ENV not in environment:
         return fork(environment=environment, streams=(stdin, 1, 2))

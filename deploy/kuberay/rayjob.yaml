@@ -60,7 +60,8 @@ spec:
               - name: ray-worker
                 image: ripieno:0.2.0
                 securityContext: *container
-                resources:       # add nvidia.com/gpu: 1 for a GPU
+                resources:       # for GPUs, add nvidia.com/gpu: 1 to the limits, and to the entrypoint
+                                 # --set resources.per_worker.gpu=0.5, which fits its four workers on two Pods
                   requests: {cpu: 2, memory: 8Gi}
                   limits: {cpu: 2, memory: 8Gi}
                 volumeMounts:

@@ -5,11 +5,16 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
+from math import ceil
+
+import structlog
 
 from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.workers.ray_prestart import Prestart
+
+log = structlog.get_logger(__name__)
 
 
 def make_capacity_check(prestart: Prestart) -> Callable[[Spec], Iterator[Violation]]:
@@ -21,7 +26,7 @@ def make_capacity_check(prestart: Prestart) -> Callable[[Spec], Iterator[Violati
         from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE
 
         try:
-            _check_fits(spec, prestart)
+            _warn_of_unused_gpus(spec, _check_fits(spec, prestart).get("GPU", 0.0))
         except CannotFit as error:
             yield Violation(((spec.verb, "workers"), ("resources", "per_worker")), f"{spec.verb}.workers: {error}")
         except ClusterError as error:
@@ -32,6 +37,22 @@ def make_capacity_check(prestart: Prestart) -> Callable[[Spec], Iterator[Violati
             yield Violation((("serve", "address"),), f"serve.address: {why}")
 
     return iter_violations
+
+
+def _warn_of_unused_gpus(spec: Spec, available: float) -> None:
+    """Warn unless the spec asks for no GPU, or a controller shares the GPUs among runs."""
+    from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE, list_max_resources
+
+    per_worker = spec.resources.per_worker
+    declines = "gpu" in per_worker.model_fields_set and not per_worker.gpu
+    if not available or declines or spec.served or NODES_VARIABLE in os.environ:
+        return
+    used = sum(need.gpu for need in list_max_resources(spec))
+    if 0 < per_worker.gpu < 1:
+        used = ceil(spec.section.max_worker_count / int(1 / per_worker.gpu))
+    if used < available:
+        fix = "add workers or raise resources.per_worker.gpu" if used else "set resources.per_worker.gpu to 1"
+        log.warning("gpus_unused", used=int(used), available=int(available), so=f"to use more, {fix}")
 
 
 def require_capacity(spec: Spec, prestart: Prestart) -> Mapping[str, float]:

@@ -148,8 +148,9 @@ def open_remote_pool(
         log.info("sites_awaited", address=pool.sites_at, sites=sorted(sites.names))
     try:
         output = get_output_environment(host)
+        nccl = {name: value for name, value in os.environ.items() if name.startswith(("NCCL_", "TORCH_NCCL_"))}
         members = [
-            replace(member, environment={**member.environment, **output}, engine=pool.endpoint.address)
+            replace(member, environment={**member.environment, **output}, engine=pool.endpoint.address, defaults=nccl)
             for member in (describe or describe_members)(started, spec, pool.endpoint)
         ]
         scaling(started, spec, lambda workers: pool.set_members(members[: spec.has_aggregator + workers]))

@@ -60,7 +60,7 @@ ray:
   labels: {}               # Ray node labels; a run selects them with resources.per_worker.labels
   pod: {}                  # extra Pod fields: nodeSelector, tolerations, affinity
   groups: {}               # more worker groups by name, each with workers, resources, labels and pod:
-                           #   {h100: {workers: 4, resources: {cpu: 96, memory: 900Gi, nvidia.com/gpu: 8}}}
+                           #   {h100: {workers: 4, resources: {cpu: 88, memory: 900Gi, nvidia.com/gpu: 8}}}
 
 mlflow:                    # where runs log unless they set tracking.uri
   uri: ""                  # an existing server. "" starts a small one, with SQLite and artifacts on its own volume.
