@@ -334,6 +334,11 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Trainer": "trainer", "Launcher": "started by", "Start-up, s": with_range("start-up, s"),
          "Step, ms": with_range("step, ms")},
     ),
+    "gang_memory": Table(
+        "gangs --part memory", "gangs_memory",
+        {"Trainer": "case", "Processes per worker": "ranks", "Plain": "plain", "One worker": "one worker",
+         "Two workers": "two workers", "Larger ratio": "ratio"},
+    ),
     "gang_quorums": Table(
         "gangs --part quorums", "gangs_quorums",
         {"Optimizer": "optimizer", "Exchange": "exchange", "`full`, s": "waiting for all, s",

@@ -431,12 +431,40 @@ def schema() -> None:
 def doctor(
     json: Json = False,
     no_runs: Annotated[bool, typer.Option("--no-runs", help="Skip the test runs, which may start a node.")] = False,
+    cluster: Annotated[
+        bool,
+        typer.Option(
+            "--cluster",
+            help="Instead, test training on all GPUs: bandwidth, step time beside DDP, a straggler, a killed worker "
+            "and replay. Prints a Markdown table.",
+        ),
+    ] = False,
+    workers: Annotated[
+        int | None,
+        typer.Option(min=2, max=10_000, metavar="N", help="Workers for --cluster. Default: one per GPU, or 2 on CPUs."),
+    ] = None,
 ) -> None:
     """Check the installation, this machine and the cluster with test runs. Exits with 1 if one fails."""
+    from ripieno.orchestrator.cli.doctor_cluster_runs import TABLE_HEADER, check_cluster, format_table_row
     from ripieno.orchestrator.cli.doctor_command import run_checks
     from ripieno.orchestrator.cli.doctor_test_runs import check_runs
     from ripieno.orchestrator.cli.run_output_formatting import render_finding
 
+    if workers and not cluster:
+        raise typer.BadParameter("it applies only to --cluster; add that option", param_hint="--workers")
+    if cluster and (no_runs or not is_linux()):
+        raise typer.BadParameter("it starts runs, so use it on Linux and without --no-runs", param_hint="--cluster")
+    if cluster:
+        passed = True
+        if not json:
+            typer.echo(TABLE_HEADER)
+        for finding in check_cluster(workers):
+            passed &= finding.passed
+            if json:
+                print_text_or_json(finding._asdict(), "", json)
+            else:
+                typer.echo(format_table_row(finding))  # unwrapped, so that it can be pasted
+        raise typer.Exit(0 if passed else 1)
     for finding in run_checks():
         print_text_or_json(finding._asdict(), render_finding(finding), json)
     for finding in check_runs() if is_linux() and not no_runs else ():

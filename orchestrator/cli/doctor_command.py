@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes.util
 import os
 import platform
 import resource
@@ -63,6 +64,7 @@ def run_checks(environment: Mapping[str, str] = os.environ) -> Iterator[Finding]
     yield _check_disk(RUNS)
     yield _check_open_files()
     yield _check_gpus()
+    yield from check_rdma()
     yield _check_ray(environment)
     yield _check_mlflow(environment)
     yield _check_controller(find_access_file(RUNS))
@@ -175,6 +177,18 @@ def _check_gpus() -> Finding:
             "GPUs", "nvidia-smi exists, but torch finds no GPU", "Install a torch build that matches the CUDA driver."
         )
     return Finding("GPUs", "none on this machine")
+
+
+def check_rdma(adapters: Path = Path("/sys/class/infiniband")) -> Iterator[Finding]:
+    """Report whether NCCL can use this machine's InfiniBand or RoCE adapters, if it has any."""
+    if not (names := ", ".join(sorted(path.name for path in adapters.glob("*")))):
+        return
+    advice = ""
+    if not ctypes.util.find_library("ibverbs"):
+        advice = "NCCL will use TCP instead. Install libibverbs1 and ibverbs-providers."
+    elif 0 <= resource.getrlimit(resource.RLIMIT_MEMLOCK)[0] < GIB:
+        advice = "NCCL needs more locked memory. Run `ulimit -l unlimited` before starting Ray."
+    yield Finding("RDMA", names, advice)
 
 
 def _check_ray(environment: Mapping[str, str]) -> Finding:

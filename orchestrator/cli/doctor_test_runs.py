@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -31,7 +31,8 @@ def check_runs() -> Iterator[Finding]:
         started_s = time.monotonic()
         try:
             with TemporaryDirectory(prefix="ripieno-doctor-", ignore_cleanup_errors=True) as folder:
-                problem = _run(arguments, Path(folder))
+                Path(folder, "train.json").write_text(json.dumps(TRAINING))
+                problem = run_ripieno(["run", *arguments], Path(folder))
         except OSError as error:
             problem = f"could not start: {error}"
         if problem:
@@ -40,13 +41,12 @@ def check_runs() -> Iterator[Finding]:
         yield Finding(what, f"a test run finished in {time.monotonic() - started_s:.0f} s")
 
 
-def _run(arguments: Sequence[str], folder: Path) -> str:
-    """Return how the run failed, with its last lines of output, or "" if it finished."""
-    (folder / "train.json").write_text(json.dumps(TRAINING))
+def run_ripieno(arguments: Sequence[str], folder: Path, on_line: Callable[[str, str], None] | None = None) -> str:
+    """Return how the command failed, with its last lines of output, or "" if it finished."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MLFLOW_TRACKING_")}
-    environment |= {**make_pythonpath_env(), "XDG_STATE_HOME": str(folder)}
-    words = make_python_command("ripieno", "run", *arguments)
-    with SupervisedCommand(words, env=environment, cwd=folder, grace_s=GRACE_S) as command:
+    environment |= {**make_pythonpath_env(), "XDG_STATE_HOME": str(folder / "state")}
+    words = make_python_command("ripieno", *arguments)
+    with SupervisedCommand(words, env=environment, cwd=folder, grace_s=GRACE_S, on_line=on_line) as command:
         try:
             ended = command.wait(TIMEOUT_S)
         finally:

@@ -1,4 +1,4 @@
-"""Tests that need real GPUs: CUDA's kernels and errors, and NCCL. Run by `benchmarks/gpu.sh`."""
+"""Tests that need real GPUs: CUDA's kernels and errors, and NCCL. Run them with `pytest -m gpu`."""
 
 from contextlib import closing
 from importlib.util import find_spec
@@ -9,6 +9,7 @@ import torch
 from ripieno import replay, run
 from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.orchestrator.cli.doctor_cluster_runs import check_cluster
 from ripieno.orchestrator.core.event_and_action_types import Ref, Work
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.workers.local_rank_supervision import GangEnded
@@ -71,6 +72,11 @@ def test_adapters_learn_on_a_quantized_base(tmp_path, quantization):
         tmp_path, "quantized_task:Quantized", 1, train={**train, "model": {"quantization": quantization}}
     )
     assert outcome.metrics["test_loss"] < 1.5
+
+
+@two_gpus
+def test_a_straggler_is_skipped_and_a_killed_worker_is_survived():
+    assert [finding for finding in check_cluster(None) if not finding.passed] == []
 
 
 @two_gpus

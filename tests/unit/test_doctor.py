@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from ripieno.orchestrator.cli.doctor_command import Finding, run_checks
+from ripieno.orchestrator.cli.doctor_command import Finding, check_rdma, run_checks
 
 
 def found(environment: Mapping[str, str]) -> dict[str, Finding]:
@@ -60,3 +60,15 @@ def test_an_invalid_server_is_reported_as_unreachable_without_its_password(uri: 
 
 def test_a_proxy_that_bypasses_this_machine_is_fine() -> None:
     assert "https_proxy" not in found({"https_proxy": "http://proxy:3128", "no_proxy": "localhost,127.0.0.1"})
+
+
+@pytest.mark.parametrize(
+    ("library", "limit", "passed"),
+    [("libibverbs.so.1", -1, True), (None, -1, False), ("libibverbs.so.1", 65536, False)],
+)
+def test_an_rdma_adapter_needs_its_library_and_locked_memory(tmp_path, monkeypatch, library, limit, passed) -> None:
+    monkeypatch.setattr("ctypes.util.find_library", lambda name: library)
+    monkeypatch.setattr("resource.getrlimit", lambda kind: (limit, limit))
+    assert not list(check_rdma(tmp_path))
+    (tmp_path / "mlx5_0").mkdir()
+    assert [(finding.found, finding.passed) for finding in check_rdma(tmp_path)] == [("mlx5_0", passed)]

@@ -1,0 +1,127 @@
+"""`ripieno doctor --cluster`: speed and fault tolerance of training on the user's own hardware."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from ripieno.orchestrator.cli.doctor_command import Finding
+from ripieno.orchestrator.cli.doctor_test_runs import run_ripieno
+
+WORKLOAD = "ripieno.orchestrator.cli.doctor_workload"
+MARK = "measured:"
+SAMPLES, BATCH_SIZE, STEPS, LEARNING_RATE, SLOWDOWN = 1 << 16, 8, 60, 0.001, 5.0
+
+TABLE_HEADER = "| Check | Result | Status |\n|---|---|---|"
+ADVICE = "Repeat with NCCL_DEBUG=INFO if the workers have GPUs, and include this table in a bug report."
+
+
+class _CheckFailed(Exception):
+    """A run has not given its result."""
+
+
+def check_cluster(workers: int | None) -> Iterator[Finding]:
+    """Yield each check's result. By default there is one worker per GPU, or two on CPUs."""
+    from ripieno.cluster.launchers import ClusterError, check_fits
+
+    try:
+        gpus = int(check_fits(os.environ.get("RAY_ADDRESS") or None, [])["GPU"])
+        with TemporaryDirectory(prefix="ripieno-doctor-", ignore_cleanup_errors=True) as folder:
+            yield from _ClusterRuns(Path(folder), workers or max(gpus, 2), on_gpus=gpus > 1).check()
+    except (ClusterError, OSError) as error:
+        yield Finding("cluster", str(error), "Run `ripieno doctor` without --cluster first.")
+
+
+def format_table_row(finding: Finding) -> str:
+    """Format a finding as a row of a Markdown table."""
+    cells = finding.what, finding.found, f"FAILED. {finding.advice}" if finding.advice else "ok"
+    return "| " + " | ".join(cell.replace("|", "\\|").replace("\n", "<br>") for cell in cells) + " |"
+
+
+class _ClusterRuns:
+    def __init__(self, folder: Path, workers: int, *, on_gpus: bool) -> None:
+        self._folder, self._workers, self._on_gpus = folder, workers, on_gpus
+        self._ddp: Mapping[str, Any] = {}
+
+    def check(self) -> Iterator[Finding]:
+        checks = {
+            "cluster": self._measure_ddp,
+            "all-reduce": lambda: f"{float(self._ddp['bus_bytes_per_s']) / 1e9:.3g} GB/s bus bandwidth",
+            "step time": lambda: self._compare(self._train("equal", STEPS), "step_s"),
+            "straggler": self._check_straggler,
+            "killed worker": self._check_kill,
+            "replay": self._check_replay,
+        }
+        for what, check in checks.items():
+            try:
+                yield Finding(what, check())
+            except _CheckFailed as failed:
+                yield Finding(what, str(failed), ADVICE)
+                if not self._ddp:  # plain PyTorch fails too
+                    return
+
+    def _measure_ddp(self) -> str:
+        command = {"args": ["python", "-m", WORKLOAD, "gpu" if self._on_gpus else "cpu"], "workers": self._workers}
+        self._ddp = ddp = self._start("ddp", {"command": command}, "straggler_s")
+        return f"{self._workers} × {ddp['device']}, hosts: {ddp['hosts']}, torch {ddp['torch']}, {ddp['backend']}"
+
+    def _compare(self, ours: Mapping[str, Any], baseline: str) -> str:
+        return f"{1e3 * float(ours['step_s']):.0f} ms per step (DDP: {1e3 * float(self._ddp[baseline]):.0f} ms)"
+
+    def _check_straggler(self) -> str:
+        found = self._train("slow", STEPS, slows=True)
+        text = f"{self._compare(found, 'straggler_s')} with one worker {SLOWDOWN:g}× slower"
+        if not any(worker["late"] for worker in found["workers"] if worker["worker"] == "worker-1"):
+            raise _CheckFailed(f"{text}, which was never skipped")
+        return text
+
+    def _check_kill(self) -> str:
+        faults = self._train("killed", STEPS // 4, kills=True)["faults"]
+        if (faults["left"], len(faults["worker_s"])) != (1, 1):
+            raise _CheckFailed(f"1 worker was killed, but {faults['left']} left and {faults['replaced']} came back")
+        return f"the others survived, and its replacement trained after {faults['worker_s'][0]:.1f} s"
+
+    def _check_replay(self) -> str:
+        found = self._run("replay", "killed")
+        if not found["weights_sha256"] or found["weights_sha256"] != found["journalled_sha256"]:
+            raise _CheckFailed(found["unmade"] or "the weights differ")
+        return "the run with the killed worker gives identical weights"
+
+    def _train(self, name: str, steps: int, *, slows: bool = False, kills: bool = False) -> Mapping[str, Any]:
+        train = {
+            "workers": self._workers,
+            "min_workers": self._workers,
+            "model": {"large": self._ddp["backend"].startswith("nccl"), "kills": kills},
+            "batch_size": BATCH_SIZE,
+            "epochs": (steps + 2) * self._workers * BATCH_SIZE / SAMPLES,
+            "optimizer": {"name": "sgd", "lr": LEARNING_RATE},
+            "exchange": "collective",
+            "quorum": {"static": {"k": self._workers - 1}} if slows else "full",
+        }
+        inject = {"slow": {"worker": 1, "factor": SLOWDOWN}} if slows else {}
+        spec = {"task": f"{WORKLOAD}:Workload", "train": train, "inject": inject}
+        return self._start(name, spec, "faults" if kills else "step_s")
+
+    def _start(self, name: str, spec: Mapping[str, Any], expected: str) -> Mapping[str, Any]:
+        resources = {"per_worker": {"cpu": 0.5, "gpu": int(self._on_gpus)}, "placement": "spread"}
+        spec = {**spec, "resources": resources, "tracking": {"enabled": False}}
+        (self._folder / "spec.json").write_text(json.dumps(spec))
+        if expected not in (found := self._run("run", "spec.json", "--name", name)):
+            raise _CheckFailed(f"a test run finished without reporting {expected}")
+        return found
+
+    def _run(self, *arguments: str) -> Mapping[str, Any]:
+        """Return the command's last JSON object, and the workload's measurements."""
+        lines: dict[str, list[str]] = {"stdout": [], "stderr": []}
+        words = [*arguments, "--state", str(self._folder / "runs"), "--json"]
+        if problem := run_ripieno(words, self._folder, lambda stream, line: lines[stream].append(line)):
+            raise _CheckFailed(f"a test run {problem}")
+        text = "".join(lines["stdout"])  # a long line arrives in pieces
+        log = self._folder / "runs" / arguments[-1] / "output.log"
+        measured = re.findall(rf"{MARK}(\w+)=(.*?);", log.read_text(errors="replace") if log.exists() else "")
+        return {**json.loads(text[max(text.rfind('{"event"'), 0) :]), **dict(measured)}
