@@ -121,6 +121,16 @@ def test_a_queued_gradient_is_late_until_its_kernels_have_run():
     assert used.syncs == 0
 
 
+def test_a_pass_ends_after_the_kernels_that_follow_its_last_gradient():
+    gradient, tensor = LocalGradient(1), torch.ones(1, device=standin.get_device())
+    gradient.timeout_s = 0.01
+    gradient.publish(0, tensor)
+    occupy_stream(tensor.device, 600)  # such as the checksum of frozen weights
+    gradient.finish([tensor], {})
+    with pytest.raises(BackwardTimeout):
+        gradient.wait()
+
+
 @pytest.mark.parametrize(("waits", "records", "found"), [(0, 1, ["unordered"]), (1, 0, ["early"]), (1, 1, [])])
 def test_the_stand_in_finds_races(tmp_path, waits, records, found):
     (races := tmp_path / "races").touch()
@@ -153,7 +163,7 @@ def train(folder, fault="", gpu=1, **options):
     return outcome, watcher
 
 
-SHARDED = {"trainer": "fsdp", "gpu": 2, "model": {"variant": "norm"}}
+SHARDED = {"trainer": "fsdp", "gpu": 2}
 
 
 @pytest.mark.parametrize(
@@ -163,6 +173,7 @@ SHARDED = {"trainer": "fsdp", "gpu": 2, "model": {"variant": "norm"}}
         ("death", {"workers": 3}, {"worker-1"}),
         pytest.param("hanging abort", {"workers": 3}, {"worker-0", "worker-1"}, marks=pytest.mark.soak),
         pytest.param("garbage", SHARDED, set(), marks=pytest.mark.soak),
+        pytest.param("garbage", {**SHARDED, "model": {"variant": "norm"}}, set(), marks=pytest.mark.soak),
     ],
 )
 def test_survivors_train_on_to_the_weights_of_a_run_without_faults(tmp_path, fault, options, lost):
@@ -182,7 +193,7 @@ def test_survivors_train_on_to_the_weights_of_a_run_without_faults(tmp_path, fau
             {},
             {"model": {"variant": "unused"}, "micro_batch_size": 15},
             {"model": {"variant": "norm"}, "average": "ema", "clip_norm": 1.0},
-            {"model": {"variant": "norm"}, "fault": "death", "min_workers": 1, "epochs": 3},
+            {"model": {"variant": "norm"}, "fault": "death", "average": {"lawa": {"every": {"rounds": 1}}}},
             {"local_steps": 2},
             {"gradients_per_round": 4, "precision": "bfloat16", "exchange_dtype": "bfloat16"},
         ),
