@@ -86,12 +86,12 @@ def render_finished(run: SubmittedRun, folder: Path, extra_rows: Sequence[tuple[
             render_heading(run.run, run.status), "", render_pairs([*why, *extra_rows]), "", render_commands(commands)
         )
     if folder.exists():
-        return render_outcome(run.outcome, extra_rows)
+        return render_outcome(run.outcome, extra_rows, status=run.status)
     if run.outcome.model_file is not None:
         commands[:0] = build_commands(folder, [("download {} FOLDER", "model"), ("report {}", "report")])
     if run.outcome.tracking_uri.startswith("http"):
         commands.insert(0, (run.outcome.tracking_uri, "curves"))
-    return render_outcome(run.outcome, [("files", "on the controller's machine"), *extra_rows], commands)
+    return render_outcome(run.outcome, [("files", "on the controller's machine"), *extra_rows], commands, run.status)
 
 
 def explain_status(run: SubmittedRun) -> str:

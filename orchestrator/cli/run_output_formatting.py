@@ -62,15 +62,19 @@ STATUS_COLORS = {
 
 
 def render_outcome(
-    outcome: Outcome, extra_rows: Sequence[tuple[str, str]] = (), commands: Sequence[tuple[str, str]] | None = None
+    outcome: Outcome,
+    extra_rows: Sequence[tuple[str, str]] = (),
+    commands: Sequence[tuple[str, str]] | None = None,
+    status: str = "",
 ) -> RenderableType:
     """Render a run's outcome, files and suggested commands.
 
     Args:
         extra_rows: Extra (label, value) rows.
         commands: (command, label) pairs. Default: those for a run whose files are on this machine.
+        status: The run's status, such as "cancelled". Default: the outcome's.
     """
-    head = render_heading(outcome.run, outcome.outcome, _format_extent(outcome))
+    head = render_heading(outcome.run, status or outcome.outcome, _format_extent(outcome))
     head.append(format_duration(outcome.elapsed_s))
     own_row = {"loss"} if "training loss" in dict(outcome.rows) else set()
     names = sorted(outcome.metrics.keys() - own_row, key=rank_metric)
@@ -215,10 +219,12 @@ def render_run(
     started = datetime.fromtimestamp(run.started_s).strftime("%Y-%m-%d %H:%M:%S")
     rows = [*extra_rows, ("started", started), *describe_stored_spec(run.spec)]
     rows.extend(("damaged", problem) for problem in run.problems)
-    if run.outcome is not None and run.status == run.outcome.outcome:
-        return render_outcome(run.outcome, rows, commands)
+    if run.failure and not (run.outcome and run.outcome.reason):
+        rows.insert(0, ("why", run.failure))
+    if run.outcome is not None and run.status != "running":
+        return render_outcome(run.outcome, rows, commands, run.status)
     rows.append(("journal", _shorten_path(RunFolder(run.folder).journal)))
-    resume = [("resume {}", "resume")] if run.status == "stopped" or run.problems else []
+    resume = [("resume {}", "resume")] if run.status not in ("running", "done") or run.problems else []
     suggestions = (
         build_commands(run.folder, [*resume, ("show {} --why", "decisions")]) if commands is None else commands
     )

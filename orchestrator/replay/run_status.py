@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,10 +17,14 @@ from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import get_start_time_s, list_run_folders
+from ripieno.orchestrator.storage.safe_file_writes import private_files, read_file, write_durably
 from ripieno.orchestrator.storage.uris import redact_credentials, redact_spec
 from ripieno.orchestrator.summary.model_hash_verification import are_models_unchanged, read_end_record
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome_at
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
+
+QUEUE_STATUSES = ("paused", "cancelled", "failed")
+"""Statuses that a controller records in a run's folder, because the engine does not know why it was stopped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +35,8 @@ class Run:
         folder: The run folder.
         spec: The recorded spec, without passwords.
         started_s: Start time in seconds since the epoch.
-        status: "running", "done", "failed", "interrupted", "stopped" (the engine was killed) or "damaged".
+        status: "running", "done", "failed", "interrupted", "stopped" (the engine was killed) or "damaged". A submitted
+            run can also be "paused" or "cancelled".
         outcome: The final outcome, or None if there is none yet.
         problems: One sentence per missing or modified file.
         engine: The process ID and host of the engine, if it is running on this machine.
@@ -78,7 +84,31 @@ def read_status(folder: Path, *, verify_models: bool = True) -> Run:
         problems.append("the model file is missing or was modified after the run")
     spec: Any = redact_spec(started.spec) if started else {}
     status, failure = "running" if engine else result, redact_credentials(ended.reason) if ended else ""
+    if status not in ("running", "done"):
+        submitted = RunFolder(files.state / started.parent) if started and started.parent else files
+        recorded, why = _read_queue_status(submitted)
+        status, failure = recorded or status, failure or why
     return Run(folder, spec, get_start_time_s(folder), status, outcome, tuple(problems), engine, failure)
+
+
+def record_queue_status(folder: Path, status: str, why: str) -> None:
+    """Record a controller's new status of a run in its folder, if it has one that can be written."""
+    file = RunFolder(folder).queue_status
+    with suppress(OSError, ValueError), private_files():
+        if status not in QUEUE_STATUSES:
+            file.unlink()
+        elif folder.is_dir():
+            write_durably(file, [f"{status}\n{why}".encode()])
+
+
+def _read_queue_status(files: RunFolder) -> tuple[str, str]:
+    """Return the recorded status and reason, or two "" if there is none or an engine has started since."""
+    with suppress(OSError):
+        if files.queue_status.stat().st_mtime >= (files.journal / "lock").stat().st_mtime:
+            status, _, why = read_file(files.queue_status).decode(errors="replace").partition("\n")
+            if status in QUEUE_STATUSES:
+                return status, why
+    return "", ""
 
 
 def read_status_or_damage(folder: Path) -> Run:

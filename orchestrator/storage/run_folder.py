@@ -117,6 +117,11 @@ class RunFolder:
         return self.path / "backup.json"
 
     @property
+    def queue_status(self) -> Path:
+        """The status and reason with which a controller ended or paused the run."""
+        return self.path / "queue_status.txt"
+
+    @property
     def outcome(self) -> Path:
         return self.path / "outcome.json"
 
