@@ -257,14 +257,16 @@ class DeleteResponse(_message.Message):
     def __init__(self, kept: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ListRunsRequest(_message.Message):
-    __slots__ = ("runs", "over", "limit")
+    __slots__ = ("runs", "over", "limit", "skip_unknown")
     RUNS_FIELD_NUMBER: _ClassVar[int]
     OVER_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
+    SKIP_UNKNOWN_FIELD_NUMBER: _ClassVar[int]
     runs: _containers.RepeatedScalarFieldContainer[str]
     over: int
     limit: int
-    def __init__(self, runs: _Optional[_Iterable[str]] = ..., over: _Optional[int] = ..., limit: _Optional[int] = ...) -> None: ...
+    skip_unknown: bool
+    def __init__(self, runs: _Optional[_Iterable[str]] = ..., over: _Optional[int] = ..., limit: _Optional[int] = ..., skip_unknown: _Optional[bool] = ...) -> None: ...
 
 class ListRunsResponse(_message.Message):
     __slots__ = ("runs",)
@@ -333,7 +335,14 @@ class ReadLogResponse(_message.Message):
     def __init__(self, text: _Optional[bytes] = ..., run: _Optional[_Union[RunInfo, _Mapping]] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("run", "done", "total", "unit", "present", "workers", "frame", "doubled_speed", "unrecorded_s")
+    __slots__ = ("run", "done", "total", "unit", "present", "workers", "frame", "doubled_speed", "unrecorded_s", "gpu_ids")
+    class GpuIdsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     RUN_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     TOTAL_FIELD_NUMBER: _ClassVar[int]
@@ -343,6 +352,7 @@ class Progress(_message.Message):
     FRAME_FIELD_NUMBER: _ClassVar[int]
     DOUBLED_SPEED_FIELD_NUMBER: _ClassVar[int]
     UNRECORDED_S_FIELD_NUMBER: _ClassVar[int]
+    GPU_IDS_FIELD_NUMBER: _ClassVar[int]
     run: str
     done: float
     total: float
@@ -352,7 +362,8 @@ class Progress(_message.Message):
     frame: bytes
     doubled_speed: float
     unrecorded_s: float
-    def __init__(self, run: _Optional[str] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., unit: _Optional[str] = ..., present: _Optional[int] = ..., workers: _Optional[int] = ..., frame: _Optional[bytes] = ..., doubled_speed: _Optional[float] = ..., unrecorded_s: _Optional[float] = ...) -> None: ...
+    gpu_ids: _containers.ScalarMap[str, str]
+    def __init__(self, run: _Optional[str] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., unit: _Optional[str] = ..., present: _Optional[int] = ..., workers: _Optional[int] = ..., frame: _Optional[bytes] = ..., doubled_speed: _Optional[float] = ..., unrecorded_s: _Optional[float] = ..., gpu_ids: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
     __slots__ = ("workers", "stop")
@@ -361,3 +372,146 @@ class HeartbeatResponse(_message.Message):
     workers: int
     stop: bool
     def __init__(self, workers: _Optional[int] = ..., stop: _Optional[bool] = ...) -> None: ...
+
+class ListChangesRequest(_message.Message):
+    __slots__ = ("since_s", "offset")
+    SINCE_S_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    since_s: float
+    offset: int
+    def __init__(self, since_s: _Optional[float] = ..., offset: _Optional[int] = ...) -> None: ...
+
+class ListChangesResponse(_message.Message):
+    __slots__ = ("runs", "has_more", "counts")
+    class CountsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    RUNS_FIELD_NUMBER: _ClassVar[int]
+    HAS_MORE_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_FIELD_NUMBER: _ClassVar[int]
+    runs: _containers.RepeatedCompositeFieldContainer[RunInfo]
+    has_more: bool
+    counts: _containers.ScalarMap[str, int]
+    def __init__(self, runs: _Optional[_Iterable[_Union[RunInfo, _Mapping]]] = ..., has_more: _Optional[bool] = ..., counts: _Optional[_Mapping[str, int]] = ...) -> None: ...
+
+class OverviewRequest(_message.Message):
+    __slots__ = ("run",)
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    run: str
+    def __init__(self, run: _Optional[str] = ...) -> None: ...
+
+class Overview(_message.Message):
+    __slots__ = ("pools", "nodes", "dashboard", "hold")
+    POOLS_FIELD_NUMBER: _ClassVar[int]
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    DASHBOARD_FIELD_NUMBER: _ClassVar[int]
+    HOLD_FIELD_NUMBER: _ClassVar[int]
+    pools: _containers.RepeatedCompositeFieldContainer[Pool]
+    nodes: _containers.RepeatedCompositeFieldContainer[Node]
+    dashboard: str
+    hold: str
+    def __init__(self, pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., dashboard: _Optional[str] = ..., hold: _Optional[str] = ...) -> None: ...
+
+class Pool(_message.Message):
+    __slots__ = ("name", "size", "allocated", "taken", "holders", "waiting", "waiting_count", "position", "shares")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    ALLOCATED_FIELD_NUMBER: _ClassVar[int]
+    TAKEN_FIELD_NUMBER: _ClassVar[int]
+    HOLDERS_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    WAITING_COUNT_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    SHARES_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    size: int
+    allocated: int
+    taken: int
+    holders: _containers.RepeatedCompositeFieldContainer[PoolRun]
+    waiting: _containers.RepeatedCompositeFieldContainer[PoolRun]
+    waiting_count: int
+    position: int
+    shares: _containers.RepeatedCompositeFieldContainer[AccountShare]
+    def __init__(self, name: _Optional[str] = ..., size: _Optional[int] = ..., allocated: _Optional[int] = ..., taken: _Optional[int] = ..., holders: _Optional[_Iterable[_Union[PoolRun, _Mapping]]] = ..., waiting: _Optional[_Iterable[_Union[PoolRun, _Mapping]]] = ..., waiting_count: _Optional[int] = ..., position: _Optional[int] = ..., shares: _Optional[_Iterable[_Union[AccountShare, _Mapping]]] = ...) -> None: ...
+
+class PoolRun(_message.Message):
+    __slots__ = ("run", "user", "size", "priority", "since_s", "why")
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    PRIORITY_FIELD_NUMBER: _ClassVar[int]
+    SINCE_S_FIELD_NUMBER: _ClassVar[int]
+    WHY_FIELD_NUMBER: _ClassVar[int]
+    run: str
+    user: str
+    size: int
+    priority: int
+    since_s: float
+    why: str
+    def __init__(self, run: _Optional[str] = ..., user: _Optional[str] = ..., size: _Optional[int] = ..., priority: _Optional[int] = ..., since_s: _Optional[float] = ..., why: _Optional[str] = ...) -> None: ...
+
+class AccountShare(_message.Message):
+    __slots__ = ("account", "held", "requested", "fair", "weight", "quota")
+    ACCOUNT_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    REQUESTED_FIELD_NUMBER: _ClassVar[int]
+    FAIR_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    QUOTA_FIELD_NUMBER: _ClassVar[int]
+    account: str
+    held: int
+    requested: int
+    fair: float
+    weight: float
+    quota: int
+    def __init__(self, account: _Optional[str] = ..., held: _Optional[int] = ..., requested: _Optional[int] = ..., fair: _Optional[float] = ..., weight: _Optional[float] = ..., quota: _Optional[int] = ...) -> None: ...
+
+class Node(_message.Message):
+    __slots__ = ("name", "address", "cpus", "gpus", "gpu_type", "memory_gb", "holders")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    CPUS_FIELD_NUMBER: _ClassVar[int]
+    GPUS_FIELD_NUMBER: _ClassVar[int]
+    GPU_TYPE_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_GB_FIELD_NUMBER: _ClassVar[int]
+    HOLDERS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    address: str
+    cpus: float
+    gpus: float
+    gpu_type: str
+    memory_gb: float
+    holders: _containers.RepeatedCompositeFieldContainer[NodeHolder]
+    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., cpus: _Optional[float] = ..., gpus: _Optional[float] = ..., gpu_type: _Optional[str] = ..., memory_gb: _Optional[float] = ..., holders: _Optional[_Iterable[_Union[NodeHolder, _Mapping]]] = ...) -> None: ...
+
+class NodeHolder(_message.Message):
+    __slots__ = ("run", "user", "cpus", "gpus", "gpu_ids")
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    CPUS_FIELD_NUMBER: _ClassVar[int]
+    GPUS_FIELD_NUMBER: _ClassVar[int]
+    GPU_IDS_FIELD_NUMBER: _ClassVar[int]
+    run: str
+    user: str
+    cpus: float
+    gpus: float
+    gpu_ids: str
+    def __init__(self, run: _Optional[str] = ..., user: _Optional[str] = ..., cpus: _Optional[float] = ..., gpus: _Optional[float] = ..., gpu_ids: _Optional[str] = ...) -> None: ...
+
+class PageRequest(_message.Message):
+    __slots__ = ("url", "with_charts")
+    URL_FIELD_NUMBER: _ClassVar[int]
+    WITH_CHARTS_FIELD_NUMBER: _ClassVar[int]
+    url: str
+    with_charts: bool
+    def __init__(self, url: _Optional[str] = ..., with_charts: _Optional[bool] = ...) -> None: ...
+
+class PageResponse(_message.Message):
+    __slots__ = ("json",)
+    JSON_FIELD_NUMBER: _ClassVar[int]
+    json: bytes
+    def __init__(self, json: _Optional[bytes] = ...) -> None: ...

@@ -96,6 +96,21 @@ class ControllerStub:
                 request_serializer=ripieno_dot_protos_dot_controller__pb2.DeleteRequest.SerializeToString,
                 response_deserializer=ripieno_dot_protos_dot_controller__pb2.DeleteResponse.FromString,
                 _registered_method=True)
+        self.ListChanges = channel.unary_unary(
+                '/ripieno.v1.Controller/ListChanges',
+                request_serializer=ripieno_dot_protos_dot_controller__pb2.ListChangesRequest.SerializeToString,
+                response_deserializer=ripieno_dot_protos_dot_controller__pb2.ListChangesResponse.FromString,
+                _registered_method=True)
+        self.GetOverview = channel.unary_unary(
+                '/ripieno.v1.Controller/GetOverview',
+                request_serializer=ripieno_dot_protos_dot_controller__pb2.OverviewRequest.SerializeToString,
+                response_deserializer=ripieno_dot_protos_dot_controller__pb2.Overview.FromString,
+                _registered_method=True)
+        self.GetPage = channel.unary_unary(
+                '/ripieno.v1.Controller/GetPage',
+                request_serializer=ripieno_dot_protos_dot_controller__pb2.PageRequest.SerializeToString,
+                response_deserializer=ripieno_dot_protos_dot_controller__pb2.PageResponse.FromString,
+                _registered_method=True)
 
 
 class ControllerServicer:
@@ -197,6 +212,24 @@ class ControllerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListChanges(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetOverview(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetPage(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ControllerServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -279,6 +312,21 @@ def add_ControllerServicer_to_server(servicer, server):
                     servicer.Delete,
                     request_deserializer=ripieno_dot_protos_dot_controller__pb2.DeleteRequest.FromString,
                     response_serializer=ripieno_dot_protos_dot_controller__pb2.DeleteResponse.SerializeToString,
+            ),
+            'ListChanges': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListChanges,
+                    request_deserializer=ripieno_dot_protos_dot_controller__pb2.ListChangesRequest.FromString,
+                    response_serializer=ripieno_dot_protos_dot_controller__pb2.ListChangesResponse.SerializeToString,
+            ),
+            'GetOverview': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetOverview,
+                    request_deserializer=ripieno_dot_protos_dot_controller__pb2.OverviewRequest.FromString,
+                    response_serializer=ripieno_dot_protos_dot_controller__pb2.Overview.SerializeToString,
+            ),
+            'GetPage': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetPage,
+                    request_deserializer=ripieno_dot_protos_dot_controller__pb2.PageRequest.FromString,
+                    response_serializer=ripieno_dot_protos_dot_controller__pb2.PageResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -713,6 +761,87 @@ class Controller:
             '/ripieno.v1.Controller/Delete',
             ripieno_dot_protos_dot_controller__pb2.DeleteRequest.SerializeToString,
             ripieno_dot_protos_dot_controller__pb2.DeleteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListChanges(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ripieno.v1.Controller/ListChanges',
+            ripieno_dot_protos_dot_controller__pb2.ListChangesRequest.SerializeToString,
+            ripieno_dot_protos_dot_controller__pb2.ListChangesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetOverview(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ripieno.v1.Controller/GetOverview',
+            ripieno_dot_protos_dot_controller__pb2.OverviewRequest.SerializeToString,
+            ripieno_dot_protos_dot_controller__pb2.Overview.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetPage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ripieno.v1.Controller/GetPage',
+            ripieno_dot_protos_dot_controller__pb2.PageRequest.SerializeToString,
+            ripieno_dot_protos_dot_controller__pb2.PageResponse.FromString,
             options,
             channel_credentials,
             insecure,

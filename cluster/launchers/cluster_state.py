@@ -14,11 +14,16 @@ class NodeState(NamedTuple):
     Attributes:
         total: Its resources and labels.
         taken: What is reserved on it, except by the placement groups of the owner that the query names.
+        held: What that owner's groups reserve on it. The key of a group named OWNER-KEY-RANDOM is KEY.
+        name, hostname: Ray's `--node-name` or else the host name, and the host name. Set if the query names an owner.
     """
 
     host: str
     total: ResourceRequest
     taken: ResourceRequest = ResourceRequest(0.0)
+    held: Mapping[str, ResourceRequest] = {}
+    name: str = ""
+    hostname: str = ""
 
 
 class ClusterState(NamedTuple):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Sequence, Set
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from typing import Any, Literal
 
@@ -31,6 +32,7 @@ _GROUP_RESOURCE = re.compile(r"(CPU|GPU|memory)_group_([0-9a-f]+)")
 """A node's resource that stands for what one placement group has reserved there."""
 
 _group_names: dict[str, str] = {}  # of the placement groups in the last reply, by ID
+_node_names: dict[bytes, tuple[str, str]] = {}  # name and host name, by ID
 
 
 def reload_ray_settings(*, loopback: bool = False) -> None:
@@ -90,10 +92,11 @@ def read_cluster(address: str, owner: str = "") -> ClusterState:
         status = service.GetClusterStatus(autoscaler_pb2.GetClusterStatusRequest(), timeout=REQUEST_TIMEOUT_S)
         usable = (autoscaler_pb2.RUNNING, autoscaler_pb2.IDLE)
         nodes = [node for node in status.cluster_resource_state.node_states if node.status in usable]
-        owned = _find_owned_groups(channel, nodes, owner) if owner else set()
+        owned = _find_owned_groups(channel, nodes, owner) if owner else {}
+        names = _find_node_names(channel, nodes) if owner else {}
         autoscaler, scaling = _detect_autoscaler(channel, nodes), status.autoscaling_state
     return ClusterState(
-        [_describe_node(node, owned) for node in nodes],
+        [_describe_node(node, owned, *names.get(node.node_id, ("", ""))) for node in nodes],
         autoscaler,
         sorted({each.ray_node_type_name for each in (*scaling.pending_instance_requests, *scaling.pending_instances)}),
         {gang.details.partition(":")[0] for gang in scaling.infeasible_gang_resource_requests},
@@ -111,7 +114,20 @@ def _detect_autoscaler(channel: grpc.Channel, nodes: Sequence[Any]) -> Literal["
     return "v2" if any(node.ray_node_type_name for node in nodes) else ""
 
 
-def _find_owned_groups(channel: grpc.Channel, nodes: Sequence[Any], owner: str) -> Set[str]:
+def _find_node_names(channel: grpc.Channel, nodes: Sequence[Any]) -> Mapping[bytes, tuple[str, str]]:
+    global _node_names
+    if any(node.node_id not in _node_names for node in nodes):
+        service, names = gcs_service_pb2_grpc.NodeInfoGcsServiceStub(channel), {}
+        reply = service.GetAllNodeInfo(gcs_service_pb2.GetAllNodeInfoRequest(), timeout=REQUEST_TIMEOUT_S)
+        for node in reply.node_info_list:
+            is_named = node.node_name not in ("", node.node_manager_address)
+            names[node.node_id] = node.node_name if is_named else node.node_manager_hostname, node.node_manager_hostname
+        _node_names = names
+    return _node_names
+
+
+def _find_owned_groups(channel: grpc.Channel, nodes: Sequence[Any], owner: str) -> Mapping[str, str]:
+    """Return the key in `NodeState.held` of each of the owner's placement groups, by ID."""
     global _group_names
     service = gcs_service_pb2_grpc.PlacementGroupInfoGcsServiceStub(channel)
 
@@ -122,17 +138,26 @@ def _find_owned_groups(channel: grpc.Channel, nodes: Sequence[Any], owner: str) 
     groups = {found[2] for node in nodes for found in map(_GROUP_RESOURCE.fullmatch, node.total_resources) if found}
     known = _group_names
     _group_names = names = {group: known[group] if group in known else read_name(group) for group in groups}
-    return {group for group, name in names.items() if name.startswith(owner)}
+    return {group: name[len(owner) + 1 :].rpartition("-")[0] for group, name in names.items() if name.startswith(owner)}
 
 
-def _describe_node(node: Any, owned: Set[str]) -> NodeState:
+def _describe_node(node: Any, owned: Mapping[str, str], node_name: str, hostname: str) -> NodeState:
+    held = defaultdict[str, dict[str, float]](lambda: defaultdict(float))
     total, free = dict(node.total_resources), dict(node.available_resources)
     taken = {name: amount - free.get(name, 0.0) for name, amount in total.items()}
     for found in map(_GROUP_RESOURCE.fullmatch, total):
         if found and found[2] in owned:
             taken[found[1]] -= total[found[0]]
+            held[owned[found[2]]][found[1]] += total[found[0]]
     taken = {name: max(0.0, round(amount, 4)) for name, amount in taken.items()}
-    return NodeState(node.node_ip_address, parse_resources(total, dict(node.labels)), parse_resources(taken))
+    return NodeState(
+        node.node_ip_address,
+        parse_resources(total, dict(node.labels)),
+        parse_resources(taken),
+        {key: parse_resources(amounts) for key, amounts in held.items()},
+        node_name,
+        hostname,
+    )
 
 
 def list_draining_nodes(address: str) -> Set[str]:

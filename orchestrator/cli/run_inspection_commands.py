@@ -342,14 +342,13 @@ def ui(
     state: State = RUNS,
 ) -> None:
     """Serve a web UI to monitor runs and manage the queue."""
-    from ripieno.orchestrator.cli.run_output_formatting import render_run, render_text
-    from ripieno.orchestrator.replay.run_status import read_status
+    from ripieno.orchestrator.cli.web_ui_pages import open_source
     from ripieno.orchestrator.ui.server import serve
 
+    runs = "the controller's runs" if is_remote(state) else f"the runs in {state}"
     serve(
         parse_address(listen),
-        state,
-        lambda folder: render_text(render_run(read_status(folder, verify_models=False))),
+        open_source(state),
         certificate,
-        lambda url: print(f"serving the runs in {state} at {url}", flush=True),
+        lambda url: print(f"serving {runs} at {url}", flush=True),
     )

@@ -21,8 +21,8 @@ from ripieno.protos.controller_pb2_grpc import ControllerStub
 SERVER_NAME = "ripieno-controller"
 """The name in a controller's certificate, regardless of its address."""
 
-PATIENCE_S, SPECIAL_PATIENCE_S = 35.0, {"Beat": 2.0, "Delete": 600.0, "Execute": None}
-"""Timeouts of a call (the database may be locked for 30 s), of a heartbeat and of a deletion, which asks MLflow."""
+PATIENCE_S, SPECIAL_PATIENCE_S = 35.0, {"Beat": 2.0, "Delete": 600.0, "Execute": None, "GetPage": 150.0}
+"""Timeouts of a call (the database may be locked for 30 s), and of the calls that are quicker or slower."""
 
 USER = "ripieno-user"
 """Metadata key with the caller's user name. It is trusted only with the state folder's token."""
@@ -97,6 +97,8 @@ class Connection:
                 raise AccessFileInvalid(str(self._file), "has the certificate of another controller") from None
             if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
                 raise ControllerUnreachable(str(self._file)) from None
+            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                raise Refused("the controller runs an older Ripieno, which lacks this feature; upgrade it") from None
             if any(item.key == RATE_LIMIT_KEY for item in error.trailing_metadata() or ()):
                 raise TooManyRequests(error.details() or "") from None
             raise Refused(error.details() or error.code().name) from None

@@ -33,6 +33,7 @@ class Capacity(NamedTuple):
     Attributes:
         taken, taken_gb: What other Ray jobs hold.
         grows_to: The limits of autoscaling; empty if the cluster has a fixed size.
+        states: The nodes with their reservations, or None if the controller uses its own machine.
     """
 
     total: Mapping[str, int]
@@ -43,6 +44,7 @@ class Capacity(NamedTuple):
     taken_gb: Mapping[str, float] = {}
     grows_to: Mapping[str, int] = {}
     nodes: Sequence[ResourceRequest] = ()
+    states: Sequence[NodeState] | None = None
 
 
 def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str = "") -> Capacity:
@@ -57,11 +59,11 @@ def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str
     """
     largest_node, memory_gb, node_memory_gb = dict[str, int](), dict[str, float](), dict[str, float]()
     taken, taken_gb, limits = dict[str, int](), dict[str, float](), dict(grows_to)
-    shapes = list[ResourceRequest]()
+    shapes, states = list[ResourceRequest](), list[NodeState]()
 
     def poll() -> Mapping[str, int]:
         state = read_cluster(address, owner)
-        shapes[:] = [node.total for node in state.nodes]
+        shapes[:], states[:] = [node.total for node in state.nodes], state.nodes
         if not (state.autoscaler or grows_to):
             limits.clear()
         elif not limits:
@@ -70,7 +72,7 @@ def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str
                 sizes.clear()
         total_gb, used_gb = dict.fromkeys(memory_gb, 0.0), dict.fromkeys(memory_gb, 0.0)
         # An autoscaler's later nodes may be larger, and it adds nodes for memory requests itself.
-        for _, node, used in () if limits else state.nodes:
+        for _, node, used, *_ in () if limits else state.nodes:
             for part, count in count_pools([node]).items():
                 largest_node[part] = max(count, largest_node.get(part, 0))
                 if count:
@@ -101,7 +103,7 @@ def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str
                 total.update(now)
 
     Thread(target=watch, name="capacity", daemon=True).start()
-    return Capacity(total, largest_node, memory_gb, node_memory_gb, taken, taken_gb, limits, shapes)
+    return Capacity(total, largest_node, memory_gb, node_memory_gb, taken, taken_gb, limits, shapes, states)
 
 
 def get_local_capacity() -> Capacity:
@@ -115,7 +117,7 @@ def get_local_capacity() -> Capacity:
 def _count_taken(nodes: Iterable[NodeState]) -> dict[str, int]:
     """Return the CPUs or GPUs of each pool that other jobs hold. GPUs on a node without free CPUs count too."""
     taken = Counter[str]()
-    for _, total, used in nodes:
+    for _, total, used, *_ in nodes:
         gpus = total.gpu if used.cpu >= total.cpu > 0 else ceil(used.gpu)
         taken.update(count_pools([total._replace(cpu=ceil(used.cpu), gpu=gpus)]))
     return dict(taken)

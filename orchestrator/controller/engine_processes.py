@@ -185,7 +185,7 @@ class LocalEngines:
         return ["--refusal-file", str(refusal), "run", str(spec), "--name", entry.run, "--resume"], {
             "PYTHONPATH": f"{make_pythonpath_env()['PYTHONPATH']}{os.pathsep}{entry.folder}",
             ENGINE_VARIABLE: str(self._folder / FILE),
-            OWNER_VARIABLE: name_owner(self._folder),
+            OWNER_VARIABLE: f"{name_owner(self._folder)}-{entry.run}",
             NODES_VARIABLE: json.dumps(
                 {**make_label_selector(entry.part, self._parts), **parse_host_labels(entry.kind)}
             ),

@@ -7,7 +7,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -19,6 +19,7 @@ import msgspec
 
 from ripieno.cluster.certificates.public_key_pinning import issue_pinned_server
 from ripieno.cluster.gpu_count_and_ip import get_host_address
+from ripieno.cluster.launchers.cluster_state import NodeState
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.client.credentials_file import Access
 from ripieno.orchestrator.client.errors import Refused
@@ -34,8 +35,10 @@ from ripieno.orchestrator.controller.admission_control import (
     resolve_tracking_uri,
 )
 from ripieno.orchestrator.controller.auth import Caller, Role, UserStore
+from ripieno.orchestrator.controller.cluster_overview import build_local_node, describe_node, describe_pool_usage
 from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.heartbeats import Heartbeats, HeartbeatState
+from ripieno.orchestrator.controller.page_process import PageProcess
 from ripieno.orchestrator.controller.remote_command_service import CommandService
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_role
@@ -54,9 +57,10 @@ from ripieno.orchestrator.text_formatting import format_task
 from ripieno.protos import controller_pb2 as pb
 from ripieno.protos.controller_pb2_grpc import add_ControllerServicer_to_server
 
-THREADS = 16
+THREADS = 20
 MESSAGE_BYTES, SPEC_BYTES, OUTPUT_BYTES = 4 << 20, 1 << 20, 1 << 20
 MAX_FINISHED = 100  # finished runs in one response
+MAX_CHANGES = 500  # changed runs in one response
 MAX_PRIORITY = 1000  # maximum absolute priority
 STOP_S = 1.0
 ALL_INTERFACES = "0.0.0.0"
@@ -81,12 +85,15 @@ class ServiceSettings(NamedTuple):
         address: host:port; port 0 picks a free one.
         tracking: Default MLflow URI for specs without one, or None.
         dashboard: host:port of the Ray dashboard, or "".
+        nodes, taken: `Capacity.states` and `Capacity.taken`.
     """
 
     address: str
     rules: AdmissionRules
     tracking: str | None = None
     dashboard: str = ""
+    nodes: Sequence[NodeState] | None = None
+    taken: Mapping[str, int] = {}
 
 
 @contextmanager
@@ -99,7 +106,8 @@ def serve_rpcs(queue: Queue, heartbeats: Heartbeats, settings: ServiceSettings, 
     """
     key, certificate, token = UserStore(queue).identity()
     server = grpc.server(ThreadPoolExecutor(THREADS, "rpc"), options=SERVER_OPTIONS)
-    add_ControllerServicer_to_server(_Service(queue, heartbeats, token, settings), server)
+    service = _Service(queue, heartbeats, token, settings)
+    add_ControllerServicer_to_server(service, server)
     issued = issue_pinned_server(certificate, key, SERVER_NAME)
     credentials = grpc.ssl_server_credentials([(issued.key_pem, issued.certificate_pem)])
     try:
@@ -114,6 +122,7 @@ def serve_rpcs(queue: Queue, heartbeats: Heartbeats, settings: ServiceSettings, 
         yield address
     finally:
         server.stop(STOP_S).wait()
+        service.pages.close()
 
 
 def _describe_change(request: pb.ChangeRunRequest) -> str:
@@ -131,6 +140,7 @@ class _Service(AdminService, CommandService):
         self._tracking = settings.tracking and resolve_tracking_uri(settings.tracking)
         self._packages = Packages(queue.folder / PACKAGES)
         self._describer = RunDescriber(queue.state, heartbeats)
+        self._nodes, self._taken, self.pages = settings.nodes, settings.taken, PageProcess(queue.state)
 
     @require_role(Role.SUBMIT)
     def Submit(self, request: pb.SubmitRequest, caller: Caller) -> pb.RunInfo:
@@ -193,9 +203,8 @@ class _Service(AdminService, CommandService):
     @require_role(Role.VIEW, audited=False)
     def List(self, request: pb.ListRunsRequest, caller: Caller) -> pb.ListRunsResponse:
         if request.runs:
-            return pb.ListRunsResponse(
-                runs=[self._describer.describe(self._get_entry(run), full=True) for run in request.runs]
-            )
+            entries = (self._queue.find(run) if request.skip_unknown else self._get_entry(run) for run in request.runs)
+            return pb.ListRunsResponse(runs=[self._describer.describe(entry, full=True) for entry in entries if entry])
         # In this order, a run that ends between the two queries is not missed.
         unfinished = self._queue.list_first(caller.user, request.limit) if request.limit else self._queue.open()
         finished = self._queue.list_finished(min(request.over, MAX_FINISHED)) if request.over else ()
@@ -249,6 +258,35 @@ class _Service(AdminService, CommandService):
     @require_role(Role.VIEW, audited=False)
     def Share(self, _: pb.ClusterUsageRequest, __: Caller) -> pb.ClusterUsage:
         return describe_usage(self._queue.list_allocated(), self._rules.capacity, self._heartbeats, self._dashboard)
+
+    @require_role(Role.VIEW, audited=False)
+    def ListChanges(self, request: pb.ListChangesRequest, _: Caller) -> pb.ListChangesResponse:
+        entries = self._queue.list_changed(request.since_s, request.offset, MAX_CHANGES)
+        has_more = len(entries) == MAX_CHANGES
+        counts = {} if has_more else self._queue.count_by_status()
+        return pb.ListChangesResponse(runs=map(self._describer.describe, entries), has_more=has_more, counts=counts)
+
+    @require_role(Role.VIEW, audited=False)
+    def GetOverview(self, request: pb.OverviewRequest, _: Caller) -> pb.Overview:
+        (waiting, hold), allocated, rules = (
+            self._heartbeats.queue_order,
+            self._queue.list_allocated(),
+            self._load_rules(),
+        )
+        overview, by_name = pb.Overview(dashboard=self._dashboard, hold=hold), {entry.run: entry for entry in allocated}
+        for name, size in sorted({**dict.fromkeys(waiting, 0), **rules.capacity}.items()):
+            taken, order = self._taken.get(name, 0), waiting.get(name, ())
+            pool = describe_pool_usage(name, size, taken, allocated, order, rules.limits, request.run)
+            if pool.size or pool.holders or pool.waiting:
+                overview.pools.append(pool)
+        if (nodes := self._nodes) is None:
+            nodes = [build_local_node(rules.capacity, rules.memory_gb.get("CPU", 0.0), allocated)]
+        overview.nodes.extend(describe_node(node, by_name, self._heartbeats) for node in list(nodes))
+        return overview
+
+    @require_role(Role.VIEW, audited=False)
+    def GetPage(self, request: pb.PageRequest, _: Caller) -> pb.PageResponse:
+        return pb.PageResponse(json=self.pages.render(request.url, request.with_charts))
 
     def _load_rules(self) -> AdmissionRules:
         """Return the admission rules under the team's current policy."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from threading import Event, Lock
 from typing import NamedTuple
 
+from ripieno.orchestrator.controller.run_queue import Entry
 from ripieno.orchestrator.scheduling.speedup_model import ThroughputMeter, add_expected_rate
 from ripieno.protos import controller_pb2 as pb
 
@@ -30,6 +31,13 @@ class HeartbeatState(NamedTuple):
         return self.latest is not None and not self.latest.workers
 
 
+class QueueOrder(NamedTuple):
+    """The waiting runs of each node pool in order of precedence, and why none can start, or ""."""
+
+    waiting: Mapping[str, Sequence[Entry]] = {}
+    hold: str = ""
+
+
 class Heartbeats:
     """Heartbeat state of all live engines. Thread-safe.
 
@@ -39,10 +47,12 @@ class Heartbeats:
     Attributes:
         reconcile_requested: Set when the controller should reconcile immediately, after a user request or when an
             engine has resized.
+        queue_order: The result of the last scheduling pass, for the web UI.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock, self._lock, self.reconcile_requested = clock, Lock(), Event()
+        self.queue_order = QueueOrder()
         self._latest: dict[str, pb.Progress] = {}
         self._meters: dict[str, ThroughputMeter] = {}
         self._orders: dict[str, int] = {}

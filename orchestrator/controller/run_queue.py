@@ -296,6 +296,15 @@ class Queue:
         """Return up to `limit` finished runs, newest first."""
         return self._select_cached(_LAST_FINISHED, most=limit)
 
+    def list_changed(self, since_s: float, offset: int, limit: int) -> Sequence[Entry]:
+        """Return a part of the runs whose status changed at or after a time, newest first."""
+        return self._select(_NEWEST.where(_TABLE.c.since_s >= since_s).offset(offset), most=limit)
+
+    def count_by_status(self) -> dict[str, int]:
+        return {
+            row[0]: row[-1] for row in self.execute(select(_TABLE.c.status, func.count()).group_by(_TABLE.c.status))
+        }
+
     def list_failed(self, reason: str) -> Sequence[Entry]:
         """Return the failed runs whose reason starts with this text."""
         return self._select(_OLDEST.where(_TABLE.c.status == Status.FAILED, _TABLE.c.why.startswith(reason)))

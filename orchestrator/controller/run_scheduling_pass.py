@@ -20,7 +20,7 @@ from ripieno.orchestrator.controller.admin_settings import Maintenance, TeamPoli
 from ripieno.orchestrator.controller.autoscaling import Autoscaling, add_future_pools, get_max_capacity, list_bundles
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.engine_processes import Engines
-from ripieno.orchestrator.controller.heartbeats import Heartbeats
+from ripieno.orchestrator.controller.heartbeats import Heartbeats, QueueOrder
 from ripieno.orchestrator.controller.memory_requests import FreeMemory, get_reserved_gb, limit_workers_by_memory
 from ripieno.orchestrator.controller.node_pools import (
     KINDS,
@@ -51,6 +51,7 @@ from ripieno.orchestrator.controller.usage_and_quotas import (
 )
 from ripieno.orchestrator.controller.waiting_reasons import EXACT_POSITIONS, explain_wait
 from ripieno.orchestrator.controller.webhooks import build_notifications
+from ripieno.orchestrator.replay.run_status import record_queue_status
 from ripieno.orchestrator.scheduling import LONG_GPU_S, Gpus, Policy, State, apply_quotas, sort_by_precedence
 from ripieno.orchestrator.summary.registration_outcome import NOT_REGISTERED
 
@@ -173,6 +174,7 @@ class Controller:
         if maintenance.mode or self._unavailable:
             self._hold(active, maintenance, now_s)
             return
+        protected = [entry for entry in active if not entry.preemptible]
         active, deferred = apply_guarantees(active, self._limits)
         self._queue.explain(deferred)
         self._memory = FreeMemory(self._memory_gb, active, self._taken_gb)
@@ -196,12 +198,24 @@ class Controller:
             for entry in filter(has_allocation, pool_entries):
                 free[part].subtract(entry.account, count_allocated(entry, self._capacity[part]))
             free[part].gpus -= min(self._taken.get(part, 0), max(0, free[part].gpus))  # other jobs preempt no run
-        allowed = {}
+        allowed, ordered = {}, {}
         for part, pool_entries in by_part.items():
             decided = self._decide(part, pool_entries, free[part], now_s)
             applied = self._apply_decision(part, pool_entries, decided, free[part], now_s)
             allowed[part] = [applied[run] for run in decided.order if run in decided.allowed]
+            ordered[part] = [applied[run] for run in decided.order]
+        scheduled = {entry.run for entry in active}
+        self._publish_order(ordered, [entry for entry in protected if entry.run not in scheduled])
         self._growth.serve(allowed, self._capacity)
+
+    def _publish_order(self, ordered: Mapping[str, Sequence[Entry]], held: Sequence[Entry], why: str = "") -> None:
+        """Publish each pool's waiting runs: those that the policy ordered, then those that are held back."""
+        last = assign_to_pools(sorted(held, key=lambda entry: -entry.priority), self._capacity, self._capacity)
+        waiting = {
+            part: [entry for entry in (*ordered.get(part, ()), *entries) if not has_allocation(entry)]
+            for part, entries in last.items()
+        }
+        self._heartbeats.queue_order = QueueOrder(waiting, why)
 
     def withdraw_demand(self) -> None:
         """Stop asking the autoscaler for nodes, until the next pass."""
@@ -218,6 +232,7 @@ class Controller:
     def _hold(self, entries: Sequence[Entry], maintenance: Maintenance, now_s: float) -> None:
         """Start nothing, during maintenance or while the cluster is unreachable."""
         why = maintenance.describe() if maintenance.mode else self._unavailable
+        self._publish_order({}, entries, why)
         self._queue.explain(
             {entry.run: why for entry in entries if entry.status is Status.WAITING and entry.why != why}
         )
@@ -502,6 +517,7 @@ class Controller:
 
     def _set_status(self, entry: Entry, now_s: float, status: Status, why: str = "", **values: float | str) -> Entry:
         why = sanitize_text(why, 2 * MAX_REASON_CHARS)
+        record_queue_status(self._queue.state / entry.run, status, why)
         changed = self._update_entry(
             entry, status=status, why=why, since_s=now_s, **_accrue_usage(entry, now_s) | values
         )

@@ -101,4 +101,5 @@ def run_controller(queue: Queue, capacity: Capacity, options: ControllerOptions,
             )
 
         dashboard = "" if is_local else get_dashboard_address(address)
-        serve(queue, make_controller, ServiceSettings(options.listen, rules, options.tracking, dashboard), log)
+        settings = ServiceSettings(options.listen, rules, options.tracking, dashboard, capacity.states, capacity.taken)
+        serve(queue, make_controller, settings, log)

@@ -1,8 +1,12 @@
 // Colors such as "$blue" name CSS variables, so that charts follow the light or dark theme.
 const charts = JSON.parse(document.getElementById("charts").textContent);
-const readColor = name => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
+const colors = new Map(); // reading a style for every point would be slow
+const readColor = name => {
+  if (!colors.has(name)) colors.set(name, getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim());
+  return colors.get(name);
+};
 const resolveColors = value => {
-  if (typeof value === "string") return value.startsWith("$") ? readColor(value.slice(1)) : value;
+  if (typeof value === "string") return value.startsWith("$") && readColor(value.slice(1)) || value;
   if (Array.isArray(value)) return value.map(resolveColors);
   if (value && typeof value === "object")
     return Object.fromEntries(Object.entries(value).map(([key, inner]) => [key, resolveColors(inner)]));
@@ -11,9 +15,10 @@ const resolveColors = value => {
 const axis = given => ({ gridcolor: readColor("line"), zerolinecolor: readColor("line"), ...given });
 const findChart = number => document.getElementById(`chart-${number}`);
 const reserveHeights = () => charts.forEach(({ layout }, number) => findChart(number).style.height = `${layout.height}px`);
-const draw = () => charts.forEach(({ data, layout }, number) => {
-  Plotly.react(findChart(number), resolveColors(data), {
-    ...layout,
+const draw = () => charts.forEach((chart, number) => {
+  const { data, layout } = resolveColors(chart);
+  Plotly.react(findChart(number), data, {
+    ...layout, uirevision: "kept", // an update keeps the user's zoom
     xaxis: axis({ automargin: true, ...layout.xaxis }), yaxis: axis({ automargin: true, ...layout.yaxis }),
     font: { family: "system-ui, sans-serif", color: readColor("text") },
     paper_bgcolor: "rgba(0,0,0,0)", plot_bgcolor: "rgba(0,0,0,0)",
@@ -22,4 +27,4 @@ const draw = () => charts.forEach(({ data, layout }, number) => {
 });
 reserveHeights(); // reserve the space before Plotly loads
 addEventListener("load", draw);
-matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);
+matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => { colors.clear(); draw(); });

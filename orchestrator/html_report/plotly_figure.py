@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import isnan
+from html import escape
+from math import isnan, nan
 from typing import Any
 
 from ripieno.orchestrator.result_files.chart_types import Chart, Heatmap, Parallel, Series, build_axis
@@ -12,8 +13,25 @@ MAX_UNIT_TICKS = 12
 """On longer axes, Plotly's own ticks are integers."""
 
 
-def convert_chart(chart: Chart) -> dict[str, Any]:
-    """Return the figure's `data` and `layout`."""
+def convert_chart(chart: Chart, *, webgl: bool = True) -> dict[str, Any]:
+    """Return the figure's `data` and `layout`. Plotly's WebGL charts need `eval`, which the web UI forbids."""
+    if isinstance(chart.data, Parallel) and not webgl:
+        return dict(_escape_texts(_draw_parallel_lines(chart.data, chart.height)))
+    return dict(_escape_texts(_build_figure(chart)))
+
+
+def _escape_texts(value: Any, key: str = "") -> Any:
+    """Escape names and values, in which Plotly would interpret tags such as links. Tooltips keep their line breaks."""
+    if isinstance(value, dict):
+        return {name: item if name == "hovertemplate" else _escape_texts(item, name) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [item if isinstance(item, float) else _escape_texts(item, key) for item in value]
+    if not isinstance(value, str):
+        return value
+    return "<br>".join(escape(line, quote=False) for line in (value.split("<br>") if key == "hovertext" else [value]))
+
+
+def _build_figure(chart: Chart) -> dict[str, Any]:
     x: dict[str, Any] = {"title": {"text": chart.x}, "type": "log" if chart.log_x else "-"}
     y: dict[str, Any] = {"title": {"text": chart.y, "standoff": 10}}
     if chart.log_x:
@@ -84,6 +102,30 @@ def _convert_parallel(parallel: Parallel) -> dict[str, Any]:
     colors = ["pale", *dict.fromkeys(parallel.colors)]
     line = {"color": [colors.index(name) for name in parallel.colors], "colorscale": _build_scale(colors)}
     return {"type": "parcoords", "dimensions": dimensions, "line": line | {"cmin": 0, "cmax": len(colors) - 1}}
+
+
+def _draw_parallel_lines(parallel: Parallel, height: int) -> dict[str, Any]:
+    """Draw parallel coordinates as ordinary lines, with every axis scaled to [0, 1]."""
+    columns, labels = [], []
+    for number, values in enumerate(parallel.axes.values()):
+        positions, ticks = build_axis(values)
+        ticks = ticks or [(end, f"{end:.4g}") for end in {min(positions), max(positions)}]
+        ends = [*positions, *(tick for tick, _ in ticks)]
+        low, span = min(ends), max(ends) - min(ends) or 1.0
+        columns.append([round((position - low) / span, 4) for position in positions])
+        for tick, text in ticks[:: 1 + len(ticks) // MAX_UNIT_TICKS]:
+            labels.append(
+                {"x": number, "y": (tick - low) / span, "text": text, "showarrow": False, "bgcolor": "$ground"}
+            )
+    data, numbers = [], list(range(len(columns)))
+    for color in dict.fromkeys(parallel.colors):
+        lines = [line for *line, its_color in zip(*columns, parallel.colors, strict=True) if its_color == color]
+        points = {"x": [*numbers, nan] * len(lines), "y": [y for line in lines for y in (*line, nan)]}
+        style = {"color": f"${color}", "width": 3 if len(lines) == 1 else 1}
+        data.append({**points, "mode": "lines", "line": style, "hoverinfo": "skip"})
+    x = {"tickvals": numbers, "ticktext": list(parallel.axes), "side": "top", "gridcolor": "$gray", "zeroline": False}
+    layout = {"xaxis": x, "yaxis": {"visible": False}, "annotations": labels, "margin": {"l": 10, "b": 10}}
+    return {"data": data, "layout": layout | {"height": height}}
 
 
 def _build_scale(colors: Sequence[str]) -> list[tuple[float, str]]:

@@ -62,16 +62,29 @@ def build_run_charts(
     run: Run, history: History, tables: Mapping[str, pa.Table], *, with_learning: bool = True
 ) -> Sequence[Chart]:
     """Return all charts of a run. `tables` are its results so far; `with_learning=False` omits the learning curves."""
+    return [*chart_results(run, history, tables, with_learning=with_learning), *chart_timings(run, history)]
+
+
+def chart_results(
+    run: Run, history: History, tables: Mapping[str, pa.Table], *, with_learning: bool = True
+) -> Iterator[Chart]:
+    """Chart the run's metrics and tables; see `build_run_charts`."""
+    yield from chart_learning({run.name: history}) if with_learning and run.verb in SINGLE_MODEL_VERBS else ()
+    yield from chart_tables(tables)
+    yield from chart_hooks(history) if run.verb in SINGLE_MODEL_VERBS else ()
+    yield from chart_entropy(history)
+
+
+def chart_tables(tables: Mapping[str, pa.Table]) -> Iterator[Chart]:
+    return (chart for name, build in TABLE_CHARTS.items() if tables.get(name) for chart in build(tables[name]))
+
+
+def chart_timings(run: Run, history: History) -> Iterator[Chart]:
+    """Chart the rounds' durations and quorums, and the worker timeline."""
     _, _, waited_for, _ = history.rounds.columns
-    round_charts = chart_rounds(history.rounds, "clients" if run.verb == "federate" else "workers")
-    return [
-        *(chart_learning({run.name: history}) if with_learning and run.verb in SINGLE_MODEL_VERBS else ()),
-        *(chart for name, build in TABLE_CHARTS.items() if tables.get(name) for chart in build(tables[name])),
-        *(chart_hooks(history) if run.verb in SINGLE_MODEL_VERBS else ()),
-        *chart_entropy(history),
-        *(round_charts if max(waited_for, default=0) > 1 else ()),  # a search waits for single results
-        *chart_workers(history),
-    ]
+    if max(waited_for, default=0) > 1:  # a search waits for single results
+        yield from chart_rounds(history.rounds, "clients" if run.verb == "federate" else "workers")
+    yield from chart_workers(history)
 
 
 def select_headline_metrics(run: Run, history: History) -> Mapping[str, str]:

@@ -241,13 +241,15 @@ class ProgressTracker:
             busy=sum(1 for worker in connected if worker.busy),
             ready=sum(1 for worker in connected if not any(work_id < 0 for work_id in worker.busy)),
             doubled_speed=self._doubled_speed,
-            lines=tuple(_build_worker_status(name, workers[name], now_s) for name in sorted(workers))
-            if len(workers) <= MAX_WORKERS_SHOWN
-            else (),
+            lines=self.list_workers(now_s) if len(workers) <= MAX_WORKERS_SHOWN else (),
             hosts=Counter(worker.host for worker in connected if worker.host),
             ended=ended,
         )
         return self.frame() if frame.is_saving and now_s != self._last_s else frame  # saving must not lower the rates
+
+    def list_workers(self, now_s: float) -> tuple[WorkerStatus, ...]:
+        """Return the status of every worker at `now_s` on the pool's clock."""
+        return tuple(_build_worker_status(name, self._workers[name], now_s) for name in sorted(self._workers))
 
     @property
     def _burst_size(self) -> int:

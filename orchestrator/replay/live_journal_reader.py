@@ -68,6 +68,11 @@ class JournalFollower(Generic[T]):
         self._records = None
         return True
 
+    @property
+    def position(self) -> int:
+        """Position in the journal of the next record to read."""
+        return self._position
+
     def tables(self) -> Mapping[str, pa.Table]:
         """Return the result tables so far; see `Verb`."""
         return get_verb(self._run.spec).tables(self._run.spec, self._core.strategy) if self._replays else {}
@@ -77,7 +82,7 @@ class JournalFollower(Generic[T]):
         self._code, self._records = self._run.started.code, None
         # _newest: position of the last event batch, if only end records follow it
         self._position, self._newest, self._failed = 0, -1, False
-        if self._load is not None and self._replays and self._run.spec.train:
+        if self._load is not None and self._replays and (self._run.spec.train or self._run.spec.search):
             with suppress(KeyError, OSError, DecisionMismatch):
                 point = next(Snapshots(self._run.files.snapshots).points(self._run.journal))
                 observer = self._load(point.statistics)

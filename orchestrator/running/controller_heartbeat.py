@@ -16,7 +16,7 @@ from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.core.engine_interfaces import Observer
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
+from ripieno.orchestrator.core.event_and_action_types import GPUS, HOST, Actions, EventBatch, Joined, Left
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.progress import Frame, View
 from ripieno.orchestrator.progress.live_view import ProgressUpdate
@@ -56,6 +56,7 @@ class _Heartbeat:
         self._run, self._workers = "", 0  # empty until workers are launched
         self._resize: Resize = lambda workers: None
         self._has_started = False
+        self._gpus: dict[str, tuple[str, str]] = {}  # host and GPU ids, by connected worker
         self._metrics_s = 0.0  # run clock at the last metric update
         self._recorded_s: Callable[[], float] = lambda: inf  # run clock up to which MLflow has the metrics
 
@@ -74,6 +75,11 @@ class _Heartbeat:
             release_freed_memory()  # such as the packed code; many engines share the controller's host
         if actions.rows or actions.closed:
             self._metrics_s = batch.now_s
+        for event in batch.events:
+            if isinstance(event, Joined) and GPUS in event.labels:
+                self._gpus[event.worker] = event.labels.get(HOST, ""), event.labels[GPUS]
+            elif isinstance(event, Left):
+                self._gpus.pop(event.worker, None)
 
     def scaling(self, started: Started, spec: Spec, resize: Resize) -> None:
         """Start with the minimum number of workers; the controller decides from then on."""
@@ -100,6 +106,9 @@ class _Heartbeat:
                     callback()
 
     def _describe_progress(self, frame: Frame) -> pb.Progress:
+        gpus: dict[str, set[str]] = {}
+        for host, ids in self._gpus.copy().values():
+            gpus.setdefault(host, set()).update(ids.split(","))
         return pb.Progress(
             run=self._run,
             done=frame.done,
@@ -110,4 +119,5 @@ class _Heartbeat:
             frame=msgspec.msgpack.encode(frame),
             doubled_speed=frame.doubled_speed,
             unrecorded_s=max(0.0, self._metrics_s - self._recorded_s()),
+            gpu_ids={host: ",".join(sorted(ids)) for host, ids in gpus.items()},
         )

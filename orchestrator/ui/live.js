@@ -1,9 +1,9 @@
-// Apply server-sent updates in place, which preserves focus, selection and open <details> elements.
+// Apply server-sent updates in place, which preserves focus, selection and input.
 const patch = (now, next) => {
-  if (now.isEqualNode(next) || now.className === "chart") return;
+  if (now.isEqualNode(next) || (now.classList?.contains("chart") && now.id === next.id)) return;
   if (now.nodeName !== next.nodeName || now.id !== next.id) return now.replaceWith(next);
   if (now.nodeType === Node.TEXT_NODE) return void (now.data = next.data);
-  for (const { name } of [...now.attributes]) if (name !== "open" && !next.hasAttribute(name)) now.removeAttribute(name);
+  for (const { name } of [...now.attributes]) if (!next.hasAttribute(name)) now.removeAttribute(name);
   for (const { name, value } of next.attributes) if (now.getAttribute(name) !== value) now.setAttribute(name, value);
   const children = [...next.childNodes], ids = new Set(children.map(child => child.id));
   for (const child of [...now.children]) if (child.id && !ids.has(child.id)) child.remove();
@@ -16,17 +16,24 @@ const patch = (now, next) => {
   while (now.childNodes.length > children.length) now.lastChild.remove();
 };
 
-const applyUpdate = ({ sections, charts: drawn }) => {
-  for (const [name, html] of Object.entries(sections)) {
-    const now = document.getElementById(name), next = now.cloneNode();
-    next.innerHTML = html;
-    patch(now, next);
-  }
-  if (drawn) {
-    charts.splice(0, charts.length, ...drawn);
-    reserveHeights();
-    draw();
-  }
+let plotly; // large, so it is loaded only for a page with charts
+const loadPlotly = () => plotly ??= new Promise(onload =>
+  document.head.append(Object.assign(document.createElement("script"), { src: "/plotly.js", onload })));
+
+const applyUpdate = async ({ order, sections, charts: drawn }) => {
+  const main = document.querySelector("main");
+  for (const section of [...main.children]) if (!order.includes(section.id)) section.remove();
+  order.forEach((id, index) => {
+    const now = main.children.namedItem(id) ?? Object.assign(document.createElement("section"), { id });
+    if (main.children[index] !== now) main.insertBefore(now, main.children[index] ?? null);
+    if (id in sections) patch(now, Object.assign(now.cloneNode(), { innerHTML: sections[id] }));
+  });
+  if (!order.includes("drawn")) charts.length = 0;
+  if (!drawn) return;
+  if (drawn.length) await loadPlotly();
+  charts.splice(0, charts.length, ...drawn.filter((_, number) => findChart(number)));
+  reserveHeights();
+  draw();
 };
 
 let events;
@@ -40,5 +47,16 @@ const follow = () => {
   };
   events.onmessage = ({ data }) => applyUpdate(JSON.parse(data));
 };
-addEventListener("load", follow);
+addEventListener("pageshow", () => document.hidden || follow());
+addEventListener("pagehide", () => events?.close());
 document.addEventListener("visibilitychange", () => document.hidden ? events?.close() : follow()); // pause in hidden tabs
+
+addEventListener("keydown", event => {
+  const search = document.getElementById("q");
+  if (event.key !== "/" || !search || event.target.matches("input:not([type=checkbox]), select")) return;
+  event.preventDefault();
+  search.focus();
+});
+addEventListener("formdata", ({ formData }) => { // keep empty fields out of the URL
+  for (const [name, value] of [...formData]) if (value === "") formData.delete(name);
+});

@@ -1,85 +1,81 @@
-"""Rendering of a page as HTML, followed by server-sent events for the sections that change."""
+"""Rendering of the page at a URL as sections of HTML and Plotly figures, on the machine that has the runs' files."""
 
 from __future__ import annotations
 
 import re
-import time
-from asyncio import sleep
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from markupsafe import Markup
-from starlette.concurrency import run_in_threadpool
+import msgspec
 
 from ripieno.orchestrator.errors import RipienoError
-from ripieno.orchestrator.html_report.html_templates import encode_script_json, load_templates
+from ripieno.orchestrator.html_report.html_templates import load_templates
 from ripieno.orchestrator.html_report.plotly_figure import convert_chart
-from ripieno.orchestrator.ui.pages import Page, PageContent
+from ripieno.orchestrator.ui.blocks import Charts, Heading, Link, Notice, PageContent
+from ripieno.orchestrator.ui.cluster_page import collect_cluster
+from ripieno.orchestrator.ui.compare_page import collect_comparison
+from ripieno.orchestrator.ui.page_url import NoSuchPage, PageUrl
+from ripieno.orchestrator.ui.queue_page import collect_queue
+from ripieno.orchestrator.ui.run_data_cache import Source
+from ripieno.orchestrator.ui.run_list_page import collect_run_list
+from ripieno.orchestrator.ui.run_page import collect_run
 
-POLL_EVERY_S, DRAW_EVERY_S = 1.0, 3.0
-IDLE_RATIO = 20.0
-"""Ratio of sleep time to polling time, so that an open page uses at most 5% of a core once it has caught up."""
-
-CATCH_UP_PAUSE_S = 0.05
-"""Pause between reads while catching up, so that other viewers of the run get the lock."""
-
+PAGES = {"/": collect_run_list, "/queue": collect_queue, "/cluster": collect_cluster, "/compare": collect_comparison}
 CHARTS = "drawn"
-BETWEEN_TAGS = re.compile(r">\s+<")
+BETWEEN_TAGS = re.compile(r">\n\s*<")
 TEMPLATES = load_templates(Path(__file__).parent)
 
 
-def render_html(page: Page, state: Path) -> str:
-    """Render the page without its charts, which come with the first event. Raises like `Page.collect`."""
-    content = page.collect()
-    return TEMPLATES.get_template("live.html").render(
-        title=page.title,
-        state=state,
-        sections={name: _render_section(name, data) for name, data in content.sections.items()},
-        draws=content.draw is not None,
-    )
+class View(msgspec.Struct, frozen=True):
+    """A rendered page. A controller sends it to remote users as JSON.
+
+    Attributes:
+        sections: HTML by element id, in order. That of `CHARTS` is empty unless `charts` were requested.
+        complete: False while there is more to read.
+        status: The HTTP status code.
+        error: The message, if the status is not 200.
+    """
+
+    title: str
+    sections: Mapping[str, str]
+    charts: list[Any] | None = None
+    complete: bool = True
+    status: int = 200
+    error: str = ""
 
 
-def render_message_page(sentence: str, state: Path, *, signs_in: bool) -> str:
-    """Render a static page with a message, and a sign-in form if `signs_in` is set."""
-    return TEMPLATES.get_template("message_page.html").render(sentence=sentence, state=state, signs_in=signs_in)
-
-
-async def stream_events(page: Page) -> AsyncIterator[str]:
-    """Yield events until the client disconnects. The first has the whole page, which may have changed since loading."""
-    before, draw_s = dict[str, Any](), 0.0
-    while True:
-        start_s = time.monotonic()
-        content = await run_in_threadpool(_read_page, page)
-        now = {**content.sections, **({CHARTS: before[CHARTS]} if CHARTS in before else {})}
-        collected_s = time.monotonic()
-        if content.draw is not None and collected_s >= draw_s:
-            now[CHARTS] = await run_in_threadpool(content.draw)
-            draw_s = collected_s + max(DRAW_EVERY_S, IDLE_RATIO * (time.monotonic() - collected_s))
-        yield await run_in_threadpool(_format_event, before, now)
-        before = now
-        await sleep(max(POLL_EVERY_S, IDLE_RATIO * (collected_s - start_s)) if content.complete else CATCH_UP_PAUSE_S)
-
-
-def _read_page(page: Page) -> PageContent:
+def render_view(source: Source, url: str, with_charts: bool) -> View:
+    """Render the page at a path and query, or one that explains why there is none."""
+    parsed = PageUrl.parse(url)
     try:
-        return page.collect()
-    except RipienoError as error:
-        return PageContent({"problem": str(error)})
+        if (collect := collect_run if parsed.path.startswith("/runs/") else PAGES.get(parsed.path)) is None:
+            raise NoSuchPage(f"There is no page {parsed.path!r}.")
+        return render_content(collect(source, parsed), with_charts)
+    except (RipienoError, OSError) as error:
+        return render_error(str(error), 404 if isinstance(error, NoSuchPage) else 500)
 
 
-def _format_event(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """Format the changed sections as an event. Without changes, send a comment, which detects a closed connection."""
-    changed = {name: data for name, data in now.items() if name not in before or before[name] != data}
-    if not changed:
-        return ":\n\n"
-    update: dict[str, Any] = {"sections": {name: _render_section(name, data) for name, data in changed.items()}}
-    if CHARTS in changed:
-        update["charts"] = [convert_chart(chart) for chart in changed[CHARTS]]
-    return f"data: {encode_script_json(update)}\n\n"
+def render_content(content: PageContent, with_charts: bool = False) -> View:
+    blocks, charts = dict(content.sections), None
+    if with_charts and content.draw is not None:
+        blocks[CHARTS] = drawn = Charts(list(content.draw()))
+        charts = [convert_chart(chart, webgl=False) for chart in drawn.charts]
+    title = next((block.title for block in blocks.values() if isinstance(block, Heading)), "")
+    return View(title, {name: render_block(name, block) for name, block in blocks.items()}, charts, content.complete)
 
 
-def _render_section(name: str, data: Any) -> Markup:
-    """Render a section without whitespace between elements, so that live.js has fewer nodes to compare."""
-    macro = getattr(TEMPLATES.get_template("sections.html").module, name)
-    return Markup(BETWEEN_TAGS.sub("><", macro(data).strip()))
+def render_error(message: str, status: int) -> View:
+    title = {404: "Not found", 409: "Not possible", 429: "Too many requests", 503: "No connection"}.get(status, "Error")
+    view = render_content(
+        PageContent({"heading": Heading(title), "problem": Notice(message, link=Link("Go to the runs", "/"))})
+    )
+    return msgspec.structs.replace(view, status=status, error=message)
+
+
+def render_block(name: str, block: object) -> str:
+    """Render a block without line breaks between elements, so that live.js has fewer nodes to compare."""
+    if block is None:
+        return ""
+    html = getattr(TEMPLATES.get_template("sections.html").module, type(block).__name__)(block, name)
+    return BETWEEN_TAGS.sub("><", str(html).strip()).encode(errors="replace").decode()  # a file name may not be UTF-8

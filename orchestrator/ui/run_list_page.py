@@ -1,177 +1,165 @@
-"""Content of the overview page: running, waiting and finished runs."""
+"""The list of runs, with its search, filters and order."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from datetime import datetime
-from typing import Any, NamedTuple
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from operator import attrgetter
 
-from ripieno.orchestrator.client.response_types import Cluster, Holder, SubmittedRun
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
+from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
+from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.progress import Frame
 from ripieno.orchestrator.progress.text_and_json_output import STARTING
-from ripieno.orchestrator.replay.run_status import Run
-from ripieno.orchestrator.text_formatting import format_duration, format_headline, format_progress, format_task
-from ripieno.orchestrator.ui.run_data_cache import Queue
+from ripieno.orchestrator.replay.run_status import get_spec_value
+from ripieno.orchestrator.searching.trial_score import infer_direction
+from ripieno.orchestrator.text_formatting import format_duration, format_headline, format_progress, rank_metric
+from ripieno.orchestrator.ui.blocks import Cell, Heading, Link, Notice, PageContent, Table, Tabs
+from ripieno.orchestrator.ui.page_url import PageUrl, link_run
+from ripieno.orchestrator.ui.run_data_cache import READ_S, RunObserver, Source
+from ripieno.orchestrator.ui.run_index import RunRecord
+from ripieno.orchestrator.ui.tables import Column, build_search, build_sorted_table, format_age, search_items
 
-ACTIVE_STATUSES = (Status.RUNNING, Status.STOPPING)
+STATUSES = (
+    "running",
+    "stopping",
+    "waiting",
+    "paused",
+    "done",
+    "failed",
+    "cancelled",
+    "interrupted",
+    "stopped",
+    "damaged",
+)
+RANKS = {"running": 2, "stopping": 2, "waiting": 1}
+"""By default, runs with these statuses come first."""
 
+MAX_FOLLOWED = 3
+"""Maximum number of running runs without a controller whose journals are read for their progress."""
 
-class RunningRow(NamedTuple):
-    """A row for a running run. `done` is the completed fraction, or None if unknown."""
-
-    run: str
-    status: str
-    task: str
-    done: float | None
-    progress: str
-    figures: str
-    workers: str
-    user: str
-    elapsed: str
-
-
-class WaitingRow(NamedTuple):
-    run: str
-    status: str
-    task: str
-    user: str
-    priority: int
-    elapsed: str
-    why: str
-
-
-class FinishedRow(NamedTuple):
-    run: str
-    status: str
-    task: str
-    result: str
-    elapsed: str
-    started: str
+MAX_REASON_CHARS = 160
 
 
-def build_overview(
-    queue: Queue, runs: Sequence[Run], frames: Mapping[str, Frame], cluster: Cluster | None, now_s: float, limit: int
-) -> Mapping[str, Any]:
-    """Return the content of each section.
-
-    Args:
-        runs: Runs in the state folder, newest first.
-        frames: Progress of some of the running runs.
-        limit: Maximum number of finished runs to show.
-    """
-    queued = {run.run: run for run in queue.runs if run.status not in FINISHED_STATUSES}
-    local = [run for run in runs if run.name not in queued]
-    submitted = [
-        _build_submitted_row(run, frames.get(run.run), now_s)
-        for run in queued.values()
-        if run.status in ACTIVE_STATUSES
-    ]
-    submitted += [_build_local_row(run, frames.get(run.name), now_s) for run in local if run.status == "running"]
-    finished = [
-        *(_build_remote_finished_row(run) for run in queue.runs if run.status in FINISHED_STATUSES),
-        *_build_finished_rows(local),
-    ]
-    return {
-        "problem": queue.problem,
-        "going": submitted,
-        "waiting": [_build_waiting_row(run, now_s) for run in queued.values() if run.status not in ACTIVE_STATUSES],
-        "machines": None if cluster is None else (list(list_pool_usage(cluster)), cluster.dashboard),
-        "over": (finished[:limit], len(finished)),
+def collect_run_list(source: Source, url: PageUrl) -> PageContent:
+    records, complete, problem = source.list_runs()
+    sections: dict[str, object] = {
+        "heading": Heading("Runs"),
+        "problem": Notice(problem) if problem else None,
+        "unread": None if complete else Notice(f"Reading the runs: {len(records):,} so far.", style="info"),
     }
+    if not records:
+        text = "Runs appear here as soon as they start or are submitted. To start one:"
+        return PageContent(
+            sections | {"runs": Notice(text, "No runs yet", "empty", command="ripieno run SPEC")}, None, complete
+        )
+    user, status = url.get("user"), url.get("status")
+    found = search_items(url, [run for run in records if run.user == user] if user else records, _get_text, _look_up)
+    counts = Counter(run.status for run in found)
+    chips = [
+        Link(f"{name} {counts[name]:,}", url.link(status=name), name == status)
+        for name in STATUSES
+        if counts[name] or name == status
+    ]
+    users, metrics = sorted({run.user for run in records}), {name for run in records for name in run.metrics}
+    shown = [run for run in found if run.status == status] if status else found
+    nothing = Notice("No run matches the search and the filters.", "No runs found", "empty", Link("Show all runs", "/"))
+    sections |= {
+        "search": build_search(
+            url,
+            "Search runs",
+            "name, error or train.workers>4",
+            user=("All users", users),
+            metric=("Rank by metric", sorted(metrics, key=rank_metric)),
+        ),
+        "statuses": Tabs("Status", [Link(f"all {len(found):,}", url.link(status=""), not status), *chips], "chips"),
+        "runs": _build_table(source, url, shown, any(users), is_reachable=not problem) if shown else nothing,
+    }
+    return PageContent(sections, None, complete)
 
 
-def get_task_name(spec: Mapping[str, Any]) -> str:
-    return format_task(spec).rpartition(":")[2]
+def _get_text(run: RunRecord) -> str:
+    return f"{run.name} {run.task} {run.user} {run.status} {run.why}"
 
 
-def _build_submitted_row(run: SubmittedRun, frame: Frame | None, now_s: float) -> RunningRow:
-    started = run.done or run.workers
-    progress = format_progress(run.done, run.total, run.unit) if started else STARTING
-    done = min(1.0, run.done / run.total) if run.total else None
-    task, workers = run.task.rpartition(":")[2], str(run.workers or "")
-    metrics = run.why or _format_headline(frame)
-    return RunningRow(
-        run.run, run.status, task, done, progress, metrics, workers, run.user, _format_age(run.since_s, now_s)
+def _look_up(run: RunRecord, key: str) -> object:
+    if key in ("name", "status", "user", "task"):
+        return getattr(run, key)
+    return run.metrics.get(key, get_spec_value(run.stored.spec, key) if run.stored else None)
+
+
+def _build_table(
+    source: Source, url: PageUrl, runs: Sequence[RunRecord], has_users: bool, *, is_reachable: bool
+) -> Table:
+    now_s, metric = time.time(), url.get("metric")
+    runs = sorted(runs, key=lambda run: (RANKS.get(run.status, 0), run.created_s), reverse=True)
+    frames, descends = _follow_local_runs(source, runs), infer_direction(metric) != "min"
+
+    def describe(run: RunRecord) -> Cell:
+        why, frame = run.why, frames.get(run.name)
+        is_live = is_reachable and run.queued is not None and run.queued.status not in FINISHED_STATUSES
+        if is_live and (queued := source.ask(lambda client: client.run(run.name))[0]):  # the index has only statuses
+            why, frame = queued.why, queued.frame
+        return _describe_result(run, why, frame)
+
+    def get_duration_s(run: RunRecord) -> float | None:
+        if run.status == "running":
+            return float(int(max(0.0, now_s - (run.queued.since_s if run.queued else run.created_s))))
+        return run.stored.outcome.elapsed_s if run.stored and run.stored.outcome else None
+
+    columns: list[Column[RunRecord]] = [
+        Column("run", attrgetter("name"), lambda run: Cell(run.name, link_run(run.name))),
+        Column("status", attrgetter("status"), lambda run: Cell(badge=run.status)),
+        *([Column[RunRecord]("user", attrgetter("user"))] if has_users else []),
+        Column("task", attrgetter("task"), style="wide"),
+        *([Column[RunRecord](metric, lambda run: run.metrics.get(metric), None, "number", descends)] if metric else []),
+        Column(
+            "result",
+            lambda run: run.metrics.get(min(run.metrics, key=rank_metric, default="")),
+            describe,
+            "prose",
+            True,
+        ),
+        Column(
+            "duration",
+            get_duration_s,
+            lambda run: "" if (took_s := get_duration_s(run)) is None else format_duration(took_s),
+            "number wide",
+            True,
+        ),
+        Column(
+            "created",
+            attrgetter("created_s"),
+            lambda run: f"{format_age(now_s - run.created_s)} ago",
+            "number wide",
+            True,
+        ),
+    ]
+    return build_sorted_table(url, "", columns, runs, "-" * descends + metric)._replace(compares=True)
+
+
+def _follow_local_runs(source: Source, runs: Sequence[RunRecord]) -> Mapping[str, Frame]:
+    frames = {}
+    for run in [run.stored for run in runs if run.status == "running" and run.stored and not run.queued][:MAX_FOLLOWED]:
+        with suppress(RipienoError):
+            if (followed := source.followers.get(run.folder)).read_more(READ_S):
+                frames[run.name] = followed.read_state(RunObserver.frame)
+    return frames
+
+
+def _describe_result(run: RunRecord, why: str, frame: Frame | None) -> Cell:
+    """Describe why a run waits or failed, or else its progress or its main metric."""
+    if why := why or "".join(run.stored.problems[:1] if run.stored else ()):
+        return Cell(why if len(why) <= MAX_REASON_CHARS else f"{why[:MAX_REASON_CHARS]}…")
+    if run.status not in ("running", "stopping"):
+        return Cell("just submitted" if run.status == "waiting" else format_headline(run.metrics))
+    if frame is None or not frame.has_started:
+        return Cell(STARTING if run.queued or frame else "")
+    if run.stored and run.stored.spec.get("command"):  # it reports no progress
+        return Cell(frame.waiting)
+    texts = (
+        format_progress(frame.done, frame.total, frame.unit),
+        frame.waiting or format_headline(frame.evaluations or frame.smoothed_loss),
     )
-
-
-def _build_local_row(run: Run, frame: Frame | None, now_s: float) -> RunningRow:
-    age, task = _format_age(run.started_s, now_s), get_task_name(run.spec)
-    if frame is None:
-        return RunningRow(run.name, run.status, task, None, "", "", "", "", age)
-    progress, done = format_progress(frame.done, frame.total, frame.unit), min(1.0, frame.done / frame.total)
-    return RunningRow(
-        run.name, run.status, task, done, progress, _format_headline(frame), str(frame.present or ""), "", age
-    )
-
-
-def _format_headline(frame: Frame | None) -> str:
-    """Return the reason why the run is stalled, or else its main metric."""
-    if frame is None or frame.waiting:
-        return frame.waiting if frame else ""
-    return format_headline(frame.evaluations or frame.smoothed_loss)
-
-
-def _build_waiting_row(run: SubmittedRun, now_s: float) -> WaitingRow:
-    task, why = run.task.rpartition(":")[2], run.why or ("" if run.status is Status.PAUSED else "just submitted")
-    return WaitingRow(run.run, run.status, task, run.user, run.priority, _format_age(run.since_s, now_s), why)
-
-
-def _build_finished_rows(runs: Sequence[Run]) -> Iterator[FinishedRow]:
-    for run in runs:
-        if run.status != "running":
-            duration = format_duration(run.outcome.elapsed_s) if run.outcome else ""
-            result = run.failure or format_headline(run.metrics) or "".join(run.problems[:1])
-            yield FinishedRow(
-                run.name, run.status, get_task_name(run.spec), result, duration, _format_date(run.started_s)
-            )
-
-
-def _build_remote_finished_row(run: SubmittedRun) -> FinishedRow:
-    duration = format_duration(run.outcome.elapsed_s) if run.outcome else ""
-    result = run.why or (format_headline(run.outcome.metrics) if run.outcome else "")
-    return FinishedRow(
-        run.run, run.status, run.task.rpartition(":")[2], result, duration, _format_date(run.submitted_s)
-    )
-
-
-def _format_age(since_s: float, now_s: float) -> str:
-    """Format the time since `since_s` in whole seconds."""
-    return format_duration(max(60.0, now_s - since_s)) if now_s - since_s >= 60 else f"{max(0, int(now_s - since_s))} s"
-
-
-def _format_date(time_s: float) -> str:
-    return f"{datetime.fromtimestamp(time_s):%b %d %H:%M}"
-
-
-class AllocationRow(NamedTuple):
-    """A run's allocation. `speedup` is what more resources would gain; `hosts` lists its known hosts."""
-
-    run: str
-    size: int
-    speedup: str
-    hosts: str
-
-
-class PoolUsage(NamedTuple):
-    """A resource pool. `name` is CPU or GPU, followed by any qualifiers."""
-
-    name: str
-    size: int
-    used: int
-    holders: tuple[AllocationRow, ...]
-
-
-def list_pool_usage(cluster: Cluster) -> Iterator[PoolUsage]:
-    """Yield the cluster's non-empty resource pools."""
-    for name, size in cluster.parts.items():
-        holders = tuple(_build_allocation_row(holder) for holder in cluster.holders if holder.part == name)
-        if size or holders:
-            yield PoolUsage(name, size, sum(holder.size for holder in holders), holders)
-
-
-def _build_allocation_row(holder: Holder) -> AllocationRow:
-    speedup = f"{holder.more:.1f} times as fast" if holder.more else ""
-    hosts = ", ".join(f"{host} ({workers})" for host, workers in sorted(holder.hosts.items()))
-    return AllocationRow(holder.run, holder.size, speedup, hosts)
+    return Cell(" · ".join(filter(None, texts)), bar=frame.done / (frame.total or 1))

@@ -16,9 +16,9 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.client.errors import Refused, TooManyRequests
+from ripieno.orchestrator.client.web_ui_calls import UiClient
 
 PLOTLY_STYLE_HASHES = (
     "'sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU='",  # an empty style element, to which Plotly adds rules
@@ -46,8 +46,8 @@ HEADERS = {
     "X-Content-Type-Options": "nosniff",
 }
 
-TOKEN_CACHE_S = 60.0
-"""Time for which a verified token is cached."""
+TOKEN_CACHE_S = 1.0
+"""Time for which a verified token is cached. An open page stops updating this long after a revocation."""
 
 
 class SecurityMiddleware:
@@ -99,9 +99,9 @@ class Authenticator:
 
     def __init__(self, state: Path) -> None:
         self._state, self._lock = state, Lock()
-        self._known: dict[str, tuple[Client, float]] = {}  # token -> (client, expiry)
+        self._known: dict[str, tuple[UiClient, float]] = {}  # token -> (client, expiry)
 
-    def client(self, token: str) -> Client | None:
+    def client(self, token: str) -> UiClient | None:
         """Return a client with the user's own role, or None if the controller rejects the token.
 
         Raises ControllerUnreachable if the controller is unreachable and the token is not cached.
@@ -110,7 +110,7 @@ class Authenticator:
             client, until_s = self._known.get(token, (None, 0.0))
         if client is not None and time.monotonic() < until_s:
             return client
-        connection = client or Client(self._state, token=token)
+        connection = client or UiClient(self._state, token=token)
         try:
             connection.cluster()
         except TooManyRequests:

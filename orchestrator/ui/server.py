@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from gzip import compress
 from pathlib import Path
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, quote
 
+import msgspec
 import uvicorn
 from starlette.applications import Starlette
 from starlette.concurrency import run_in_threadpool
@@ -22,10 +24,13 @@ from ripieno.cluster.worker_connections import Address
 from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.client.errors import Refused, TooManyRequests
+from ripieno.orchestrator.client.web_ui_calls import UiClient
 from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.html_report.html_templates import HERE as REPORT
-from ripieno.orchestrator.ui.pages import NoSuchPage, OverviewPage, Page, RunPage
-from ripieno.orchestrator.ui.rendering import render_html, render_message_page, stream_events
+from ripieno.orchestrator.ui.blocks import Heading, PageContent, SignIn
+from ripieno.orchestrator.ui.event_stream import stream_events
+from ripieno.orchestrator.ui.page_url import link_run
+from ripieno.orchestrator.ui.rendering import PAGES, TEMPLATES, View, render_content, render_error, render_view
 from ripieno.orchestrator.ui.run_data_cache import Source
 from ripieno.orchestrator.ui.security import Authenticator, SecurityMiddleware, is_local
 
@@ -34,7 +39,6 @@ WILDCARD_HOSTS = ("0.0.0.0", "::")
 SHUTDOWN_GRACE_S = 1
 """Shutdown grace period for open responses. Event streams never end by themselves."""
 
-MAX_FINISHED_SHOWN, ALL = 100, 1_000_000
 TOKEN_COOKIE = "ripieno-token"
 """Name of the cookie that holds the user's token."""
 
@@ -46,24 +50,22 @@ MEDIA_TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+
 
 def serve(
     address: Address,
-    state: Path,
-    describe_run: Callable[[Path], str],
+    source: Source,
     certificate: Path | None,
     notify: Callable[[str], None],
 ) -> None:
     """Serve until Ctrl-C. Sign-in is required unless the address is a loopback address.
 
     Args:
-        describe_run: Function that returns the output of `ripieno show` for a run's folder.
         certificate: PEM file with the certificate and key, or None for plain HTTP.
         notify: Callback that receives the server's URL.
 
     Raises:
         OSError: The address cannot be bound.
     """
-    authenticator = None if is_local(address.host) else Authenticator(state)
+    authenticator = None if is_local(address.host) else Authenticator(source.state)
     config = uvicorn.Config(
-        create_app(Source(state, describe_run), authenticator),
+        create_app(source, authenticator),
         log_level="error",
         server_header=False,
         timeout_graceful_shutdown=SHUTDOWN_GRACE_S,
@@ -88,14 +90,15 @@ def create_app(source: Source, authenticator: Authenticator | None = None) -> St
     endpoints = _Endpoints(source, authenticator)
     return Starlette(
         routes=[
-            Route("/", endpoints.show_overview),
-            Route("/runs/{run}", endpoints.show_run),
+            *(Route(path, endpoints.show_page) for path in PAGES),
+            Route("/runs/{run}", endpoints.show_page),
             Route("/runs/{run}/{what}", endpoints.act_on_run, methods=["POST"]),
             Route("/sign-in", endpoints.sign_in, methods=["POST"]),
+            Route("/sign-out", _sign_out, methods=["POST"]),
             Route("/{name}", _serve_asset),
         ],
         middleware=[Middleware(SecurityMiddleware, local=authenticator is None)],
-        exception_handlers={RipienoError: endpoints.show_error},
+        exception_handlers={RipienoError: endpoints.show_error, 404: endpoints.show_error},
     )
 
 
@@ -104,48 +107,78 @@ class _Endpoints:
 
     def __init__(self, source: Source, authenticator: Authenticator | None) -> None:
         self._source, self._authenticator = source, authenticator
-        self._local_client = Client(source.state)
 
-    async def show_overview(self, request: Request) -> Response:
-        limit = ALL if "all" in request.query_params else MAX_FINISHED_SHOWN
-        return await self._show(request, lambda client: OverviewPage(self._source, client, limit))
-
-    async def show_run(self, request: Request) -> Response:
-        return await self._show(request, lambda client: RunPage(self._source, client, request.path_params["run"]))
+    async def show_page(self, request: Request) -> Response:
+        await run_in_threadpool(self._get_client, request)
+        if "text/event-stream" in request.headers.get("accept", ""):
+            return StreamingResponse(stream_events(partial(self._read_view, request)), media_type="text/event-stream")
+        return self._respond(request, await run_in_threadpool(self._read_view, request, False))
 
     async def act_on_run(self, request: Request) -> Response:
         client, run = await run_in_threadpool(self._get_client, request), request.path_params["run"]
         number = await _read_form_field(request, "number")
         await run_in_threadpool(_send_action, client, run, request.path_params["what"], number)
-        return RedirectResponse(request.url_for("show_run", run=run).path, status_code=303)
+        return RedirectResponse(link_run(run), status_code=303)
 
     async def sign_in(self, request: Request) -> Response:
-        token = await _read_form_field(request, "token")
+        token, target = await _read_form_field(request, "token"), await _read_form_field(request, "target")
         if self._authenticator is not None and await run_in_threadpool(self._authenticator.client, token) is None:
-            raise NotSignedIn
-        response = RedirectResponse("/", status_code=303)
+            return self._ask_for_token(request, str(NotSignedIn()), target)
+        response = RedirectResponse(target if re.match(r"/[a-z?]", target) else "/", status_code=303)  # only our pages
         response.set_cookie(TOKEN_COOKIE, token, httponly=True, samesite="strict", secure=request.url.scheme == "https")
         return response
 
     async def show_error(self, request: Request, error: Exception) -> Response:
-        html = render_message_page(str(error), self._source.state, signs_in=isinstance(error, NotSignedIn))
-        return HTMLResponse(html, get_http_status(error))
+        if isinstance(error, NotSignedIn):
+            hint = "Paste the token from your access file, which an operator makes with `ripieno access USER`."
+            return self._ask_for_token(request, hint, _get_url(request) if request.method == "GET" else "/")
+        if isinstance(error, HTTPException):
+            return self._respond(request, render_error("There is no page at this address.", 404))
+        return self._respond(request, render_error(str(error), get_http_status(error)))
 
-    async def _show(self, request: Request, make_page: Callable[[Client], Page]) -> Response:
-        page = make_page(await run_in_threadpool(self._get_client, request))
-        if "text/event-stream" in request.headers.get("accept", ""):
-            return StreamingResponse(stream_events(page), media_type="text/event-stream")
-        return HTMLResponse(await run_in_threadpool(render_html, page, self._source.state))
+    def _ask_for_token(self, request: Request, message: str, target: str) -> Response:
+        view = render_content(PageContent({"heading": Heading("Sign in", [message]), "form": SignIn(target)}))
+        return self._respond(request, msgspec.structs.replace(view, status=401))
 
-    def _get_client(self, request: Request) -> Client:
+    def _read_view(self, request: Request, with_charts: bool) -> View:
+        try:
+            client = self._get_client(request)
+            if self._source.is_remote:
+                return msgspec.json.decode(client.fetch_page(_get_url(request), with_charts), type=View)
+        except RipienoError as error:
+            return render_error(str(error), get_http_status(error))
+        return render_view(self._source, _get_url(request), with_charts)
+
+    def _respond(self, request: Request, view: View) -> Response:
+        origin = "remote controller" if self._source.is_remote else f"state folder: {self._source.state}"
+        html = TEMPLATES.get_template("live.html").render(
+            view=view,
+            path=request.url.path if request.url.path in ("/queue", "/cluster") else "/",
+            origin=origin if view.status == 200 else "",
+            is_signed_in=self._authenticator is not None and view.status == 200,
+        )
+        return HTMLResponse(html, view.status)
+
+    def _get_client(self, request: Request) -> UiClient:
         if self._authenticator is None:
-            return self._local_client
+            return self._source.client
         if (client := self._authenticator.client(request.cookies.get(TOKEN_COOKIE, ""))) is None:
             raise NotSignedIn
         return client
 
 
-async def _serve_asset(request: Request) -> Response:
+def _get_url(request: Request) -> str:
+    query = request.scope["query_string"].decode(errors="replace")
+    return quote(request.scope["path"]) + (f"?{query}" if query else "")
+
+
+async def _sign_out(_: Request) -> Response:
+    response = RedirectResponse("/", status_code=303)
+    response.delete_cookie(TOKEN_COOKIE)
+    return response
+
+
+def _serve_asset(request: Request) -> Response:
     if (name := request.path_params["name"]) not in FILES:
         raise HTTPException(404)
     headers = {"Content-Encoding": "gzip", "Cache-Control": f"private, max-age={CACHE_S if name == PLOTLY else 0}"}
@@ -163,8 +196,6 @@ def get_http_status(error: Exception) -> int:
     match error:
         case NotSignedIn():
             return 401
-        case NoSuchPage():
-            return 404
         case TooManyRequests():
             return 429
         case ControllerUnreachable():
@@ -188,5 +219,5 @@ def _compress_asset(name: str) -> bytes:
     if name == PLOTLY:
         from plotly.offline import get_plotlyjs
 
-        return compress(str(get_plotlyjs()).encode())
+        return compress(str(get_plotlyjs()).encode(), compresslevel=3)
     return compress((FILES[name] / name).read_bytes())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -10,8 +11,10 @@ import torch
 from safetensors.torch import load_file
 
 import ripieno
+from ripieno.orchestrator.cli.web_ui_pages import open_source
 from tests.compat.public_surface import invoke
 from tests.compat.stored_releases import ALL, FIRST, SECOND, WITHOUT_MODEL, Unpack, list_runs, read_json
+from tests.support.web_pages import read_view
 
 pytestmark = pytest.mark.parametrize("release", ALL)
 
@@ -40,6 +43,15 @@ def test_runs_are_reported_and_compared(unpack: Unpack, release: str) -> None:
     page = Path("report.html").read_text()
     assert all(name in page for name in names)
     assert "status" in [name for name, *_ in read_json("diff", "train", "train-killed")[0]]
+
+
+@pytest.mark.slow
+def test_every_tab_of_every_run_opens_in_the_web_ui(unpack: Unpack, release: str) -> None:
+    source = open_source(unpack(release))
+    for folder in source.state.iterdir():
+        for url in re.findall('href="(.*?)"', read_view(source, f"/runs/{folder.name}").sections["tabs"]):
+            view = read_view(source, url)
+            assert (view.error, view.sections["problem"]) == ("", ""), url
 
 
 def test_a_loaded_model_scores_what_its_run_reported(unpack: Unpack, release: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -21,8 +20,11 @@ from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from tests.support.forked_command import Command, start_command
 from tests.support.remote_worker import wait_until
 
-playwright = pytest.importorskip("playwright.sync_api", reason="pip install playwright")
-CHROMIUM = shutil.which("chromium")
+pytest.importorskip("playwright.sync_api", reason="pip install playwright")
+
+from tests.support.browser import CHROMIUM, open_window, start_browser
+from tests.support.team_cluster import start_ui
+
 PATIENCE_S = 240.0
 SPEC = {
     "task": "tests.support.digits_task:Digits",
@@ -35,27 +37,16 @@ pytestmark = [pytest.mark.soak, pytest.mark.skipif(CHROMIUM is None, reason="apt
 
 @pytest.fixture
 def window() -> Iterator[Any]:
-    """A browser page that may contact only this machine and must log no errors."""
-    wrong: list[str] = []
-    with playwright.sync_playwright() as play:
-        options = ["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"]
-        browser = play.chromium.launch(executable_path=CHROMIUM, args=options)
-        page = browser.new_page(viewport={"width": 390, "height": 900})
+    with start_browser() as browser, open_window(browser, 390) as page:
         page.set_default_timeout(1000 * PATIENCE_S)
-        page.on("console", lambda message: wrong.append(message.text) if message.type in ("error", "warning") else None)
-        page.on("pageerror", lambda error: wrong.append(str(error)))
-        page.on("request", lambda request: None if "//127.0.0.1" in request.url else wrong.append(request.url))
         yield page
-        browser.close()
-    assert wrong == []
 
 
 @pytest.fixture
 def url(tmp_path: Path) -> Iterator[str]:
     """The URL of a web UI for the state folder `runs`."""
-    with start_command("ui", "--listen", "127.0.0.1:0", output=tmp_path / "said", folder=tmp_path) as pages:
-        wait_until(lambda: "http" in pages.read_output(), PATIENCE_S)
-        yield re.findall(r"http\S+", pages.read_output())[0]
+    with start_ui(tmp_path) as address:
+        yield address
 
 
 def begin(folder: Path) -> Command:

@@ -56,7 +56,7 @@ def test_run_names_and_messages_are_escaped() -> None:
     )
     assert "<script>alert(1)" not in html
     (trace,) = charts_of(html)[0]["data"]
-    assert (trace["name"], trace["y"]) == (evil, [None])
+    assert (trace["name"], trace["y"]) == (escape(evil), [None])
 
 
 @pytest.mark.parametrize("count", [3, 800, 9_999])

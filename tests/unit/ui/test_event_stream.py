@@ -12,43 +12,36 @@ import pytest
 from ripieno.orchestrator.replay.run_status import Run
 from ripieno.orchestrator.result_files.chart_types import Chart, Series
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.ui import rendering
-from ripieno.orchestrator.ui.pages import NoSuchPage, PageContent
-from ripieno.orchestrator.ui.rendering import stream_events
-from ripieno.orchestrator.ui.run_data_cache import RunCache
+from ripieno.orchestrator.ui import event_stream
+from ripieno.orchestrator.ui.blocks import PageContent, Text
+from ripieno.orchestrator.ui.rendering import render_content, render_error
+from ripieno.orchestrator.ui.run_index import RunIndex
 from tests.unit.cli.test_run_listing import DONE, append, make
 
 
-class Pages:
-    """Returns the given versions of one page in turn, and then reports it as deleted."""
-
-    title = "some"
-
-    def __init__(self, *contents: PageContent) -> None:
-        self._contents = iter(contents)
-
-    def collect(self) -> PageContent:
-        if (content := next(self._contents, None)) is None:
-            raise NoSuchPage("some", "")
-        return content
-
-
-async def first(count: int, events: AsyncIterator[str]) -> Sequence[str]:
-    return [await anext(events) for _ in range(count)]
+async def first(count: int, events: AsyncIterator[bytes]) -> Sequence[str]:
+    return [(await anext(events)).decode() for _ in range(count)]
 
 
 def test_each_event_has_only_the_changes_since_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rendering, "POLL_EVERY_S", 0.0)
-    monkeypatch.setattr(rendering, "DRAW_EVERY_S", 0.0)
-    monkeypatch.setattr(rendering, "IDLE_RATIO", 0.0)
-    unchanged = PageContent({"problem": "", "log": "a"}, lambda: [Chart("loss", "", [Series([1], [1.0])])])
-    changed = PageContent({"problem": "", "log": "a & b"}, lambda: [Chart("loss", "", [Series([1, 2], [1.0, 0.5])])])
-    events = asyncio.run(first(4, stream_events(Pages(unchanged, unchanged, changed))))
+    monkeypatch.setattr(event_stream, "POLL_EVERY_S", 0.0)
+    monkeypatch.setattr(event_stream, "DRAW_EVERY_S", 0.0)
+    monkeypatch.setattr(event_stream, "IDLE_RATIO", 0.0)
+    unchanged = PageContent(
+        {"problem": None, "log": Text("Log", "a")}, lambda: [Chart("loss", "", [Series([1], [1.0])])]
+    )
+    changed = PageContent(
+        {"problem": None, "log": Text("Log", "a & b")}, lambda: [Chart("loss", "", [Series([1, 2], [1.0, 0.5])])]
+    )
+    views = iter(
+        [*(render_content(page, True) for page in (unchanged, unchanged, changed)), render_error("'some'", 404)]
+    )
+    events = asyncio.run(first(4, event_stream.stream_events(lambda _: next(views))))
     updates = [json.loads(event.removeprefix("data: ")) if event.startswith("data: ") else None for event in events]
     assert [set(event["sections"]) if event else None for event in updates] == [
         {"problem", "log", "drawn"},
         None,
-        {"log", "drawn"},
+        {"log"},
         {"problem"},
     ]
     assert updates[2]["charts"][0]["data"][0]["y"] == [1.0, 0.5]
@@ -59,10 +52,11 @@ def test_each_event_has_only_the_changes_since_the_last(monkeypatch: pytest.Monk
 def test_only_changed_runs_are_reread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(5):
         make(tmp_path, f"r-{number}", started_s=1_000.0 + number)
-    known = RunCache(tmp_path)
+    known = RunIndex(tmp_path)
 
     def seen() -> dict[str, Run]:
-        return {run.name: run for run in known.list_runs(for_s=60.0)}
+        assert known.read_folders(for_s=60.0)
+        return {run.name: run.stored for run in sorted(known.list_records(), key=lambda run: -run.created_s)}
 
     before = seen()
     assert list(before) == ["r-4", "r-3", "r-2", "r-1", "r-0"]

@@ -23,8 +23,9 @@ from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.rejected_connection_log import RejectionLog
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.ui.pages import RunPage
+from ripieno.orchestrator.ui.page_url import PageUrl
 from ripieno.orchestrator.ui.run_data_cache import Source
+from ripieno.orchestrator.ui.run_page import collect_run
 from ripieno.orchestrator.ui.security import Authenticator
 from ripieno.orchestrator.ui.server import create_app
 from tests.support.digits_runs import digits_spec, open_inline_pool
@@ -33,6 +34,12 @@ from tests.unit.cli.test_run_listing import append, make
 ORIGIN = "http://127.0.0.1:7302"
 WHY = "it needs 2 of 2 CPUs, of which 0 are free; it is next"
 EVIL = "<img src=x onerror=alert(1)>"
+
+
+@pytest.fixture(autouse=True)
+def _read_everything_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("run_page", "run_data_cache"):
+        monkeypatch.setattr(f"ripieno.orchestrator.ui.{module}.READ_S", 600.0)
 
 
 def source(state: Path) -> Source:
@@ -63,11 +70,11 @@ def test_a_run_without_a_controller_shows_metrics_and_curves(tmp_path: Path) -> 
     with browser(tmp_path) as visit:
         assert f'href="/runs/{run.run}"' in visit.get("/").text
         page = visit.get(f"/runs/{run.run}").text
+        assert f"said of {run.run}" in visit.get(f"/runs/{run.run}?tab=details").text
     assert f"{run.metrics['test_accuracy']:.4g}" in page
-    assert f"said of {run.run}" in page
-    curves = RunPage(source(tmp_path), Client(tmp_path), run.run).collect().draw
+    curves = collect_run(source(tmp_path), PageUrl(f"/runs/{run.run}")).draw
     assert curves is not None
-    assert [chart.title for chart in curves()[:2]] == ["loss by step", "loss by time"]
+    assert [chart.title for chart in curves()][:2] == ["loss by step", "loss by time"]
     assert "<button" not in page, "no action is possible without a controller"
 
 
@@ -79,7 +86,7 @@ def test_a_search_shows_best_trials_and_plots_before_its_table_is_written(tmp_pa
     for _ in range(2):
         with browser(tmp_path) as visit:
             pages.append(visit.get(f"/runs/{run.run}").text.partition("Best trials")[2].partition("</table>")[0])
-        drawn = RunPage(source(tmp_path), Client(tmp_path), run.run).collect().draw
+        drawn = collect_run(source(tmp_path), PageUrl(f"/runs/{run.run}")).draw
         assert drawn is not None
         assert "trials by end time" in [chart.title for chart in drawn()]
         rmtree(tmp_path / run.run / "results", ignore_errors=True)
@@ -99,7 +106,7 @@ def test_the_page_of_a_served_run_lists_connected_and_rejected_sites(tmp_path: P
     RejectionLog(files.rejection_log)("192.0.2.7", f"it shows {EVIL}")
     with browser(tmp_path) as visit:
         page = visit.get("/runs/r-1").text
-    rows = [page.partition(f'id="site-{site}"')[2].partition("</tr>")[0] for site in ("a", "b", "c", "192.0.2.7")]
+    rows = [page.partition(f'id="sites-{site}"')[2].partition("</tr>")[0] for site in ("a", "b", "c", "192.0.2.7")]
     for row, expected in zip(
         rows, ("here", "gone: lost worker", "has not come", "turned away: it shows &lt;img"), strict=True
     ):
@@ -160,7 +167,7 @@ def test_a_waiting_run_shows_its_reason_and_can_be_prioritized_paused_and_resume
         assert WHY in visit.get("/").text
         page = visit.get("/runs/sweep").text
         assert WHY in page
-        assert "the last word</pre>" in page
+        assert "the last word</pre>" in visit.get("/runs/sweep?tab=logs").text
         ours = {"origin": ORIGIN}
         assert visit.post("/runs/sweep/priority", headers=ours, data={"number": "-5"}).status_code == 303
         assert queue.get("sweep").priority == -5
@@ -182,7 +189,7 @@ def test_remote_users_have_the_role_that_the_controller_gave_them(queue: Queue) 
     with browser(queue.state, visitors=True, at=other_url) as visit:
         for place in ("/", "/runs/sweep"):
             assert visit.get(place).status_code == 401
-            assert "sweep" not in visit.get(place).text
+            assert "sweep" not in visit.get(place).text.replace(f'value="{place}"', "")
         ours = {"origin": other_url}
         assert visit.post("/sign-in", headers=ours, data={"token": "guessed"}).status_code == 401
         let_in = visit.post("/sign-in", headers=ours, data={"token": ann.token})
@@ -193,6 +200,19 @@ def test_remote_users_have_the_role_that_the_controller_gave_them(queue: Queue) 
         visit.post("/sign-in", headers=ours, data={"token": ben.token})
         assert visit.post("/runs/sweep/cancel", headers=ours).status_code == 303
         assert queue.get("sweep").wish is DesiredState.CANCEL
+
+
+def test_signing_in_leads_to_the_requested_page_of_this_server_and_can_be_undone(queue: Queue) -> None:
+    token, ours = Client(queue.state).admit("ann").token, {"origin": ORIGIN}
+    with browser(queue.state, visitors=True) as visit:
+        assert 'value="/?status=failed"' in visit.get("/?status=failed").text
+        for target, location in (("/?status=failed", "/?status=failed"), ("//elsewhere", "/"), ("/\\elsewhere", "/")):
+            assert (
+                visit.post("/sign-in", headers=ours, data={"token": token, "target": target}).headers["location"]
+                == location
+            )
+        visit.post("/sign-out", headers=ours)
+        assert visit.get("/").status_code == 401
 
 
 def test_a_user_over_the_rate_limit_stays_signed_in(queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -219,8 +239,8 @@ def test_without_a_controller_runs_are_shown_from_their_files(tmp_path: Path) ->
 
 
 def test_a_new_run_replaces_a_deleted_one_of_the_same_name(tmp_path: Path) -> None:
-    page = RunPage(source(tmp_path), Client(tmp_path), "again")
+    runs = source(tmp_path)
     for epochs in (0.2, 0.4):
         run = start(digits_spec(tmp_path, epochs=epochs), open_pool=open_inline_pool, name="again")
-        assert page.collect().sections["results"]["rounds"] == str(run.rounds)
+        assert collect_run(runs, PageUrl("/runs/again")).sections["results"].values["rounds"] == str(run.rounds)
         rmtree(tmp_path / "again")

@@ -1,0 +1,43 @@
+"""The system's Chromium, driven by Playwright."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from playwright.sync_api import Browser, Page, sync_playwright
+
+CHROMIUM = shutil.which("chromium")
+OPTIONS = [
+    "--disable-gpu",
+    "--disable-quic",
+    "--disable-background-networking",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+]
+PATIENCE_S = 120.0
+
+
+@contextmanager
+def start_browser() -> Iterator[Browser]:
+    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=CHROMIUM, args=OPTIONS) as browser:
+        yield browser
+
+
+@contextmanager
+def open_window(browser: Browser, width: int = 1440) -> Iterator[Page]:
+    """Yield a page with an empty cache, which may contact only this machine and must log no errors."""
+    wrong: list[str] = []
+    with browser.new_context(viewport={"width": width, "height": 900}) as context:
+        page = context.new_page()
+        page.set_default_timeout(1000 * PATIENCE_S)
+        page.on("console", lambda message: wrong.append(message.text) if message.type in ("error", "warning") else None)
+        page.on("pageerror", lambda error: wrong.append(str(error)))
+        page.on("request", lambda request: None if "//127.0.0.1" in request.url else wrong.append(request.url))
+        yield page
+    assert wrong == [], wrong
+
+
+def wait_for_charts(page: Page) -> None:
+    """Wait until a run's journal is read and its last chart is drawn."""
+    page.wait_for_selector("main:not(:has(#unread *)) #drawn figure:last-child .main-svg")
