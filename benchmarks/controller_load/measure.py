@@ -32,8 +32,12 @@ def measure(quick: bool, part: str = "") -> Report:
     """Run the benchmark with 10,000 runs, or 1,500 if `quick`. The part "memory" has 100 real runs, or 10."""
     if part == "memory":
         return measure_memory(*((5, 5) if quick else (90, 10)))
+    if part == "ui":
+        from benchmarks.controller_load.web_ui import measure_web_ui
+
+        return measure_web_ui(*((1000, 1) if quick else (10_000, 5)))
     if part:
-        sys.exit(f"unknown part {part!r}; the only part is memory")
+        sys.exit(f"unknown part {part!r}; the parts are memory and ui")
     return measure_load(CLIENTS, 1500 if quick else 10_000)
 
 

@@ -87,7 +87,7 @@ def measure_control_plane(*, quick: bool) -> Report:
     return report
 
 
-def _make_spec(state: str, workers: int, snapshot_s: float) -> Spec:
+def make_spec(state: str, workers: int, snapshot_s: float) -> Spec:
     train = {"workers": workers, "min_workers": workers, "quorum": "full", "exchange": "collective"}
     others = {"state": state, "tracking": {"enabled": False}, "times": {"snapshot_s": snapshot_s}}
     return Spec.model_validate({"task": "tests.support.digits_task:Digits", "train": train, **others})
@@ -112,7 +112,7 @@ def _measure_step(state: str, workers: int) -> dict[str, float]:
 
     with ExitStack() as stack:
         limit = StepLimit(WARM_UP + STEPS_TIMED)
-        start(_make_spec(state, workers, 1e6), open_pool=open_pool, observers=[limit], stop=limit)
+        start(make_spec(state, workers, 1e6), open_pool=open_pool, observers=[limit], stop=limit)
     steps, cpu_s, leases, others = (last - first for first, last in zip(limit.marks[0], limit.marks[-1], strict=True))
     costs = {"CPU per step, ms": 1e3 * cpu_s / steps, "CPU per lease, ms": 1e3 * cpu_s * workers / leases}
     costs |= {f"member, {name}, ms": 1e3 * measure_member_s(workers, name) for name in ("full", "dynamic")}
@@ -133,7 +133,7 @@ class _LeasingPool(VirtualPool):
         return result._replace(report=report, metrics={STEPS: self.leases.steps}) if work.kind == LEASE else result
 
 
-def _open_virtual_pool(started: Started, spec: Spec, values: SharedFolder) -> VirtualPool:
+def open_virtual_pool(started: Started, spec: Spec, values: SharedFolder) -> VirtualPool:
     def execute(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         return _store_outputs(values, work.id, work.kind), stub_workers.invent_metrics(work.kind, work.params)
 
@@ -141,10 +141,10 @@ def _open_virtual_pool(started: Started, spec: Spec, values: SharedFolder) -> Vi
 
 
 def _measure_growth(state: str, steps: int) -> dict[str, float]:
-    first, second, spec = SnapshotLimit(steps), StepLimit(1), _make_spec(state, VIRTUAL_WORKERS, 30.0)
-    folder = start(spec, open_pool=_open_virtual_pool, observers=[first], stop=first).folder
+    first, second, spec = SnapshotLimit(steps), StepLimit(1), make_spec(state, VIRTUAL_WORKERS, 30.0)
+    folder = start(spec, open_pool=open_virtual_pool, observers=[first], stop=first).folder
     started_s = process_time()
-    resume(folder, open_pool=_open_virtual_pool, observers=[second], stop=second)
+    resume(folder, open_pool=open_virtual_pool, observers=[second], stop=second)
     resumed_s = process_time()
     write_report("", {folder: ""}, Path(state, "report.html"), compared=False)
     times_s = {"resume, s": resumed_s - started_s, "report, s": process_time() - resumed_s}
