@@ -34,6 +34,7 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import list_run_folders
 from ripieno.orchestrator.storage.safe_file_writes import private_files, write_durably
 from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.summary.model_hash_verification import read_end_record
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.tracking.params_and_tags import encode_queue_tags
 from ripieno.orchestrator.workers.controller_fork_server import NAME_VARIABLE
@@ -211,9 +212,10 @@ class LocalEngines:
         try:
             outcome = load_outcome(_get_run_folder(entry).path)
             if outcome is not None and (outcome.outcome == "done" or self._is_outcome_current(entry)):
-                return EngineExit(
-                    outcome.outcome, summarize_failure(outcome.reason) if outcome.outcome == "failed" else ""
-                )
+                if outcome.outcome != "failed":
+                    return EngineExit(outcome.outcome, "")
+                ended = read_end_record(_get_run_folder(entry))
+                return EngineExit("failed", summarize_failure(outcome.reason, ended.reason if ended else ""))
             if (refusal := get_refusal_path(self._folder, entry.run)).exists():
                 return EngineExit("failed", refusal.read_text(encoding="utf-8", errors="replace"))
             return EngineExit("", redact_credentials(read_last_error(get_log_path(self._folder, entry.run))))
@@ -265,9 +267,13 @@ def find_local_engine(entry: Entry) -> psutil.Process | None:
     return None
 
 
-def summarize_failure(reason: str) -> str:
-    """Return the line that names a failure: the exception of the last traceback, if any, or else the first line."""
-    lines = reason.rpartition("Traceback (most recent call last):\n")[2].splitlines()
+def summarize_failure(reason: str, cause: str = "") -> str:
+    """Return the line that names a failure: the exception of the last traceback, if any, or else the first line.
+
+    A command's reason starts with its last output, which is skipped up to the `cause` that the journal records.
+    """
+    _, traceback, rest = reason.rpartition("Traceback (most recent call last):\n")
+    lines = (rest if traceback else rest[max(0, rest.find(cause)) :]).splitlines()
     return next((line for line in lines if line and not line[0].isspace()), reason)
 
 

@@ -138,7 +138,9 @@ def build_axis(values: Sequence[Any]) -> Axis:
 def classify_values(values: Sequence[Any]) -> tuple[bool, bool]:
     """Return (all values are numbers, they span enough for a logarithmic axis)."""
     numeric = all(isinstance(value, int | float) and not isinstance(value, bool) for value in values)
-    return numeric, bool(numeric and values and min(values) > 0 and max(values) / min(values) > LOG_SCALE_RATIO)
+    wide = bool(numeric and values and min(values) > 0 and max(values) / min(values) > LOG_SCALE_RATIO)
+    # Uniform values that start near 0 span a large ratio too, but their lower quartile is a quarter of the maximum.
+    return numeric, wide and sorted(values)[(len(values) - 1) // 4] < max(values) / 8
 
 
 def _format_tick(value: Any) -> str:

@@ -26,7 +26,7 @@ from ripieno.orchestrator.ui.run_data_cache import Source
 from ripieno.orchestrator.ui.tables import Column, build_table, sort_items
 from ripieno.protos import controller_pb2 as pb
 
-COLORS = ("blue", "green", "violet", "orange", "red")
+COLORS = ("blue", "violet", "orange", "green", "red")
 SHARES = "A fair share divides a pool by weight between the users and projects that need it now."
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import replace
 from math import isfinite
 from typing import Any
 
@@ -43,9 +44,10 @@ def collect_comparison(source: Source, url: PageUrl) -> PageContent:
                 problems.append(f"{run.name}: {error}")
 
     def draw() -> Iterator[Chart]:
-        return chart_learning(
+        charts = chart_learning(
             {name: one.read_state(lambda seen: deepcopy(seen.history)) for name, one in followers.items()}
         )
+        return (replace(chart, height=chart.height + 30 * len(followers)) for chart in charts)  # for the legend
 
     headers, settings = [Header(name, "value", link_run(name)) for name in names], list(_list_differences(runs))
     sections = {

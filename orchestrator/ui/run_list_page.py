@@ -14,7 +14,13 @@ from ripieno.orchestrator.progress import Frame
 from ripieno.orchestrator.progress.text_and_json_output import STARTING
 from ripieno.orchestrator.replay.run_status import get_spec_value
 from ripieno.orchestrator.searching.trial_score import infer_direction
-from ripieno.orchestrator.text_formatting import format_duration, format_headline, format_progress, rank_metric
+from ripieno.orchestrator.text_formatting import (
+    format_count,
+    format_duration,
+    format_headline,
+    format_progress,
+    rank_metric,
+)
 from ripieno.orchestrator.ui.blocks import Cell, Heading, Link, Notice, PageContent, Table, Tabs
 from ripieno.orchestrator.ui.page_url import PageUrl, link_run
 from ripieno.orchestrator.ui.run_data_cache import READ_S, RunObserver, Source
@@ -69,9 +75,9 @@ def collect_run_list(source: Source, url: PageUrl) -> PageContent:
         "search": build_search(
             url,
             "Search runs",
-            "name, error or train.workers>4",
+            "name, error or key=value",
             user=("All users", users),
-            metric=("Rank by metric", sorted(metrics, key=rank_metric)),
+            metric=("Rank by…", sorted(metrics, key=rank_metric)),
         ),
         "statuses": Tabs("Status", [Link(f"all {len(found):,}", url.link(status=""), not status), *chips], "chips"),
         "runs": _build_table(source, url, shown, any(users), is_reachable=not problem) if shown else nothing,
@@ -157,7 +163,7 @@ def _describe_result(run: RunRecord, why: str, frame: Frame | None) -> Cell:
     if frame is None or not frame.has_started:
         return Cell(STARTING if run.queued or frame else "")
     if run.stored and run.stored.spec.get("command"):  # it reports no progress
-        return Cell(frame.waiting)
+        return Cell(frame.waiting or f"on {format_count(frame.present, 'nodes')}")
     texts = (
         format_progress(frame.done, frame.total, frame.unit),
         frame.waiting or format_headline(frame.evaluations or frame.smoothed_loss),

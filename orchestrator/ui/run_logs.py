@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
-from ripieno.cluster.text_sanitizing import redact
+from ripieno.cluster.text_sanitizing import redact, sanitize_text
 from ripieno.orchestrator.core.event_and_action_types import Cause, EventBatch, Result
 from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.journal.reader import JournalReader, list_segments
@@ -50,14 +50,14 @@ def explain_failure(
     source: Source, run: RunRecord, stage: Run | None, hosts: Mapping[str, str]
 ) -> Mapping[str, object]:
     """Return the sections about a failed run. `stage` is the run itself, or a chain's last stage."""
-    reason, first = (stage.failure if stage else "") or run.why, None
-    with suppress(RipienoError):
-        first = (
-            find_first_error(stage.folder, reason)
-            if stage and stage.outcome and stage.outcome.outcome == "failed"
-            else None
-        )
-    failed = Notice(reason or (stage.outcome.reason if stage and stage.outcome else ""), "Why the run failed", "error")
+    ended = stage.outcome.reason if stage and stage.outcome and stage.outcome.outcome == "failed" else ""
+    reason, first = run.why or ended, None
+    # The controller may know of a later failure than the files, such as a resume that was rejected.
+    if stage and stage.failure and (run.queued is None or run.why[:100] in sanitize_text(f"{stage.failure} {ended}")):
+        reason = stage.failure
+        with suppress(RipienoError):
+            first = find_first_error(stage.folder, reason) if ended else None
+    failed = Notice(reason, "Why the run failed", "error")
     if stage is None or first is None or first.failure is None:
         return {"why": failed, "log": _read_engine_log(source, run)}
     (cause, message, traceback), worker = first.failure, first.worker

@@ -65,7 +65,7 @@ class Trials:
         chips = [
             Link(f"{name} {count:,}", url.link(status=name), name == status) for name, count in sorted(counts.items())
         ]
-        columns = self._list_columns(*([] if any(self._read("cause")) else ["cause"]))
+        columns = self._list_columns()
         table = build_sorted_table(url, "", columns, self._select(url), "-" * self._descends + self._metric)
         everything = Link("Show all trials", url.link(q="", status=""))
         return {
@@ -121,7 +121,7 @@ class Trials:
                 name == "value" and self._descends,
             )
             for label, name in self._names.items()
-            if name not in omitted
+            if name not in omitted and (name not in ("epochs", "cause") or any(self._read(name)))
         ]
 
     def _select(self, url: PageUrl) -> Sequence[int]:

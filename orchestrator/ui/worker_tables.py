@@ -33,7 +33,7 @@ class WorkerRow(NamedTuple):
 
 
 def list_worker_rows(spec: Spec, seen: RunObserver) -> list[WorkerRow]:
-    """Return the workers, slowest first. Only those of training and federations get work that can be compared.
+    """Return the workers, slowest first. Trials and simulated clients differ in size, so their workers are not slow.
 
     A round waits for every result that it uses, so each used result of a slow worker delays the run by the difference
     to the median worker. That does not hold where fast workers take over the work of slow ones.
@@ -43,7 +43,7 @@ def list_worker_rows(spec: Spec, seen: RunObserver) -> list[WorkerRow]:
     typical_s, results = median_low(
         [(worker.p50_s, worker.answered) for worker in workers if worker.p50_s] or [(0.0, 0)]
     )
-    is_comparable = spec.verb in ("train", "federate") and results >= MIN_RESULTS
+    is_comparable = bool(spec.train or spec.served) and results >= MIN_RESULTS
     waits = (
         spec.train is not None
         and not spec.train.fixed_gradients

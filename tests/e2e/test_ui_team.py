@@ -136,7 +136,9 @@ def test_which_worker_is_slow_and_what_that_costs(page):
 
 
 def test_why_a_run_failed(page):
-    follow(page, "failed 2", "new-labels")
+    follow(page, "failed 2")
+    assert "no such voice" in page.inner_text("#runs-export")
+    follow(page, "new-labels")
     error = page.inner_text("#first-error")
     assert f"ValueError: shard-7.csv{HTML}" in error
     assert "team_tasks.py" in error

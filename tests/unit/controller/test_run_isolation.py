@@ -164,6 +164,7 @@ def test_a_failure_is_summarized_by_its_exception():
     traceback = 'Traceback (most recent call last):\n  File "task.py", line 9\n    x[3]\nKeyError: 3\n'
     assert summarize_failure(str(RunFailed("3 attempts failed", ("round 1",), traceback))) == "KeyError: 3"
     assert summarize_failure(str(RunFailed("the loss is NaN", ("round 1",)))) == "the loss is NaN"
+    assert summarize_failure(str(RunFailed("exit code 3", (), "loading\nno file")), "exit code 3") == "exit code 3"
 
 
 def test_a_reason_is_bounded_and_printable(queue):

@@ -23,6 +23,7 @@ from ripieno.orchestrator.running.run_lifecycle import start
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.rejected_connection_log import RejectionLog
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.tracking.run_id_file import save_identity
 from ripieno.orchestrator.ui.page_url import PageUrl
 from ripieno.orchestrator.ui.run_data_cache import Source
 from ripieno.orchestrator.ui.run_page import collect_run
@@ -111,6 +112,12 @@ def test_the_page_of_a_served_run_lists_connected_and_rejected_sites(tmp_path: P
         rows, ("here", "gone: lost worker", "has not come", "turned away: it shows &lt;img"), strict=True
     ):
         assert expected in row
+
+
+def test_a_run_links_to_its_page_in_mlflow(tmp_path: Path) -> None:
+    save_identity(make(tmp_path, "r", started_s=1.0), "http://ann:secret@127.0.0.1:5000", "abc")
+    with browser(tmp_path) as visit:
+        assert 'href="http://127.0.0.1:5000/#/runs/abc"' in visit.get("/runs/r").text
 
 
 def test_run_names_and_messages_are_escaped(tmp_path: Path) -> None:
