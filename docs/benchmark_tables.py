@@ -428,6 +428,11 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "controller_load --part memory --quick", "controller_memory",
         {"Runs": "runs", "PSS, MiB": "pss_mib", "% of a core": "cpu_percent", "Threads": "threads", "Files": "files"},
     ),
+    "controller_ui": Table(
+        "controller_load --part ui", "controller_ui",
+        {"Page": "page", "Size": "size", "First visit, s": "first_s", "All read, s": "read_s",
+         "Later visit, s": "later_s"},
+    ),
     "merge_quality": Table(
         "merge_quality", "merge_quality", {"Method": "method"},
         where=lambda row: "apart" not in row["tasks"], pivot=MERGED,

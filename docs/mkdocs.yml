@@ -77,6 +77,7 @@ nav:
       - fault-tolerance.md
       - security.md
       - mlflow.md
+      - web-ui.md
       - monitoring.md
       - troubleshooting.md
   - Reference:

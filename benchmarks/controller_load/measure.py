@@ -35,7 +35,7 @@ def measure(quick: bool, part: str = "") -> Report:
     if part == "ui":
         from benchmarks.controller_load.web_ui import measure_web_ui
 
-        return measure_web_ui(*((1000, 1) if quick else (10_000, 5)))
+        return measure_web_ui(*((1000, 1) if quick else (10_000, 3)))
     if part:
         sys.exit(f"unknown part {part!r}; the parts are memory and ui")
     return measure_load(CLIENTS, 1500 if quick else 10_000)

@@ -36,7 +36,12 @@ from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.workers.search_trial_worker import make_debug_executor
-from tests.support.browser import CHROMIUM, open_window, start_browser, wait_for_charts
+from tests.support.browser import CHROMIUM, LAST_CHART, open_window, start_browser
+
+AWAIT_ELEMENT = """selector => new Promise((found, fail) => {
+    setInterval(() => document.querySelector(selector) && found(), 10);
+    setTimeout(fail, 300000, `${selector} did not appear`);
+})"""  # Playwright's own wait polls only twice a second
 
 PAGES = {
     "list of runs": ("/", 1),
@@ -76,23 +81,20 @@ def _measure_pages(states: Mapping[int, Path], repeats: int) -> Report:
 
 
 def _visit(browser: Browser, state: Path, path: str) -> dict[str, float]:
-    """Time the first visit, the reading of everything, and later visits. A visit ends with the last row or chart."""
+    """Time the first visit, the reading of everything, and a later visit. A visit ends with the last row or chart."""
     with _start_ui(state) as url, open_window(browser) as page:
 
         def open_page() -> float:
             page.goto("about:blank")
             began_s = time.monotonic()
             page.goto(url + path)
-            if path == "/":
-                page.wait_for_selector("#runs tr:nth-child(50)")
-            else:
-                wait_for_charts(page)
+            page.evaluate(AWAIT_ELEMENT, "#runs tr:nth-child(50)" if path == "/" else LAST_CHART)
             return time.monotonic() - began_s
 
         first_s, shown_s = open_page(), time.monotonic()
         page.wait_for_selector("#unread:empty", state="attached")
         read_s = first_s + time.monotonic() - shown_s
-        return {"first_s": first_s, "read_s": read_s, "later_s": median(open_page() for _ in range(3))}
+        return {"first_s": first_s, "read_s": read_s, "later_s": open_page()}
 
 
 @contextmanager

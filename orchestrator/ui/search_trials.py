@@ -29,7 +29,7 @@ from ripieno.orchestrator.ui.tables import (
 )
 from ripieno.orchestrator.verbs.search.results.charts import CONFIG, OBJECTIVE, TrialCharts, chart_importance
 
-MAX_DRAWN, MAX_ESTIMATED, MAX_BEST, MAX_COLUMNS = 1000, 300, 5, 30
+MAX_DRAWN, MAX_ESTIMATED, MAX_BEST, MAX_COLUMNS = 500, 300, 5, 30
 PREFIXES = (OBJECTIVE, CONFIG, "metric.")
 
 

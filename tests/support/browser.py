@@ -15,6 +15,7 @@ OPTIONS = [
     "--disable-background-networking",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 ]
+LAST_CHART = "main:not(:has(#unread *)) #drawn figure:last-child .main-svg"
 PATIENCE_S = 120.0
 
 
@@ -40,4 +41,4 @@ def open_window(browser: Browser, width: int = 1440) -> Iterator[Page]:
 
 def wait_for_charts(page: Page) -> None:
     """Wait until a run's journal is read and its last chart is drawn."""
-    page.wait_for_selector("main:not(:has(#unread *)) #drawn figure:last-child .main-svg")
+    page.wait_for_selector(LAST_CHART)
