@@ -78,6 +78,7 @@ nav:
       - fault-tolerance.md
       - security.md
       - mlflow.md
+      - web-ui.md
       - monitoring.md
       - troubleshooting.md
   - Reference:
