@@ -17,6 +17,7 @@ RipienoError
 │   ├── StorageInvalid   invalid storage URI
 │   └── JournalDamaged   the journal cannot be resumed or replayed
 ├── RunFailed            exit 1: the run failed after work had started
+├── LoopError            raised in a script that uses `ripieno.distributed`
 ├── ValueStoreFull               exit 1: shared memory is full; the run can be resumed
 ├── JournalLost          exit 1: another engine took over the journal
 ├── BackupIncomplete     exit 1: the run ended, but its last upload failed
@@ -34,6 +35,10 @@ class RipienoError(Exception):
 
     # Subclasses pass every field to `super().__init__`, so that they can be pickled.
     exit_code = 1
+
+
+class LoopError(RipienoError):
+    """A script cannot train with `ripieno.distributed`, or its ranks disagree."""
 
 
 class BadInput(RipienoError):

@@ -75,7 +75,18 @@ __all__ = [
     "simulate",
 ]
 
-_SUBMODULES = ("data", "errors", "extending", "huggingface", "layers", "lightning", "merging", "results", "typing")
+_SUBMODULES = (
+    "data",
+    "distributed",
+    "errors",
+    "extending",
+    "huggingface",
+    "layers",
+    "lightning",
+    "merging",
+    "results",
+    "typing",
+)
 
 
 def __getattr__(name: str) -> Any:

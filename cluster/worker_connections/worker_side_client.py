@@ -81,7 +81,7 @@ class WorkerSession:
         folder: Value storage: the engine's shared folder, or the worker's own if that is inaccessible.
         foreign: Count of ignored messages from other epochs.
         on_control: Called on the session's thread with control items, which `take` does not return. Must not block.
-            Control items come only after the worker's first result.
+            Pass it to the constructor if they can come before the worker's first result.
         on_relay: Called on the session's thread with what another worker passed to `relay`. Must not block.
         ended: The reason why the session ended, or "".
         replaced: The session ended because another process connected under this name.
@@ -98,6 +98,7 @@ class WorkerSession:
         share: bool = True,
         patience_s: float = RECONNECT_TIMEOUT_S,
         report: Callable[[str], None] = lambda message: None,
+        on_control: Callable[[ReceivedWork], None] = lambda received: None,
     ) -> None:
         self._endpoint, self.worker, self._patience_s, self._report = endpoint, worker, patience_s, report
         self._heartbeat_s = endpoint.heartbeat_s
@@ -123,7 +124,7 @@ class WorkerSession:
             folder="" if self._shares or endpoint.own_files else str(own),
         )
         self.foreign = 0
-        self.on_control: Callable[[ReceivedWork], None] = lambda received: None
+        self.on_control = on_control
         self.on_relay: Callable[[str, bytes], None] = lambda key, value: None
         self._changed = Condition()  # guards all below
         self._ledger = Ledger()

@@ -35,6 +35,9 @@ ANY = ""
 WORKER, AGGREGATOR = "worker", "aggregator"
 """Roles of workers. Those of role "worker" are offered as idle and counted; any other role is a queue of its own."""
 
+RANK, NODE = "rank", "node"
+"""The role of a command's process that uses `ripieno.distributed`, and its label with the worker that started it."""
+
 HOST = "host"
 """The worker label that holds its host name."""
 
@@ -76,6 +79,9 @@ metric with the number of steps done. Rerunning with that number as STOP_AFTER g
 
 FIND_PORT, COMMAND, TERMINATE = "find_port", "command", "terminate"
 """Operations of a command's workers. TERMINATE ends the COMMAND with the same parameter `start`."""
+
+REPLACE_RANKS = "replace_ranks"
+"""Has a command's worker restart its killed ranks one by one from now on, and kill those in the parameter `kill`."""
 
 ADDRESS = "address"
 """The label of a command's worker with the address at which the other nodes reach it."""
@@ -244,6 +250,15 @@ class Joined(NamedTuple):
     slots: int = 1
     role: str = WORKER
     labels: Mapping[str, str] = {}
+
+    @property
+    def computes(self) -> bool:
+        """True if statistics list it as a worker. A rank takes the place of its `node` there."""
+        return self.role in (WORKER, RANK)
+
+    @property
+    def node(self) -> str:
+        return self.labels.get(NODE, "") if self.role == RANK else ""
 
 
 class Left(NamedTuple):

@@ -127,7 +127,8 @@ class Core:
             else:
                 for attempt in leave(state, event):
                     fail_unplaceable(state, attempt)
-        state.needed = max(state.expected if state.now_s < state.grace_ends_s else 0, state.min_workers)
+        minimum = getattr(strategy, "needed_workers", state.min_workers)
+        state.needed = max(state.expected if state.now_s < state.grace_ends_s else 0, minimum)
         state.excluded = len(self._find_exclusions())
         state.below_minimum = len(placement.ready[WORKER]) - state.excluded < state.needed
         placement.open(excluded=WORKER if state.below_minimum else ANY)

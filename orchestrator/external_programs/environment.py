@@ -20,7 +20,11 @@ from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.external_programs.arguments import build_arguments
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_command_checkpoints
 
+ENGINE_FILE, PROCESS_TOKEN = "RIPIENO_ENGINE_FILE", "RIPIENO_PROCESS"
+"""For `ripieno.distributed`: a file with the engine's credentials, and a random ID of each process."""
+
 INTERNAL_VARIABLES = (
+    ENGINE_FILE,
     FORK_SERVER_ENV,
     PEER_HOSTS_ENV,
     "RIPIENO_ENGINE_OF",
@@ -46,6 +50,7 @@ class CommandSettings(msgspec.Struct, frozen=True):
         rank_variables: Set the variables by which scripts recognize a distributed launch.
         config, parameters, argument_style: For a trial; see `build_arguments`.
         variables: A trial's own variables.
+        is_elastic: Fewer than `nodes` may run. MASTER_ADDR is then unset, so that PyTorch fails instead of waiting.
     """
 
     endpoint: SessionCredentials
@@ -66,6 +71,7 @@ class CommandSettings(msgspec.Struct, frozen=True):
     parameters: Sequence[str] = ()
     argument_style: str = "options"
     variables: Mapping[str, str] = {}
+    is_elastic: bool = False
 
 
 def locate_checkpoints(storage: str | None, files: RunFolder) -> str:
@@ -134,6 +140,8 @@ def build_environments(settings: CommandSettings, start: Mapping[str, Any], addr
     }
     if settings.rank_variables:
         shared |= {"MASTER_ADDR": start["address"], "NODE_RANK": node}
+    if settings.is_elastic:
+        shared.pop("MASTER_ADDR", None)
     if settings.launches or not settings.rank_variables:
         return {node * ranks: {name: str(value) for name, value in shared.items()}}
     environments = {}

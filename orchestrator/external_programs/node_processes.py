@@ -5,12 +5,14 @@ from __future__ import annotations
 import errno
 import signal
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from secrets import token_hex
 from tempfile import mkdtemp
+from time import monotonic
 from typing import Any, TypeAlias
 
 import msgspec
@@ -20,12 +22,15 @@ from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.core.event_and_action_types import GRACE, Cause, Failure
 from ripieno.orchestrator.errors import StorageUnavailable
 from ripieno.orchestrator.external_programs.environment import (
+    PROCESS_TOKEN,
     CommandSettings,
     build_environments,
     expand_arguments,
 )
 
 POLL_S = 0.05
+MAX_REPLACEMENTS, HEALTHY_S = 10, 600.0
+"""A rank that is replaced this often within this time has failed."""
 NOT_EXECUTABLE, NOT_FOUND, SIGNALED = 126, 127, 128
 """Exit codes as a shell reports them."""
 
@@ -46,6 +51,8 @@ class NodeProcesses:
         on_line: Called on other threads with the rank, "stdout" or "stderr", and a line.
         find_stop: Returns a reason to stop, given whether a rank still runs. PREEMPTED outweighs the ranks' errors.
         is_abandoned: Returns True if the ranks must be killed at once.
+        replaces: Returns True if a rank that a signal has ended should restart alone.
+        expelled: The PROCESS_TOKEN of each rank that must be killed. Another thread adds to it.
     """
 
     settings: CommandSettings
@@ -54,6 +61,8 @@ class NodeProcesses:
     on_line: Callable[[int, str, str], None]
     find_stop: Callable[[bool], Failure | None]
     is_abandoned: Callable[[], object] = bool
+    replaces: Callable[[], bool] = bool
+    expelled: Container[str] = ()
 
     def run(self) -> End:
         """Run the ranks, with a local copy of their checkpoints if those are in an object store."""
@@ -71,22 +80,41 @@ class NodeProcesses:
 
     def _run_ranks(self, settings: CommandSettings) -> End:
         arguments, grace_s = expand_arguments(settings), self.start[GRACE]
-        with ExitStack() as stack:
-            running = {}
-            for rank, environment in build_environments(settings, self.start, self.address).items():
-                on_line = partial(self.on_line, rank)
-                try:
-                    command = SupervisedCommand(arguments, env=environment, grace_s=grace_s, on_line=on_line)
-                except OSError as error:
-                    return _describe_start_error(arguments[0], error)
-                running[rank] = stack.enter_context(command)
-            return self._wait(running)
+        environments = build_environments(settings, self.start, self.address)
+        running, tokens, starts_s = dict[int, SupervisedCommand](), dict[int, str](), dict[int, list[float]]()
 
-    def _wait(self, running: dict[int, SupervisedCommand]) -> End:
+        def start(rank: int) -> None:
+            tokens[rank], starts_s[rank] = token_hex(8), [*starts_s.get(rank, ()), monotonic()]
+            variables, on_line = environments[rank] | {PROCESS_TOKEN: tokens[rank]}, partial(self.on_line, rank)
+            running[rank] = stack.enter_context(
+                SupervisedCommand(arguments, env=variables, grace_s=grace_s, on_line=on_line)
+            )
+
+        def replace(exits: dict[int, CommandExit]) -> None:
+            for rank in [rank for rank in running if tokens[rank] in self.expelled]:
+                running[rank].kill()
+            for rank, found in list(exits.items()) if self.replaces() and self.find_stop(True) is None else ():
+                is_killed = found.code < 0 or found.code == SIGNALED + signal.SIGKILL
+                if is_killed and sum(monotonic() - time_s < HEALTHY_S for time_s in starts_s[rank]) <= MAX_REPLACEMENTS:
+                    self.on_line(rank, "stderr", f"warning: rank {rank} {found.describe()}, and starts again")
+                    del exits[rank]
+                    start(rank)
+
+        with ExitStack() as stack:
+            try:
+                for rank in environments:
+                    start(rank)
+            except OSError as error:
+                return _describe_start_error(arguments[0], error)
+            return self._wait(running, replace)
+
+    def _wait(self, running: dict[int, SupervisedCommand], replace: Callable[[dict[int, CommandExit]], None]) -> End:
         end: End | None = None
         while running and not self.is_abandoned():
             next(iter(running.values())).wait(POLL_S)
             exits = {rank: found for rank, command in running.items() if (found := command.wait(0)) is not None}
+            if end is None:
+                replace(exits)
             for rank, found in exits.items():
                 del running[rank]
                 if found.killed and end is not None:
@@ -119,6 +147,8 @@ class NodeProcesses:
             and "torch/distributed" in str(found.tail)
         ):
             message += ". If the script should not start a process group, pass --no-rank-variables"
+        if self.settings.is_elastic and "MASTER_ADDR" in str(found.tail):
+            message += ". With a range as command.workers, the script must use ripieno.distributed"
         code = found.code if found.code > 0 else SIGNALED - found.code
         return {"exit_code": code}, Failure(Cause.USER_ERROR, message, "\n".join(found.tail))
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from ripieno.orchestrator.core.event_and_action_types import CONTROL, WORKER, Actions, Counts, EventBatch, Joined, Left
+from ripieno.orchestrator.core.event_and_action_types import CONTROL, Actions, Counts, EventBatch, Joined, Left
 from ripieno.orchestrator.journal.stored_statistics import decode_statistics
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
 from ripieno.orchestrator.replay.stored_run_reader import read_run
@@ -105,7 +105,8 @@ class History:
         timeline_s = 0.0 if self.started_s is None else now_s - self.started_s
         self.timeline.extend_to(timeline_s)
         for event in batch.events:
-            if isinstance(event, Joined) and event.role == WORKER:
+            if isinstance(event, Joined) and event.computes:
+                self.connected.pop(event.node, None)
                 self.connected.setdefault(event.worker, []).append((now_s, float("inf")))
             elif isinstance(event, Left) and event.worker in self.connected:
                 joined_s, _ = self.connected[event.worker].pop()

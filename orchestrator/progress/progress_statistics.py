@@ -10,7 +10,6 @@ from typing import NamedTuple
 from ripieno.orchestrator.core.event_and_action_types import (
     HOST,
     NO_ACTIONS,
-    WORKER,
     Actions,
     Counts,
     DecisionRecord,
@@ -184,7 +183,8 @@ class ProgressTracker:
         """Add one event batch and the core's response to it."""
         self._last_s = batch.now_s
         for event in batch.events:
-            if isinstance(event, Joined) and event.role == WORKER:
+            if isinstance(event, Joined) and event.computes:
+                self._workers.pop(event.node, None)
                 worker = self._workers.setdefault(event.worker, _Worker())
                 worker.gone_s, worker.host = None, event.labels.get(HOST, "")
             elif isinstance(event, Left) and event.worker in self._workers:

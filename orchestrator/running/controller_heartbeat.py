@@ -29,7 +29,7 @@ from ripieno.protos import controller_pb2 as pb
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 
 HEARTBEAT_INTERVAL_S = 0.5
-COMMAND_INTERVAL_S = 2.0  # a command has no progress to show and is never resized
+COMMAND_INTERVAL_S = 2.0  # a command reports no more often
 
 
 @contextmanager

@@ -52,7 +52,8 @@ def describe_command_members(
         endpoint=endpoint,
         name="",
         args=command.args,
-        nodes=command.workers,
+        nodes=command.max_worker_count,
+        is_elastic=command.min_worker_count < command.max_worker_count,
         ranks=command.count_ranks(spec.resources.per_worker),
         launches=bool(command.launcher),
         retries=command.retries,
@@ -63,10 +64,17 @@ def describe_command_members(
         tracking=_make_tracking_variables(spec, files, stopped),
         rank_variables=command.rank_variables,
     )
-    nodes = [msgspec.structs.replace(settings, name=f"{WORKER}-{number}") for number in range(command.workers)]
+    nodes = [msgspec.structs.replace(settings, name=f"{WORKER}-{number}") for number in range(settings.nodes)]
     return [
-        Member(node.name, ENTRY, msgspec.json.encode(node).decode(), get_worker_resources(spec), evictable=True)
-        for node in nodes
+        Member(
+            node.name,
+            ENTRY,
+            msgspec.json.encode(node).decode(),
+            get_worker_resources(spec),
+            needed=number < command.initial_worker_count,
+            evictable=True,
+        )
+        for number, node in enumerate(nodes)
     ]
 
 

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from pydantic import Field, GetJsonSchemaHandler, model_validator
 from pydantic_core import CoreSchema
 
-from ripieno.orchestrator.spec.shared_sections import PerWorker, VerbSection
+from ripieno.orchestrator.spec.shared_sections import PerWorker, VerbSection, Workers
 
 LAUNCHERS = {
     "torchrun": True,
@@ -41,11 +41,10 @@ class Command(VerbSection):
         "survives restarts, and {seed} for the run's seed. `command: [python, train.py]` is a shorthand for setting "
         "this key",
     )
-    workers: int = Field(
+    workers: Workers = Field(
         default=1,
-        ge=1,
-        le=10_000,
-        description="number of nodes. Each node reserves resources.per_worker. All nodes start and restart together",
+        description="number of nodes. Each node reserves resources.per_worker. For a script that uses "
+        "ripieno.distributed, {min: …, max: …} lets the number vary during the run",
     )
     processes: int | None = Field(
         default=None,
@@ -87,7 +86,7 @@ class Command(VerbSection):
 
     @property
     def min_worker_count(self) -> int:
-        return self.workers
+        return self.initial_worker_count
 
     @property
     def independent(self) -> bool:

@@ -10,6 +10,7 @@ from statistics import fmean
 
 from ripieno.orchestrator.core.event_and_action_types import (
     LEASE,
+    NODE,
     WORKER,
     Actions,
     Cause,
@@ -55,6 +56,7 @@ class Failovers:
     _batches: int = 0
     _stopped: bool = False  # the engine stopped cleanly, after a snapshot or at the run's end
     _down_since_s: float | None = None
+    _by_rank: bool = False
 
     def observe_record(self, record: Record) -> None:
         """Process a journal record other than an event batch; those go to `observe`."""
@@ -93,7 +95,7 @@ class Failovers:
 
     def _leave(self, left: Left, now_s: float) -> None:
         role = self._roles.pop(left.worker, WORKER)
-        if left.cause is Cause.PREEMPTED:  # stopped with its engine, or scaled down
+        if left.cause is Cause.PREEMPTED or role == NODE:  # stopped with its engine, scaled down, or counted by rank
             self._returning_s.pop(left.worker, None)
         elif role == WORKER:
             self.left += 1
@@ -102,8 +104,12 @@ class Failovers:
             self._aggregator_lost_s = now_s if self._aggregator_lost_s is None else self._aggregator_lost_s
 
     def _join(self, joined: Joined) -> None:
-        self._roles[joined.worker] = joined.role
-        if joined.role == WORKER and self._lost_s:
+        self._roles[joined.worker] = WORKER if joined.computes else joined.role
+        if joined.node:
+            self._roles[joined.node], self._by_rank = NODE, True
+        elif self._by_rank:
+            self._roles[joined.worker] = NODE
+        if self._roles[joined.worker] == WORKER and self._lost_s:
             replaced = joined.worker if joined.worker in self._lost_s else next(iter(self._lost_s))
             self._returning_s[joined.worker] = self._lost_s.pop(replaced)
             self.replaced += 1
@@ -275,7 +281,8 @@ class Summary:
         self.speed.observe(batch, actions)
         self.full_quorum.observe(batch, actions)
         for event in batch.events:
-            if isinstance(event, Joined) and event.role == WORKER:
+            if isinstance(event, Joined) and event.computes:
+                self._workers.pop(event.node, None)
                 self._workers.setdefault(event.worker, _Worker(batch.now_s))
         answers = self.classifier.answers(batch, actions)
         for answer in answers:

@@ -8,7 +8,6 @@ from enum import StrEnum
 
 from ripieno.orchestrator.core.event_and_action_types import (
     CONTROL,
-    WORKER,
     Actions,
     Counts,
     EventBatch,
@@ -94,7 +93,8 @@ class TimeBreakdown:
         if self.started_s is not None:
             self._count(batch, answers)
         for event in batch.events:
-            if isinstance(event, Joined) and event.role == WORKER:
+            if isinstance(event, Joined) and event.computes:
+                self._connected.discard(event.node)
                 self._connected.add(event.worker)
             elif isinstance(event, Left):
                 self._connected.discard(event.worker)

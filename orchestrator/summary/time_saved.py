@@ -177,9 +177,9 @@ class FullQuorumEstimate:
 
 
 def estimate_time_saved(spec: Spec, observed: FullQuorumEstimate) -> TimeSaved | None:
-    """Return a `train` run's estimate. None if slow workers were interrupted, or had no one batch per step."""
-    train = spec.train
-    assert train is not None
+    """Return a run's estimate. None if slow workers were interrupted, or had no one batch per step."""
+    if (train := spec.train) is None:
+        return observed.estimate()
     interrupted = train.late == "interrupt" or Need.PARTS in train.quorum.needs
     return None if interrupted or train.fixed_gradients or train.overlap else observed.estimate()
 

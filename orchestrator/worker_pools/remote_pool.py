@@ -31,6 +31,8 @@ from ripieno.orchestrator.core.event_and_action_types import (
     HOST,
     JOIN,
     LEASE,
+    NODE,
+    RANK,
     REMOTE,
     RESIDENT,
     WORKER,
@@ -69,6 +71,7 @@ LAUNCH_S = 5.0
 log = structlog.get_logger(__name__)
 
 SCALED_DOWN = "the run was scaled down"
+FINISHED = "the worker disconnected: done"
 
 FIRST_DIRECT_ATTEMPT = 1 << 20
 """Attempts from this number on belong to `RemotePool.execute`, and the core never sees their results."""
@@ -160,7 +163,9 @@ class RemotePool:
             if self._closed:
                 return
             before, self._wanted = self._wanted, frozenset(member.name for member in members)
-            for worker in before - self._wanted:
+            removed = before - self._wanted
+            ranks = [name for name, peer in self._peers.copy().items() if peer.labels.get(NODE) in removed]
+            for worker in (*ranks, *removed):
                 self._server.dismiss(worker, SCALED_DOWN)
             self._launcher.set_members(members, self)
             if not before:  # a wait for nodes must not use up `times.patience_s`
@@ -347,7 +352,7 @@ class RemotePool:
         if isinstance(notification, PeerLeft):
             if self._peers.get(peer.worker) is not peer:
                 return []  # its process was already killed
-            if notification.reason == SCALED_DOWN:
+            if notification.reason == SCALED_DOWN or (peer.role == RANK and notification.reason == FINISHED):
                 return self._remove_peer(peer.worker, Cause.PREEMPTED, notification.reason)
             on_lost_node = not peer.site and self._launcher is not None and self._launcher.is_node_lost(peer.worker)
             return self._remove_peer(
@@ -456,7 +461,7 @@ class RemotePool:
 
         Partial outputs of that work, and of the `hung` work item, are deleted so that another worker can write them.
         """
-        emit = log.info if reason == SCALED_DOWN else log.warning
+        emit = log.info if cause is Cause.PREEMPTED else log.warning
         emit("worker_left", worker=worker, cause=cause.value, reason=sanitize_text(reason, MAX_REASON_CHARS))
         peer = self._peers.pop(worker)
         self._members.discard(worker)
@@ -495,7 +500,7 @@ class RemotePool:
     def _get_exit_reason(self, peer: Peer) -> str:
         """Return a worker's exit reason, or "" if unknown. Waits briefly for the launcher's report."""
         with self._exits_changed:
-            if self._launcher is not None and not peer.site:
+            if self._launcher is not None and not peer.site and peer.role != RANK:
                 self._exits_changed.wait_for(lambda: peer.worker in self._exits, NODE_ANSWER_S)
             return self._exits.pop(peer.worker, "")
 

@@ -7,15 +7,27 @@ import socket
 import sys
 import time
 from collections.abc import Mapping
-from threading import Event, Lock
+from queue import SimpleQueue
+from tempfile import NamedTemporaryFile
+from threading import Event, Lock, Thread
 from typing import Any
 
 import msgspec
 
 from ripieno.cluster.worker_connections import WorkerSession
 from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
-from ripieno.orchestrator.core.event_and_action_types import ADDRESS, FIND_PORT, HOST, Cause, Failure, Result
+from ripieno.orchestrator.core.event_and_action_types import (
+    ADDRESS,
+    FIND_PORT,
+    HOST,
+    NODE,
+    TERMINATE,
+    Cause,
+    Failure,
+    Result,
+)
 from ripieno.orchestrator.external_programs.environment import (
+    ENGINE_FILE,
     CommandSettings,
     prepare_node,
 )
@@ -30,10 +42,11 @@ def serve(argument: str) -> None:
     """Connect to the engine and run its work items until it disconnects. Raises as `WorkerSession.take`."""
     settings = prepare_node(msgspec.json.decode(argument, type=CommandSettings))
     address = _find_own_address(settings.endpoint.address)
-    with WorkerSession(
-        settings.endpoint, settings.name, labels={HOST: socket.gethostname(), ADDRESS: address}
-    ) as session:
-        _Node(settings, session, address).serve()
+    labels, controls = {HOST: socket.gethostname(), ADDRESS: address}, SimpleQueue[ReceivedWork]()
+    with WorkerSession(settings.endpoint, settings.name, labels=labels, on_control=controls.put) as session:
+        node = _Node(settings, session, address)
+        Thread(target=node.serve_controls, args=(controls,), name="control", daemon=True).start()
+        node.serve()
 
 
 def _find_own_address(engine: str) -> str:
@@ -54,7 +67,7 @@ class _Node:
         self._terminated_start = -1  # the latest start that failed on another node
         self._evicted, self._printing = Event(), Lock()
         self._is_draining = False
-        session.on_control = self._note_termination
+        self._replacing_start, self._expelled = -1, set[str]()
 
     def serve(self) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the engine handles Ctrl-C
@@ -71,10 +84,16 @@ class _Node:
                 sys.exit(1)  # without an answer, or the engine would start the command here again
             self._answer(received, end, time.monotonic() - started_s)
 
-    def _note_termination(self, received: ReceivedWork) -> None:
-        params: Mapping[str, Any] = assignment_from_proto(received.assignment, self._session.worker).work.params
-        self._terminated_start = params["start"]
-        self._answer(received, ({}, None), 0.0)
+    def serve_controls(self, controls: SimpleQueue[ReceivedWork]) -> None:
+        while received := controls.get():
+            work = assignment_from_proto(received.assignment, self._session.worker).work
+            params: Mapping[str, Any] = work.params
+            if work.kind == TERMINATE:
+                self._terminated_start = params["start"]
+            else:
+                self._replacing_start = max(self._replacing_start, params["start"])
+                self._expelled.update(params["kill"])
+            self._answer(received, ({}, None), 0.0)
 
     def _answer(self, received: ReceivedWork, end: End, duration_s: float) -> None:
         attempt, (metrics, failure) = received.assignment.attempt, end
@@ -89,9 +108,19 @@ class _Node:
                 return Failure(Cause.CANCELLED, "the command ended on another node")
             return None
 
-        return NodeProcesses(
-            self._settings, start, self._address, self._print_line, find_stop, lambda: self._session.ended
-        ).run()
+        with NamedTemporaryFile(prefix="ripieno-engine-", buffering=0) as file:  # scripts log their environment
+            labels = {NODE: self._settings.name, "start": str(start["start"])}
+            file.write(msgspec.json.encode((self._settings.endpoint, labels)))
+            return NodeProcesses(
+                msgspec.structs.replace(self._settings, variables={ENGINE_FILE: file.name}),
+                start,
+                self._address,
+                self._print_line,
+                find_stop,
+                lambda: self._session.ended,
+                lambda: self._replacing_start == start["start"],
+                self._expelled,
+            ).run()
 
     def _print_line(self, rank: int, stream: str, line: str) -> None:
         prefix = f"[rank {rank}] " if self._settings.ranks > 1 and not self._settings.launches else ""

@@ -36,10 +36,14 @@ class Format(NamedTuple):
         return (largest.view(self.integer) >> self.mantissa_bits).to(self.exponent)
 
     def make_scales(self, exponents: Tensor) -> Tensor:
-        """Return 2^(30 - e) for each block, [blocks, 1]. Built from bits, because `pow` need not be exact."""
+        """Return 2^(30 - e) for each block, [blocks, 1]. Built from bits, because `pow` need not be exact.
+
+        A block with an infinity or NaN gets NaN, so that `GradScaler` finds the overflow in the mean.
+        """
         magnitude_bits = 8 * self.integer.itemsize - 2
         biased = 2 * self.bias - 1 + magnitude_bits - exponents.to(self.integer).clamp(min=magnitude_bits)
-        return (biased << self.mantissa_bits).view(self.floating)[:, None]
+        scales = (biased << self.mantissa_bits).view(self.floating)
+        return scales.masked_fill_(exponents > 2 * self.bias, torch.nan)[:, None]
 
     def quantize(self, blocks: Tensor, share: float, scales: Tensor, out: Tensor) -> Tensor:
         """Return one gradient's term of the sum, in the memory of the floating-point tensor `out`."""

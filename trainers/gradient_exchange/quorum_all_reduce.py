@@ -121,6 +121,7 @@ class QuorumAllReduce:
     Args:
         group: The members.
         previous: That of this member's previous group, whose dropped pass may still be running.
+        changed: The lock of the passes, if they outlive the group.
 
     Attributes:
         checksum: Of this member's weights, if known. Every vote compares it.
@@ -135,7 +136,7 @@ class QuorumAllReduce:
         stalled: Those of them whose pass had been counted at first.
     """
 
-    def __init__(self, group: Group, previous: QuorumAllReduce | None = None) -> None:
+    def __init__(self, group: Group, previous: QuorumAllReduce | None = None, changed: Condition | None = None) -> None:
         self.group, self.hang_s, self.stopping = group, inf, False
         self.checksum: float | None = None
         self.note: Mapping[str, float] = {}
@@ -146,7 +147,7 @@ class QuorumAllReduce:
         self.stalled: set[int] = set()
         self.opened_s = self.met_s = self.voted_s = perf_counter()
         self._step, self._usual_wait_s = 0, 0.0
-        self._changed = Condition()  # guards the passes
+        self._changed = changed or Condition()  # guards the passes
         self._passes: list[Pass] = []
         self._closing = False  # no pass may begin, because the last ballot says that it has not
         self._dropped: list[Pass] = []
@@ -161,13 +162,18 @@ class QuorumAllReduce:
         self._passes.append(Pass(batch, self._step, self.opened_s, is_retry, self.hang_s))
         return self._passes[-1]
 
+    def adopt(self, own: Pass | None) -> None:
+        """Make this the step's only pass, which may have begun in an earlier group. None: this member has no batch."""
+        with self._update():
+            self._passes = [own] if own and not own.dropped else []
+
     def run(self, own: Pass, compute: Callable[[], Mapping[str, float]]) -> None:
         """Call `compute`, which returns the pass's metrics, unless the pass was dropped. Its errors propagate."""
         with self._changed:
             self._changed.wait_for(lambda: own.dropped or not self._closing)
             if own.dropped:
                 return
-            own.started_s, self._running = perf_counter(), own
+            self.begin(own)
         try:
             metrics = compute()
             own.metrics = own.metrics or dict(metrics)
@@ -175,9 +181,16 @@ class QuorumAllReduce:
             own.error = error
             raise
         finally:
-            with self._update():
-                own.ended, self._running = True, None
-                own.ready_s = perf_counter() if own.ready_s is None or own.stalled else own.ready_s
+            self.end(own)
+
+    def begin(self, own: Pass) -> None:
+        """Start the clock of a pass. With `end`, this replaces `run` where a pass is not one function call."""
+        own.started_s, self._running = perf_counter(), own
+
+    def end(self, own: Pass) -> None:
+        with self._update():
+            own.ended, self._running = True, None
+            own.ready_s = perf_counter() if own.ready_s is None or own.stalled else own.ready_s
 
     def announce(self, own: Pass, metrics: Mapping[str, float], gradient: LocalGradient) -> None:
         """Let a running pass be counted from now on. Its backward publishes to `gradient`."""

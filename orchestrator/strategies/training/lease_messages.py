@@ -7,7 +7,7 @@ import zlib
 import msgspec
 from msgspec import Struct
 
-from ripieno.orchestrator.core.event_and_action_types import ClosedRound, DecisionRecord, GradientTimes, Row
+from ripieno.orchestrator.core.event_and_action_types import Actions, ClosedRound, DecisionRecord, GradientTimes, Row
 from ripieno.orchestrator.strategies.training.all_reduce_state import LoggedStep
 from ripieno.orchestrator.strategies.training.sync_training_settings import Collective, SyncTrainingSettings
 from ripieno.orchestrator.strategies.training.training_state import State
@@ -60,7 +60,43 @@ class Report(Struct):
     reduce_s: list[float] = []
 
 
-def encode_message(message: Terms | Report) -> bytes:
+class RankReport(Struct):
+    """The latest steps of a script's own loop. Times are relative to the report, and so negative."""
+
+    rows: list[Row] = []
+    decided: list[DecisionRecord] = []
+    closed: list[ClosedRound] = []
+    times: list[GradientTimes] = []
+
+
+def parse_rank(worker: str) -> int:
+    """Return the number in a name such as "rank-3"."""
+    return int(worker.rpartition("-")[2])
+
+
+def add_rounds(actions: Actions, report: Report | RankReport, zero_s: float, now_s: float, first: int = 0) -> None:
+    """Add a report's rounds to the engine's actions. Its times count from `zero_s`, and its rounds from `first`."""
+
+    def shift(time_s: float) -> float:
+        return min(zero_s + time_s, now_s)
+
+    for record in report.decided:
+        decision = record.decision._replace(
+            deadline_s=record.decision.deadline_s and zero_s + record.decision.deadline_s
+        )
+        actions.decided.append(record._replace(round=first + record.round, decision=decision))
+    for number, opened_s, met_s, closed_s, *counts in report.closed:
+        actions.closed.append(ClosedRound(first + number, shift(opened_s), shift(met_s), shift(closed_s), *counts))
+    actions.leased += [
+        times._replace(round=first + times.round, ended_s=shift(times.ended_s)) for times in report.times
+    ]
+
+
+def decode_rank_report(data: bytes) -> RankReport:
+    return msgspec.msgpack.decode(zlib.decompress(data), type=RankReport)
+
+
+def encode_message(message: Terms | Report | RankReport) -> bytes:
     """Serialize terms or a report. Consecutive steps differ little, so compression leaves a few numbers of each."""
     return zlib.compress(msgspec.msgpack.encode(message, enc_hook=dict), 1)
 

@@ -41,6 +41,7 @@ from ripieno.orchestrator.strategies.training.lease_messages import (
     FAILED_STEP,
     Report,
     Terms,
+    add_rounds,
     decode_report,
     encode_message,
 )
@@ -101,21 +102,9 @@ class LeasedTraining(CollectiveTraining):
         if batch and batch.kind == LEASE and not lease.cancelled and self._should_end_lease:
             actions.cancel.append(min(batch.in_flight))  # that member's next vote tells the others
             lease.cancelled = True
-        if self._unrecorded is None:
-            return
-        (report, started_s), self._unrecorded = self._unrecorded, None
-
-        def shift(time_s: float) -> float:
-            return min(started_s + time_s, self._exchange.now_s)
-
-        for record in report.decided:
-            deadline_s = record.decision.deadline_s and started_s + record.decision.deadline_s
-            actions.decided.append(record._replace(decision=record.decision._replace(deadline_s=deadline_s)))
-        actions.closed += [
-            closed._replace(opened_s=shift(closed.opened_s), met_s=shift(closed.met_s), closed_s=shift(closed.closed_s))
-            for closed in report.closed
-        ]
-        actions.leased += [times._replace(ended_s=shift(times.ended_s)) for times in report.times]
+        if self._unrecorded is not None:
+            add_rounds(actions, *self._unrecorded, self._exchange.now_s)
+            self._unrecorded = None
 
     # -- granting ---------------------------------------------------------------------------------------------------
 

@@ -1,19 +1,26 @@
-"""The strategy of a command: start it on all nodes together, and restart all of them if one fails or is lost."""
+"""The strategy of a command: start it on all nodes together, and restart all of them if one fails or is lost.
+
+While a script trains with `ripieno.distributed`, single nodes leave and join instead.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from ripieno.orchestrator.core.event_and_action_types import (
     ADDRESS,
     COMMAND,
     FIND_PORT,
     GRACE,
+    JOIN,
+    LEASE,
     NO_TIMEOUT_S,
+    REPLACE_RANKS,
     TERMINATE,
     WORKER,
+    Actions,
     Cause,
     Counts,
     Failure,
@@ -27,6 +34,9 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.spec.external_program_section import Command
+from ripieno.orchestrator.strategies.training.process_group_membership import ABSENT
+from ripieno.orchestrator.verbs.command.rank_membership import RankMembership, Ranks
 
 FINISHED = "command/finished_nodes"
 MAX_LOSSES, HEALTHY_S = 10, 600.0
@@ -47,6 +57,12 @@ class CommandState(Struct):
     succeeded: int = 0  # nodes of this start
     exit_code: int | None = None  # once the run has ended
     warnings: list[str] = []
+    ranks: Ranks = field(default_factory=Ranks)
+    first_id: int = 0  # of this start's work
+    shared: dict[str, Json] = {}  # the parameters of this start
+    replacing: list[str] = []  # nodes that were told to restart single ranks
+    done: list[str] = []  # nodes whose command has exited with 0
+    absent: Failure | None = None  # the latest loss of a node that training has survived
 
 
 class GangRestarts:
@@ -58,49 +74,96 @@ class GangRestarts:
 
     model = None
 
-    def __init__(self, nodes: int, retries: int, grace_s: float) -> None:
-        self._workers = [f"{WORKER}-{number}" for number in range(nodes)]
-        self._retries, self._grace_s = retries, grace_s
-        self.state = CommandState()
+    def __init__(self, command: Command, patience_s: float) -> None:
+        self._workers = [f"{WORKER}-{number}" for number in range(command.max_worker_count)]
+        self._command, self._patience_s, self._retries = command, patience_s, command.retries
+        self.state, self._rounds = CommandState(), Actions()
+
+    @property
+    def _ranks(self) -> RankMembership:
+        return RankMembership(self.state.ranks, replaces=not self._command.launcher, patience_s=self._patience_s)
+
+    @property
+    def needed_workers(self) -> int:
+        """The number of nodes below which the run fails after `times.patience_s`."""
+        may_shrink = self.state.running and self.state.ranks.is_training and isinstance(self._command.workers, int)
+        return 1 if may_shrink else self._command.min_worker_count
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state, master = self.state, self._workers[0]
         if state.running:
+            work = [] if state.ended else self._manage_ranks(idle)
             to_stop = [worker for worker, requested in state.running.items() if not requested] if state.ended else []
             state.running.update(dict.fromkeys(to_stop, True))
-            return [self._make_work(TERMINATE, worker, {"start": state.starts - 1}) for worker in to_stop]
+            return work + [self._make_work(TERMINATE, worker, {"start": state.starts - 1}) for worker in to_stop]
         if self.finished or state.finding_port:
             return ()
         port, state.port = state.port, 0
-        if not all(worker in idle.free for worker in self._workers):
+        if not all(worker in idle.free for worker in self._workers[: self._command.min_worker_count]):
             return ()
         if not port:
             state.finding_port = True
             return [self._make_work(FIND_PORT, master, {})]
-        shared: dict[str, Json] = {
+        state.shared = {
             "start": state.starts,
             "address": idle.joined[master].labels.get(ADDRESS, ""),
             "port": port,
-            GRACE: self._grace_s,
+            GRACE: self._command.grace_s,
         }
-        state.starts, state.running, state.succeeded = state.starts + 1, dict.fromkeys(self._workers, False), 0
-        return [self._make_work(COMMAND, worker, {**shared, "node": node}) for node, worker in enumerate(self._workers)]
+        state.starts, state.succeeded, state.first_id, state.absent = state.starts + 1, 0, state.next_id, None
+        state.ranks, state.replacing, state.done = Ranks(state.ranks.first_step + state.ranks.step), [], []
+        return self._start_nodes(idle)
+
+    def _start_nodes(self, idle: WorkerAvailability) -> list[Work]:
+        state, free = self.state, idle.free.keys() - self.state.running.keys() - set(self.state.done)
+        nodes = {worker: node for node, worker in enumerate(self._workers) if worker in free}
+        state.running.update(dict.fromkeys(nodes, False))
+        return [self._make_work(COMMAND, worker, {**state.shared, "node": node}) for worker, node in nodes.items()]
+
+    def _manage_ranks(self, idle: WorkerAvailability) -> list[Work]:
+        state, ranks, start = self.state, self._ranks, self.state.starts - 1
+        work = [
+            self._make_work(*request) for request in ranks.ask(idle, start, len(state.running) / len(self._workers))
+        ]
+        if state.ranks.restart:
+            state.ended.append((Failure(Cause.LOST_WORKER, state.ranks.restart), 1))
+        elif ranks.is_elastic:
+            work += [] if ranks.is_complete and state.done else self._start_nodes(idle)
+            new, state.replacing = [name for name in state.running if name not in state.replacing], list(state.running)
+            work += [self._make_work(REPLACE_RANKS, worker, {"start": start, "kill": []}) for worker in new]
+        return work
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
-        state, rows = self.state, []
-        for work, result, dispatched_s in results:
+        state, rows = self.state, list[Row]()
+        for completed in results:
+            work, result, dispatched_s = completed
             if work.kind == FIND_PORT:
                 state.finding_port, state.port = False, int(result.metrics.get("port", 0))
+            elif work.kind in (JOIN, LEASE) and work.id >= state.first_id:
+                rows += self._ranks.tell(completed, self._rounds)
             elif work.kind == COMMAND:
-                del state.running[work.place.worker]
+                del state.running[node := work.place.worker]
+                state.replacing = [worker for worker in state.replacing if worker != node]
                 if result.failure is None:
                     state.succeeded += 1
+                    state.done.append(node)
                     rows.append(Row(state.starts - 1, {FINISHED: state.succeeded}))
+                elif result.failure.cause in ABSENT and not state.ended and self._ranks.survives(node):
+                    state.absent = result.failure
                 else:
                     state.ended.append((result.failure, int(result.metrics.get("exit_code", 1))))
                 if not state.running:
+                    if state.absent and not state.ended and not (state.succeeded and self._ranks.is_complete):
+                        state.ended.append((state.absent, 1))
                     self._conclude_start(result.received_s - dispatched_s)
         return rows
+
+    def add_actions(self, actions: Actions) -> None:
+        """Add the steps that the ranks have reported."""
+        rounds, self._rounds = self._rounds, Actions()
+        actions.decided += rounds.decided
+        actions.closed += rounds.closed
+        actions.leased += rounds.leased
 
     def _conclude_start(self, lasted_s: float) -> None:
         """Finish the run or allow the next start. Raises RunFailed."""
@@ -131,7 +194,7 @@ class GangRestarts:
 
     def _make_work(self, kind: str, worker: str, params: Mapping[str, Json]) -> Work:
         self.state.next_id += 1
-        counts = Counts.BACKGROUND if kind == TERMINATE else Counts.ASIDE
+        counts = Counts.ASIDE if kind in (FIND_PORT, COMMAND) else Counts.BACKGROUND
         return Work(self.state.next_id - 1, 0, kind, {}, params, Place(worker), counts, Late.KEEP, NO_TIMEOUT_S)
 
     def may_ask(self, worker: str) -> bool:

@@ -43,13 +43,19 @@ def validate_command(spec: Spec) -> Iterator[Violation]:
         yield reject(ARGS, "starts with an empty program name. Start it with a program, such as python.")
     if any("\0" in argument for argument in command.args):
         yield reject(ARGS, "contains a NUL character, which no program can receive. Remove it.")
-    if command.workers > 1 and not LAUNCHERS.get(command.launcher, True):
+    if command.max_worker_count > 1 and not LAUNCHERS.get(command.launcher, True):
         why = (
             f"uses the launcher {command.launcher}, which cannot find the other nodes of this run. Start the script "
             "with python instead; Ripieno runs one copy per GPU, as torchrun does."
         )
         yield reject(ARGS, why, ("command", "workers"))
-    if not command.rank_variables and (ranks := command.workers * command.count_ranks(spec.resources.per_worker)) > 1:
+    if command.launcher and command.min_worker_count < command.max_worker_count:
+        why = f"is a range, but {command.launcher} needs all nodes at its start. Start the script with python instead."
+        yield reject(("command", "workers"), why)
+    if (
+        not command.rank_variables
+        and (ranks := command.max_worker_count * command.count_ranks(spec.resources.per_worker)) > 1
+    ):
         why = f"is false, but the command has {ranks} ranks, which need them. Use one node and --nproc-per-node 1."
         yield reject(("command", "rank_variables"), why)
     for key in ("variables", "secrets"):

@@ -20,6 +20,8 @@ from ripieno.orchestrator.verbs.command.gang_launch_and_restart import FINISHED,
 from ripieno.orchestrator.verbs.command.spec_validation import validate_command
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 
+NO_REPLAY = "the quorum's decisions are recorded, but the weights of a script cannot be replayed"
+
 
 def _get_section(spec: Spec) -> Command:
     assert spec.command is not None
@@ -27,8 +29,7 @@ def _get_section(spec: Spec) -> Command:
 
 
 def _build_strategy(spec: Spec) -> GangRestarts:
-    command = _get_section(spec)
-    return GangRestarts(command.workers, command.retries, command.grace_s)
+    return GangRestarts(_get_section(spec), spec.times.patience_s)
 
 
 def _describe(spec: Spec) -> Pairs:
@@ -36,13 +37,12 @@ def _describe(spec: Spec) -> Pairs:
     return [
         ("arguments", sanitize_text(redact_credentials(shlex.join(command.args)), 1000)),
         ("nodes", str(command.workers)),
-        ("ranks", str(command.workers * command.count_ranks(spec.resources.per_worker))),
+        ("ranks", str(command.max_worker_count * command.count_ranks(spec.resources.per_worker))),
     ]
 
 
 def _list_warnings(strategy: Strategy) -> Sequence[str]:
-    warnings: Sequence[str] = strategy.state.warnings
-    return warnings
+    return [*strategy.state.warnings, *strategy.state.ranks.exchange.warnings]
 
 
 def _summarize(finished: FinishedRun) -> Results:
@@ -52,6 +52,7 @@ def _summarize(finished: FinishedRun) -> Results:
         *(("exit code", code) for code in tags.values()),
         *([("restarts", str(state.starts - 1))] if state.starts > 1 else []),
         ("checkpoints", redact_credentials(locate_command_checkpoints(finished.spec.storage, finished.files))),
+        *([("replay", NO_REPLAY)] if state.ranks.is_training else []),
     ]
     return Results(tags=tags, rows=rows)
 
@@ -63,9 +64,10 @@ def _plan_dry_run(spec: Spec) -> NoReturn:
 COMMAND = Verb(
     _build_strategy,
     lambda spec: Full(),
-    lambda spec: Goal(FINISHED, _get_section(spec).workers, "nodes finished", "", rounds=False),
+    lambda spec: Goal(FINISHED, _get_section(spec).max_worker_count, "nodes finished", "", rounds=False),
     lambda spec, local: (),
     _describe,
+    detects_stragglers=True,
     results=_summarize,
     warnings=_list_warnings,
     validate=validate_command,

@@ -74,7 +74,7 @@ def test_yaml_arguments_keep_their_spelling_and_the_shorthand_takes_overrides(pa
         ({"command": ["a", "b\0"]}, "command.args"),
         ({"command": ["a", {"checkpoint_dir": None}]}, "command.args"),
         ({"command": {"args": ["accelerate", "launch", "a.py"], "workers": 2}}, "command.args"),
-        ({"command": {"args": ["a"], "workers": {"min": 1, "max": 2}}}, "command.workers"),
+        ({"command": {"args": ["torchrun"], "workers": {"min": 1, "max": 2}}}, "command.workers"),
         ({"command": {"args": ["a"], "registered_as": "b"}}, "command.registered_as"),
         ({"command": ["a"], "tf32": True}, "tf32"),
         ({"command": ["a"], "environment": {"variables": {"MASTER_PORT": 1}}}, "environment.variables"),

@@ -1,0 +1,50 @@
+"""An ordinary training script with backup workers. Start it with `ripieno run --`, `torchrun` or `python`."""
+
+import argparse
+import time
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+from ripieno import Split
+from ripieno.data import digits
+from ripieno.distributed import BackupWorkers, init_process_group
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--epochs", type=int, default=10)
+parser.add_argument("--delay", type=float, default=0.05, help="seconds of sleep that stand for a larger model")
+parser.add_argument("--slow-rank", type=int, help="a rank that sleeps five times as long")
+args = parser.parse_args()
+
+init_process_group()
+rank, data = dist.get_rank(), digits(Split.TRAIN)
+sampler: DistributedSampler[int] = DistributedSampler(data)
+loader = DataLoader(data, batch_size=16, sampler=sampler)
+test_images, test_labels = next(iter(DataLoader(digits(Split.TEST), batch_size=1000)))
+
+torch.manual_seed(0)
+net = nn.Sequential(nn.Flatten(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+net.register_forward_hook(lambda *_: time.sleep(args.delay * (5 if rank == args.slow_rank else 1)))
+optimizer = torch.optim.AdamW(net.parameters(), lr=0.02)
+scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs * len(loader))
+
+model = BackupWorkers(net, optimizer, scheduler)
+loader = model.share(loader)
+for epoch in model.epochs(args.epochs):
+    sampler.set_epoch(epoch)
+    for images, labels in loader:
+        nn.functional.cross_entropy(model(images), labels).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        scheduler.step()
+        optimizer.zero_grad()
+    if rank == 0:
+        with torch.no_grad():
+            accuracy = (net(test_images).argmax(1) == test_labels).float().mean()
+        print(f"epoch {epoch}: test accuracy {accuracy:.3f}")
+
+if rank == 0:
+    torch.save(net.state_dict(), "model.pt")
+dist.destroy_process_group()

@@ -1,0 +1,96 @@
+"""The assignment of an epoch's batches to ranks. Every rank runs a copy on the same steps, so all copies agree."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+
+from ripieno.orchestrator.strategies.batch_assignment import Blocks
+from ripieno.orchestrator.strategies.training.sync_training import LATENESS_WEIGHT
+
+
+@dataclass
+class Dealer:
+    """Block b is batch b // world_size of the rank b % world_size under DDP.
+
+    Attributes:
+        ranks: The ranks that were present in the latest step.
+        passes: The number of times that the script has begun to iterate over a shared loader.
+        sampler_epoch: The epoch from which the sampler derives the order of this pass.
+        iterations: The batches that each rank's loop has received in this pass.
+        offset: Added to the blocks, so that a pass of fixed length begins where the one before fell short.
+        drawn: For each iteration of the open step, the id and block of each rank that got a batch.
+        accumulation: The most iterations that a step has had.
+        scheduled: How often the script has stepped each scheduler in this pass, and how many of those steps were kept.
+    """
+
+    world_size: int
+    ranks: Sequence[int]
+    blocks: Blocks = field(default_factory=lambda: Blocks(0))
+    passes: int = 0
+    sampler_epoch: int = 0
+    iterations: int = 0
+    offset: int = 0
+    accumulation: int = 1
+    drawn: list[dict[int, tuple[int, int]]] = field(default_factory=list)
+    lateness: dict[int, float] = field(default_factory=dict)
+    in_time: Collection[str] = ()
+    scheduled: dict[int, tuple[int, int]] = field(default_factory=dict)
+
+    def begin_pass(self, length: int, sampler_epoch: int, skipped: int, *, is_whole: bool) -> None:
+        self.offset = 0 if is_whole else self.offset - self.shortfall
+        self.blocks, self.passes, self.sampler_epoch = Blocks(length * self.world_size), self.passes + 1, sampler_epoch
+        self.blocks.skip_blocks(skipped * self.world_size)
+        self.iterations, self.drawn, self.scheduled = skipped, [], {}
+
+    @property
+    def dealt(self) -> int:
+        return self.blocks.used + len(self.blocks.in_flight)
+
+    @property
+    def shortfall(self) -> int:
+        """How many more batches DDP would have used in as many iterations."""
+        return self.iterations * self.world_size - self.dealt
+
+    def has_next(self, *, is_whole: bool) -> bool:
+        """A pass that has grown longer goes on to the end of an accumulation, even if no batch is left."""
+        extra = self.iterations * self.world_size - self.blocks.per_epoch
+        if not is_whole:
+            return extra < 0
+        return self.dealt < self.blocks.per_epoch or (extra > 0 and 0 < len(self.drawn) < self.accumulation)
+
+    def draw(self, own_rank: int, prefetch: int) -> int | None:
+        """Deal one iteration's batches, and return this rank's."""
+        blocks, drawn = self.blocks, {}
+        ranks = sorted(self.ranks, key=lambda rank: (self.lateness.get(rank, 0.0), rank))
+        names, end = list(map(str, ranks)), blocks.per_epoch - len(blocks.in_flight)
+        is_ending = blocks.used + len(ranks) * (prefetch + 1) >= end
+        blocks.deal(names, names if is_ending else self.in_time, prefetch + 1, len(ranks), end)
+        for rank in ranks:
+            number = self.iterations * self.world_size + rank
+            if (block := blocks.take_queued(number, str(rank))[0].first) < blocks.per_epoch:
+                drawn[rank] = number, block
+            else:
+                blocks.release(number)
+        self.drawn.append(drawn)
+        self.iterations += 1
+        return drawn[own_rank][1] if own_rank in drawn else None
+
+    def list_upcoming(self, rank: int) -> list[int]:
+        return [block for block in self.blocks.queues.get(str(rank), ()) if block < self.blocks.per_epoch]
+
+    def commit(self, ranks: Sequence[int], counted: Collection[int], begun: Collection[int]) -> None:
+        """Use the batches of the counted ranks. Those of the others are dealt again."""
+        blocks, drawn = self.blocks, [item for iteration in self.drawn for item in iteration.items()]
+        for rank, (number, block) in reversed(drawn):
+            if rank not in begun:
+                blocks.release(number, "" if block in blocks.discarded else str(rank))
+            elif rank not in counted:
+                blocks.discarded[block] = number
+        blocks.use({number: 1 for rank, (number, _) in drawn if rank in counted})
+        blocks.release_queues([str(rank) for rank in self.ranks if rank not in ranks])
+        for rank in dict(drawn):
+            before = self.lateness.get(rank, 0.0)
+            self.lateness[rank] = before + LATENESS_WEIGHT * ((rank not in counted) - before)
+        self.accumulation = max(self.accumulation, len(self.drawn))
+        self.ranks, self.in_time, self.drawn = list(ranks), set(map(str, counted)), []

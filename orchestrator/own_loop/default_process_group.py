@@ -1,0 +1,179 @@
+"""A backend of `torch.distributed` whose collectives outlast the loss of a rank."""
+
+from __future__ import annotations
+
+import atexit
+import os
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from functools import partialmethod, reduce
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.external_programs.environment import ENGINE_FILE
+from ripieno.orchestrator.own_loop.rank_connections import Rank
+from ripieno.orchestrator.own_loop.rank_state import RankState, format_ranks
+from ripieno.trainers.gradient_exchange.process_group import TIMEOUT
+
+BACKEND = "ripieno"
+NO_GROUPS = "new_group is not supported with backup workers, since ranks come and go. Use the default group."
+REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
+    "SUM": torch.add,
+    "AVG": torch.add,
+    "PRODUCT": torch.mul,
+    "MIN": torch.minimum,
+    "MAX": torch.maximum,
+    "BAND": torch.bitwise_and,
+    "BOR": torch.bitwise_or,
+    "BXOR": torch.bitwise_xor,
+}
+
+
+def init_process_group(*, timeout: timedelta = TIMEOUT) -> None:
+    """Create the default process group, in place of `torch.distributed.init_process_group`.
+
+    It reads torchrun's variables; without them, the group has only this process. Further calls do nothing.
+
+    Args:
+        timeout: The longest wait for other ranks, in a step or a collective.
+
+    Raises:
+        LoopError: The script has already created another default group.
+    """
+    if dist.is_initialized():
+        if not isinstance(dist.group.WORLD, _DefaultGroup) and dist.get_world_size() > 1:
+            raise LoopError(
+                f"the default process group uses {dist.get_backend()}, which cannot replace a lost rank. Call "
+                "ripieno.distributed.init_process_group() in place of PyTorch's, before any library creates the group."
+            )
+        return
+    state = RankState(int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1)), timeout.total_seconds())
+    rank = Rank(state)
+    atexit.register(rank.leave)
+    if state.world_size > 1 and ENGINE_FILE in os.environ:
+        from ripieno.orchestrator.own_loop.engine_link import EngineLink
+
+        os.environ.setdefault("MASTER_ADDR", os.environ["PET_MASTER_ADDR"])  # libraries check that it is set
+        EngineLink(rank)
+    elif state.world_size > 1:
+        rank.connect_without_engine()
+
+    def create(*_: object) -> _DefaultGroup:
+        if dist.is_initialized():
+            raise LoopError(NO_GROUPS)
+        return _DefaultGroup(rank)
+
+    dist.Backend.register_backend(BACKEND, create, devices=["cpu", "cuda"])
+    dist.init_process_group(BACKEND, store=_STORE, rank=state.rank, world_size=state.world_size)
+
+
+def connect_rank() -> Rank | None:
+    """Return this process's `Rank`, or None if it trains alone. Raises as `init_process_group`."""
+    if (dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE", 1))) == 1:
+        return None
+    init_process_group()
+    assert isinstance(dist.group.WORLD, _DefaultGroup)
+    return dist.group.WORLD.member
+
+
+def encode_tensor(tensor: Tensor) -> bytes:
+    return (
+        torch.empty(tensor.shape, dtype=tensor.dtype)
+        .copy_(tensor.detach())
+        .view(-1)
+        .view(torch.uint8)
+        .numpy()
+        .tobytes()
+    )
+
+
+def decode_tensor(data: bytes, like: Tensor) -> Tensor:
+    return torch.frombuffer(bytearray(data), dtype=like.dtype).view(like.shape) if data else like.detach().cpu()
+
+
+class _NoStore(dist.Store):
+    """Makes the rendezvous of another backend's group fail instead of hang."""
+
+    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
+        raise LoopError(NO_GROUPS)
+
+    set = get = add = wait = clone = _refuse
+
+
+_STORE = _NoStore()
+
+
+class _DefaultGroup(dist.ProcessGroup):
+    """The rank and world size never change. An absent rank is taken to have sent the same as a present one."""
+
+    def __init__(self, member: Rank) -> None:
+        super().__init__(member.state.rank, member.state.world_size)  # type: ignore[call-arg,arg-type]
+        self.member = member
+
+    def getBackendName(self) -> str:  # noqa: N802
+        return BACKEND
+
+    def shutdown(self) -> None:
+        self.member.leave()
+
+    def barrier(self, *_: Any, **__: Any) -> dist.Work:
+        self.member.collectives.gather("barrier", b"")
+        return _complete([], [])
+
+    def broadcast(self, tensors: Any, opts: Any) -> dist.Work:  # type: ignore[override]
+        message = encode_tensor(tensors[0]) if opts.rootRank == self.rank() else b""
+        messages = self.member.collectives.gather(_describe("broadcast", tensors[0]), message)
+        if opts.rootRank not in messages:
+            raise LoopError(f"the source of a broadcast, rank {opts.rootRank}, is absent. Use all_gather instead.")
+        return _complete(tensors, [decode_tensor(messages[opts.rootRank], tensors[0])])
+
+    def allreduce(self, tensors: Any, opts: Any = None) -> dist.Work:  # type: ignore[override]
+        if (name := opts.reduceOp.op.name if opts else "SUM") not in REDUCTIONS:
+            self._refuse(f"ReduceOp.{name}")
+        total = reduce(REDUCTIONS[name], self._gather("all_reduce", tensors[0]))
+        return _complete(tensors, [total / self.size() if name == "AVG" else total])
+
+    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:  # type: ignore[override]
+        return _complete(outputs[0] if outputs else [], self._gather("all_gather", inputs[0]))
+
+    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:  # type: ignore[override]
+        return _complete([output], [torch.stack(self._gather("all_gather", tensor))])
+
+    def _refuse(self, name: str, *_: Any, **__: Any) -> NoReturn:
+        raise LoopError(f"{name} is not supported with backup workers. Use all_reduce, all_gather or broadcast.")
+
+    def _gather(self, name: str, tensor: Tensor) -> list[Tensor]:
+        state, messages = (
+            self.member.state,
+            self.member.collectives.gather(_describe(name, tensor), encode_tensor(tensor)),
+        )
+        present = sorted(messages)
+        if (absent := set(range(self.size())) - set(present)) and state.rank == present[0] and not state.is_joining:
+            state.warn(
+                f"{name} repeats other ranks' values for the absent {format_ranks(absent)}, so a metric over "
+                "sharded data covers only part of it"
+            )
+        sources = (present[rank % len(present)] if rank in absent else rank for rank in range(self.size()))
+        return [decode_tensor(messages[rank], tensor) for rank in sources]
+
+
+for _name, _same in {"reduce": "allreduce", "gather": "allgather", "_allgather_base": "all_gather_single"}.items():
+    setattr(_DefaultGroup, _name, getattr(_DefaultGroup, _same))
+for _name in ("send", "recv", "scatter", "alltoall", "all_to_all_single", "reduce_scatter", "reduce_scatter_single"):
+    setattr(_DefaultGroup, _name, partialmethod(_DefaultGroup._refuse, _name))
+
+
+def _describe(name: str, tensor: Tensor) -> str:
+    return f"{name} of {tensor.dtype} {list(tensor.shape)}"
+
+
+def _complete(outputs: Sequence[Tensor], values: Sequence[Tensor]) -> dist.Work:
+    for output, value in zip(outputs, values, strict=False):
+        output.detach().copy_(value.view(output.shape))
+    future: torch.futures.Future[Sequence[Tensor]] = torch.futures.Future()
+    future.set_result(outputs)
+    return torch._C._distributed_c10d._create_work_from_future(future)

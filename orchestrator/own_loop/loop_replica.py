@@ -1,0 +1,202 @@
+"""The steps of a script's model, on the script's thread.
+
+As under DDP, every rank runs every iteration of the loop, and `backward` returns with the mean gradient. Whatever the
+loop does with it is therefore equal on all ranks. A skipped rank catches up because its missed iterations load no
+batch and do not run the model: the loader and the forward pass repeat their last results.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from ripieno.orchestrator.core.engine_interfaces import Quorum
+from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.backward_hooks import BackwardHooks
+from ripieno.orchestrator.own_loop.batch_dealing import Dealer
+from ripieno.orchestrator.own_loop.model_tensors import ModelTensors, require_equal
+from ripieno.orchestrator.own_loop.rank_connections import Rank
+from ripieno.orchestrator.own_loop.registered_state import RegisteredState
+from ripieno.orchestrator.own_loop.repeated_outputs import RepeatedOutputs
+from ripieno.orchestrator.own_loop.step_exchange import LOGGED, ExchangedModel, average_logged
+from ripieno.orchestrator.strategies.training.all_reduce_pending_gradients import OVERLAP_BYTES
+from ripieno.trainers.devices import Stopwatch, wait_for_event
+from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
+from ripieno.trainers.gradient_exchange.quorum_all_reduce import Pass
+
+CHECK_EVERY = 10
+
+
+class LoopReplica(BackwardHooks):
+    """A model that trains with other ranks. Construction waits for them, or for a peer's state. Raises LoopError."""
+
+    def __init__(self, rank: Rank, module: nn.Module, quorum: Quorum, max_lag: int) -> None:
+        self.rank, self.state, self.tensors = rank, rank.state, ModelTensors(module)
+        super().__init__(module)
+        self.registered = RegisteredState(self.tensors.device)
+        self.outputs = RepeatedOutputs(self.tensors.device, partial(self._on_gradient, -1))
+        self._number = rank.steps.models + 1
+        self._settings = f"model {self._number} with the quorum {quorum} and max_lag {max_lag}"
+        self._pass: Pass | None = None
+        self._has_batch: bool | None = None  # None unless a shared loader has just given this iteration's
+        self._is_open = self._overlaps = self._has_repeated_hooks = False
+        self._is_updated, self._pause, self._check_at, self._samples = True, 0, 0, 0
+        model = ExchangedModel(self.tensors.layout, self.tensors.device, quorum, max_lag)
+        if self.state.is_joining:
+            self._join(model)
+        else:
+            self.dealer = Dealer(self.state.world_size, self.tensors.synchronize(rank.collectives, self._settings))
+            self.registered.add(module)
+            rank.steps.attach(model, self._copy_buffers())
+            rank.collectives.run("BackupWorkers", lambda group, ranks: None)  # no step before all have attached
+
+    @property
+    def is_repeating(self) -> bool:
+        """True if this iteration's gradient is not needed."""
+        return self._is_open and (self._pass is None or self._has_batch is False)
+
+    def register(self, item: Any) -> None:
+        self.registered.add(item)
+        if isinstance(item, torch.optim.Optimizer):
+            item.register_step_post_hook(lambda *_: setattr(self, "_is_updated", True))
+
+    def prepare_step(self) -> None:
+        """Do what needs the state between an optimizer step and the next batch: copy it, and compare it."""
+        state, steps = self.state, self.rank.steps
+        if self._number != steps.models:
+            raise LoopError("only the latest BackupWorkers can train. Put models that train together into one module.")
+        if self._is_open or not self._is_updated:
+            return
+        if not (optimizers := [item for item in self.registered.objects if isinstance(item, torch.optim.Optimizer)]):
+            raise LoopError(
+                "BackupWorkers has no optimizer. Pass it after the model, or call model.register(optimizer)."
+            )
+        self.tensors.require_averaged(optimizers)
+        if state.is_joining:
+            self.registered.load_again()
+        state.is_joining, state.is_training, self._is_updated = False, True, False
+        if self._pause > self.rank.admissions:
+            self._wait_for_device()
+            position = self._describe(), self.step, self.epoch, self.dealer, self.metrics, self._check_at
+            self.rank.pause(self._pause, partial(self.registered.serialize, position))
+        if self.step >= self._check_at:
+            self._check_at = self.step + min(max(self.step, 1), CHECK_EVERY)
+            checksum = self.tensors.compute_checksum() + self.dealer.iterations + self.dealer.blocks.per_epoch
+            if self.step or self._number == 1:  # the previous model may have used this step's number
+                state.note.update(checked=state.note["applied"], checksum=checksum)
+
+    def begin_batch(self, block: int | None, samples: int) -> bool:
+        """Begin an iteration of a shared loader. Return whether its batch has to be loaded."""
+        blocks = self.dealer.blocks
+        self._open(None if block is None else self.dealer.passes * blocks.per_epoch + block, block in blocks.discarded)
+        self._has_batch, self._samples = block is not None, self._samples + samples
+        self.outputs.rewind()
+        return not self.is_repeating
+
+    def finish_step(self) -> None:
+        """Offer this rank's gradient, if it has one, and replace it by the mean."""
+        steps, own, self._pass = self.rank.steps, self._pass, None
+        if own is not None:
+            if own.streamed:
+                self._stopwatch.stop()
+            gradients = [parameter.grad for parameter in self.tensors.parameters]
+            own.metrics = own.metrics or self._describe_pass(own)
+            self._wait_for_device()
+            self._gradient.metrics = {"backward_s": self._stopwatch.read_s()} if own.streamed else {}
+            self._gradient.finish(gradients, self.tensors.get_buffers())
+            steps.votes.end(own)
+            self._overlaps = self.tensors.size_bytes >= OVERLAP_BYTES and not self._has_repeated_hooks
+        result, self._gradient = steps.take_result(), LocalGradient(0)
+        self.tensors.apply(result, is_counted=self.state.rank in result.counted)
+        self.dealer.commit(result.ranks, result.counted, result.begun)
+        self.step, self._pause, self._is_open, self._is_updated = self.step + 1, result.pause, False, False
+        self.metrics = self.metrics | average_logged(list(result.counted.values()))
+        self.logged, self._samples = {}, 0
+
+    def _describe(self) -> list[str]:
+        return [self._settings, *(f"{piece.name} of size {piece.size}" for piece in self.tensors.layout.pieces)]
+
+    def _join(self, model: ExchangedModel) -> None:
+        rank = self.rank
+        rank.steps.attach(model, None)
+        self.state.wait(lambda: rank.received is not None, lambda: "")  # the others may be in a long evaluation
+        assert rank.received is not None
+        position, rank.received = self.registered.receive(rank.received), None
+        description, self.step, self.epoch, self.dealer, self.metrics, self._check_at = position
+        require_equal("its peer", description, f"the new rank {self.state.rank}", self._describe())
+        self.registered.add(self.tensors.module)
+        with self.state.changed:
+            rank.steps.buffers = self._copy_buffers()
+            self.state.changed.notify_all()
+
+    def _copy_buffers(self) -> dict[str, Tensor]:
+        buffers = {name: buffer.clone() for name, buffer in self.tensors.get_buffers().items()}
+        self._wait_for_device()
+        return buffers
+
+    def _wait_for_device(self) -> None:
+        if self.tensors.device.type != "cpu":
+            wait_for_event(torch.accelerator.current_stream(self.tensors.device).record_event())
+
+    def _open(self, batch: int | None, is_retry: bool = False) -> None:
+        if not self._is_open:
+            self.prepare_step()
+            self._is_open, self._gradient = True, LocalGradient(len(self.tensors.parameters))
+            self._pass = self.rank.steps.begin(self._gradient, batch, is_retry)
+
+    def _describe_pass(self, own: Pass) -> dict[str, float]:
+        metrics = {LOGGED + name: value for name, value in self._read_logged().items()}
+        metrics |= {"weight": self.weight, "samples": self._samples, "is_retry": float(own.is_retry)}
+        return metrics | {"passes": self.dealer.passes, "iterations": self.dealer.iterations}
+
+    @torch.compiler.disable
+    def _before_forward(self, inputs: Any, is_training: bool) -> Any:
+        super()._before_forward(inputs, is_training)
+        if not is_training and self._has_batch is None:
+            return None
+        self._open(self.state.rank)
+        if (
+            self.is_repeating
+            and (outputs := self.outputs.repeat(inputs, is_same_batch=self._has_batch is not None)) is not None
+        ):
+            return outputs
+        self.outputs.clear()
+        return None
+
+    @torch.compiler.disable
+    def _after_forward(self, inputs: Any, outputs: Any, is_training: bool) -> None:
+        super()._after_forward(inputs, outputs, is_training)
+        if is_training or self._has_batch is not None:
+            self.outputs.record(inputs, outputs)
+
+    def _on_gradient(self, number: int, parameter: Tensor) -> None:
+        if self._number != self.rank.steps.models:
+            return
+        super()._on_gradient(number, parameter)
+        self._open(self.state.rank)
+        own, gradient = self._pass, parameter.grad
+        if number < 0 or own is None or gradient is None:
+            return
+        if gradient.is_sparse:
+            raise LoopError(f"the gradient of {self.tensors.names[number]} is sparse. Pass sparse=False to its layer.")
+        self._has_repeated_hooks |= self._reached[number] > 1
+        if self._has_repeated_hooks and own.streamed:
+            raise LoopError(
+                f"the gradient of {self.tensors.names[number]} changed after it was sent. Pass use_reentrant=False "
+                "to activation checkpointing."
+            )
+        if self._overlaps and self._ends_step and not self._has_repeated_hooks:
+            if own.streamed is None:
+                self._wait_for_device()  # a rank is late if its kernels are, whenever they were launched
+                self._stopwatch = Stopwatch(self.tensors.device)
+                self.rank.steps.votes.announce(own, self._describe_pass(own), self._gradient)
+            self._gradient.publish(number, gradient)
+
+    def _on_end(self) -> None:
+        if self._reached:
+            self._has_batch = None
+            self.outputs.rewind()
+        super()._on_end()

@@ -1,0 +1,174 @@
+"""The process groups of one rank, which are formed again whenever the membership changes.
+
+Survivors of a failure are at most one step and one collective apart, and those behind already hold the result. New
+ranks are admitted only while all others pause before the same step, which is when they get a copy of the state.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from datetime import timedelta
+from functools import partial
+from itertools import count, cycle
+from time import monotonic, sleep
+from typing import NamedTuple
+
+import msgspec
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from ripieno.orchestrator.own_loop.rank_state import RankState
+from ripieno.orchestrator.own_loop.script_collectives import Collectives, Connection
+from ripieno.orchestrator.own_loop.step_exchange import StepExchange
+from ripieno.trainers.errors import ExchangeAborted
+from ripieno.trainers.gradient_exchange.process_group import Group
+from ripieno.trainers.gradient_exchange.rendezvous import find_own_address
+
+LINGER_S, CLOSE_S = 0.3, 2.0
+_groups = count()
+
+
+class Generation(NamedTuple):
+    """The members of a group, and how they meet.
+
+    Attributes:
+        store, nccl_store, address: See `Group.connect`.
+        admissions: The number of pauses for new ranks that have ended.
+        on_failure: Asks for another generation. None: there will be none.
+    """
+
+    ranks: Sequence[int]
+    store: dist.Store
+    nccl_store: dist.Store
+    address: str
+    admissions: int = 0
+    on_failure: Callable[[str], None] | None = None
+
+
+class _Position(NamedTuple):
+    steps: int
+    collectives: int
+    is_paused: bool
+    lacks_state: bool
+
+
+class Rank:
+    """This process as a member.
+
+    Attributes:
+        received: The serialized state from a peer, until the script's thread takes it.
+        serialize: Returns that of this rank. It is set only while the script's thread pauses.
+    """
+
+    def __init__(self, state: RankState) -> None:
+        self.state, self.steps = state, StepExchange(state)
+        self.collectives = Collectives(state, self.steps.list_skipping)
+        self.admissions, self.lacks_state = 0, False
+        self.received: Tensor | None = None
+        self.serialize: Callable[[], Tensor] | None = None
+        self.on_leave: Callable[[bool], None] = lambda failed: None
+        self._generation: Generation | None = None
+        self._groups: list[Group] = []
+        self._pid = os.getpid()  # 0 once it has left
+
+    def connect_without_engine(self) -> None:
+        """Form the only generation, at torchrun's store."""
+        store, _, size = next(dist.rendezvous("env://", timeout=timedelta(seconds=self.state.timeout_s)))
+        store = dist.PrefixStore(f"ripieno/{os.environ.get('TORCHELASTIC_RESTART_COUNT')}/{next(_groups)}", store)
+        self.connect(Generation(range(size), store, store, find_own_address(os.environ["MASTER_ADDR"])))
+
+    def connect(self, generation: Generation | None) -> None:
+        """Abandon the current groups, and start to form the next."""
+        with self.state.changed:
+            self._generation, self.collectives.connection = generation, None
+            self.steps.disconnect()
+            while self._groups:
+                self._groups.pop().close()
+            if generation is not None:
+                self.state.start_thread(partial(self._serve, generation))
+
+    def pause(self, number: int, serialize: Callable[[], Tensor]) -> None:
+        """Block the script's thread until the admission with this number has ended."""
+        with self.state.changed:
+            if number > self.admissions:
+                self.serialize = serialize
+                self.state.wait(lambda: self.admissions >= number, lambda: "new ranks to join")
+
+    def leave(self) -> None:
+        """Disconnect for good. Threads must not return from gloo while the interpreter shuts down."""
+        if self._pid != os.getpid() or self.state.world_size == 1:
+            return
+        self._pid = 0
+        sleep(LINGER_S)  # the others may still be confirming the last step or collective
+        self.on_leave(hasattr(sys, "last_value"))
+        self.connect(None)
+        ends_s = monotonic() + CLOSE_S
+        for thread in (*self.state.threads, *(t for t in threading.enumerate() if t.name == "close group")):
+            thread.join(max(0.0, ends_s - monotonic()))
+
+    def _serve(self, generation: Generation) -> None:
+        state, steps = self.state, self.steps
+        try:
+            host = self._form_group(generation, "script", torch.device("cpu"))
+            self._reconcile(generation, host)
+            with state.changed:
+                state.changed.wait_for(lambda: steps.models or self._generation is not generation)
+                self._require_current(generation)
+            with ExitStack() as stack:
+                if (device := steps.model.device).type != "cpu":
+                    torch.accelerator.set_device_index(device.index)
+                    stack.enter_context(torch.get_device_module(device).stream(steps.stream))
+                group = self._form_group(generation, "gradients", device)
+                steps.run(group, generation.ranks, partial(self._require_current, generation))
+        except ExchangeAborted as error:  # also the normal end, when another rank's script has finished
+            on_failure = generation.on_failure or (steps.end if self.collectives.connection else state.fail)
+            on_failure(f"another rank has exited or is unreachable: {error}")
+        except Exception as error:
+            if self._generation is generation:
+                state.fail(f"the all-reduce of step {steps.committed + 1} failed: {type(error).__name__}: {error}")
+
+    def _require_current(self, generation: Generation) -> None:
+        if self._generation is not generation:
+            raise ExchangeAborted("the process group is closed")
+
+    def _form_group(self, generation: Generation, name: str, device: torch.device) -> Group:
+        with self.state.changed:
+            self._require_current(generation)
+            self._groups.append(group := Group(device))
+        ranks, store = generation.ranks, dist.PrefixStore(name, generation.store)
+        group.connect(store, ranks.index(self.state.rank), len(ranks), generation.address, generation.nccl_store)
+        return group
+
+    def _reconcile(self, generation: Generation, group: Group) -> None:
+        """Bring all members to the same step and collective."""
+        state, serialize, received = self.state, self.serialize, None
+        own = _Position(self.steps.committed, self.collectives.done, serialize is not None, self.lacks_state)
+        positions = [msgspec.msgpack.decode(data, type=_Position) for data in group.gather(msgspec.msgpack.encode(own))]
+        new = [member for member, position in enumerate(positions) if position.lacks_state]
+        donors = [member for member, position in enumerate(positions) if position.is_paused]
+        if new and not donors:
+            raise ExchangeAborted("no rank can send the training state")
+        for member, donor in zip(new, cycle(donors)):
+            if group.rank == donor and serialize:
+                group.send({"state": serialize()}, member)
+            elif group.rank == member:
+                received = group.receive(donor)["state"]
+        with state.changed:
+            self._require_current(generation)
+            self.collectives.done = max(position.collectives for position in positions)
+            self.steps.advance_to(max(position.steps for position in positions), is_new=self.lacks_state)
+            if self.lacks_state:
+                self.received, self.lacks_state, state.note["collectives"] = received, False, self.collectives.done
+                self.admissions = generation.admissions
+        group.gather(b"")
+        with state.changed:
+            self._require_current(generation)
+            self.collectives.connection = Connection(group, generation.ranks, generation.on_failure or state.fail)
+            if generation.admissions > self.admissions:
+                self.admissions, self.serialize = generation.admissions, None
+            state.changed.notify_all()

@@ -1,0 +1,72 @@
+"""The state that the threads of one rank share."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from threading import Condition, Thread
+from time import monotonic
+
+from ripieno.orchestrator.errors import LoopError
+
+CHECK_S = 0.5
+
+
+class RankState:
+    """A rank's identity, lock and fatal error.
+
+    Attributes:
+        changed: The lock of all shared state. Notified when anything changes that a thread may wait for.
+        note: The numbers that this rank's ballots carry to the others.
+        is_joining: The process joins a run in progress, and its loop has not reached its first step.
+        is_training: Its loop has reached its first step.
+        is_main: The script's latest answer from `BackupWorkers.is_main`; None if it has never asked.
+    """
+
+    def __init__(self, rank: int, world_size: int, timeout_s: float) -> None:
+        self.rank, self.world_size, self.timeout_s = rank, world_size, timeout_s
+        self.changed, self.error = Condition(), ""
+        self.note = dict.fromkeys(("begun", "submitted", "applied", "collectives", "pause", "gap_s"), 0.0)
+        self.is_joining = self.is_training = False
+        self.is_main: bool | None = None
+        self.threads: list[Thread] = []
+        self._warned: set[str] = set()
+
+    def wait(self, is_ready: Callable[[], object], describe: Callable[[], str]) -> None:
+        """Block the script's thread. `describe` names what it waits for; it is called regularly and may raise.
+
+        Raises:
+            LoopError: Training has failed, or the time ran out.
+        """
+        ends_s = monotonic() + self.timeout_s
+        with self.changed:
+            while not self.changed.wait_for(lambda: self.error or is_ready(), CHECK_S):
+                if (awaited := describe()) and monotonic() > ends_s:
+                    raise LoopError(
+                        f"rank {self.rank} has waited {self.timeout_s:g} s for {awaited}. Check the other ranks for "
+                        "hangs, or raise `timeout` in init_process_group."
+                    )
+            if self.error:
+                raise LoopError(self.error)
+
+    def fail(self, error: str) -> None:
+        with self.changed:
+            self.error = self.error or error
+            self.changed.notify_all()
+
+    def warn(self, message: str) -> None:
+        """Log a warning once."""
+        if message not in self._warned:
+            self._warned.add(message)
+            logging.getLogger("ripieno").warning("warning: %s", message)
+
+    def start_thread(self, target: Callable[[], None]) -> None:
+        """Run a function that uses a `Group` in a thread, which is abandoned if the group fails."""
+        (thread := Thread(target=target, name="exchange", daemon=True)).start()
+        with self.changed:
+            self.threads = [*filter(Thread.is_alive, self.threads), thread]
+
+
+def format_ranks(ranks: Iterable[int]) -> str:
+    numbers = sorted(ranks)
+    return f"rank{'s' * (len(numbers) > 1)} {', '.join(map(str, numbers))}"

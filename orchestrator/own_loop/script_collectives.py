@@ -1,0 +1,102 @@
+"""The script's own collectives, such as a barrier or the mean of a metric, among the ranks that are present.
+
+Each ends with a confirmation. A rank can thus return only if all have the result, and after a failure either all
+survivors keep that result or all repeat the collective.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple, TypeVar, cast
+
+from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.rank_state import RankState, format_ranks
+from ripieno.trainers.errors import ExchangeAborted
+from ripieno.trainers.gradient_exchange.process_group import Group
+
+T = TypeVar("T")
+
+START_UP_BYTES = 1 << 20
+SAME_ORDER = "Call each collective on all ranks in the same step, and count steps with `model.step`."
+
+
+class Connection(NamedTuple):
+    """A group on the CPU, the script's rank of each member, and the function to call if the group fails."""
+
+    group: Group
+    ranks: Sequence[int]
+    on_failure: Callable[[str], None]
+
+
+class Collectives:
+    """Runs one collective at a time.
+
+    Args:
+        list_skipping: Returns the ranks that have gone on to the next step without the current collective.
+
+    Attributes:
+        done: The number of completed collectives.
+        start_up: The names and results of those before the first step. A rank that joins later gets the same results.
+    """
+
+    def __init__(self, state: RankState, list_skipping: Callable[[], Sequence[int]]) -> None:
+        self._state, self._list_skipping = state, list_skipping
+        self.connection: Connection | None = None
+        self.done, self._recorded_bytes = 0, 0
+        self.start_up: list[tuple[str, dict[int, bytes]]] = []
+        self._result: Any = None
+
+    def gather(self, name: str, message: bytes) -> dict[int, bytes]:
+        """Return each present rank's message. `name` describes the call, and must be equal on all ranks."""
+        state = self._state
+        if state.is_joining or state.world_size == 1:
+            names = [recorded for recorded, _ in self.start_up]
+            return self.start_up.pop(names.index(name))[1] if name in names else {state.rank: message}
+        messages = self.run(name, lambda group, ranks: dict(zip(ranks, group.gather(message), strict=True)))
+        recorded_bytes = self._recorded_bytes + sum(len(name) + len(part) for part in messages.values())
+        if not state.is_training and recorded_bytes <= START_UP_BYTES:
+            self._recorded_bytes = recorded_bytes
+            self.start_up.append((name, messages))
+        return messages
+
+    def run(self, name: str, operation: Callable[[Group, Sequence[int]], T]) -> T:
+        """Call `operation` on all present ranks, and again if one of them is lost meanwhile. Raises LoopError."""
+        state, number, tried = self._state, self.done + 1, list[Connection | None]([None])
+
+        def describe() -> str:
+            if skipping := self._list_skipping():
+                raise LoopError(f"rank {state.rank} calls {name}, but not {format_ranks(skipping)}. {SAME_ORDER}")
+            return f"the other ranks to call {name}"
+
+        with state.changed:
+            state.note["collectives"] = number
+            while True:
+                state.wait(lambda: self.done == number or self.connection not in tried, describe)
+                if self.done == number:
+                    result, self._result = self._result, None
+                    return cast(T, result)
+                assert self.connection is not None
+                tried.append(self.connection)
+                state.start_thread(partial(self._attempt, self.connection, name, operation))
+
+    def _attempt(self, connection: Connection, name: str, operation: Callable[[Group, Sequence[int]], object]) -> None:
+        state, (group, ranks, on_failure) = self._state, connection
+        try:
+            for rank, other in zip(ranks, group.gather(name.encode()), strict=True):
+                if other != name.encode():
+                    state.fail(f"rank {state.rank} calls {name} while rank {rank} calls {other.decode()}. {SAME_ORDER}")
+                    return
+            result = operation(group, ranks)
+            with state.changed:
+                if self.connection is not connection:
+                    return
+                self._result = result
+            group.gather(b"")
+            with state.changed:
+                self.done += self.connection is connection
+                state.changed.notify_all()
+        except ExchangeAborted as error:
+            on_failure(f"{name} failed, because another rank has exited or is unreachable: {error}")
+        except Exception as error:
+            state.fail(f"{name} failed: {error!r}")

@@ -1,0 +1,123 @@
+"""The training loader of a script, whose batches move from slow and lost ranks to the others."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, MutableMapping
+from contextlib import contextmanager
+from copy import copy, deepcopy
+from typing import Any
+
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.utils.data import DataLoader
+
+from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.batch_loading import BatchLoader
+from ripieno.orchestrator.own_loop.loop_replica import LoopReplica
+
+
+class SharedLoader:
+    """The iterable that `BackupWorkers.share` returns. Its length and attributes are those of the DataLoader."""
+
+    def __init__(
+        self, replica: LoopReplica, loader: DataLoader[Any], whole_epochs: bool, catch_up: Callable[[], object] | None
+    ) -> None:
+        self._replica, self._loader, self._is_whole, self._catch_up = replica, loader, whole_epochs, catch_up
+        self._batches, self._passed = BatchLoader(loader, replica.state.world_size), 0
+        self._latest: list[Any] = []  # the batch that is repeated in a step without one
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__dict__.get("_loader"), name)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._iterate()
+
+    def _iterate(self, epoch: int | None = None, skipped: int = 0) -> Iterator[Any]:
+        replica, dealer, state = self._replica, self._replica.dealer, self._replica.state
+        epoch = self._batches.sampler_epoch if epoch is None else epoch
+        if not state.is_joining:
+            dealer.begin_pass(len(self), epoch, skipped, is_whole=self._is_whole)
+        elif replica.epoch is None:  # the script counts its epochs from the start
+            self._passed += 1
+            if epoch < dealer.sampler_epoch if dealer.sampler_epoch else self._passed < dealer.passes:
+                return
+        shards, number, total = self._batches.list_shards(dealer.sampler_epoch), dealer.passes, dealer.blocks.per_epoch
+
+        def get_indices(block: int) -> Any:
+            batch, rank = divmod((block + dealer.offset) % total, state.world_size)
+            return shards[rank][batch]
+
+        load = self._batches.start(get_indices)
+        while dealer.has_next(is_whole=self._is_whole):
+            if dealer.passes != number:
+                raise LoopError("two shared loaders are in use at once. Share only the training loader.")
+            replica.prepare_step()
+            with self._pace_schedulers():
+                if self._skip_body():
+                    continue
+                block = dealer.draw(state.rank, self._batches.prefetch)
+                if replica.begin_batch(block, 0 if block is None else len(get_indices(block))):
+                    self._latest = [load([block or 0, *dealer.list_upcoming(state.rank)])]
+                self._latest = self._latest or [load([0])]
+                if not self._is_whole and dealer.iterations == len(self):
+                    self._report_shortfall()
+                batch = self._latest[0]
+                yield copy(batch) if isinstance(batch, MutableMapping | list) else batch  # scripts pop their labels
+
+    def _skip_body(self) -> bool:
+        """Apply a missed step with `catch_up`. The latest runs in the loop, where the others may await a collective."""
+        replica, dealer, results = self._replica, self._replica.dealer, self._replica.rank.steps.results
+        if self._catch_up is None or dealer.drawn or len(results) < 2 or not results[0].counted:
+            return False
+        metrics = next(iter(results[0].counted.values()))
+        if metrics["passes"] != dealer.passes:
+            return False
+        while dealer.iterations < metrics["iterations"]:
+            dealer.draw(replica.state.rank, self._batches.prefetch)
+        replica.finish_step()
+        self._catch_up()
+        replica.tensors.module.zero_grad()
+        return True
+
+    @contextmanager
+    def _pace_schedulers(self) -> Iterator[None]:
+        """Undo the scheduler steps that run ahead of the data, since the script planned for DDP's epochs."""
+        replica, dealer = self._replica, self._replica.dealer
+        before = [
+            (
+                index,
+                item,
+                deepcopy(item.state_dict()),
+                [deepcopy(g | {"params": None}) for g in item.optimizer.param_groups],
+            )
+            for index, item in enumerate(
+                replica.registered.objects if self._is_whole and replica.epoch is not None else ()
+            )
+            if isinstance(item, LRScheduler) and not isinstance(item, ReduceLROnPlateau)
+        ]
+        counts = {index: _count_steps(item) for index, item, _, _ in before}
+        yield
+        for index, scheduler, saved, groups in before:
+            if _count_steps(scheduler) != counts[index]:
+                calls, kept = dealer.scheduled.get(index, (0, 0))
+                is_due = kept < (calls + 1) * dealer.dealt // (dealer.iterations * dealer.world_size)
+                dealer.scheduled[index] = calls + 1, kept + is_due
+                if not is_due:
+                    scheduler.load_state_dict(saved)
+                    for group, options in zip(scheduler.optimizer.param_groups, groups, strict=True):
+                        group.update(options, params=group["params"])
+
+    def _report_shortfall(self) -> None:
+        dealer, state = self._replica.dealer, self._replica.state
+        if (share := dealer.shortfall / dealer.blocks.per_epoch) >= 0.01 and state.rank == dealer.ranks[0]:
+            state.warn(
+                f"an epoch of {len(self):,} iterations has left out {share:.0%} of the batches, because ranks were "
+                "skipped or absent; train for longer to use as much data as DDP"
+            )
+
+
+def _count_steps(scheduler: Any) -> int:
+    state = scheduler.state_dict()
+    return int(state.get("last_epoch", state.get("_schedulers", [{}])[0].get("last_epoch", 0)))  # or ChainedScheduler

@@ -1,0 +1,232 @@
+"""The engine's side of `ripieno.distributed`: which of a command's ranks train together.
+
+Each member always holds a lease, which names the current process group. It answers every few seconds, or when its
+status changes, and trains on meanwhile. The metrics of its answers are those of `EngineLink`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from msgspec import Struct, field
+
+from ripieno.orchestrator.core.event_and_action_types import (
+    JOIN,
+    LEASE,
+    NODE,
+    RANK,
+    REPLACE_RANKS,
+    STEPS,
+    TERMINATE,
+    Actions,
+    Cause,
+    Failure,
+    Json,
+    Result,
+    Row,
+    WorkerAvailability,
+    WorkResult,
+)
+from ripieno.orchestrator.strategies.training.all_reduce_state import Exchange
+from ripieno.orchestrator.strategies.training.all_reduce_training import FAILURES
+from ripieno.orchestrator.strategies.training.lease_messages import (
+    CONNECTED,
+    add_rounds,
+    decode_rank_report,
+)
+from ripieno.orchestrator.strategies.training.process_group_membership import Membership
+
+FIRST = f"{RANK}-0"
+SILENT_S = 10.0
+"""A rank whose connections are intact may miss heartbeats for this long, as it does while it holds the GIL."""
+
+Request = tuple[str, str, Mapping[str, Json]]
+"""The kind, worker and parameters of control work."""
+
+
+class Ranks(Struct):
+    """The ranks of one start of a command."""
+
+    first_step: int = 0  # the steps of earlier starts
+    exchange: Exchange = field(default_factory=Exchange)
+    labels: dict[str, dict[str, str]] = {}  # of the latest process of each rank that was invited
+    leases: dict[str, int] = {}  # member -> its unanswered leases
+    silent_s: dict[str, tuple[float, float]] = {}  # member -> first and latest time of its missed heartbeats
+    paused: dict[str, int] = {}  # member -> the admission that it waits for
+    kill: list[dict[str, str]] = []
+    pause: int = 0
+    admissions: int = 0
+    step: int = 0
+    saved_step: int = -1  # the step after which the rank that saves the model has ended
+    first_seen_s: float = 0.0  # when rank 0 was last a member
+    broken_s: float = -SILENT_S  # when a connection between ranks last failed
+    is_training: bool = False
+    is_halted: bool = False  # all ranks are about to be stopped
+    any_rank_saves: bool = False
+    restart: str = ""  # the reason why all ranks must start again
+
+
+class RankMembership:
+    """Decisions on `Ranks`, which it modifies in place.
+
+    Args:
+        replaces: Single ranks can be restarted, which is not so under a launcher such as torchrun.
+        patience_s: The longest pause for a lost rank 0, which usually writes the checkpoints and logs.
+    """
+
+    def __init__(self, ranks: Ranks, *, replaces: bool, patience_s: float) -> None:
+        self._ranks, self._members, self._replaces, self._patience_s = (
+            ranks,
+            ranks.exchange.members,
+            replaces,
+            patience_s,
+        )
+        self._membership = Membership(ranks.exchange, 1, lambda problem, fix: False)
+
+    @property
+    def is_elastic(self) -> bool:
+        """True while ranks may leave and join."""
+        return self._replaces and self._ranks.is_training and bool(self._membership.list_holders())
+
+    @property
+    def is_complete(self) -> bool:
+        return self._ranks.saved_step >= self._ranks.step
+
+    def survives(self, node: str) -> bool:
+        """Return whether training can go on without this node."""
+        holders = self._membership.list_holders()
+        return self.is_elastic and any(self._ranks.labels[name][NODE] != node for name in holders)
+
+    def ask(self, idle: WorkerAvailability, start: int, share: float) -> Iterator[Request]:
+        """Yield new control work. `share` is the part of the world size that the start began with."""
+        ranks, members, membership = self._ranks, self._members, self._membership
+        joined = {
+            name: item for name, item in idle.joined.items() if item.role == RANK and item.labels["start"] == str(start)
+        }
+        new = [name for name, item in joined.items() if ranks.labels.get(name) != item.labels]
+        for name in [name for name in (*members.hosts, *members.waiting) if name not in joined or name in new]:
+            self._drop_lost(name)
+        while ranks.kill:
+            if (labels := ranks.kill.pop())[NODE] in idle.joined:
+                yield REPLACE_RANKS, labels[NODE], {"start": -1, "kill": [labels["process"]]}
+        holders = membership.list_holders()
+        if ranks.is_halted:
+            return
+        for name in membership.invite(WorkerAvailability(dict.fromkeys(new, 1), (), joined.keys(), joined)):
+            ranks.labels[name] = dict(joined[name].labels)
+            if holders or not ranks.is_training:
+                yield JOIN, name, {"peers": [*dict.fromkeys(holders[:2] + holders[-2:])]}
+        if ranks.is_training and not holders:
+            yield from self._dismiss()
+            return
+        pause = ranks.pause
+        if members.generation:
+            self._admit()
+        elif members.waiting and len(members.waiting) >= round(
+            share * int(next(iter(joined.values())).labels["world"])
+        ):
+            membership.admit()
+        if is_new_group := bool(members.hosts) and not members.connected:
+            members.generation, members.connected = members.generation + 1, True
+        shared: dict[str, Json] = {"generation": members.generation, "members": list(members.hosts), "model": {}}
+        shared |= {"pause": ranks.pause, "admissions": ranks.admissions, "reported": ranks.step}
+        for name in members.hosts:
+            if is_new_group or pause != ranks.pause or not ranks.leases.get(name):
+                ranks.leases[name] = ranks.leases.get(name, 0) + 1
+                yield LEASE, name, shared | {"reports": name in holders[:1]}
+
+    def tell(self, completed: WorkResult, actions: Actions) -> Sequence[Row]:
+        """Take the answer to a JOIN or a LEASE, and add its steps to `actions`."""
+        ranks, members, (work, result, _) = self._ranks, self._members, completed
+        name, metrics = result.worker, result.metrics
+        ranks.exchange.now_s = max(ranks.exchange.now_s, result.received_s)
+        if work.kind == JOIN:
+            if name in members.joining:
+                self._membership.take_join(completed)
+            return ()
+        ranks.leases[name] -= 1
+        if name not in members.hosts:
+            return ()
+        rows = self._take_report(result, actions) if result.report else ()
+        is_current = work.params["generation"] == members.generation
+        if metrics.get("training"):
+            ranks.is_training, ranks.paused[name], members.holders[name] = True, int(metrics["paused"]), None
+            ranks.any_rank_saves |= bool(metrics["any_rank_saves"])
+        if STEPS in metrics:  # its script has ended
+            ranks.saved_step = int(metrics[STEPS]) if metrics["saves"] else ranks.saved_step
+            ranks.is_halted |= bool(metrics["failed"])
+            ranks.exchange.failures = 0
+            self._membership.drop(name)
+        elif result.failure is not None:
+            self._take_failure(name, result.failure, is_current)
+        elif is_current and metrics.get(CONNECTED) and not ranks.is_training:
+            ranks.exchange.failures = 0
+        return rows
+
+    def _take_report(self, result: Result, actions: Actions) -> Sequence[Row]:
+        ranks, report = self._ranks, decode_rank_report(result.report)
+        if known := sum(row.step <= ranks.step for row in report.rows):  # another rank has reported these
+            report.times = [times for times in report.times if times.round > ranks.step]
+            del report.rows[:known], report.decided[:known], report.closed[:known]
+        if report.rows:
+            ranks.step, ranks.exchange.failures = report.rows[-1].step, 0
+            add_rounds(actions, report, result.received_s, result.received_s, ranks.first_step)
+        return [row._replace(step=ranks.first_step + row.step) for row in report.rows]
+
+    def _take_failure(self, name: str, failure: Failure, is_current: bool) -> None:
+        ranks, exchange = self._ranks, self._ranks.exchange
+        if failure.cause is Cause.NETWORK:
+            ranks.broken_s = exchange.now_s
+            if is_current and self._members.connected:
+                self._members.connected, exchange.failures = False, exchange.failures + 1
+                if exchange.failures >= FAILURES:
+                    ranks.restart = f"the process group failed {FAILURES} times, last on {name}: {failure.message}"
+        elif failure.cause is Cause.SILENT:
+            since_s, last_s = ranks.silent_s.get(name, (0.0, -SILENT_S))
+            since_s = since_s if exchange.now_s - last_s < 1.0 else exchange.now_s
+            ranks.silent_s[name] = since_s, exchange.now_s
+            if ranks.is_training and (ranks.broken_s > since_s - 2.0 or exchange.now_s - since_s > SILENT_S):
+                self._drop_lost(name)
+        elif failure.cause is not Cause.CANCELLED:
+            self._drop_lost(name, warns=failure.cause is not Cause.PREEMPTED)
+
+    def _drop_lost(self, name: str, *, warns: bool = True) -> None:
+        ranks, was_member = self._ranks, name in self._members.hosts
+        self._membership.drop(name)
+        ranks.kill.append(ranks.labels[name])
+        ranks.exchange.failures = 0
+        if not (ranks.is_training and self._replaces):
+            ranks.is_halted = True
+        elif was_member and warns and self.is_elastic and not self.is_complete:
+            self._membership.warn(
+                f"{name} was lost {ranks.exchange.now_s:.0f} s into the run; the others keep their state"
+            )
+
+    def _admit(self) -> None:
+        """Ask the members to pause, and admit the waiting ranks once all have."""
+        ranks, members, now_s = self._ranks, self._members, self._ranks.exchange.now_s
+        if FIRST in members.hosts or FIRST in members.waiting or ranks.any_rank_saves or not ranks.is_training:
+            ranks.first_seen_s, awaits_first = now_s, False
+        elif not (awaits_first := now_s - ranks.first_seen_s < self._patience_s) and not self.is_complete:
+            self._membership.warn(f"training continues without {FIRST}, so what the script does only there is left out")
+        if members.waiting or awaits_first:
+            ranks.pause = ranks.admissions + 1
+        if (
+            ranks.pause > ranks.admissions
+            and not awaits_first
+            and all(ranks.paused.get(n) == ranks.pause for n in members.hosts)
+        ):
+            for name in members.waiting:
+                ranks.paused.pop(name, None)
+            self._membership.admit()
+            ranks.admissions, members.connected = ranks.pause, False
+
+    def _dismiss(self) -> Iterator[Request]:
+        """End the new ranks that have no peer left."""
+        members = self._members
+        names = [*members.hosts, *members.waiting, *members.joining]
+        if names and not self.is_complete:
+            self._ranks.restart = "the rank that saves the model was lost, and no peer has the training state any more"
+            return
+        members.hosts, members.waiting, members.joining = {}, {}, {}
+        yield from ((TERMINATE, name, {}) for name in names)

@@ -1,0 +1,144 @@
+"""Scripts with `ripieno.distributed` under an engine and a controller, and the README's example."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+from mlflow import MlflowClient
+
+from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.external_programs.node_processes import find_free_port
+from ripieno.orchestrator.replay.run_status import read_status
+from tests.integration.test_own_loop import SLOW, SOAK, assert_matches_plain_pytorch, case
+from tests.support.forked_command import Command, start_command
+from tests.support.own_loops.launch import assert_identical, load_results
+from tests.support.remote_worker import wait_until
+from tests.unit.test_docs import ROOT, blocks
+
+pytestmark = pytest.mark.timeout(600)
+UNTRACKED = ("--set", "tracking.enabled=false")
+
+
+def ripieno(folder, *words, code=0):
+    (output := folder / "output").unlink(missing_ok=True)
+    with start_command(*words, output=output, folder=folder) as process:
+        assert process.wait(500) == code, process.read_output()
+        return process.read_output()
+
+
+def script(entry="plain:train", **options):
+    return "--", "env", f"PYTHONPATH={ROOT}", "python", "-m", "tests.support.own_loops", entry, json.dumps(options)
+
+
+def run(folder, ranks, *words, code=0):
+    return ripieno(folder, "run", "--name", "loop", "--cpus", "1", "--nproc-per-node", str(ranks), *words, code=code)
+
+
+def count_starts(folder):
+    return Counter(map(int, (folder / "starts").read_text().split()))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        case("killed", SLOW, faults={"kill": 1, "at": 14}, reduce_every=3),
+        case("first rank", SOAK, faults={"kill": 0}),
+        case("any rank saves", SOAK, faults={"kill": 0}, uses_main=True),
+        case("frozen", SOAK, faults={"kill": 1, "by": "SIGSTOP"}),
+        case("beside a straggler", SOAK, ranks=3, quorum=2, faults={"kill": 1, "slow": 2}, accumulate=2),
+        case("plain range", SOAK, faults={"kill": 1, "at": 14}, counts_epochs=True),
+        case("transformers", SOAK, entry="frameworks:train_transformers", faults={"kill": 1}),
+        case("lightning", SOAK, entry="frameworks:train_lightning", faults={"kill": 1}),
+    ],
+)
+def test_a_lost_rank_is_replaced_while_the_others_keep_running(tmp_path, options):
+    options = {"quorum": "full", "epochs": 5} | options
+    run(tmp_path, ranks := options.pop("ranks", 2), *UNTRACKED, *script(**options))
+    assert count_starts(tmp_path) == Counter([*range(ranks), options["faults"]["kill"]])
+    assert_identical(results := load_results(tmp_path, ranks))
+    if "entry" not in options:
+        assert_matches_plain_pytorch(results[0], 5, accumulate=options.get("accumulate", 1))
+
+
+@SOAK
+def test_an_error_in_the_script_fails_the_run_with_its_cause(tmp_path):
+    run(tmp_path, 2, *UNTRACKED, *script("plain:err", mistake="collective"), code=1)
+    assert "barrier" in read_status(tmp_path / "runs/loop").outcome.reason
+
+
+@SOAK
+def test_the_run_has_a_timeline_time_saved_and_metrics(tmp_path):
+    run(tmp_path, 3, *script(quorum=2, faults={"slow": 2}))
+    outcome, steps = read_status(tmp_path / "runs/loop").outcome, load_results(tmp_path, 1)[0]["state"][0]
+    assert outcome.rounds == steps
+    assert outcome.time_saved.actual_s < outcome.time_saved.same_data_s
+    assert outcome.workers[0].worker == "rank-2"
+    assert not outcome.faults.left
+    ripieno(tmp_path, "report", "loop")
+    assert "static" in ripieno(tmp_path, "show", "loop", "--why")
+    client = MlflowClient(f"sqlite:///{tmp_path}/mlflow.db")
+    (tracked,) = client.search_runs([experiment.experiment_id for experiment in client.search_experiments()])
+    assert len(client.get_metric_history(tracked.info.run_id, "loss")) >= 10
+
+
+@SOAK
+def test_the_controller_grows_and_shrinks_a_script(tmp_path):
+    def wait_for_ranks(count):
+        wait_until(lambda: (file := tmp_path / "ranks").exists() and len(file.read_text().split()) == count, 200)
+
+    words, half = json.dumps(["controller", "--local"]), f"resources.per_worker.cpu={len(os.sched_getaffinity(0)) / 2}"
+    common = "submit", "--detach", *UNTRACKED, "--set", half
+    with Command("tests.support.preempting_controller:serve", words, output=tmp_path / "log", folder=tmp_path):
+        wait_until((tmp_path / "runs/controller/access.json").exists)
+        elastic = "--name", "loop", "--set", "command.workers={min: 1, max: 2}"
+        ripieno(tmp_path, *common, *elastic, "--", "env", "-C", str(tmp_path), *script("plain:train_until_told")[2:])
+        wait_for_ranks(2)
+        ripieno(tmp_path, *common, "--name", "urgent", "--priority", "5", "--", "sleep", "600")
+        wait_for_ranks(1)
+        ripieno(tmp_path, "cancel", "urgent")
+        wait_for_ranks(2)
+        (tmp_path / "stop").touch()
+        wait_until(lambda: Queue(tmp_path / "runs", "").get("loop").status == "done", 200)
+    assert count_starts(tmp_path) == {0: 1, 1: 2}
+    assert_identical(load_results(tmp_path, 2))
+
+
+def apply_readme_diff():
+    """Return the example, and the DDP script that the README's diff turns into it."""
+    (diff,) = [block.text for block in blocks(ROOT / "README.md") if block.language == "diff"]
+    before, after = ([line[1:] for line in diff.splitlines(True) if line[0] in signs] for signs in (" -", " +"))
+    example = (ROOT / "examples/own_loop/train.py").read_text()
+    assert len(re.findall(r"^\+", diff, re.MULTILINE)) <= 5
+    ddp = example
+    for old, new in zip("".join(before).split("...\n"), "".join(after).split("...\n"), strict=True):
+        assert new in example
+        ddp = ddp.replace(new, old)
+    return example, ddp
+
+
+def test_the_readme_shows_the_whole_difference_from_ddp():
+    assert not re.search(
+        r"ripieno\.distributed|BackupWorkers|model\.(share|epochs|is_main|log)", apply_readme_diff()[1]
+    )
+
+
+@SLOW
+def test_both_sides_of_the_readmes_diff_train_under_torchrun(tmp_path):
+    for text in apply_readme_diff():
+        (tmp_path / "train.py").write_text(text)
+        torchrun = [
+            sys.executable,
+            "-m",
+            "torch.distributed.run",
+            "--nproc-per-node=2",
+            f"--master-port={find_free_port()}",
+        ]
+        done = subprocess.run(
+            [*torchrun, "train.py", "--epochs=2", "--delay=0"], cwd=tmp_path, capture_output=True, text=True
+        )
+        assert done.returncode == 0, done.stderr
+        assert float(re.findall(r"accuracy ([\d.]+)", done.stdout)[-1]) > 0.85

@@ -1,0 +1,82 @@
+"""Scripts for transformers' Trainer and for Lightning, with accumulation, clipping, validation and checkpoints."""
+
+import os
+
+import torch
+from torch.utils.data import DataLoader
+
+from tests.support.own_loops import Faults, make_tokens
+from tests.support.own_loops.plain import Gpt, make_optimizer
+
+
+def train_transformers(quorum, faults={}, epochs=2, resume=None):
+    import transformers
+
+    import ripieno.huggingface
+
+    library, options = (transformers, {}) if quorum == "ddp" else (ripieno.huggingface, {"quorum": quorum})
+    arguments = library.TrainingArguments(
+        "out", use_cpu=True, per_device_train_batch_size=2, gradient_accumulation_steps=2, num_train_epochs=epochs,
+        logging_steps=3, eval_strategy="epoch", save_steps=5, learning_rate=0.01, report_to=[], disable_tqdm=True,
+        **options,
+    )  # fmt: skip
+    torch.manual_seed(0)
+    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=128, n_embd=16, n_layer=1, n_head=2))
+    rows = [  # with unequal numbers of labels
+        {"input_ids": row, "labels": row.masked_fill(torch.arange(9) < row[0] % 8, -100)} for row in make_tokens(50)
+    ]
+
+    class Inject(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            injected.after_step(state.global_step)
+
+    trainer = library.Trainer(model, arguments, train_dataset=rows, eval_dataset=rows[:9], callbacks=[Inject()])
+    injected = Faults(**faults)
+    model.register_forward_hook(injected.delay)
+    trainer.train(resume)
+    names = ("loss", "eval_loss", "train_loss", "grad_norm")
+    losses = [entry[name] for entry in trainer.state.log_history for name in names if name in entry]
+    return {"weights": model.state_dict(), "state": (trainer.state.global_step, losses), "losses": losses}
+
+
+def train_lightning(quorum, faults={}, epochs=2):
+    import lightning
+
+    from ripieno.lightning import BackupWorkersStrategy
+
+    losses = []
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.gpt = Gpt(dropout=0.1)
+
+        def training_step(self, batch):
+            injected.delay()
+            loss = self.gpt(batch[:, :-1], batch[:, 1:])[1]
+            self.log("loss", loss, on_step=False, on_epoch=True, sync_dist=True)
+            losses.append(loss.item())
+            return loss
+
+        def validation_step(self, batch):
+            self.log("validation", self.gpt(batch[:, :-1], batch[:, 1:])[1], sync_dist=True)
+
+        def on_train_batch_end(self, *_):
+            injected.after_step(self.global_step)
+
+        def configure_optimizers(self):
+            optimizer = make_optimizer(self)
+            scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, self.trainer.estimated_stepping_batches)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    lightning.seed_everything(0)
+    trainer = lightning.Trainer(
+        accelerator="cpu", devices=int(os.environ["WORLD_SIZE"]), max_epochs=epochs, accumulate_grad_batches=2,
+        gradient_clip_val=0.5, callbacks=[lightning.pytorch.callbacks.ModelCheckpoint(monitor="validation")],
+        strategy="ddp_find_unused_parameters_true" if quorum == "ddp" else BackupWorkersStrategy(quorum),
+    )  # fmt: skip
+    module, data, injected = Module(), make_tokens(50), Faults(**faults)
+    trainer.fit(module, DataLoader(data, 2, shuffle=True), DataLoader(data[:12], 2))
+    state = trainer.global_step, trainer.current_epoch, trainer.checkpoint_callback.best_model_path
+    losses.append(trainer.callback_metrics["validation"].item())
+    return {"weights": module.state_dict(), "state": state, "losses": losses}

@@ -1,0 +1,187 @@
+"""A small GPT in a loop like nanoGPT's, and scripts with mistakes."""
+
+import time
+from contextlib import nullcontext
+from datetime import timedelta
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader, DistributedSampler
+
+from ripieno.distributed import BackupWorkers, init_process_group
+from tests.support.own_loops import Faults, get_rank, make_tokens
+
+
+class Gpt(nn.Module):
+    """It has tied, frozen and unused parameters. `ballast` makes the gradient large enough to overlap."""
+
+    def __init__(self, ballast=False, dropout=0.0, batch_norm=False, reentrant=False):
+        super().__init__()
+        self.tokens, self.positions = nn.Embedding(128, 16), nn.Parameter(torch.randn(8, 16), requires_grad=False)
+        self.block = nn.TransformerEncoderLayer(16, 2, 20_000 if ballast else 32, dropout, "gelu", batch_first=True)
+        self.norm, self.unused = nn.BatchNorm1d(8) if batch_norm else nn.Identity(), nn.Linear(2, 2)
+        self.head, self.reentrant = nn.Linear(16, 128, bias=False), reentrant
+        self.head.weight = self.tokens.weight
+        self.register_buffer("mask", nn.Transformer.generate_square_subsequent_mask(8))
+
+    def forward(self, inputs, targets):
+        hidden = self.norm(self.block(self.tokens(inputs) + self.positions, self.mask))
+        logits = checkpoint(self.head, hidden, use_reentrant=True) if self.reentrant else self.head(hidden)
+        return logits, nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
+
+
+def make_optimizer(model):
+    return torch.optim.SGD(model.parameters(), 0.1, momentum=0.9, weight_decay=0.01)
+
+
+def train(
+    quorum="dynamic", samples=48, epochs=2, accumulate=1, gpt={}, faults={}, scale=False, compiled="", loaders=0,
+    shares=True, catch_up=False, slow_body=False, reduce_every=0, counts_epochs=False, uses_main=False, device="cpu",
+    max_lag=16,
+):  # fmt: skip
+    is_ddp, rank = quorum == "ddp", get_rank()
+    dist.init_process_group("gloo") if is_ddp else init_process_group()
+    dist.broadcast_object_list(name := [time.time()])
+    torch.manual_seed(rank)
+    module, data = Gpt(**gpt).to(device), make_tokens(samples)
+    loader = DataLoader(data, 2, sampler=(sampler := DistributedSampler(data)), num_workers=loaders)
+    optimizer, counters = make_optimizer(module), {"steps": 0}
+    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, epochs * (len(loader) // accumulate))
+    scaler, faults = torch.amp.GradScaler("cpu", 64.0, growth_interval=4, enabled=scale), Faults(**faults)
+    if not slow_body:
+        module.norm.register_forward_hook(torch.compiler.disable(faults.delay))
+
+    def update():
+        scaler.unscale_(optimizer)
+        nn.utils.clip_grad_norm_(module.parameters(), 0.5)
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad(set_to_none=not scale)
+        if not counts_epochs:
+            scheduler.step()
+        counters["steps"] += 1
+
+    model = torch.compile(module, backend="aot_eager") if compiled == "inside" else module
+    if is_ddp:
+        model = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+    else:
+        model = BackupWorkers(model, optimizer, scheduler, scaler, counters, quorum=quorum, max_lag=max_lag)
+        loader = model.share(loader, catch_up=update if catch_up else None) if shares else loader
+    forward = torch.compile(model, backend="aot_eager") if compiled == "outside" else model
+    losses, means = [], []
+    for epoch in range(epochs) if is_ddp or counts_epochs else model.epochs(epochs):
+        sampler.set_epoch(epoch)
+        for index, batch in enumerate(loader, 1):
+            step = counters["steps"] + 1
+            faults.delay() if slow_body else None
+            with model.no_sync() if index % accumulate else nullcontext():
+                with torch.autocast("cpu", torch.float16, enabled=scale):
+                    _, loss = forward(batch[:, :-1].to(device), batch[:, 1:].to(device))
+                if not is_ddp:
+                    used = f"{rank}.{index % accumulate}"
+                    model.log(
+                        loss=loss, **{f"step{used}": step, f"first{used}": batch[0, 0], f"last{used}": batch[-1, 0]}
+                    )
+                scaler.scale(loss * (1e38 if scale and (rank, step) == (0, 3) else 1) / accumulate).backward()
+            losses.append(loss.item())
+            if index % accumulate:
+                continue
+            if not is_ddp:
+                options = {key: optimizer.param_groups[0][key] for key in ("lr", "momentum")}
+                counters[step] = epoch, options, _list_counted(model.metrics, step)
+            update()
+            if reduce_every and step % reduce_every == 0:
+                dist.all_reduce(total := torch.ones(()))
+                means.append((total.item(), model.average(rank, weight=rank + 1)))
+            if uses_main and model.is_main:
+                Path("main").write_text(str(rank))
+            faults.after_step(step)
+    state = counters.pop("steps"), scheduler.last_epoch, scaler.get_scale(), name
+    weights = {key: tensor.cpu() for key, tensor in module.state_dict().items()}
+    return {"weights": weights, "state": state, "losses": losses, "steps": counters, "means": means}
+
+
+def _list_counted(metrics, step):
+    """Return the rank and the samples of each batch that a step has used."""
+    used = [name.removeprefix("step") for name, value in metrics.items() if name.startswith("step") and value == step]
+    return [(int(float(key)), sorted({int(metrics[f"first{key}"]), int(metrics[f"last{key}"])})) for key in used]
+
+
+def recompute(steps, samples=48, accumulate=1, gpt={}):
+    """Take the recorded steps in one process, with plain PyTorch."""
+    torch.manual_seed(0)
+    model, data = Gpt(**gpt), make_tokens(samples)
+    optimizer = make_optimizer(model)
+    for _, options, batches in steps.values():
+        optimizer.param_groups[0].update(options)
+        for _, rows in batches:
+            (model(data[rows, :-1], data[rows, 1:])[1] / accumulate / len(dict(batches))).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        optimizer.step()
+        optimizer.zero_grad()
+    return model.state_dict()
+
+
+def err(mistake):
+    rank, timeout = get_rank(), timedelta(seconds=20 if mistake == "hang" else 250)
+    dist.init_process_group("gloo") if mistake == "gloo" else init_process_group(timeout=timeout)
+    module = nn.Sequential(
+        nn.Embedding(4, 4, sparse=mistake == "sparse"), nn.Linear(4, 2 + rank * (mistake == "shape"))
+    )
+    if mistake == "ddp":
+        module = nn.parallel.DistributedDataParallel(module)
+    if mistake == "group":
+        dist.new_group(backend="gloo")
+    module.requires_grad_(mistake != "unfreeze")
+    next(module.parameters()).requires_grad_()
+    optimizer = torch.optim.SGD(module.parameters(), 0.1 + rank * (mistake == "update"))
+    model = BackupWorkers(module, None if mistake == "optimizer" else optimizer)
+    module.requires_grad_()
+    if mistake == "sampler":
+        model.share(DataLoader(range(8), shuffle=True))
+    for step in range(50 - 40 * rank * (mistake == "length")):
+        model(torch.arange(4)).mean().backward()
+        optimizer.step()
+        if step == 3 and rank == 0 and mistake in ("collective", "order"):
+            dist.barrier()
+        if step == 3 and rank == 1 and mistake == "order":
+            dist.all_reduce(torch.ones(1))
+        if step == 3 and rank == 1 and mistake == "hang":
+            time.sleep(30)
+
+
+def call_collectives(is_ours):
+    init_process_group() if is_ours else dist.init_process_group("gloo")
+    rank, results = get_rank(), []
+    for operation in (dist.ReduceOp.SUM, dist.ReduceOp.MAX, dist.ReduceOp.MIN, dist.ReduceOp.PRODUCT):
+        dist.all_reduce(
+            tensor := torch.tensor([rank + 2, -rank], dtype=torch.bfloat16), operation, async_op=True
+        ).wait()
+        results.append(tensor.tolist())
+    dist.broadcast(sent := torch.tensor(rank), 1)
+    dist.all_gather_into_tensor(table := torch.empty(4), torch.full((2,), float(rank)))
+    dist.all_gather_object(objects := [None, None], {"rank": "x" * 1000 * rank})
+    dist.gather_object(rank, gathered := None if rank else [None, None])
+    dist.reduce(total := torch.tensor(rank + 1), 0)
+    return [*results, sent.item(), table.tolist(), objects, gathered, rank or total.item()]
+
+
+def train_until_told():
+    """Write the ranks of each step to the file `ranks`, until the file `stop` exists."""
+    init_process_group()
+    Faults()
+    module = nn.Linear(2, 1)
+    model = BackupWorkers(module, optimizer := torch.optim.Adam(module.parameters()), quorum="full")
+    while not model.metrics.get("stop"):
+        time.sleep(0.1)
+        loss = model(torch.randn(2)).square().sum()
+        model.log(stop=Path("stop").exists(), **{f"rank{get_rank()}": model.step + 1})
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if model.is_main:
+            Path("ranks").write_text(" ".join(name for name, step in model.metrics.items() if step == model.step))
+    return {"weights": module.state_dict(), "state": model.step}
