@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TextIO
 
 from ripieno.orchestrator.cli.foreground_run import run_in_foreground
-from ripieno.orchestrator.core.event_and_action_types import WORKER, Actions, EventBatch, Joined, Left
+from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Joined, Left
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
 from ripieno.orchestrator.running.start_and_resume import Runner, launch_run
@@ -33,7 +33,8 @@ class StepLog:
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         for event in batch.events:
-            if isinstance(event, Joined) and event.role == WORKER:
+            if isinstance(event, Joined) and event.computes:
+                self._workers.discard(event.node)
                 self._workers.add(event.worker)
             elif isinstance(event, Left):
                 self._workers.discard(event.worker)

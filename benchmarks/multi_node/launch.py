@@ -60,11 +60,11 @@ class Cluster:
         self._ray.start_nodes(dict.fromkeys(empty, WORKER_CPUS + 1))
 
     @contextmanager
-    def run_ripieno(self, job: Job, overrides: Sequence[str] = ()) -> Iterator[Training]:
+    def run_ripieno(self, job: Job, overrides: Sequence[str] = (), *, own_loop: bool = False) -> Iterator[Training]:
         """Train with Ripieno. `overrides` are as for `--set`."""
         with self._prepare(job) as folder:
             spec = folder / "spec.json"
-            spec.write_text(json.dumps(make_spec(job) | {"state": str(folder)}))
+            spec.write_text(json.dumps((make_script_spec if own_loop else make_spec)(job) | {"state": str(folder)}))
             program = [sys.executable, "-m", "benchmarks.multi_node.engine_program"]
             command = [*program, str(spec), str(folder / "steps"), *overrides]
             yield Training(self.hosts, folder, self.hosts[0].start(command, log=folder / "log", cwd=ROOT))
@@ -130,3 +130,10 @@ def make_spec(job: Job) -> dict[str, Any]:
         "threads": 1,
         "tracking": {"enabled": False},
     }
+
+
+def make_script_spec(job: Job) -> dict[str, Any]:
+    """Return the spec that runs the same job as a script with its own loop."""
+    arguments = ["python", "-m", "benchmarks.multi_node.own_loop", str(job.parameters), str(job.compute_s)]
+    shared = {key: value for key, value in make_spec(job).items() if key not in ("task", "train")}
+    return shared | {"command": {"args": arguments, "workers": job.workers}}

@@ -14,6 +14,7 @@ figures are medians over their trials. Parts, of which `--part` takes one or sev
     bytes      the busiest link at 2 and 8 hosts, and with two workers a host.
     memory     the engine's peak resident set over a whole run, at 1 and 50 million parameters.
     peers      torchft and Ripieno's central exchange, in the parts step, straggler and faults.
+    own_loop   a script with `ripieno.distributed` under `ripieno run`, in the same three parts.
     simulate   `ripieno simulate` against the parts step and straggler.
     projection `ripieno simulate` for larger clusters, which needs no hosts.
 
@@ -58,13 +59,14 @@ from benchmarks.testbed import Hosts, find_missing_requirement
 
 BITS_PER_S = 1e9
 PHASES = ("step", "straggler", "faults")
-PARTS = (*PHASES, "unlimited", "bytes", "memory", "peers", "simulate", "projection")
+PARTS = (*PHASES, "unlimited", "bytes", "memory", "peers", "own_loop", "simulate", "projection")
 QUICK_PARTS = (*PHASES, "simulate")
 COLUMNS = {"step": (STEP, SAMPLES, LINK, ENGINE, MEMORY), "straggler": (SLOW_SAMPLES,), "faults": (FREEZE, KILL)}
 LAYOUTS = ((2, 1), (4, 2), (8, 1))  # (hosts, workers per host); in this order, only the first leaves Ray nodes unused
 ENGINE_SIZES = (1_000_000, 50_000_000)
 
 OURS, OURS_FULL, CENTRAL = "Ripieno", "Ripieno, quorum full", "Ripieno, central, quorum full"
+SCRIPT = "Ripieno, own loop"
 FULL = ("train.quorum=full",)
 
 
@@ -124,7 +126,7 @@ def measure(*, quick: bool, part: str = "") -> Report:
 
 def _choose_phases(parts: Collection[str]) -> list[str]:
     selected = {*parts, *(("step", "straggler") if "simulate" in parts else ())}
-    return [phase for phase in PHASES if phase in selected] or list(PHASES if "peers" in parts else ())
+    return [phase for phase in PHASES if phase in selected] or list(PHASES if {"peers", "own_loop"} & {*parts} else ())
 
 
 def _compare(
@@ -132,6 +134,8 @@ def _compare(
 ) -> dict[str, dict[str, Any]]:
     """Return a row for each system that takes part, by its name."""
     systems = [System(OURS, ()), System(OURS_FULL, FULL, ["step"]), System(DDP, None)]
+    if "own_loop" in parts:
+        systems = [*(systems if len(parts) > 1 else ()), System(SCRIPT, ())]
     systems += [System(OVERLAPPED, None, ["step", "straggler"])]
     if "peers" in parts:
         systems += [System(TORCHFT, None), System(CENTRAL, (*FULL, "train.exchange=central"), ["step"], once=True)]
@@ -145,8 +149,8 @@ def _compare(
         for name, overrides, own_phases, once in shuffled.sample(systems, len(systems)):
             if once and repetition:
                 continue
-            peer = overrides is None
-            start = partial(cluster.run_peer, job, name) if peer else partial(cluster.run_ripieno, job, overrides or ())
+            ours = partial(cluster.run_ripieno, job, overrides or (), own_loop=name == SCRIPT)
+            start = partial(cluster.run_peer, job, name) if overrides is None else ours
             found = run_trial(start, job, set(own_phases) & set(phases), Lengths(1, 4) if once else lengths)
             print(f"{name}: {found}", file=sys.stderr)
             trials[name].append(found)
@@ -171,6 +175,15 @@ def _list_targets(rows: Mapping[str, Mapping[str, Any]], phases: Collection[str]
     def compare(name: str, column: str, baseline: str = DDP) -> float:
         return _number(rows[name], column) / _number(rows[baseline], column)
 
+    if SCRIPT in rows and "step" in phases:
+        yield Target("own loop: step / overlapped DDP's", compare(SCRIPT, STEP, OVERLAPPED), 1.05, "lower")
+    if SCRIPT in rows and "straggler" in phases:
+        speedup = compare(SCRIPT, SLOW_SAMPLES, OVERLAPPED)
+        yield Target("own loop: samples per second / overlapped DDP's, one straggler", speedup, 1.3, "higher")
+    if SCRIPT in rows and "faults" in phases:
+        yield Target("own loop: next step after SIGKILL of a host, s", _number(rows[SCRIPT], KILL), 2.0, "lower")
+    if OURS not in rows:
+        return
     if "step" in phases:
         yield Target("busiest link / DDP's, 4 hosts", compare(OURS, LINK), 1.05, "lower")
         yield Target("engine traffic per step, kB", _number(rows[OURS], ENGINE), 100, "lower")

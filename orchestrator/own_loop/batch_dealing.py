@@ -65,7 +65,8 @@ class Dealer:
         ranks = sorted(self.ranks, key=lambda rank: (self.lateness.get(rank, 0.0), rank))
         names, end = list(map(str, ranks)), blocks.per_epoch - len(blocks.in_flight)
         is_ending = blocks.used + len(ranks) * (prefetch + 1) >= end
-        blocks.deal(names, names if is_ending else self.in_time, prefetch + 1, len(ranks), end)
+        blocks.release_queues([name for name, queue in blocks.queues.items() if max(queue) >= blocks.per_epoch])
+        blocks.deal(names, names if is_ending else self.in_time or names, prefetch + 1, len(ranks), end)
         for rank in ranks:
             number = self.iterations * self.world_size + rank
             if (block := blocks.take_queued(number, str(rank))[0].first) < blocks.per_epoch:

@@ -129,6 +129,11 @@ class _DefaultGroup(dist.ProcessGroup):
         messages = self.member.collectives.gather(_describe("broadcast", tensors[0]), message)
         if opts.rootRank not in messages:
             raise LoopError(f"the source of a broadcast, rank {opts.rootRank}, is absent. Use all_gather instead.")
+        if message and message != messages[opts.rootRank]:
+            self.member.state.warn(
+                f"rank {self.rank()} broadcasts another value than the process that it replaces. A tensor gets the "
+                "earlier value; to restore an object, keep it in a dict that you pass to BackupWorkers"
+            )
         return _complete(tensors, [decode_tensor(messages[opts.rootRank], tensors[0])])
 
     def allreduce(self, tensors: Any, opts: Any = None) -> dist.Work:  # type: ignore[override]

@@ -13,7 +13,7 @@ from mlflow import MlflowClient
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.external_programs.node_processes import find_free_port
 from ripieno.orchestrator.replay.run_status import read_status
-from tests.integration.test_own_loop import SLOW, SOAK, assert_matches_plain_pytorch, case
+from tests.integration.test_own_loop import SOAK, assert_matches_plain_pytorch, case
 from tests.support.forked_command import Command, start_command
 from tests.support.own_loops.launch import assert_identical, load_results
 from tests.support.remote_worker import wait_until
@@ -45,7 +45,7 @@ def count_starts(folder):
 @pytest.mark.parametrize(
     "options",
     [
-        case("killed", SLOW, faults={"kill": 1, "at": 14}, reduce_every=3),
+        case("killed", faults={"kill": 1, "at": 14}, reduce_every=3),
         case("first rank", SOAK, faults={"kill": 0}),
         case("any rank saves", SOAK, faults={"kill": 0}, uses_main=True),
         case("frozen", SOAK, faults={"kill": 1, "by": "SIGSTOP"}),
@@ -126,7 +126,6 @@ def test_the_readme_shows_the_whole_difference_from_ddp():
     )
 
 
-@SLOW
 def test_both_sides_of_the_readmes_diff_train_under_torchrun(tmp_path):
     for text in apply_readme_diff():
         (tmp_path / "train.py").write_text(text)

@@ -8,12 +8,14 @@ import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
+from ripieno.cluster.forkserver import ForkServer
 from ripieno.distributed import BackupWorkers
 from ripieno.errors import LoopError
+from tests.support import standin
 from tests.support.own_loops.launch import assert_identical, launch, train
 from tests.support.own_loops.plain import recompute
 
-SLOW, SOAK = pytest.mark.slow, pytest.mark.soak
+SOAK = pytest.mark.soak
 pytestmark = pytest.mark.timeout(600)
 
 
@@ -33,13 +35,13 @@ def assert_matches_plain_pytorch(result, epochs=2, **options):
 @pytest.mark.parametrize(
     "options",
     [
-        case("accumulation", SLOW, accumulate=2, gpt={"dropout": 0.1, "ballast": True}),
+        case("accumulation", accumulate=2, gpt={"dropout": 0.1, "ballast": True}),
         case("leftover batches", SOAK, accumulate=3, samples=49, loaders=1),
-        case("overflow", SLOW, scale=True),
+        case("overflow", scale=True),
         case("own batches", SOAK, shares=False, ranks=3),
         case("one process", SOAK, ranks=1),
-        case("transformers", SLOW, entry="frameworks:train_transformers"),
-        case("lightning", SLOW, entry="frameworks:train_lightning"),
+        case("transformers", entry="frameworks:train_transformers"),
+        case("lightning", entry="frameworks:train_lightning"),
     ],
 )
 def test_the_losses_with_a_full_quorum_are_those_of_ddp(tmp_path, options):
@@ -57,13 +59,13 @@ def test_the_losses_with_a_full_quorum_are_those_of_ddp(tmp_path, options):
         case("static", quorum=2),
         case("dynamic", SOAK, samples=120),
         case("first rank", SOAK, quorum=2, faults={"slow": 0}, max_lag=3),
-        case("overlap and accumulation", SLOW, quorum=2, accumulate=2, gpt={"ballast": True}),
-        case("prefetching", SLOW, quorum=2, loaders=1, samples=117),
+        case("overlap and accumulation", quorum=2, accumulate=2, gpt={"ballast": True}),
+        case("prefetching", quorum=2, loaders=1, samples=117),
         case("reentrant checkpoint", SOAK, quorum=2, gpt={"ballast": True, "reentrant": True}),
         case("compiled model", SOAK, quorum=2, compiled="inside"),
         case("compiled wrapper", SOAK, quorum=2, compiled="outside"),
         case("collectives", SOAK, quorum=2, reduce_every=4),
-        case("slow body", SLOW, quorum=2, slow_body=True, catch_up=True, reduce_every=7),
+        case("slow body", quorum=2, slow_body=True, catch_up=True, reduce_every=7),
     ],
 )
 def test_the_others_train_on_a_stragglers_batches(tmp_path, options):
@@ -80,7 +82,7 @@ def test_the_others_train_on_a_stragglers_batches(tmp_path, options):
 @pytest.mark.parametrize(
     "options",
     [
-        case("buffers and overflow", SLOW, scale=True, gpt={"batch_norm": True, "dropout": 0.1}),
+        case("buffers and overflow", scale=True, gpt={"batch_norm": True, "dropout": 0.1}),
         case("own batches", SOAK, shares=False, accumulate=2),
         case("transformers", SOAK, entry="frameworks:train_transformers"),
         case("lightning", SOAK, entry="frameworks:train_lightning"),
@@ -98,13 +100,21 @@ def test_a_rank_that_is_waited_for_anyway_is_not_skipped(tmp_path, options):
 
 
 @SOAK
+@pytest.mark.standin
+def test_a_straggler_is_skipped_on_the_simulated_gpu(tmp_path):
+    options = {"quorum": 1, "faults": {"slow": 1}, "device": str(standin.get_device()), "gpt": {"ballast": True}}
+    results = train(tmp_path, "plain:train", fork_server=ForkServer.get_inherited(), **options)
+    assert_identical(results)
+    assert_matches_plain_pytorch(results[0], gpt=options["gpt"])
+
+
+@SOAK
 def test_a_trainer_resumes_within_an_epoch(tmp_path):
     whole, _ = train(tmp_path, "frameworks:train_transformers", quorum="full")
     resumed, _ = train(tmp_path, "frameworks:train_transformers", quorum="full", resume="out/checkpoint-10")
     torch.testing.assert_close(resumed["weights"], whole["weights"])
 
 
-@SLOW
 def test_collectives_give_the_results_of_gloo(tmp_path):
     ours, gloo = (train(tmp_path / str(flag), "plain:call_collectives", is_ours=flag) for flag in (True, False))
     assert ours == gloo
@@ -113,7 +123,9 @@ def test_collectives_give_the_results_of_gloo(tmp_path):
 @pytest.mark.parametrize(
     ("mistake", "named"),
     [
-        *(pytest.param(*pair, marks=SLOW) for pair in (("shape", "1.weight"), ("update", "ranks 0, 1"), ("collective", "barrier"))),
+        pytest.param("shape", "1.weight"),
+        pytest.param("update", "ranks 0, 1"),
+        pytest.param("collective", "barrier"),
         *(
             pytest.param(*pair, marks=SOAK)
             for pair in {

@@ -9,7 +9,7 @@ from tests.support.own_loops import Faults, make_tokens
 from tests.support.own_loops.plain import Gpt, make_optimizer
 
 
-def train_transformers(quorum, faults={}, epochs=2, resume=None):
+def train_transformers(quorum, faults=(), epochs=2, resume=None):
     import transformers
 
     import ripieno.huggingface
@@ -17,7 +17,7 @@ def train_transformers(quorum, faults={}, epochs=2, resume=None):
     library, options = (transformers, {}) if quorum == "ddp" else (ripieno.huggingface, {"quorum": quorum})
     arguments = library.TrainingArguments(
         "out", use_cpu=True, per_device_train_batch_size=2, gradient_accumulation_steps=2, num_train_epochs=epochs,
-        logging_steps=3, eval_strategy="epoch", save_steps=5, learning_rate=0.01, report_to=[], disable_tqdm=True,
+        logging_steps=2, eval_strategy="epoch", save_steps=5, learning_rate=0.01, report_to=[], disable_tqdm=True,
         **options,
     )  # fmt: skip
     torch.manual_seed(0)
@@ -31,7 +31,7 @@ def train_transformers(quorum, faults={}, epochs=2, resume=None):
             injected.after_step(state.global_step)
 
     trainer = library.Trainer(model, arguments, train_dataset=rows, eval_dataset=rows[:9], callbacks=[Inject()])
-    injected = Faults(**faults)
+    injected = Faults(**dict(faults))
     model.register_forward_hook(injected.delay)
     trainer.train(resume)
     names = ("loss", "eval_loss", "train_loss", "grad_norm")
@@ -39,7 +39,7 @@ def train_transformers(quorum, faults={}, epochs=2, resume=None):
     return {"weights": model.state_dict(), "state": (trainer.state.global_step, losses), "losses": losses}
 
 
-def train_lightning(quorum, faults={}, epochs=2):
+def train_lightning(quorum, faults=(), epochs=2):
     import lightning
 
     from ripieno.lightning import BackupWorkersStrategy
@@ -75,7 +75,7 @@ def train_lightning(quorum, faults={}, epochs=2):
         gradient_clip_val=0.5, callbacks=[lightning.pytorch.callbacks.ModelCheckpoint(monitor="validation")],
         strategy="ddp_find_unused_parameters_true" if quorum == "ddp" else BackupWorkersStrategy(quorum),
     )  # fmt: skip
-    module, data, injected = Module(), make_tokens(50), Faults(**faults)
+    module, data, injected = Module(), make_tokens(50), Faults(**dict(faults))
     trainer.fit(module, DataLoader(data, 2, shuffle=True), DataLoader(data[:12], 2))
     state = trainer.global_step, trainer.current_epoch, trainer.checkpoint_callback.best_model_path
     losses.append(trainer.callback_metrics["validation"].item())

@@ -9,11 +9,11 @@ from ripieno.orchestrator.external_programs.node_processes import find_free_port
 from tests.support.forked_command import Command
 
 
-def launch(folder, entry, ranks=2, fork_server=None, environment={}, **options):
+def launch(folder, entry, ranks=2, fork_server=None, **options):
     """Return the exit codes and the output."""
     folder.mkdir(exist_ok=True)
     shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": find_free_port(), "GLOO_SOCKET_IFNAME": "lo", "GROUP_RANK": 0}
-    shared |= {"WORLD_SIZE": ranks, "LOCAL_WORLD_SIZE": ranks, "TORCHELASTIC_RUN_ID": "test", **environment}
+    shared |= {"WORLD_SIZE": ranks, "LOCAL_WORLD_SIZE": ranks, "TORCHELASTIC_RUN_ID": "test"}
     with ExitStack() as stack:
         processes = []
         for rank in range(ranks):

@@ -38,7 +38,7 @@ def make_optimizer(model):
 
 
 def train(
-    quorum="dynamic", samples=48, epochs=2, accumulate=1, gpt={}, faults={}, scale=False, compiled="", loaders=0,
+    quorum="dynamic", samples=48, epochs=2, accumulate=1, gpt=(), faults=(), scale=False, compiled="", loaders=0,
     shares=True, catch_up=False, slow_body=False, reduce_every=0, counts_epochs=False, uses_main=False, device="cpu",
     max_lag=16,
 ):  # fmt: skip
@@ -46,11 +46,11 @@ def train(
     dist.init_process_group("gloo") if is_ddp else init_process_group()
     dist.broadcast_object_list(name := [time.time()])
     torch.manual_seed(rank)
-    module, data = Gpt(**gpt).to(device), make_tokens(samples)
+    module, data = Gpt(**dict(gpt)).to(device), make_tokens(samples)
     loader = DataLoader(data, 2, sampler=(sampler := DistributedSampler(data)), num_workers=loaders)
-    optimizer, counters = make_optimizer(module), {"steps": 0}
+    optimizer, counters = make_optimizer(module), {"steps": 0, "name": name}
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, epochs * (len(loader) // accumulate))
-    scaler, faults = torch.amp.GradScaler("cpu", 64.0, growth_interval=4, enabled=scale), Faults(**faults)
+    scaler, faults = torch.amp.GradScaler("cpu", 64.0, growth_interval=4, enabled=scale), Faults(**dict(faults))
     if not slow_body:
         module.norm.register_forward_hook(torch.compiler.disable(faults.delay))
 
@@ -99,7 +99,8 @@ def train(
             if uses_main and model.is_main:
                 Path("main").write_text(str(rank))
             faults.after_step(step)
-    state = counters.pop("steps"), scheduler.last_epoch, scaler.get_scale(), name
+    registered = counters.pop("name")  # the source of broadcast_object_list does not receive
+    state = counters.pop("steps"), scheduler.last_epoch, scaler.get_scale(), name if rank else registered
     weights = {key: tensor.cpu() for key, tensor in module.state_dict().items()}
     return {"weights": weights, "state": state, "losses": losses, "steps": counters, "means": means}
 
@@ -110,10 +111,10 @@ def _list_counted(metrics, step):
     return [(int(float(key)), sorted({int(metrics[f"first{key}"]), int(metrics[f"last{key}"])})) for key in used]
 
 
-def recompute(steps, samples=48, accumulate=1, gpt={}):
+def recompute(steps, samples=48, accumulate=1, gpt=()):
     """Take the recorded steps in one process, with plain PyTorch."""
     torch.manual_seed(0)
-    model, data = Gpt(**gpt), make_tokens(samples)
+    model, data = Gpt(**dict(gpt)), make_tokens(samples)
     optimizer = make_optimizer(model)
     for _, options, batches in steps.values():
         optimizer.param_groups[0].update(options)
