@@ -15,6 +15,7 @@ class Dealer:
 
     Attributes:
         ranks: The ranks that were present in the latest step.
+        seed: The first rank's, for a sampler that uses the global generator.
         passes: The number of times that the script has begun to iterate over a shared loader.
         sampler_epoch: The epoch from which the sampler derives the order of this pass.
         iterations: The batches that each rank's loop has received in this pass.
@@ -26,6 +27,7 @@ class Dealer:
 
     world_size: int
     ranks: Sequence[int]
+    seed: int = 0
     blocks: Blocks = field(default_factory=lambda: Blocks(0))
     passes: int = 0
     sampler_epoch: int = 0

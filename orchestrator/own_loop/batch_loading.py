@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 import numpy as np
+import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from ripieno.orchestrator.errors import LoopError
@@ -53,13 +54,14 @@ class BatchLoader:
         self._world_size, self.prefetch = world_size, loader.num_workers * (loader.prefetch_factor or 0)
         self._requests = _Requests()
         collate, options = partial(_collate, loader.collate_fn), {name: getattr(loader, name) for name in OPTIONS}
-        self._loader = DataLoader(loader.dataset, batch_sampler=self._requests, collate_fn=collate, **options)
+        dataset: Any = _Batched(loader.dataset) if getattr(loader.dataset, "__getitems__", None) else loader.dataset
+        self._loader = DataLoader(dataset, batch_sampler=self._requests, collate_fn=collate, **options)
 
     @property
     def sampler_epoch(self) -> int:
         return getattr(self._find_seeded(), "epoch", 0)
 
-    def list_shards(self, epoch: int) -> Shards:
+    def list_shards(self, epoch: int, seed: int) -> Shards:
         """Return the batches that each rank would get under DDP."""
         shards, size, set_epoch = [], self._world_size, getattr(self._find_seeded(), "set_epoch", bool)
         set_epoch(epoch)
@@ -68,13 +70,17 @@ class BatchLoader:
             whole.rank, whole.num_replicas, whole.num_samples = 0, 1, whole.total_size
             order, starts = np.fromiter(whole, np.int64), range(0, len(self._batches) * step, step)
             return [[order[start + rank : start + step : size] for start in starts] for rank in range(size)]
-        for rank in range(size):
+        for rank in (*range(size), 0):
             batches = sharded = copy(self._batches)
             if self._sharded is not self._batches:
                 sharded = batches.sampler = copy(self._sharded)
             setattr(sharded, _find_rank(sharded), rank)
-            shards.append(list(batches))
+            with torch.random.fork_rng(devices=[]):
+                torch.default_generator.manual_seed(seed)
+                shards.append(list(batches))
             set_epoch(epoch)
+        if not all(map(np.array_equal, shards.pop(), shards[0])):
+            raise LoopError("the sampler's order differs between calls. Derive it from a seed and from `set_epoch`.")
         if {len(shard) for shard in shards} != {len(self._batches)}:
             raise LoopError(f"the sampler must give each rank {len(self._batches)} batches; pad or drop the last ones.")
         return shards
@@ -115,6 +121,22 @@ class _Requests:
             block, indices = self.missing.popleft() if self.missing else (-1, [])
             self.sent.append(block)
             yield indices.tolist() if isinstance(indices, np.ndarray) else indices
+
+
+class _Batched:
+    """Keeps the empty batches from a data set that reads whole batches."""
+
+    def __init__(self, dataset: Any) -> None:
+        vars(self)["_dataset"] = dataset
+
+    def __getitems__(self, indices: list[Any]) -> Any:
+        return self._dataset.__getitems__(indices) if len(indices) else []
+
+    def __getattr__(self, name: str) -> Any:  # for a worker_init_fn
+        return getattr(vars(self).get("_dataset"), name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._dataset, name, value)
 
 
 def _find_rank(sampler: object) -> str:

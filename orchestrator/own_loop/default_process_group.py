@@ -15,6 +15,7 @@ from torch import Tensor
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.external_programs.environment import ENGINE_FILE
+from ripieno.orchestrator.own_loop.engine_link import EngineLink, claim_engine
 from ripieno.orchestrator.own_loop.rank_connections import Rank
 from ripieno.orchestrator.own_loop.rank_state import RankState, format_ranks
 from ripieno.trainers.gradient_exchange.process_group import TIMEOUT
@@ -54,9 +55,7 @@ def init_process_group(*, timeout: timedelta = TIMEOUT) -> None:
     state = RankState(int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1)), timeout.total_seconds())
     rank = Rank(state)
     atexit.register(rank.leave)
-    if state.world_size > 1 and ENGINE_FILE in os.environ:
-        from ripieno.orchestrator.own_loop.engine_link import EngineLink
-
+    if state.world_size > 1 and ENGINE_FILE in os.environ and claim_engine(state.rank):
         os.environ.setdefault("MASTER_ADDR", os.environ["PET_MASTER_ADDR"])  # libraries check that it is set
         EngineLink(rank)
     elif state.world_size > 1:

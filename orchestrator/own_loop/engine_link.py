@@ -44,13 +44,21 @@ ASK, START_UP = "ask", "start-up"
 """The keys with which a new rank asks for the results of the script's first collectives, and gets them."""
 
 
+def claim_engine(rank: int) -> bool:
+    """Return True for the first process group of a command's process. Later ones train without the engine."""
+    claim = f"\n{os.environ[PROCESS_TOKEN]} {rank};".encode()
+    with Path(os.environ[ENGINE_FILE]).open("ab+") as file:
+        file.seek(0)
+        return claim not in file.read() and bool(file.write(claim))
+
+
 class EngineLink:
     """Answers the work of `RankMembership` on a thread. Construction waits for the engine's invitation."""
 
     def __init__(self, rank: Rank) -> None:
         self._rank, self._mailbox, state = rank, Mailbox(), rank.state
         self._inbox: SimpleQueue[ReceivedWork | None] = SimpleQueue()
-        data = Path(os.environ[ENGINE_FILE]).read_bytes()
+        data = Path(os.environ[ENGINE_FILE]).read_bytes().partition(b"\n")[0]
         endpoint, labels = msgspec.json.decode(data, type=tuple[SessionCredentials, dict[str, str]])
         labels |= {HOST: socket.gethostname(), "process": os.environ[PROCESS_TOKEN], "world": str(state.world_size)}
         self._address = find_own_address(Address.from_text(endpoint.address or "127.0.0.1:0").host)
@@ -163,7 +171,7 @@ class EngineLink:
         for closed, decision, ranks, counted, late in self._rank.steps.records.copy():
             metrics = [gradient.metrics for _, gradient in counted]
             totals = {"waited_for": float(len(counted)), "samples": sum(own["samples"] for own in metrics)}
-            report.rows.append(Row(closed.round, average_logged(metrics) | totals))
+            report.rows.append(Row(closed.round, average_logged(metrics) | totals | {"step": float(closed.round)}))
             opened_s, met_s, closed_s = (time_s - now_s for time_s in closed[1:4])
             report.closed.append(closed._replace(opened_s=opened_s, met_s=met_s, closed_s=closed_s))
             decision = decision._replace(deadline_s=decision.deadline_s and opened_s + decision.deadline_s)

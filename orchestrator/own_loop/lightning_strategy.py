@@ -50,8 +50,14 @@ class BackupWorkersStrategy(DDPStrategy):
             raise LoopError("automatic_optimization=False is not supported with backup workers. Use strategy='ddp'.")
         self._workers = BackupWorkers(module, quorum=self._quorum, max_lag=self._max_lag)
         self._trainer: Any = module.trainer
-        # It would make all ranks wait before every batch. Ripieno and torchrun send SIGTERM to each rank.
+        # Lightning broadcasts SIGTERM, which makes all ranks wait before every batch. Here each rank gets its own.
+        self._trainer._signal_connector._sigterm_notifier_fn = self._note_sigterm
         self._trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
+
+    def _note_sigterm(self, number: int, frame: object) -> None:
+        self._trainer._signal_connector.received_sigterm = True
+        if self.launcher is not None:
+            self.launcher.kill(number)
 
     def on_train_start(self) -> None:
         schedulers = (config.scheduler for config in self.lr_scheduler_configs)

@@ -51,7 +51,8 @@ class LoopReplica(BackwardHooks):
             self.dealer = Dealer(self.state.world_size, self.tensors.synchronize(rank.collectives, self._settings))
             self.registered.add(module)
             rank.steps.attach(model, self._copy_buffers())
-            rank.collectives.run("BackupWorkers", lambda group, ranks: None)  # no step before all have attached
+            seed = str(torch.initial_seed() % 2**32).encode()  # sent last, so that no step begins before all are ready
+            self.dealer.seed = int(rank.collectives.run("BackupWorkers", lambda group, ranks: group.broadcast(seed)))
 
     @property
     def is_repeating(self) -> bool:
@@ -164,13 +165,15 @@ class LoopReplica(BackwardHooks):
         ):
             return outputs
         self.outputs.clear()
+        self._collectives = self.rank.collectives.done
         return None
 
     @torch.compiler.disable
     def _after_forward(self, inputs: Any, outputs: Any, is_training: bool) -> None:
         super()._after_forward(inputs, outputs, is_training)
         if is_training or self._has_batch is not None:
-            self.outputs.record(inputs, outputs)
+            # a forward pass with a collective must always run, because the others wait for it
+            self.outputs.record(inputs, outputs if self._collectives == self.rank.collectives.done else None)
 
     def _on_gradient(self, number: int, parameter: Tensor) -> None:
         if self._number != self.rank.steps.models:

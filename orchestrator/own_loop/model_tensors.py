@@ -102,6 +102,8 @@ class ModelTensors:
 
     def apply(self, result: StepResult, *, is_counted: bool) -> None:
         """Replace the gradients and buffers by a step's means."""
+        if result.copied is not None:
+            result.copied.synchronize()
         mean = result.mean
         buffers = {key: result.buffers[key] for key in (mean.buffers if is_counted else result.buffers)}
         for tensor in (tensor for tensor in (mean.gradient, *buffers.values()) if not tensor.is_cpu):

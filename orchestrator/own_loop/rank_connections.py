@@ -20,7 +20,6 @@ from typing import NamedTuple
 import msgspec
 import torch
 import torch.distributed as dist
-from torch import Tensor
 
 from ripieno.orchestrator.own_loop.rank_state import RankState
 from ripieno.orchestrator.own_loop.script_collectives import Collectives, Connection
@@ -28,8 +27,10 @@ from ripieno.orchestrator.own_loop.step_exchange import StepExchange
 from ripieno.trainers.errors import ExchangeAborted
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.gradient_exchange.rendezvous import find_own_address
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
 LINGER_S, CLOSE_S = 0.3, 2.0
+NO_TIMEOUT = timedelta(days=7)  # the script's thread enforces its own
 _groups = count()
 
 
@@ -69,8 +70,8 @@ class Rank:
         self.state, self.steps = state, StepExchange(state)
         self.collectives = Collectives(state, self.steps.list_skipping)
         self.admissions, self.lacks_state = 0, False
-        self.received: Tensor | None = None
-        self.serialize: Callable[[], Tensor] | None = None
+        self.received: Tensors | None = None
+        self.serialize: Callable[[], Tensors] | None = None
         self.on_leave: Callable[[bool], None] = lambda failed: None
         self._generation: Generation | None = None
         self._groups: list[Group] = []
@@ -92,7 +93,7 @@ class Rank:
             if generation is not None:
                 self.state.start_thread(partial(self._serve, generation))
 
-    def pause(self, number: int, serialize: Callable[[], Tensor]) -> None:
+    def pause(self, number: int, serialize: Callable[[], Tensors]) -> None:
         """Block the script's thread until the admission with this number has ended."""
         with self.state.changed:
             if number > self.admissions:
@@ -139,7 +140,7 @@ class Rank:
     def _form_group(self, generation: Generation, name: str, device: torch.device) -> Group:
         with self.state.changed:
             self._require_current(generation)
-            self._groups.append(group := Group(device))
+            self._groups.append(group := Group(device, NO_TIMEOUT))
         ranks, store = generation.ranks, dist.PrefixStore(name, generation.store)
         group.connect(store, ranks.index(self.state.rank), len(ranks), generation.address, generation.nccl_store)
         return group
@@ -153,11 +154,11 @@ class Rank:
         donors = [member for member, position in enumerate(positions) if position.is_paused]
         if new and not donors:
             raise ExchangeAborted("no rank can send the training state")
-        for member, donor in zip(new, cycle(donors)):
+        for member, donor in zip(new, cycle(donors[:: max(1, len(donors) // (len(new) or 1))])):  # spread over hosts
             if group.rank == donor and serialize:
-                group.send({"state": serialize()}, member)
+                group.send(serialize(), member)
             elif group.rank == member:
-                received = group.receive(donor)["state"]
+                received = group.receive(donor)
         with state.changed:
             self._require_current(generation)
             self.collectives.done = max(position.collectives for position in positions)

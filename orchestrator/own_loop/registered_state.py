@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
 
 class RegisteredState:
@@ -17,7 +18,7 @@ class RegisteredState:
 
     def __init__(self, device: torch.device) -> None:
         self.objects: list[Any] = []
-        self._device, self._received = device, list[tuple[str, bytes]]()
+        self._device, self._received = device, list[tuple[str, Tensor]]()
 
     def add(self, item: Any) -> None:
         if not isinstance(item, MutableMapping) and not (
@@ -31,16 +32,16 @@ class RegisteredState:
         if len(self.objects) <= len(self._received):
             self._load(len(self.objects) - 1)
 
-    def serialize(self, position: object) -> Tensor:
+    def serialize(self, position: object) -> Tensors:
         states = (item.state_dict() if hasattr(item, "state_dict") else dict(item) for item in self.objects)
-        data = _save(
-            (position, [(type(item).__name__, _save(state)) for item, state in zip(self.objects, states, strict=True)])
-        )
-        return torch.frombuffer(bytearray(data), dtype=torch.uint8)
+        header = position, [type(item).__name__ for item in self.objects]
+        return {str(index): _save(value) for index, value in enumerate((header, *states))}
 
-    def receive(self, data: Tensor) -> Any:
+    def receive(self, data: Tensors) -> Any:
         """Keep a peer's state for the objects that will be added, and return its `position`."""
-        position, self._received = torch.load(BytesIO(data.numpy().data), weights_only=False)
+        header, *states = data.values()
+        position, names = torch.load(BytesIO(header.numpy().data), weights_only=False)
+        self._received = list(zip(names, states, strict=True))
         return position
 
     def load_again(self) -> None:
@@ -52,13 +53,13 @@ class RegisteredState:
         self._received = []
 
     def _load(self, index: int) -> None:
-        item, data = self.objects[index], BytesIO(self._received[index][1])
+        item, data = self.objects[index], BytesIO(self._received[index][1].numpy().data)
         places = {f"{self._device.type}:{number}": str(self._device) for number in range(64)}
         moves_tensors = isinstance(item, torch.nn.Module | torch.optim.Optimizer)
         state = torch.load(data, map_location="cpu" if moves_tensors else places, weights_only=False)
         (item.load_state_dict if hasattr(item, "state_dict") else item.update)(state)
 
 
-def _save(value: object) -> bytes:
+def _save(value: object) -> Tensor:
     torch.save(value, file := BytesIO(), pickle_protocol=4)
-    return file.getvalue()
+    return torch.frombuffer(file.getbuffer(), dtype=torch.uint8)

@@ -6,6 +6,7 @@ survivors keep that result or all repeat the collective.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
@@ -45,14 +46,16 @@ class Collectives:
         self.connection: Connection | None = None
         self.done, self._recorded_bytes = 0, 0
         self.start_up: list[tuple[str, dict[int, bytes]]] = []
+        self._replayed = Counter[str]()
         self._result: Any = None
 
     def gather(self, name: str, message: bytes) -> dict[int, bytes]:
         """Return each present rank's message. `name` describes the call, and must be equal on all ranks."""
         state = self._state
         if state.is_joining or state.world_size == 1:
-            names = [recorded for recorded, _ in self.start_up]
-            return self.start_up.pop(names.index(name))[1] if name in names else {state.rank: message}
+            recorded = [messages for other, messages in self.start_up if other == name][self._replayed[name] :]
+            self._replayed[name] += 1
+            return recorded[0] if recorded else {state.rank: message}
         messages = self.run(name, lambda group, ranks: dict(zip(ranks, group.gather(message), strict=True)))
         recorded_bytes = self._recorded_bytes + sum(len(name) + len(part) for part in messages.values())
         if not state.is_training and recorded_bytes <= START_UP_BYTES:

@@ -42,8 +42,13 @@ class SharedLoader:
         elif replica.epoch is None:  # the script counts its epochs from the start
             self._passed += 1
             if epoch < dealer.sampler_epoch if dealer.sampler_epoch else self._passed < dealer.passes:
+                if state.rank == 0:  # the ends of those epochs would overwrite their checkpoints
+                    raise LoopError("the new rank 0 cannot skip to the current epoch. Replace range by `model.epochs`.")
                 return
-        shards, number, total = self._batches.list_shards(dealer.sampler_epoch), dealer.passes, dealer.blocks.per_epoch
+        shards = self._batches.list_shards(
+            dealer.sampler_epoch, dealer.seed + (dealer.sampler_epoch or dealer.passes - 1)
+        )
+        number, total = dealer.passes, dealer.blocks.per_epoch
 
         def get_indices(block: int) -> Any:
             batch, rank = divmod((block + dealer.offset) % total, state.world_size)

@@ -48,6 +48,7 @@ class StepResult(NamedTuple):
         counted: The metrics of each rank whose gradient was used.
         begun: The ranks that were not still catching up.
         pause: The number of the latest admission of new ranks that the engine has asked for.
+        copied: The end of the copy, if this rank has moved the gradient to host memory.
     """
 
     mean: MeanGradient
@@ -56,6 +57,7 @@ class StepResult(NamedTuple):
     counted: Mapping[int, Mapping[str, float]]
     begun: Sequence[int]
     pause: int
+    copied: torch.Event | None
 
 
 class StepRecord(NamedTuple):
@@ -125,7 +127,7 @@ class StepExchange:
             state.note["begun"], self._began_s = own.step, now_s
             state.changed.notify_all()
             if batch is None or own.dropped:
-                own.dropped = True
+                own.dropped, state.note["idle"] = True, own.step * (batch is None)
                 self.votes.adopt(None)
                 return None
             own.batch, own.is_retry, self._gradient = batch, is_retry, gradient
@@ -208,7 +210,8 @@ class StepExchange:
                 self.advance_to(step)
                 gap_s, late, votes.late = self._get_usual_gap_s(), votes.late, []
                 times_s = votes.opened_s - gap_s, votes.met_s - gap_s, perf_counter()  # the gap counts as tail
-                closed = ClosedRound(step, *times_s, decision.wait_for, group.size, group.size, len(counted))
+                busy = max(1, sum(ballot.note.get("idle") != step for ballot in votes.ballots))
+                closed = ClosedRound(step, *times_s, min(decision.wait_for, busy), busy, busy, len(counted))
                 self.records.append(StepRecord(closed, decision, ranks, counted, late))
                 state.note.update(rules.record(closed, counted, late))
 
@@ -270,11 +273,13 @@ class StepExchange:
         else:
             mean = MeanGradient(out.zero_(), {}, frozenset(), {})
         buffers = {**before, **{name: buffer.to(device, copy=True) for name, buffer in mean.buffers.items()}}
+        copied = None
         if device.type != "cpu":
-            mean = mean._replace(gradient=out.cpu()) if self.results else mean  # a backlog must not fill the GPU
             self.stream.synchronize()
+            if self.results:  # a backlog must not fill the GPU
+                mean, copied = mean._replace(gradient=out.to("cpu", non_blocking=True)), self.stream.record_event()
         metrics = {ranks[member]: gradient.metrics for member, gradient in counted}
         begun, pause = [rank for rank, note in notes if note["begun"] == step], max(note["pause"] for _, note in notes)
         with self._state.changed:
             require_current()
-            self._unconfirmed = StepResult(mean, buffers, ranks, metrics, begun, int(pause))
+            self._unconfirmed = StepResult(mean, buffers, ranks, metrics, begun, int(pause), copied)

@@ -126,7 +126,7 @@ class Frame:
     @property
     def has_started(self) -> bool:
         """True once work other than worker setup has been assigned."""
-        return self.wait_for is not None or self.done > 0 or RUNNING in self.evaluations
+        return self.wait_for is not None or self.done > 0 or not {RUNNING, "step"}.isdisjoint(self.evaluations)
 
     @property
     def is_saving(self) -> bool:

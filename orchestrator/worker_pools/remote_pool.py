@@ -461,7 +461,7 @@ class RemotePool:
 
         Partial outputs of that work, and of the `hung` work item, are deleted so that another worker can write them.
         """
-        emit = log.info if cause is Cause.PREEMPTED else log.warning
+        emit = log.warning if cause is not Cause.PREEMPTED else log.debug if reason == FINISHED else log.info
         emit("worker_left", worker=worker, cause=cause.value, reason=sanitize_text(reason, MAX_REASON_CHARS))
         peer = self._peers.pop(worker)
         self._members.discard(worker)

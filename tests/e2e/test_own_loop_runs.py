@@ -53,6 +53,7 @@ def count_starts(folder):
         case("plain range", SOAK, faults={"kill": 1, "at": 14}, counts_epochs=True),
         case("transformers", SOAK, entry="frameworks:train_transformers", faults={"kill": 1}),
         case("lightning", SOAK, entry="frameworks:train_lightning", faults={"kill": 1}),
+        case("collective in forward", SOAK, entry="frameworks:train_lightning", faults={"kill": 0}, on_step=True),
     ],
 )
 def test_a_lost_rank_is_replaced_while_the_others_keep_running(tmp_path, options):

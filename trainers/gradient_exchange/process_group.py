@@ -48,8 +48,8 @@ class Group:
         changing_buffers: Names of the model's buffers that changed in a step of this group, equal on all members.
     """
 
-    def __init__(self, device: torch.device) -> None:
-        self.rank, self.size, self._device = 0, 1, device
+    def __init__(self, device: torch.device, timeout: timedelta = TIMEOUT) -> None:
+        self.rank, self.size, self._device, self._timeout = 0, 1, device, timeout
         self.changing_buffers: set[str] = set()
         self._bulk: Any = None
         self._small: Any = None  # on gloo a second group, so that exponents do not queue behind buckets
@@ -72,11 +72,14 @@ class Group:
         if size == 1:
             return
         with _network_errors():
-            self._host = _make_gloo(PrefixStore("small", store), rank, size, address)
+            self._host = _make_gloo(PrefixStore("small", store), rank, size, address, self._timeout)
             if self._is_nccl:  # one communicator: two that are used in different orders can deadlock
-                self._bulk = self._small = nccl_backend.create(nccl_store or store, rank, size, TIMEOUT)
+                self._bulk = self._small = nccl_backend.create(nccl_store or store, rank, size, self._timeout)
             else:
-                self._bulk, self._small = _make_gloo(PrefixStore("bulk", store), rank, size, address), self._host
+                self._bulk, self._small = (
+                    _make_gloo(PrefixStore("bulk", store), rank, size, address, self._timeout),
+                    self._host,
+                )
         if self._closed:  # closed by another thread while connecting
             self.close()
         self.maximum(torch.zeros(1, device=self._device)).item()  # waits for NCCL's initialization
@@ -253,11 +256,11 @@ class Group:
                     backend.recv([torch.empty(1)], peer, UNUSED_TAG).wait(timedelta(milliseconds=1))
 
 
-def _make_gloo(store: Store, rank: int, size: int, address: str) -> Any:
+def _make_gloo(store: Store, rank: int, size: int, address: str, timeout: timedelta) -> Any:
     gloo: Any = dist.ProcessGroupGloo
     options = gloo._Options()  # the only way to choose the address without the environment
     with ThreadPoolExecutor(1, initializer=_stop_preempting) as thread:  # the device's I/O thread inherits the policy
-        options._devices, options._timeout = [thread.submit(gloo.create_device, address).result()], TIMEOUT
+        options._devices, options._timeout = [thread.submit(gloo.create_device, address).result()], timeout
     return gloo(store, rank, size, options)
 
 

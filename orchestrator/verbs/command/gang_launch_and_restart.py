@@ -148,8 +148,11 @@ class GangRestarts:
                     state.succeeded += 1
                     state.done.append(node)
                     rows.append(Row(state.starts - 1, {FINISHED: state.succeeded}))
-                elif result.failure.cause in ABSENT and not state.ended and self._ranks.survives(node):
+                elif result.failure.cause in ABSENT and not state.ended and self._ranks.lose_node(node):
                     state.absent = result.failure
+                elif result.failure.cause is Cause.USER_ERROR and self._ranks.is_unsettled:
+                    message = f"after the ranks had changed, {result.failure.message}"
+                    state.ended.append((Failure(Cause.LOST_WORKER, message), 1))
                 else:
                     state.ended.append((result.failure, int(result.metrics.get("exit_code", 1))))
                 if not state.running:

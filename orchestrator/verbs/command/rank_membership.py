@@ -40,6 +40,8 @@ FIRST = f"{RANK}-0"
 SILENT_S = 10.0
 """A rank whose connections are intact may miss heartbeats for this long, as it does while it holds the GIL."""
 
+SETTLING_STEPS = 100
+
 Request = tuple[str, str, Mapping[str, Json]]
 """The kind, worker and parameters of control work."""
 
@@ -58,6 +60,10 @@ class Ranks(Struct):
     admissions: int = 0
     step: int = 0
     saved_step: int = -1  # the step after which the rank that saves the model has ended
+    ended: dict[str, int] = {}  # rank -> the step after which its script has ended
+    saver: str = ""
+    cut_step: int = -1  # a script that ended after this step was then stopped, or had been told to stop
+    changed_step: int | None = None  # when a rank last joined, or a node or rank 0 was lost
     first_seen_s: float = 0.0  # when rank 0 was last a member
     broken_s: float = -SILENT_S  # when a connection between ranks last failed
     is_training: bool = False
@@ -90,12 +96,23 @@ class RankMembership:
 
     @property
     def is_complete(self) -> bool:
-        return self._ranks.saved_step >= self._ranks.step
+        return self._ranks.saved_step >= max(self._ranks.step, self._ranks.cut_step + 1)
 
-    def survives(self, node: str) -> bool:
-        """Return whether training can go on without this node."""
-        holders = self._membership.list_holders()
-        return self.is_elastic and any(self._ranks.labels[name][NODE] != node for name in holders)
+    @property
+    def is_unsettled(self) -> bool:
+        """True if an error in the script may be due to a lost or new rank, so that a restart is worth a try."""
+        ranks = self._ranks
+        lacks_first = FIRST not in self._members.hosts and FIRST not in ranks.ended
+        return ranks.changed_step is not None and (lacks_first or ranks.step < ranks.changed_step + SETTLING_STEPS)
+
+    def lose_node(self, node: str) -> bool:
+        """Note that a node was stopped or lost, and return whether the others can finish without it."""
+        ranks = self._ranks
+        lost = {name for name, labels in ranks.labels.items() if labels[NODE] == node}
+        ranks.cut_step = max([ranks.cut_step, *(ranks.ended[name] for name in lost & ranks.ended.keys())])
+        ranks.changed_step = ranks.step if ranks.is_training else None
+        goes_on = self.is_elastic and not lost.issuperset(self._membership.list_holders())
+        return ranks.is_training and not ranks.is_halted and (goes_on or self.is_complete)
 
     def ask(self, idle: WorkerAvailability, start: int, share: float) -> Iterator[Request]:
         """Yield new control work. `share` is the part of the world size that the start began with."""
@@ -111,9 +128,14 @@ class RankMembership:
                 yield REPLACE_RANKS, labels[NODE], {"start": -1, "kill": [labels["process"]]}
         holders = membership.list_holders()
         if ranks.is_halted:
+            if again := [name for name in new if name in ranks.labels]:
+                ranks.restart = f"{again[0]} was lost while a rank failed"
             return
         for name in membership.invite(WorkerAvailability(dict.fromkeys(new, 1), (), joined.keys(), joined)):
             ranks.labels[name] = dict(joined[name].labels)
+            if ranks.ended.pop(name, None) is not None and name == ranks.saver:
+                ranks.cut_step = ranks.saved_step
+            ranks.changed_step = ranks.step if ranks.is_training else None
             if holders or not ranks.is_training:
                 yield JOIN, name, {"peers": [*dict.fromkeys(holders[:2] + holders[-2:])]}
         if ranks.is_training and not holders:
@@ -153,7 +175,9 @@ class RankMembership:
             ranks.is_training, ranks.paused[name], members.holders[name] = True, int(metrics["paused"]), None
             ranks.any_rank_saves |= bool(metrics["any_rank_saves"])
         if STEPS in metrics:  # its script has ended
-            ranks.saved_step = int(metrics[STEPS]) if metrics["saves"] else ranks.saved_step
+            ranks.ended[name] = int(metrics[STEPS])
+            if metrics["saves"]:
+                ranks.saver, ranks.saved_step = name, ranks.ended[name]
             ranks.is_halted |= bool(metrics["failed"])
             ranks.exchange.failures = 0
             self._membership.drop(name)
@@ -176,8 +200,8 @@ class RankMembership:
     def _take_failure(self, name: str, failure: Failure, is_current: bool) -> None:
         ranks, exchange = self._ranks, self._ranks.exchange
         if failure.cause is Cause.NETWORK:
-            ranks.broken_s = exchange.now_s
             if is_current and self._members.connected:
+                ranks.broken_s = exchange.now_s
                 self._members.connected, exchange.failures = False, exchange.failures + 1
                 if exchange.failures >= FAILURES:
                     ranks.restart = f"the process group failed {FAILURES} times, last on {name}: {failure.message}"
@@ -198,6 +222,7 @@ class RankMembership:
         if not (ranks.is_training and self._replaces):
             ranks.is_halted = True
         elif was_member and warns and self.is_elastic and not self.is_complete:
+            ranks.changed_step = ranks.step if name == FIRST else ranks.changed_step
             self._membership.warn(
                 f"{name} was lost {ranks.exchange.now_s:.0f} s into the run; the others keep their state"
             )
@@ -219,7 +244,7 @@ class RankMembership:
             for name in members.waiting:
                 ranks.paused.pop(name, None)
             self._membership.admit()
-            ranks.admissions, members.connected = ranks.pause, False
+            ranks.admissions, ranks.changed_step, members.connected = ranks.pause, ranks.step, False
 
     def _dismiss(self) -> Iterator[Request]:
         """End the new ranks that have no peer left."""

@@ -64,7 +64,7 @@ def _plan_dry_run(spec: Spec) -> NoReturn:
 COMMAND = Verb(
     _build_strategy,
     lambda spec: Full(),
-    lambda spec: Goal(FINISHED, _get_section(spec).max_worker_count, "nodes finished", "", rounds=False),
+    lambda spec: Goal(FINISHED, _get_section(spec).max_worker_count, "nodes finished", "", ("step",), rounds=False),
     lambda spec, local: (),
     _describe,
     detects_stragglers=True,

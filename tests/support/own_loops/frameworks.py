@@ -39,7 +39,7 @@ def train_transformers(quorum, faults=(), epochs=2, resume=None):
     return {"weights": model.state_dict(), "state": (trainer.state.global_step, losses), "losses": losses}
 
 
-def train_lightning(quorum, faults=(), epochs=2):
+def train_lightning(quorum, faults=(), epochs=2, on_step=False):
     import lightning
 
     from ripieno.lightning import BackupWorkersStrategy
@@ -54,7 +54,7 @@ def train_lightning(quorum, faults=(), epochs=2):
         def training_step(self, batch):
             injected.delay()
             loss = self.gpt(batch[:, :-1], batch[:, 1:])[1]
-            self.log("loss", loss, on_step=False, on_epoch=True, sync_dist=True)
+            self.log("loss", loss, on_step=on_step, on_epoch=True, sync_dist=True)
             losses.append(loss.item())
             return loss
 

@@ -3,8 +3,12 @@
 import random
 
 import pytest
+import torch
+from torch.utils.data import DataLoader, DistributedSampler
 
+from ripieno.errors import LoopError
 from ripieno.orchestrator.own_loop.batch_dealing import Dealer
+from ripieno.orchestrator.own_loop.batch_loading import BatchLoader
 
 
 @pytest.mark.parametrize("is_full", [False, True])
@@ -39,3 +43,17 @@ def test_epochs_of_fixed_length_go_on_where_the_last_fell_short():
             dealer.commit([0, 1], [0], [0, 1])
         assert dealer.iterations == 20
     assert len(used) >= 38
+
+
+class Unseeded(DistributedSampler):
+    def __iter__(self):
+        return iter(self.shuffle(len(self.dataset))[self.rank :: self.num_replicas])
+
+
+def test_a_sampler_with_the_global_generator_gives_disjoint_shards():
+    sampler = Unseeded(range(24), 3, 1, lambda size: torch.randperm(size).tolist())
+    shards = BatchLoader(DataLoader(range(24), 2, sampler=sampler), 3).list_shards(0, 0)
+    assert sorted(index for shard in shards for batch in shard for index in batch) == list(range(24))
+    sampler.shuffle = lambda size: random.sample(range(size), size)
+    with pytest.raises(LoopError, match="set_epoch"):
+        BatchLoader(DataLoader(range(24), 2, sampler=sampler), 3).list_shards(0, 0)
