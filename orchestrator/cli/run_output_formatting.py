@@ -310,7 +310,7 @@ def _format_time_saved(saved: TimeSaved) -> str:
     if same_data <= -0.005:
         return (
             f"{prefix}{same_data:.0%}: skipping gradients lost time ({actual} instead of {full} if every round had "
-            f"waited for all workers; {source}). Try train.quorum=full"
+            f"waited for all workers; {source}). Try the quorum `full`"
         )
     if same_data < 0.005:  # would be shown as 0%
         return (

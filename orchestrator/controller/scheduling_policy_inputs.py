@@ -14,6 +14,9 @@ from ripieno.orchestrator.controller.run_queue import Entry
 from ripieno.orchestrator.scheduling import LONG_GPU_S, Job
 from ripieno.orchestrator.scheduling.speedup_model import predict_speeds
 
+SCRIPT_LEFT_S = 86_400.0
+"""An elastic script is assumed to scale linearly, and to need this much longer at its smallest size."""
+
 HOLD_S = 60.0
 """Time after its start during which a run is not preempted, so that it makes progress."""
 
@@ -121,14 +124,19 @@ def make_job(entry: Entry, capacity: int, now_s: float, heartbeat: HeartbeatStat
     # A command reports no progress.
     hold_s = HOLD_S if heartbeat.has_progressed or entry.spec.get("command") else START_S
     preemptible = entry.preemptible and entry.status is Status.RUNNING and now_s - entry.since_s >= hold_s
-    progress = heartbeat.latest
+    speeds: Sequence[float] = ()
+    left = 0.0
+    if (progress := heartbeat.latest) is not None and entry.spec.get("command") and entry.least < entry.most:
+        speeds, left = [workers / entry.least for workers in offered.values()], SCRIPT_LEFT_S
+    elif progress is not None:
+        speeds, left = _estimate_speeds(heartbeat.rates, tuple(offered.values())), progress.total - progress.done
     return Job(
         entry.run,
         user=entry.account,
         arrived_s=entry.submitted_s,
         sizes=tuple(offered),
-        speeds=_estimate_speeds(heartbeat.rates, tuple(offered.values())) if progress is not None else (),
-        left=progress.total - progress.done if progress is not None else 0.0,
+        speeds=speeds,
+        left=left,
         held={0: allocated} if allocated else {},
         changed_s=entry.changed_s or None,
         served_gpu_s=served_s,

@@ -15,9 +15,10 @@ from safetensors import SafetensorError, safe_open
 
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.model_interface import ModelInterface, list_label_names, select_processor_settings
-from ripieno.trainers.standalone_predictor import INTERFACE_FILE
 from ripieno.trainers.weights.peft_adapter_file import BaseReference
 from ripieno.trainers.weights.privacy_loss_metadata import PrivacyRecord
+
+INTERFACE_FILE = "ripieno.json"  # also in `standalone_predictor`, which imports torch and nothing of Ripieno
 
 TASK, ARGUMENTS, LABELS, INTERFACE, BASE, PRIVACY = KEYS = tuple(
     f"ripieno.{name}" for name in ("task", "model", "labels", "interface", "base", "privacy")

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
-from torch import Tensor
 
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.tensors.safetensors_encoding import Tensors, fingerprint
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
 
 class BaseReference(msgspec.Struct, frozen=True):
@@ -26,6 +30,8 @@ class BaseReference(msgspec.Struct, frozen=True):
 
     def verify(self, file: Path, tensors: Tensors) -> dict[str, Tensor]:
         """Return the omitted tensors among `tensors`. Raises DataInvalid if they are not those of the training."""
+        from ripieno.trainers.tensors.safetensors_encoding import fingerprint  # imports torch
+
         omitted = {name: tensors[name] for name in self.tensors if name in tensors}
         if fingerprint(omitted) != self.sha256:
             problem = (
