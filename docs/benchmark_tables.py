@@ -192,9 +192,6 @@ def format_headlines() -> str:
 REGRET = with_error("regret, points", "± regret")
 MERGED = ("tasks", with_error("normalized accuracy", "deviation", 2))
 POLLUX_FOLDER = "`FOLDER` is `simulator/` in [Pollux's code](https://github.com/petuum/adaptdl/tree/osdi21-artifact)."
-STAGES = (
-    "assignment out", "weights in", "forward/backward", "gradient out", "result in", "engine + journal", "aggregate",
-)  # fmt: skip
 
 # fmt: off
 TABLES: Mapping[str, Callable[[], str]] = {
@@ -290,10 +287,6 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Parameters": "parameters", "Workers": "processes", "Ripieno, ms": "collective, ms", "DDP, ms": "DDP, ms",
          "Ratio, exact": "collective / DDP", "Ratio, bfloat16": "bfloat16 / DDP"},
         "collective / DDP",
-    ),
-    "step_stages": Table(
-        "step_overhead", "step_overhead",
-        {"Parameters": "parameters", "Workers": "processes", **{stage: stage for stage in STAGES}}, "aggregate",
     ),
     "start_up": Table(
         "start_up", "start_up start_up_cluster",

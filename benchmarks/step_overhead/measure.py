@@ -32,7 +32,6 @@ from benchmarks.harness import Report, Target
 from benchmarks.step_overhead.ddp import MODULES as DDP_MODULES
 from benchmarks.step_overhead.ddp import Ddp
 from benchmarks.step_overhead.ours import Ours
-from benchmarks.step_overhead.stage_times import ENTRY, Trace
 from benchmarks.step_overhead.task import BATCH_SIZE, WARM_UP, WIDTHS
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
@@ -73,8 +72,6 @@ def measure(*, quick: bool) -> Report:
                     report.targets.append(Target(name, row["ours / DDP"], TARGETS[size], "lower"))
                 name = f"all-reduce overhead / DDP's at {size} parameters, {processes} processes"
                 report.targets.append(Target(name, row["collective / DDP"], 1.5, "lower"))
-        for size in WIDTHS:
-            report.rows.append(_stages(size, max(PROCESSES), steps[size], servers.ours))
     return report
 
 
@@ -132,16 +129,3 @@ def _row(size: str, processes: int, windows: Windows, difference: float) -> dict
 
 def _range(values: Sequence[float]) -> str:
     return f"{min(values):.2f} to {max(values):.2f}"
-
-
-def _stages(size: str, processes: int, steps: int, fork_server: ForkServer) -> dict[str, Any]:
-    """Break Ripieno's step time down by stage, in ms."""
-    samples, trace = processes * BATCH_SIZE * (steps + WARM_UP), Trace()
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        Ours(
-            Path(folder), size, processes, samples, fork_server, observers=[trace], wrap=trace.around, entry=ENTRY
-        ) as ours,
-    ):
-        step_s = ours.window(steps)
-    return {"parameters": size, "processes": processes, **trace.stages_ms(WARM_UP), "step with stamps": step_s * 1e3}

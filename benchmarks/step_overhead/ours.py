@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import replace
 from math import isnan, nan
 from pathlib import Path
 from queue import SimpleQueue
@@ -14,9 +12,9 @@ from typing import Self, cast
 
 from benchmarks.step_overhead.task import BATCH_SIZE, OPTIMIZER, SAMPLES, SEED, WARM_UP, WIDTHS
 from ripieno.cluster.forkserver import ForkServer
-from ripieno.cluster.launchers import LocalProcesses, Member, Watcher
+from ripieno.cluster.launchers import LocalProcesses
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.engine_interfaces import Observer, Pool
+from ripieno.orchestrator.core.engine_interfaces import Pool
 from ripieno.orchestrator.core.event_and_action_types import TERMS, Actions, Assignment, EventBatch, Joined
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.running.run_lifecycle import start
@@ -24,8 +22,6 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.strategies.training.lease_messages import decode_terms, encode_message
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.workers.worker_launch import open_remote_pool
-
-Wrap = Callable[[Pool], Pool]
 
 
 class Windows:
@@ -98,7 +94,7 @@ class LeasedWindows(Windows):
 
 
 class Ours:
-    """A run in a thread. `wrap` wraps its pool, and `entry` replaces its workers' entry point unless it is ""."""
+    """A run in a thread."""
 
     def __init__(
         self,
@@ -108,9 +104,6 @@ class Ours:
         samples: int,
         fork_server: ForkServer,
         *,
-        observers: Sequence[Observer] = (),
-        wrap: Wrap = lambda pool: pool,
-        entry: str = "",
         exchange: str = "auto",
         exchange_dtype: str = "int32",
     ) -> None:
@@ -134,11 +127,8 @@ class Ours:
                 "seed": SEED,
             }
         )
-        self._windows, self._fork_server = Windows(workers), fork_server
-        if exchange == "collective":
-            self._windows = leased = LeasedWindows(workers)
-            wrap = leased.wrap
-        self._observers, self._wrap, self._entry = [*observers, self._windows], wrap, entry
+        self._windows = LeasedWindows(workers) if exchange == "collective" else Windows(workers)
+        self._fork_server = fork_server
         self._outcome: Outcome | None = None
         self._thread = Thread(target=self._run)
         self._thread.start()
@@ -165,20 +155,10 @@ class Ours:
 
     def _run(self) -> None:
         try:
-            self._outcome = start(self._spec, open_pool=self._open, observers=self._observers)
+            self._outcome = start(self._spec, open_pool=self._open, observers=[self._windows])
         finally:
             self._windows.ended()
 
     def _open(self, started: Started, spec: Spec, values: SharedFolder) -> Pool:
-        return self._wrap(open_remote_pool(started, spec, values, Entered(self._entry, self._fork_server)))
-
-
-class Entered(LocalProcesses):
-    """Local processes with a custom entry point."""
-
-    def __init__(self, entry: str, fork_server: ForkServer | None = None) -> None:
-        super().__init__(fork_server)
-        self._entry = entry
-
-    def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:
-        super().set_members([replace(member, entry=self._entry or member.entry) for member in members], watcher)
+        pool = open_remote_pool(started, spec, values, LocalProcesses(self._fork_server))
+        return self._windows.wrap(pool) if isinstance(self._windows, LeasedWindows) else pool

@@ -1,14 +1,35 @@
-"""Shared benchmark code: the code hash of a result, and real straggler traces as latencies."""
+"""Shared benchmark code: the commit and code hash of a result, and real straggler traces as latencies."""
 
 from __future__ import annotations
 
+import json
+import re
+import shutil
+import subprocess
 from pathlib import Path
 from statistics import fmean
 
 import pytest
 
 from benchmarks.backup_workers.latency_traces import SPREAD, load_traces
-from benchmarks.code_hash import collect_sources
+from benchmarks.code_hash import ROOT, collect_sources
+
+
+def test_every_cited_commit_is_in_the_history() -> None:
+    def git(*arguments: str) -> list[str]:
+        return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
+
+    if not (shutil.which("git") and (ROOT / ".git").exists()) or git("rev-parse", "--is-shallow-repository") == [
+        "true"
+    ]:
+        pytest.skip("needs git and a full clone")
+    reports = {file.name: json.loads(file.read_bytes()) for file in ROOT.glob("benchmarks/results/*.json")}
+    cited = {(name, report["commit"]) for name, report in reports.items() if "rows" in report}
+    for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/pages/**/*.md")):
+        cited |= {(page.name, commit) for commit in re.findall(r"`([0-9a-f]{7,40})`", page.read_text(encoding="utf-8"))}
+    history = {commit[:length] for commit in git("rev-list", "HEAD") for length in range(7, 41)}
+    assert cited
+    assert sorted((name, commit) for name, commit in cited if commit not in history) == []
 
 
 def test_a_cases_code_hash_covers_core_strategy_quorum_pool_and_objective() -> None:
