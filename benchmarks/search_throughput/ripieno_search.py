@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.step_overhead.ours import Entered
+from ripieno.cluster.launchers import LocalProcesses, Member, Watcher
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.engine_interfaces import Pool
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
@@ -18,6 +20,13 @@ from ripieno.orchestrator.workers.ray_prestart import select_fork_server
 from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 
 ENTRY = "benchmarks.search_throughput.task:serve"
+
+
+class _NoOpWorkers(LocalProcesses):
+    """Local processes that start at `ENTRY`."""
+
+    def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:
+        super().set_members([replace(member, entry=ENTRY) for member in members], watcher)
 
 
 class Timing(NamedTuple):
@@ -72,7 +81,7 @@ def time_search(folder: Path, method: str, trials: int, workers: int, prefetch: 
     clock, fork_server = _Clock(), select_fork_server(None, spec, get_hash_seed())
 
     def opened(started: Started, spec: Spec, values: SharedFolder) -> Pool:
-        return open_remote_pool(started, spec, values, Entered(ENTRY, fork_server))
+        return open_remote_pool(started, spec, values, _NoOpWorkers(fork_server))
 
     with fork_server.acquire():
         outcome = start(spec, open_pool=opened, observers=[clock], fork_server=fork_server)
