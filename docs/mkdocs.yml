@@ -15,6 +15,8 @@ nav:
       - index.md
       - installation.md
       - quickstart.md
+      - tutorial-federated.md
+      - tutorial-search.md
       - commands.md
       - porting.md
       - migrating.md

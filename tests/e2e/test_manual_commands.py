@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import csv
 import os
 import re
+import signal
+import socket
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import torch
 from safetensors.torch import save_file
 
-from tests.unit.test_docs import EXAMPLES, PAGES, ROOT, blocks
+from ripieno.orchestrator.replay.run_status import read_status
+from tests.support.ray_environment import make_ray_home
+from tests.unit.test_docs import EXAMPLES, MANUAL, PAGES, ROOT, blocks
 
 TYPED = (
     "index.md",
@@ -26,7 +32,11 @@ TYPED = (
 )
 """Pages, and the READMEs of examples."""
 
+TUTORIALS = ("tutorial-federated.md", "tutorial-search.md")
+"""Pages with a test of their own below."""
+
 COVERED_BY = {
+    "web-ui.md": "tests/e2e/test_ui_team.py",
     "administration.md": "tests/unit/controller/test_team_policy.py",
     "autoscaling.md": "tests/e2e/test_autoscaler.py",
     "storage.md": "tests/e2e/test_bucket.py",
@@ -59,7 +69,7 @@ NEEDS_OUTSIDE_RESOURCES = re.compile(r"bert-base|r-7f3a2c|RAY_ADDRESS=auto")
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_every_page_is_executed_here_or_covered_by_another_test(page: Path) -> None:
     if any(block.language == "sh" for block in blocks(page)):
-        assert page.name in TYPED or (ROOT / COVERED_BY[page.name]).exists()
+        assert page.name in (*TYPED, *TUTORIALS) or (ROOT / COVERED_BY[page.name]).exists()
 
 
 def write_merge_inputs(folder: Path) -> None:
@@ -88,19 +98,79 @@ def write_merge_inputs(folder: Path) -> None:
 def test_the_commands_of_a_page_run(page: Path, tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     write_merge_inputs(tmp_path)
-    typed = ["set -e", "ripieno run examples/fashion_mnist/train.yaml"]  # pages assume that a run exists
+    typed = ["ripieno run examples/fashion_mnist/train.yaml", *list_commands(page)]  # pages assume that a run exists
+    run_commands([LONG.sub(SHORT, line) for line in typed], tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_the_federated_tutorial_supports_its_conclusions(tmp_path: Path) -> None:
+    follow_tutorial("tutorial-federated.md", tmp_path)
+    rows = list(csv.DictReader((tmp_path / "runs/rules/results/table.csv").read_text().splitlines()))
+    accuracy, loss, rounds, traffic = (
+        {row["aggregation"].split()[0]: float(row[f"{column}_mean"]) for row in rows}
+        for column in ("test_accuracy", "test_loss", "rounds_to_target", "bytes_to_target")
+    )
+    assert accuracy["scaffold"] == max(accuracy.values())
+    assert traffic["scaffold"] / rounds["scaffold"] == pytest.approx(2 * traffic["fedavg"] / rounds["fedavg"], rel=0.1)
+    assert accuracy["fedprox"] == pytest.approx(accuracy["fedavg"], abs=0.01)
+    assert rounds["fedlaw"] == min(rounds.values())
+    assert loss["fedlaw"] > loss["fedavg"]
+    assert read_status(tmp_path / "runs/scaffold").metrics["clients_evaluated"] == 20
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_the_search_tutorial_serves_a_model_that_beats_the_best_trial(tmp_path: Path) -> None:
+    output = follow_tutorial("tutorial-search.md", tmp_path)
+    searched, merged = (read_status(tmp_path / "runs" / run).metrics["test_accuracy"] for run in ("sweep", "merged"))
+    assert merged > searched > 0.7
+    assert float(re.findall(r"served accuracy ([\d.]+)", output)[0]) == pytest.approx(merged, abs=1e-3)
+
+
+def follow_tutorial(name: str, folder: Path) -> str:
+    """Run a page with a free port for its server, check the files and output labels it shows, and return the output."""
+    page = MANUAL / name
+    with socket.socket() as reserved:  # bound but not listening: the server can bind it, and nobody is assigned it
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind(("127.0.0.1", 0))
+        lines = [line.replace("5001", str(reserved.getsockname()[1])) for line in list_commands(page)]
+        output = run_commands(lines, folder, **make_ray_home(folder))
+    files = re.findall(r"`(runs/[^`]+)`", page.read_text(encoding="utf-8"))
+    assert [file for file in files if not (folder / file).exists()] == []
+    shown = "".join(block.text for block in blocks(page) if block.language == "text")
+    assert [label for label in re.findall(r"^\w.*?  ", shown, re.MULTILINE) if f"\n{label}" not in output] == []
+    return output
+
+
+def list_commands(page: Path) -> list[str]:
+    """Return a page's shell commands, and commands that save each block whose first line names a file."""
+    typed = []
     for block in blocks(page):
+        named = re.match(r"# (\w+\.\w+)\n", block.text)
         if block.language == "sh":
             typed += [
                 line
                 for line in block.text.splitlines()
                 if not OF_CI.search(line) and not NEEDS_OUTSIDE_RESOURCES.search(line)
             ]
-        elif block.language == "python" and page.name == "quickstart.md":
-            typed += ["cat > task.py <<'END'", block.text, "END"]
-    typed = [LONG.sub(SHORT, line) for line in typed]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    done = subprocess.run(
-        ["bash", "-c", "\n".join(typed)], cwd=tmp_path, env=environment, capture_output=True, text=True
-    )
-    assert done.returncode == 0, f"{done.stdout[-2000:]}\n{done.stderr[-2000:]}"
+        elif named or (block.language == "python" and page.name == "quickstart.md"):
+            typed += [f"cat > {named[1] if named else 'task.py'} <<'END'", block.text, "END"]
+    return typed
+
+
+def run_commands(lines: list[str], folder: Path, **variables: str) -> str:
+    """Run the lines in one shell and return their output. Commands left in the background are killed."""
+    path, log = f"{Path(sys.executable).parent}:{os.environ['PATH']}", folder / "shell.log"
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "PATH": path, "MLFLOW_DISABLE_TELEMETRY": "true", **variables}
+    command = ["bash", "-ec", "\n".join(lines)]
+    with (
+        log.open("w") as file,
+        subprocess.Popen(command, cwd=folder, env=environment, stdout=file, stderr=file, process_group=0) as shell,
+    ):
+        try:
+            assert shell.wait() == 0, log.read_text()[-4000:]
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(shell.pid, signal.SIGKILL)
+    return log.read_text()
