@@ -279,10 +279,9 @@ def show(
     from ripieno.orchestrator.replay.run_archive import is_bundle
     from ripieno.orchestrator.replay.run_status import read_status
 
-    if (queued := queue_commands.find_submitted(folder.name, state)) is not None and queued.status in (
-        "waiting",
-        "paused",
-    ):
+    queued = queue_commands.find_submitted(folder.name, state)
+    # The JSON of a stopping run keeps the keys of its folder's record.
+    if queued is not None and (queued.status in ("waiting", "paused") or (queued.status == "stopping" and not json)):
         _print_queued(queued, state, json)
         return
     from ripieno.orchestrator.cli.queue_status_formatting import list_queue_facts

@@ -35,16 +35,19 @@ def describe_pool_usage(
     started = {entry.run for entry in allocated}
     holders = [entry for entry in allocated if entry.part == name]
     waiting = [entry for entry in order if entry.run not in started]
-    beside_gpus = sum(
-        entry.resources.cpu_request.size(entry.workers) for entry in allocated if get_cpu_pool(entry.part) == name
-    )
-    shared = max(0, size - taken - beside_gpus)
+    beside_gpus = [
+        _describe_run(entry, cpus)
+        for entry in allocated
+        if get_cpu_pool(entry.part) == name and (cpus := entry.resources.cpu_request.size(entry.workers))
+    ]
+    shared = max(0, size - taken - sum(holder.size for holder in beside_gpus))
+    described = [*(_describe_run(entry, count_allocated(entry, size)) for entry in holders), *beside_gpus]
     return pb.Pool(
         name=name,
         size=size,
-        allocated=beside_gpus + sum(count_allocated(entry, size) for entry in holders),
+        allocated=sum(holder.size for holder in described),
         taken=taken,
-        holders=[_describe_run(entry, count_allocated(entry, size)) for entry in holders],
+        holders=described,
         waiting=[_describe_run(entry, entry.size(entry.least)) for entry in waiting[:MAX_WAITING]],
         waiting_count=len(waiting),
         position=next((number for number, entry in enumerate(waiting, start=1) if entry.run == run), 0),

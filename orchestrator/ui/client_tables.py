@@ -32,7 +32,7 @@ def build_client_table(
     def get_score(metric: str, name: str) -> object:
         return scores.get(name, {}).get(metric)
 
-    metrics = [name for name in evaluations.column_names if name not in ("client", "samples")] if evaluations else []
+    metrics = [name for name in evaluations.column_names if name != "client"] if evaluations else []
     columns: list[Column[str]] = [
         Column("client", str),
         Column(

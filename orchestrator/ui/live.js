@@ -59,4 +59,5 @@ addEventListener("keydown", event => {
 });
 addEventListener("formdata", ({ formData }) => { // keep empty fields out of the URL
   for (const [name, value] of [...formData]) if (value === "") formData.delete(name);
+  if (formData.get("metric") !== new URLSearchParams(location.search).get("metric")) formData.delete("sort"); // rank by it
 });

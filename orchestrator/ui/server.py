@@ -208,7 +208,7 @@ def _send_action(client: Client, run: str, action: str, number: str) -> None:
     match action:
         case "pause" | "resume" | "cancel":
             getattr(client, action)(run)
-        case "priority" if number.removeprefix("-").isdecimal():
+        case "priority" if re.fullmatch(r"-?\d{1,9}", number):
             client.priority(run, int(number))
         case _:
             raise HTTPException(404)

@@ -121,7 +121,8 @@ def test_why_a_run_waits_and_what_is_ahead_of_it(page):
     assert [(row["run"], row["user"], row["priority"]) for row in read_table(page, "ahead")] == [
         ("deadline", f"health{HTML}", "5")
     ]
-    assert read_column(page, "holders", "run") == ["pretrain-a", "pretrain-b"]
+    holders = {row["run"]: row["holds"] for row in read_table(page, "holders")}
+    assert holders == {"pretrain-a": "6", "pretrain-b": "5", "fine-tune": "1"}  # with the 4 free ones, all 16 CPUs
     follow(page, "Queue")
     assert read_column(page, "waiting-0", "run") == ["deadline", "ablation"]
 
@@ -180,6 +181,7 @@ def test_how_a_federation_is_going(page, team):
         assert float(row["weight"][:-1]) == pytest.approx(100 * samples[name] / sum(samples.values()), rel=0.01)
     for row in read_results(team, "clinics", "client_metrics"):
         assert float(clients[str(row["client"])]["held-out accuracy"]) == pytest.approx(row["accuracy"], abs=1e-3)
+        assert float(clients[str(row["client"])]["held-out samples"]) == row["samples"]
 
 
 def test_runs_are_found_and_compared_by_keyboard_with_the_state_in_the_url(page):
@@ -199,6 +201,15 @@ def test_runs_are_found_and_compared_by_keyboard_with_the_state_in_the_url(page)
         "backup-workers",
         "baseline",
     }
+
+
+def test_ranking_by_a_metric_replaces_an_earlier_order(page):
+    follow(page, "created")
+    page.get_by_label("metric", exact=True).select_option("test_accuracy")
+    search(page, "test_accuracy>0")
+    values = [float(value) for value in read_column(page, "runs", "test_accuracy")]
+    assert len(values) == 3
+    assert values == sorted(values, reverse=True)
 
 
 def test_a_status_has_the_same_name_in_the_cli(page, machine, tmp_path):

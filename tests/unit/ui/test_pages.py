@@ -182,7 +182,11 @@ def test_a_waiting_run_shows_its_reason_and_can_be_prioritized_paused_and_resume
         assert queue.get("sweep").wish is DesiredState.PAUSE
         visit.post("/runs/sweep/resume", headers=ours)
         assert queue.get("sweep").wish is DesiredState.RUN
-        for place, data in (("sweep/priority", {"number": "many"}), ("sweep/explode", {})):
+        for place, data in (
+            ("sweep/priority", {"number": "many"}),
+            ("sweep/priority", {"number": "9" * 20}),
+            ("sweep/explode", {}),
+        ):
             assert visit.post(f"/runs/{place}", headers=ours, data=data).status_code == 404
         refused = visit.post("/runs/nosuch/cancel", headers=ours)
         assert refused.status_code == 409

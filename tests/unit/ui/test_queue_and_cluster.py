@@ -9,6 +9,7 @@ import pytest
 from starlette.testclient import TestClient
 
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
+from ripieno.orchestrator.cli.run_inspection_commands import show
 from ripieno.orchestrator.client.credentials_file import FILE, VARIABLE
 from ripieno.orchestrator.controller import grpc_service
 from ripieno.orchestrator.controller.admin_settings import Maintenance, save_setting
@@ -125,6 +126,15 @@ def test_the_folder_and_the_list_have_the_controllers_status_until_a_resume(team
     assert team.read("/", "runs", "status") == [read_status(folder).status] == [status]
     os.utime(folder / "journal" / "lock", (2**32, 2**32))  # another engine came and was killed
     assert read_status(folder).status == "stopped"
+
+
+def test_a_stopping_run_has_that_status_in_show(team, capsys):
+    team.submit("a", "ann", 1)
+    make(team.queue.state, "a", started_s=1.0)
+    team.queue.change("a", status="stopping")
+    capsys.readouterr()
+    show("a", state=team.queue.state)
+    assert capsys.readouterr().out.split()[:1] == team.read("/", "runs", "status") == ["stopping"]
 
 
 def test_the_list_follows_a_queue_of_several_responses_and_deletions(team, monkeypatch):
