@@ -198,20 +198,21 @@ def test_micro_batches_give_the_full_batch_gradient(gang: Worker, weights: Tenso
 
 
 @pytest.mark.parametrize(
-    ("engine", "stage", "kind"),
+    ("trainer", "kind"),
     [
-        ("deepspeed", 2, "gradient"),
-        ("deepspeed", 3, "gradient"),
-        ("deepspeed", 2, "local_steps"),
-        ("fsdp", 0, "local_steps"),
+        ("deepspeed, stage 2", "gradient"),
+        ("deepspeed, stage 3", "gradient"),
+        ("deepspeed, stage 2", "local_steps"),
+        ("fsdp", "local_steps"),
+        pytest.param("deepspeed, offloaded", "local_steps", marks=pytest.mark.soak),
+        pytest.param("deepspeed, all offloaded", "gradient", marks=pytest.mark.soak),
     ],
 )
 def test_float16_halves_the_loss_scale_until_no_gradient_overflows(
-    fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch, weights: Tensors, engine: str, stage: int, kind: str
+    fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch, weights: Tensors, trainer: str, kind: str
 ) -> None:
     monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(fork_server)))
-    options = {"stage": stage, "config": {}} if stage else {}
-    half = Worker({"engine": engine, "options": options, "precision": "float16", "clip_norm": None})
+    half = Worker({**TRAINERS[trainer], "precision": "float16", "clip_norm": None})
     half.trainer["optimizer"] = None if kind == "gradient" else {"name": "sgd", "lr": 0.1}
     params = {"gradient": BLOCK, "local_steps": FIRST}[kind]
     found, metrics = half.execute(kind, {**params, "precision": "float16", "loss_scale": 2.0**40}, weights=weights)

@@ -72,6 +72,19 @@ def test_a_single_sharded_worker_sends_only_snapshots_and_resumes_with_another_n
 
 
 @pytest.mark.soak
+def test_a_single_sharded_worker_recovers_the_optimizer_state_that_it_steps_in_place(tmp_path, monkeypatch):
+    (once := tmp_path / "once").touch()
+    monkeypatch.setenv("KILL_ONCE", str(once))
+    monkeypatch.setenv("KILL_AFTER", "8")
+    train, watcher = {"workers": 1, "batch_size": 5, "local_steps": 2, "trainer": "fsdp"}, Watcher()
+    spec = make_spec(tmp_path, "KilledRank", exchange="collective", **train)
+    spec = spec.model_copy(update={"times": spec.times.model_copy(update={"snapshot_s": 0.01})})
+    killed = start(spec, open_pool=forked, observers=[watcher])
+    assert watcher.works[watcher.answers("load")[-1].work_id].params["version"] > 0  # from a snapshot
+    assert killed.weights_sha256 == start(spec, open_pool=forked).weights_sha256 != ""
+
+
+@pytest.mark.soak
 def test_sharded_workers_average_a_model_whose_frozen_part_comes_from_a_file(tmp_path):
     train = {"workers": 2, "batch_size": 6, "quorum": "full", "optimizer": {"name": "sgd", "lr": 0.3}}
     base = start(make_spec(tmp_path, "Tiny", **train), open_pool=open_inline_pool)

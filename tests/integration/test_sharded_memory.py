@@ -9,6 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from ripieno import Task
@@ -93,6 +94,33 @@ def test_one_zero_3_rank_of_eight_holds_only_its_partitions():
     gang.model({"layers": 6}, training, Context(Deep(), 0), {})
     host_bytes = measure_host_peak(lambda: gang.model({}, training, Context(Deep(), 0), {}))
     assert host_bytes <= MODEL_BYTES / 2  # an eighth each for weights, master weights and gradients
+
+
+def build_zero_backend(stage, offloads, optimizer, ranks):
+    """Return a backend, and a function that runs a backward pass on it."""
+    zero = {"reduce_bucket_size": 1000, "offload_optimizer": {"device": "cpu" if offloads else "none"}}
+    options, module = {"stage": stage, "config": {"zero_optimization": zero}}, nn.Linear(16, 16)
+    engine = GangModel(
+        module, TrainerSettings(engine="deepspeed", options=options, optimizer=optimizer), ranks, {}
+    ).engine
+    return engine, lambda: engine.backward(engine.model(lambda: module(torch.ones(1, 16)).sum()))
+
+
+@pytest.mark.standin
+def test_zero_keeps_neither_replaced_optimizer_state_nor_a_discarded_gradient():
+    ranks, adam = join_as_one_of_eight(torch.device("cpu")), {"name": "adamw", "lr": 0.1}
+    for case in [(1, False, adam), (2, False, None), (2, True, adam)]:
+        engine, backward = build_zero_backend(*case, ranks)
+        states = engine.shards.optimizer.state
+        backward()
+        engine.step()
+        first = [StorageWeakRef(tensor.untyped_storage()) for state in states.values() for tensor in state.values()]
+        states.clear()
+        assert {storage.expired() for storage in first} == {True}, case
+        for end, has_stepped in ((engine.discard, False), (engine.step, True)):
+            backward()
+            end()
+            assert any(states.values()) == has_stepped, case
 
 
 @pytest.mark.standin

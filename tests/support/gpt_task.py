@@ -74,10 +74,13 @@ class OutOfMemory(Tiny):
 
 
 class KilledRank(Tiny):
-    """Rank 1 of the first worker to find the file KILL_ONCE is killed in its first step."""
+    """Rank 1 of the first worker to find the file KILL_ONCE is killed, after KILL_AFTER (0) passes."""
+
+    passes = 0
 
     def loss(self, model: nn.Module, batch: Any) -> torch.Tensor:
-        if os.environ.get("RANK") == "1":
+        self.passes += 1
+        if os.environ.get("RANK") == "1" and self.passes > int(os.environ.get("KILL_AFTER", "0")):
             with suppress(FileNotFoundError):
                 Path(os.environ["KILL_ONCE"]).unlink()
                 os.kill(os.getpid(), signal.SIGKILL)

@@ -51,6 +51,8 @@ class ZeroBackend(Backend):
         optimizer = build_gang_optimizer(training, layout, trained)
         self.model, *_ = deepspeed.initialize(model=module, optimizer=optimizer, config=config)
         self._zero = self.model.optimizer
+        # Or stages 1 and 2 would keep views of the first step's optimizer state, long after it has been replaced.
+        self._zero._hp_optimizer_states_linked = True
         for parameter in trained:
             parameter.register_hook(self._check_gradient)
         self._summed_at_the_end = [] if training.reduces_during_backward else trained
@@ -67,8 +69,11 @@ class ZeroBackend(Backend):
 
     def discard(self) -> None:
         """Drop the accumulated gradient. DeepSpeed does that only in a step, so its optimizer sees no gradient."""
+        offloaded = [(tensor, tensor.grad) for tensor, _ in self.shards.owners]  # with offload, permanent buffers
         with self.shards.optimizer.register_step_pre_hook(lambda optimizer, *_: optimizer.zero_grad()):
             self.model.step()
+        for tensor, buffer in offloaded:
+            tensor.grad = buffer
         self.shards.publish()  # a step that DeepSpeed skips leaves the persistent parameters partitioned
         self.overflow, self.has_gradient = 0.0, False
 
