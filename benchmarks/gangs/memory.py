@@ -18,15 +18,17 @@ from benchmarks.gangs.memory_task import PARAMETERS, PEAKS, STEPS
 from benchmarks.harness import Report, Target
 
 BUCKETS = {"reduce_bucket_size": 500_000, "allgather_bucket_size": 500_000}  # the defaults exceed the whole model
-STAGE_3 = {"stage": 3, "stage3_prefetch_bucket_size": 500_000, "stage3_max_reuse_distance": 0, **BUCKETS}
+PREFETCH = {"stage3_prefetch_bucket_size": 500_000, "stage3_max_live_parameters": 1_000_000}  # these too
+STAGE_3 = {"stage": 3, "stage3_max_reuse_distance": 0, **PREFETCH, **BUCKETS}
 CASES: dict[str, tuple[dict[str, Any] | None, str, bool]] = {
     "FSDP": (None, "float32", False),
     "FSDP, bfloat16, 7/8 frozen": (None, "bfloat16", True),
+    "ZeRO-2": ({"stage": 2, **BUCKETS}, "float32", False),
     "ZeRO-2, offload": ({"stage": 2, "offload_optimizer": {"device": "cpu"}, **BUCKETS}, "float32", False),
     "ZeRO-3": (STAGE_3, "float32", False),
     "ZeRO-3, bfloat16, 7/8 frozen": (STAGE_3, "bfloat16", True),
 }
-ALSO_AT_4_RANKS = ("FSDP", "ZeRO-3")
+ALSO_AT_4_RANKS = ("FSDP", "ZeRO-2, offload", "ZeRO-3")
 
 
 def measure(*, quick: bool) -> Report:
