@@ -10,6 +10,6 @@ train:
   optimizer: {name: sgd, lr: 0.05, momentum: 0.9}
   epochs: 1
 
-resources: {per_worker: {cpu: 1, gpu: 0}}
+resources: {per_worker: {cpu: 1}}
 tracking: {experiment: fashion-mnist}
 seed: 0

@@ -30,6 +30,6 @@ then:
       local: {epochs: 1, batch_size: 64, optimizer: {name: sgd, lr: 0.01, momentum: 0.9}}
       aggregation: fedlaw
 
-resources: {per_worker: {cpu: 1, gpu: 0}}
+resources: {per_worker: {cpu: 1}}
 tracking: {experiment: fashion-mnist}
 seed: 0

@@ -17,6 +17,6 @@ federate:
   proxy: {samples: 200}      # validation samples on which the server learns FedLAW's client weights
   evaluate_every: {rounds: 2}
 
-resources: {per_worker: {cpu: 0.5, gpu: 0}}          # four workers on two cores
+resources: {per_worker: {cpu: 0.5}}                  # four workers on two cores
 tracking: {experiment: fashion-mnist}
 seed: 0

@@ -20,6 +20,6 @@ merge:
     - ensemble               # averages predictions, so it is as large as all four models
   metric: accuracy           # picks the winner on validation data; only it and the best fine-tune see the test data
 
-resources: {per_worker: {cpu: 1, gpu: 0}}
+resources: {per_worker: {cpu: 1}}
 tracking: {experiment: fashion-mnist}
 seed: 0

@@ -20,6 +20,6 @@ search:
   confirm: {top: 2, seeds: 2}    # retrain the top 2 with 2 seeds each; the best mean wins
   keep: 4                        # save the best 4 trials; `merge` accepts them as search:RUN/top:4
 
-resources: {per_worker: {cpu: 1, gpu: 0}}
+resources: {per_worker: {cpu: 1}}
 tracking: {experiment: fashion-mnist}
 seed: 0

@@ -20,6 +20,6 @@ search:
   confirm: {top: 3, seeds: 2}    # retrain the top 3 with 2 seeds each; the best mean wins
   registered_as: fashion-mnist   # add a model version to MLflow's registry
 
-resources: {per_worker: {cpu: 1, gpu: 0}}
+resources: {per_worker: {cpu: 1}}
 tracking: {experiment: fashion-mnist}
 seed: 0

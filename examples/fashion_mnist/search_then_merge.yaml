@@ -30,6 +30,6 @@ then:
         - ensemble
       registered_as: fashion-mnist@champion # register the winner in MLflow as models:/fashion-mnist@champion
 
-resources: {per_worker: {cpu: 1, gpu: 0}}
+resources: {per_worker: {cpu: 1}}
 tracking: {experiment: fashion-mnist}
 seed: 0

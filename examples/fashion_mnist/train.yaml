@@ -9,7 +9,7 @@ train:
   optimizer: {name: sgd, lr: 0.05, momentum: 0.9}   # any torch.optim optimizer and its options
   epochs: 5                  # use 0.2 for a quick try
 
-resources: {per_worker: {cpu: 0.5, gpu: 0}}          # four workers on two cores; gpu: 1 gives each a GPU
+resources: {per_worker: {cpu: 0.5}}                  # four workers on two cores; add gpu: 1 for a GPU each
 tracking: {experiment: fashion-mnist}                # MLflow, in SQLite unless `uri` is set
 seed: 0
 
