@@ -6,19 +6,21 @@ import json
 import os
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import NamedTemporaryFile, TemporaryDirectory
 from typing import Any
 
 from ripieno.orchestrator.cli.doctor_command import Finding
 from ripieno.orchestrator.cli.doctor_test_runs import run_ripieno
+from ripieno.orchestrator.journal.code_version import VERSION
 
 WORKLOAD = "ripieno.orchestrator.cli.doctor_workload"
 MARK = "measured:"
 SAMPLES, BATCH_SIZE, STEPS, LEARNING_RATE, SLOWDOWN = 1 << 16, 8, 60, 0.001, 5.0
+WORKER_CPUS = 0.5
 
 TABLE_HEADER = "| Check | Result | Status |\n|---|---|---|"
-ADVICE = "Repeat with NCCL_DEBUG=INFO if the workers have GPUs, and include this table in a bug report."
 
 
 class _CheckFailed(Exception):
@@ -27,12 +29,17 @@ class _CheckFailed(Exception):
 
 def check_cluster(workers: int | None) -> Iterator[Finding]:
     """Yield each check's result. By default there is one worker per GPU, or two on CPUs."""
-    from ripieno.cluster.launchers import ClusterError, check_fits
+    from ripieno.cluster.launchers import CannotFit, ClusterError, ResourceRequest, check_fits
 
     try:
-        gpus = int(check_fits(os.environ.get("RAY_ADDRESS") or None, [])["GPU"])
+        gpus = int(check_fits(address := os.environ.get("RAY_ADDRESS") or None, [])["GPU"])
+        workers, on_gpus = workers or max(gpus, 2), gpus > 1
+        check_fits(address, [ResourceRequest(WORKER_CPUS, int(on_gpus))] * workers, may_grow=True)
         with TemporaryDirectory(prefix="ripieno-doctor-", ignore_cleanup_errors=True) as folder:
-            yield from _ClusterRuns(Path(folder), workers or max(gpus, 2), on_gpus=gpus > 1).check()
+            yield from _ClusterRuns(Path(folder), workers, on_gpus=on_gpus).check()
+    except CannotFit as error:
+        found = f"{workers} workers need {error.needed}, but {error.available}"
+        yield Finding("cluster", found, "Set a smaller --workers, or add nodes.")
     except (ClusterError, OSError) as error:
         yield Finding("cluster", str(error), "Run `ripieno doctor` without --cluster first.")
 
@@ -47,6 +54,7 @@ class _ClusterRuns:
     def __init__(self, folder: Path, workers: int, *, on_gpus: bool) -> None:
         self._folder, self._workers, self._on_gpus = folder, workers, on_gpus
         self._ddp: Mapping[str, Any] = {}
+        self._output = ""  # of the latest command and its workers
 
     def check(self) -> Iterator[Finding]:
         checks = {
@@ -57,18 +65,26 @@ class _ClusterRuns:
             "killed worker": self._check_kill,
             "replay": self._check_replay,
         }
+        hint = " For NCCL's messages, repeat with NCCL_DEBUG=INFO." if self._on_gpus else ""
         for what, check in checks.items():
             try:
                 yield Finding(what, check())
             except _CheckFailed as failed:
-                yield Finding(what, str(failed), ADVICE)
+                yield Finding(what, str(failed), f"The run's output is in {self._save_output()}.{hint}")
                 if not self._ddp:  # plain PyTorch fails too
                     return
+
+    def _save_output(self) -> str:
+        """Return a file that outlives the test runs' folder."""
+        with NamedTemporaryFile(prefix="ripieno-doctor-", suffix=".log", delete=False) as file:
+            file.write(self._output.encode(errors="replace"))
+        return file.name
 
     def _measure_ddp(self) -> str:
         command = {"args": ["python", "-m", WORKLOAD, "gpu" if self._on_gpus else "cpu"], "workers": self._workers}
         self._ddp = ddp = self._start("ddp", {"command": command}, "straggler_s")
-        return f"{self._workers} × {ddp['device']}, hosts: {ddp['hosts']}, torch {ddp['torch']}, {ddp['backend']}"
+        versions = f"Ripieno {VERSION}, torch {ddp['torch']}, {ddp['backend']}"
+        return f"{self._workers} × {ddp['device']}, hosts: {ddp['hosts']}, {versions}"
 
     def _compare(self, ours: Mapping[str, Any], baseline: str) -> str:
         return f"{1e3 * float(ours['step_s']):.0f} ms per step (DDP: {1e3 * float(self._ddp[baseline]):.0f} ms)"
@@ -108,7 +124,7 @@ class _ClusterRuns:
         return self._start(name, spec, "faults" if kills else "step_s")
 
     def _start(self, name: str, spec: Mapping[str, Any], expected: str) -> Mapping[str, Any]:
-        resources = {"per_worker": {"cpu": 0.5, "gpu": int(self._on_gpus)}, "placement": "spread"}
+        resources = {"per_worker": {"cpu": WORKER_CPUS, "gpu": int(self._on_gpus)}, "placement": "spread"}
         spec = {**spec, "resources": resources, "tracking": {"enabled": False}}
         (self._folder / "spec.json").write_text(json.dumps(spec))
         if expected not in (found := self._run("run", "spec.json", "--name", name)):
@@ -119,9 +135,14 @@ class _ClusterRuns:
         """Return the command's last JSON object, and the workload's measurements."""
         lines: dict[str, list[str]] = {"stdout": [], "stderr": []}
         words = [*arguments, "--state", str(self._folder / "runs"), "--json"]
-        if problem := run_ripieno(words, self._folder, lambda stream, line: lines[stream].append(line)):
-            raise _CheckFailed(f"a test run {problem}")
-        text = "".join(lines["stdout"])  # a long line arrives in pieces
+        problem = run_ripieno(words, self._folder, lambda stream, line: lines[stream].append(line))
         log = self._folder / "runs" / arguments[-1] / "output.log"
-        measured = re.findall(rf"{MARK}(\w+)=(.*?);", log.read_text(errors="replace") if log.exists() else "")
-        return {**json.loads(text[max(text.rfind('{"event"'), 0) :]), **dict(measured)}
+        printed = log.read_text(errors="replace") if log.exists() else ""
+        self._output = "\n".join([printed, *lines["stdout"], *lines["stderr"]])
+        text, found = "".join(lines["stdout"]), dict[str, Any]()  # a long line arrives in pieces
+        with suppress(ValueError):
+            found = json.loads(text[max(text.rfind('{"event"'), 0) :])
+        if problem or not found:
+            reason = [line for line in found.get("reason", "").splitlines() if not line.startswith((" ", "Traceback"))]
+            raise _CheckFailed("\n".join(reason) or f"a test run {problem or 'printed no result'}")
+        return found | dict(re.findall(rf"{MARK}(\w+)=(.*?);", printed))

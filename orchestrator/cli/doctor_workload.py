@@ -10,6 +10,7 @@ import signal
 import socket
 import sys
 from collections.abc import Callable
+from datetime import timedelta
 from itertools import pairwise
 from statistics import median
 from time import perf_counter, sleep
@@ -29,6 +30,7 @@ from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.task_base_class import Task
 
 FEATURES, FATAL_STEP = 16, 5
+TIMEOUT = timedelta(minutes=2)  # by default, a collective on a broken network hangs for 10 to 30 minutes
 
 
 class Blocks(nn.Module):
@@ -82,7 +84,7 @@ class Workload(Task):
 
 def measure_ddp(device: torch.device) -> None:
     """Report the all-reduce's bandwidth, and DDP's step time without and with a straggler."""
-    dist.init_process_group(backend := dist.get_default_backend_for_device(device))
+    dist.init_process_group(backend := dist.get_default_backend_for_device(device), timeout=TIMEOUT)
     rank, size, large = dist.get_rank(), dist.get_world_size(), backend == "nccl"
     values, inputs = torch.zeros(1 << (25 if large else 22), device=device), torch.randn(BATCH_SIZE, FEATURES)
     model = DistributedDataParallel(Blocks(large, kills=False).to(device))

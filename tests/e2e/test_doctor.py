@@ -2,12 +2,15 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from tests.support.ports import free_port
+from tests.support.standin import make_environment
 
 
 def run_doctor(folder, *options, **variables):
@@ -43,10 +46,29 @@ def test_an_unreachable_cluster_fails(tmp_path):
     assert address in findings["cluster"]["found"]
 
 
+def test_more_workers_than_gpus_are_rejected_by_the_name_of_the_option(tmp_path):
+    code, findings = run_doctor(tmp_path, "--cluster", "--workers", "3", **make_environment())
+    assert code == 1
+    assert "--workers" in findings["cluster"]["advice"]
+
+
+@pytest.mark.soak
+def test_a_failed_cluster_check_gives_the_error_and_keeps_the_output(tmp_path):
+    code, findings = run_doctor(tmp_path, "--cluster", GLOO_SOCKET_IFNAME="absent0", CUDA_VISIBLE_DEVICES="")
+    assert (code, list(findings)) == (1, ["cluster"])
+    assert "absent0" in findings["cluster"]["found"]
+    log = Path(re.search(r"/\S+\.log", findings["cluster"]["advice"])[0])
+    assert "init_process_group" in log.read_text()
+    log.unlink()
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(600)
-def test_the_cluster_checks_pass_on_gloo(tmp_path):
-    code, findings = run_doctor(tmp_path, "--cluster", "--workers", "3", CUDA_VISIBLE_DEVICES="")
+@pytest.mark.parametrize("device", ["cpu", "Stand-in GPU"])
+def test_the_cluster_checks_pass(tmp_path, device):
+    workers, variables = ("3", {"CUDA_VISIBLE_DEVICES": ""}) if device == "cpu" else ("2", make_environment())
+    code, findings = run_doctor(tmp_path, "--cluster", "--workers", workers, **variables)
     assert code == 0, findings
+    assert device in findings["cluster"]["found"]
     assert list(findings) == ["cluster", "all-reduce", "step time", "straggler", "killed worker", "replay"]
     assert not any(tmp_path.iterdir())
