@@ -172,6 +172,7 @@ SHARDED = {"trainer": "fsdp", "gpu": 2}
         ("garbage", {}, set()),
         ("death", {"workers": 3}, {"worker-1"}),
         pytest.param("hanging abort", {"workers": 3}, {"worker-0", "worker-1"}, marks=pytest.mark.soak),
+        pytest.param("garbage", {"precision": "float16"}, set(), marks=pytest.mark.soak, id="without overlap"),
         pytest.param("garbage", SHARDED, set(), marks=pytest.mark.soak),
         pytest.param("garbage", {**SHARDED, "model": {"variant": "norm"}}, set(), marks=pytest.mark.soak),
     ],

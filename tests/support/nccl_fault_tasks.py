@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import signal
-from functools import cache
+from functools import cache, partial
 from itertools import count
 from pathlib import Path
 from threading import Event
+from time import sleep
 
 import torch
 from torch import nn
@@ -33,6 +34,12 @@ def claim(name: str) -> bool:
     return True
 
 
+def _return_late(error):
+    """Give the other members time to commit, which they must not do."""
+    sleep(1)
+    return error
+
+
 @cache
 def _inject(fault: str) -> None:
     buckets, shard = count(1), os.environ.get("RANK", "0")
@@ -44,6 +51,7 @@ def _inject(fault: str) -> None:
             nccl.fill_with_garbage(data)
             if backend.rank == 1:
                 backend.report_error()
+                backend.get_error = partial(_return_late, backend.get_error())
         elif backend.rank == 1:
             os.kill(os.getpid(), signal.SIGKILL)
         else:
