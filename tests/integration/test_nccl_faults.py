@@ -146,13 +146,14 @@ def test_the_stand_in_finds_races(tmp_path, waits, records, found):
     assert [line.split()[0] for line in races.read_text().splitlines()] == found
 
 
-def train(folder, fault="", gpu=1, **options):
+def train(folder, fault="", gpu=1, inject=None, **options):
     os.environ |= {FAULT: fault, FAULTS: str(folder)}
     common = {"workers": 2, "min_workers": 1, "epochs": 0.5, "batch_size": 40, "quorum": "full"}
     spec = {
         "task": "tests.support.nccl_fault_tasks:Faulty",
         "train": {**common, "optimizer": {"name": "adamw", "lr": 0.001}, **options},
         "resources": {"per_worker": {"gpu": gpu}},
+        "inject": inject or {},
         "tracking": {"enabled": False},
         "state": str(folder / "runs"),
     }
@@ -206,6 +207,17 @@ def test_tensors_cross_streams_in_order_and_stay_allocated(tmp_path, options):
     os.environ[streams.RACES] = str(races)
     train(tmp_path, **options)
     assert not set(races.read_text().splitlines())
+
+
+@pytest.mark.soak
+def test_a_gpu_that_is_always_slow_is_skipped_and_its_dropped_passes_keep_their_memory(tmp_path):
+    (races := tmp_path / "races").touch()
+    os.environ[streams.RACES] = str(races)
+    slow = {"slow": {"worker": 1, "factor": 5}}
+    outcome, watcher = train(tmp_path, inject=slow, quorum={"static": {"k": 1}}, min_workers=2, epochs=1)
+    assert next(worker.late for worker in outcome.workers if worker.worker == "worker-1")
+    assert not watcher.left
+    assert "early free" not in races.read_text()  # a step may change the weights under a dropped pass
 
 
 @pytest.mark.soak

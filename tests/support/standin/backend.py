@@ -9,7 +9,7 @@ import os
 import warnings
 from collections.abc import Iterator
 from contextlib import nullcontext
-from functools import cache
+from functools import cache, partial, wraps
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
@@ -120,6 +120,28 @@ def _patch_python_interfaces() -> None:
     dist.ProcessGroupNCCL = nccl.ProcessGroupNCCL
 
 
+def _defer_hook_errors() -> None:
+    """Raise a gradient hook's exception when backward ends. Unwinding through a Python device guard would abort."""
+    register_hook, backward = torch.Tensor.register_post_accumulate_grad_hook, torch.autograd.backward
+    errors: list[Exception] = []
+
+    def call(hook: Any, tensor: torch.Tensor) -> None:
+        try:
+            if not errors:
+                hook(tensor)
+        except Exception as error:
+            errors.append(error)
+
+    @wraps(backward)
+    def run_backward(*args: Any, **kwargs: Any) -> None:
+        backward(*args, **kwargs)
+        if errors:
+            raise errors.pop()
+
+    torch.Tensor.register_post_accumulate_grad_hook = lambda tensor, hook: register_hook(tensor, partial(call, hook))
+    torch.autograd.backward = run_backward
+
+
 @cache  # also keeps the libraries, whose kernels are removed when they are freed
 def register() -> tuple[Library, ...]:
     """Register the device. Call this before the first backward pass, which fixes autograd's set of devices."""
@@ -127,6 +149,7 @@ def register() -> tuple[Library, ...]:
     vars(module).update(MODULE_FUNCTIONS | ACCELERATOR_FUNCTIONS)
     _setup_privateuseone_for_python_backend(NAME, module)
     _patch_python_interfaces()
+    _defer_hook_errors()
     aten, c10d, every = (Library(namespace, "IMPL") for namespace in ("aten", "c10d", "_"))
     with warnings.catch_warnings(action="ignore"):  # about replaced kernels
         for name, kernel in _list_kernels():
