@@ -66,6 +66,14 @@ def test_a_failed_collective_is_reported_and_ends_no_process(name):
     assert os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") == ("1" if name == "ASYNC_ERROR_HANDLING" else None)
 
 
+def test_detailed_debugging_ends_no_process():
+    torch.distributed.set_debug_level(level := torch.distributed.DebugLevel.DETAIL)
+    group, _ = connect()
+    group._bulk.report_error()
+    join_timers_and_aborts()
+    assert torch.distributed.get_debug_level() == level
+
+
 def test_an_initialization_that_hangs_is_aborted():
     os.environ["NCCL_COMM_BLOCKING"], nccl_backend.INIT_TIMEOUT_S, nccl_backend.ABORT_S = "1", 2, 1.5
     backends, begun = [], threading.Barrier(3)

@@ -57,9 +57,12 @@ def create(store: dist.Store, rank: int, size: int, timeout: timedelta) -> Any:
         configure_process()
         previous = {name: os.environ[name] for name in WATCHDOG_SETTINGS if name in os.environ}
         os.environ.update(WATCHDOG_SETTINGS)
+        if (level := dist.get_debug_level()) == dist.DebugLevel.DETAIL:  # it implies TORCH_NCCL_DESYNC_DEBUG
+            dist.set_debug_level(dist.DebugLevel.INFO)
         try:
             backend = dist.ProcessGroupNCCL(store, rank, size, options)
         finally:
+            dist.set_debug_level(level)
             for name in WATCHDOG_SETTINGS:
                 del os.environ[name]
             os.environ.update(previous)

@@ -52,7 +52,8 @@ class ProcessGroupNCCL:
         self._store, self.rank, self._size = store, rank, size
         self._blocking = int(os.environ.get("NCCL_COMM_BLOCKING", options.config.blocking))  # [NCCL's init.cc]
         # [P constructor] The variables are read here. Modes 1 and 3 end the process, and debugging turns 0 into 3.
-        self._tears_down = (_read("ASYNC_ERROR_HANDLING", 3) or 3 * _read("DESYNC_DEBUG", 0)) in (1, 3)
+        debugs = _read("DESYNC_DEBUG", 0) or dist.get_debug_level() == dist.DebugLevel.DETAIL
+        self._tears_down = (_read("ASYNC_ERROR_HANDLING", 3) or 3 * debugs) in (1, 3)
         self._has_watchdog = not _read("BLOCKING_WAIT", 0)
         self._dump_s = 4 * _read("WAIT_TIMEOUT_DUMP_MILSEC", 15_000) / 1e3
         if next(_ids) == 0 and _read("DUMP_ON_TIMEOUT", 1) and _read("ENABLE_MONITORING", 1):
