@@ -15,9 +15,11 @@ nav:
       - index.md
       - installation.md
       - quickstart.md
+      - tutorial-script.md
       - tutorial-federated.md
       - tutorial-search.md
       - commands.md
+      - own-loop.md
       - porting.md
       - migrating.md
       - examples.md

@@ -1,6 +1,7 @@
 """An ordinary training script with backup workers. Start it with `ripieno run --`, `torchrun` or `python`."""
 
 import argparse
+import signal
 import time
 
 import torch
@@ -16,6 +17,8 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=10)
 parser.add_argument("--delay", type=float, default=0.05, help="seconds of sleep that stand for a larger model")
 parser.add_argument("--slow-rank", type=int, help="a rank that sleeps five times as long")
+parser.add_argument("--crash-rank", type=int, help="a rank that is killed after the first epoch")
+parser.add_argument("--output", default="model.pt")
 args = parser.parse_args()
 
 init_process_group()
@@ -40,11 +43,13 @@ for epoch in model.epochs(args.epochs):
         optimizer.step()
         scheduler.step()
         optimizer.zero_grad()
+    if rank == args.crash_rank and epoch == 0:
+        signal.raise_signal(signal.SIGKILL)
     if rank == 0:
         with torch.no_grad():
             accuracy = (net(test_images).argmax(1) == test_labels).float().mean()
         print(f"epoch {epoch}: test accuracy {accuracy:.3f}")
 
 if rank == 0:
-    torch.save(net.state_dict(), "model.pt")
+    torch.save(net.state_dict(), args.output)
 dist.destroy_process_group()

@@ -32,7 +32,7 @@ class BackwardHooks:
         self._is_queued, self._reached = False, Counter[int]()
         trainable = enumerate(parameter for parameter in module.parameters() if parameter.requires_grad)
         for number, parameter in trainable:
-            parameter.register_post_accumulate_grad_hook(partial(self._on_gradient, number))  # type: ignore[no-untyped-call]
+            parameter.register_post_accumulate_grad_hook(partial(self._on_gradient, number))
 
     def call(self, forward: Callable[..., Any], args: Any, kwargs: Any, *, is_training: bool = True) -> Any:
         """Run a forward pass whose result may be differentiated."""
@@ -54,15 +54,15 @@ class BackwardHooks:
     def _read_logged(self) -> dict[str, float]:
         return {name: fmean(map(float, values)) for name, values in self.logged.items()}
 
-    @torch.compiler.disable
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_forward(self, inputs: Any, is_training: bool) -> Any:
         self._forward_syncs, self._is_queued = self.syncs, False
 
-    @torch.compiler.disable
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_forward(self, inputs: Any, outputs: Any, is_training: bool) -> None:
         for tensor in list_tensors(outputs):  # a parameter's hook may run in a checkpoint's nested backward pass
             if tensor.grad_fn is not None:
-                tensor.register_hook(self._queue_end)  # type: ignore[no-untyped-call]
+                tensor.register_hook(self._queue_end)
 
     def _queue_end(self, _: Tensor) -> None:
         if not self._is_queued:

@@ -110,7 +110,7 @@ class _DefaultGroup(dist.ProcessGroup):
     """The rank and world size never change. An absent rank is taken to have sent the same as a present one."""
 
     def __init__(self, member: Rank) -> None:
-        super().__init__(member.state.rank, member.state.world_size)  # type: ignore[call-arg,arg-type]
+        super().__init__(member.state.rank, member.state.world_size)  # type: ignore[call-arg]
         self.member = member
 
     def getBackendName(self) -> str:  # noqa: N802
@@ -141,10 +141,10 @@ class _DefaultGroup(dist.ProcessGroup):
         total = reduce(REDUCTIONS[name], self._gather("all_reduce", tensors[0]))
         return _complete(tensors, [total / self.size() if name == "AVG" else total])
 
-    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:  # type: ignore[override]
+    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         return _complete(outputs[0] if outputs else [], self._gather("all_gather", inputs[0]))
 
-    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:  # type: ignore[override]
+    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
         return _complete([output], [torch.stack(self._gather("all_gather", tensor))])
 
     def _refuse(self, name: str, *_: Any, **__: Any) -> NoReturn:
@@ -180,4 +180,4 @@ def _complete(outputs: Sequence[Tensor], values: Sequence[Tensor]) -> dist.Work:
         output.detach().copy_(value.view(output.shape))
     future: torch.futures.Future[Sequence[Tensor]] = torch.futures.Future()
     future.set_result(outputs)
-    return torch._C._distributed_c10d._create_work_from_future(future)
+    return torch._C._distributed_c10d._create_work_from_future(future)  # type: ignore[attr-defined,no-any-return]

@@ -41,6 +41,7 @@ class LoopReplica(BackwardHooks):
         self._number = rank.steps.models + 1
         self._settings = f"model {self._number} with the quorum {quorum} and max_lag {max_lag}"
         self._pass: Pass | None = None
+        self._gradient = LocalGradient(0)
         self._has_batch: bool | None = None  # None unless a shared loader has just given this iteration's
         self._is_open = self._overlaps = self._has_repeated_hooks = False
         self._is_updated, self._pause, self._check_at, self._samples = True, 0, 0, 0
@@ -153,7 +154,7 @@ class LoopReplica(BackwardHooks):
         metrics |= {"weight": self.weight, "samples": self._samples, "is_retry": float(own.is_retry)}
         return metrics | {"passes": self.dealer.passes, "iterations": self.dealer.iterations}
 
-    @torch.compiler.disable
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_forward(self, inputs: Any, is_training: bool) -> Any:
         super()._before_forward(inputs, is_training)
         if not is_training and self._has_batch is None:
@@ -168,7 +169,7 @@ class LoopReplica(BackwardHooks):
         self._collectives = self.rank.collectives.done
         return None
 
-    @torch.compiler.disable
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_forward(self, inputs: Any, outputs: Any, is_training: bool) -> None:
         super()._after_forward(inputs, outputs, is_training)
         if is_training or self._has_batch is not None:

@@ -23,7 +23,7 @@ class RepeatedOutputs:
 
     def __init__(self, device: torch.device, on_backward: Callable[[Tensor], None]) -> None:
         self._anchor = torch.zeros((), device=device, requires_grad=True)
-        self._anchor.register_post_accumulate_grad_hook(on_backward)  # type: ignore[no-untyped-call]
+        self._anchor.register_post_accumulate_grad_hook(on_backward)
         self._calls: list[tuple[list[torch.Size], Any]] = []
         self._next = 0
 

@@ -35,13 +35,15 @@ class TrainingArguments(transformers.TrainingArguments):
     def __post_init__(self) -> None:
         if (rank := connect_rank()) is not None:
             rank.state.timeout_s = self.ddp_timeout
-        super().__post_init__()
+        super().__post_init__()  # type: ignore[no-untyped-call]
 
 
 class Trainer(transformers.Trainer):
     """A `Trainer` that skips stragglers and survives lost ranks. To use a subclass, derive from this class and it."""
 
     _replica: LoopReplica | None = None
+    _loader: SharedLoader | None = None
+    _replaced: object = None  # the iterator of transformers for the current epoch
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Train like `transformers.Trainer.train`. A rank that joins later resumes at its peer's step."""
@@ -55,6 +57,7 @@ class Trainer(transformers.Trainer):
         if self.args.world_size != rank.state.world_size:
             raise LoopError("transformers ignores the other ranks, because it found no GPU. Pass use_cpu=True.")
         options = {name: getattr(self.args, name) for name in ("quorum", "max_lag") if hasattr(self.args, name)}
+        assert self.model is not None
         self._workers = BackupWorkers(self.model, _Progress(self), **options)
         self._replica, self._loader = self._workers._replica, None
         self.add_callback(callback := _Registration(self))
@@ -117,7 +120,7 @@ class _Registration(transformers.TrainerCallback):
             optimizer = optimizer.optimizer
         trainer._workers.register(optimizer, objects["lr_scheduler"], trainer.accelerator.scaler)
         if trainer._replica is not None and not isinstance(loader.dataset, IterableDataset):
-            trainer._loader, trainer._replaced = SharedLoader(trainer._replica, loader, False, None), None
+            trainer._loader = SharedLoader(trainer._replica, loader, False, None)
 
 
 class _Progress:

@@ -163,7 +163,8 @@ def _describe_result(run: RunRecord, why: str, frame: Frame | None) -> Cell:
     if frame is None or not frame.has_started:
         return Cell(STARTING if run.queued or frame else "")
     if run.stored and run.stored.spec.get("command"):  # it reports no progress
-        return Cell(frame.waiting or f"on {format_count(frame.present, 'nodes')}")
+        steps = frame.evaluations.get("step")
+        return Cell(frame.waiting or (f"step {steps:,.0f}" if steps else f"on {format_count(frame.present, 'nodes')}"))
     texts = (
         format_progress(frame.done, frame.total, frame.unit),
         frame.waiting or format_headline(frame.evaluations or frame.smoothed_loss),

@@ -18,6 +18,7 @@ from safetensors.torch import save_file
 
 from ripieno.orchestrator.replay.run_status import read_status
 from tests.support.ray_environment import make_ray_home
+from tests.support.ray_head import ray_head
 from tests.unit.test_docs import EXAMPLES, MANUAL, PAGES, ROOT, blocks
 
 TYPED = (
@@ -32,7 +33,7 @@ TYPED = (
 )
 """Pages, and the READMEs of examples."""
 
-TUTORIALS = ("tutorial-federated.md", "tutorial-search.md")
+TUTORIALS = ("tutorial-script.md", "tutorial-federated.md", "tutorial-search.md")
 """Pages with a test of their own below."""
 
 COVERED_BY = {
@@ -62,7 +63,7 @@ LONG = re.compile(r"^(ripieno run examples/fashion_mnist/train.yaml[^#]*)")
 SHORT = r"\1 --set train.epochs=0.05 "
 """Minutes of training are the same in seconds."""
 
-NEEDS_OUTSIDE_RESOURCES = re.compile(r"bert-base|r-7f3a2c|RAY_ADDRESS=auto")
+NEEDS_OUTSIDE_RESOURCES = re.compile(r"bert-base|r-7f3a2c|RAY_ADDRESS=auto|^ray start")
 """References that are unavailable here: Hub models, placeholder runs and a cluster."""
 
 
@@ -128,14 +129,29 @@ def test_the_search_tutorial_serves_a_model_that_beats_the_best_trial(tmp_path: 
     assert float(re.findall(r"served accuracy ([\d.]+)", output)[0]) == pytest.approx(merged, abs=1e-3)
 
 
-def follow_tutorial(name: str, folder: Path) -> str:
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_the_script_tutorial_skips_a_straggler_and_replaces_a_worker(tmp_path: Path) -> None:
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    with ray_head(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}") as head:
+        access = {name: value for name, value in head.environment.items() if name.startswith("RAY_")}
+        output = follow_tutorial("tutorial-script.md", tmp_path, **access)
+    slow, crash = (read_status(tmp_path / "runs" / run).outcome for run in ("slow", "crash"))
+    assert slow.workers[0].worker == "rank-3"
+    assert (crash.faults.left, crash.faults.replaced) == (1, 1)
+    epochs = re.findall(r"epoch (\d+): test accuracy ([\d.]+)", output)
+    assert [int(epoch) for epoch, _ in epochs] == [*range(10), *range(15)]
+    assert float(epochs[-1][1]) > 0.9
+
+
+def follow_tutorial(name: str, folder: Path, **variables: str) -> str:
     """Run a page with a free port for its server, check the files and output labels it shows, and return the output."""
     page = MANUAL / name
     with socket.socket() as reserved:  # bound but not listening: the server can bind it, and nobody is assigned it
         reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reserved.bind(("127.0.0.1", 0))
         lines = [line.replace("5001", str(reserved.getsockname()[1])) for line in list_commands(page)]
-        output = run_commands(lines, folder, **make_ray_home(folder))
+        output = run_commands(lines, folder, **make_ray_home(folder), **variables)
     files = re.findall(r"`(runs/[^`]+)`", page.read_text(encoding="utf-8"))
     assert [file for file in files if not (folder / file).exists()] == []
     shown = "".join(block.text for block in blocks(page) if block.language == "text")
