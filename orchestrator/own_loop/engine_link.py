@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
+from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -39,7 +40,7 @@ from ripieno.orchestrator.worker_pools.worker_health_checks import HEARTBEATS_PE
 from ripieno.orchestrator.workers.lease_timings import TimesLog
 from ripieno.trainers.gradient_exchange.rendezvous import GatheredStore, Mailbox, RelayedStore, find_own_address
 
-POLL_S, LEAVE_S, CONNECT_S = 0.05, 10.0, 60.0
+POLL_S, CROSSING_S, LEAVE_S, CONNECT_S = 0.05, 0.5, 10.0, 60.0
 ASK, START_UP = "ask", "start-up"
 """The keys with which a new rank asks for the results of the script's first collectives, and gets them."""
 
@@ -81,17 +82,20 @@ class EngineLink:
     def _serve(self) -> None:
         beat_s = 0.0
         while not self._session.ended:
-            try:
+            with suppress(Empty):
                 if (received := self._inbox.get(timeout=POLL_S)) is not None:
                     self._take(received)
-            except Empty:
-                pass
             if (now_s := perf_counter()) > beat_s:
                 self._session.send_heartbeat()
                 beat_s = now_s + self._heartbeat_s
                 if self._kind == JOIN and not self._invited.is_set():
                     self._session.relay(self._params["peers"], ASK, self._session.worker.encode())
             if self._work is not None and self._answer_if_due(now_s):
+                with suppress(Empty):  # leases that crossed the last answer would count as failed
+                    while True:
+                        if (received := self._inbox.get(timeout=CROSSING_S)) is not None:
+                            self._work = received
+                            self._answer({})
                 return
         if not self._leaving:
             self._rank.state.fail(f"the connection to the engine has ended: {self._session.ended}")
@@ -156,7 +160,9 @@ class EngineLink:
         message = "" if leaving else self._failures.pop(self._generation, "")
         if leaving or message or status != self._told or now_s > self._due_s or len(rank.steps.records) > MAX_STEPS:
             self._told, report = status, self._encode_report() if leaving or self._params["reports"] else b""
-            self._answer(status | leaving, Failure(Cause.NETWORK, message) if message else None, report)
+            # A group also breaks when a rank's script ends, which is no failure.
+            failure = Failure(Cause.NETWORK, message) if message and self._params["is_last_try"] else None
+            self._answer(status | leaving | {"broken": float(bool(message))}, failure, report)
         return bool(leaving)
 
     def _answer(self, metrics: dict[str, float], failure: Failure | None = None, report: bytes = b"") -> None:

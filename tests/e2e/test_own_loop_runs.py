@@ -87,7 +87,9 @@ def test_the_run_has_a_timeline_time_saved_and_metrics(tmp_path):
 
 
 @SOAK
-def test_the_controller_grows_and_shrinks_a_script(tmp_path):
+def test_the_controller_grows_and_shrinks_a_script(tmp_path, request):
+    request.addfinalizer((tmp_path / "stop").touch)  # an engine outlives its controller
+
     def wait_for_ranks(count):
         wait_until(lambda: (file := tmp_path / "ranks").exists() and len(file.read_text().split()) == count, 200)
 

@@ -152,6 +152,7 @@ class RankMembership:
             members.generation, members.connected = members.generation + 1, True
         shared: dict[str, Json] = {"generation": members.generation, "members": list(members.hosts), "model": {}}
         shared |= {"pause": ranks.pause, "admissions": ranks.admissions, "reported": ranks.step}
+        shared["is_last_try"] = ranks.exchange.failures >= FAILURES - 1
         for name in members.hosts:
             if is_new_group or pause != ranks.pause or not ranks.leases.get(name):
                 ranks.leases[name] = ranks.leases.get(name, 0) + 1
@@ -181,8 +182,8 @@ class RankMembership:
             ranks.is_halted |= bool(metrics["failed"])
             ranks.exchange.failures = 0
             self._membership.drop(name)
-        elif result.failure is not None:
-            self._take_failure(name, result.failure, is_current)
+        elif result.failure is not None or metrics.get("broken"):
+            self._take_failure(name, result.failure or Failure(Cause.NETWORK, ""), is_current)
         elif is_current and metrics.get(CONNECTED) and not ranks.is_training:
             ranks.exchange.failures = 0
         return rows
