@@ -44,7 +44,7 @@ def write_report(title: str, summaries: Mapping[Path, str], file: Path, *, compa
         run, history = runs[folder], histories[folder]
         heading, text = (
             folder.name if len(summaries) > 1 else "",
-            f"{run.verb} {run.spec.get('task', '')}, {run.status}",
+            f"{run.verb} {run.spec.get('task', '')}".rstrip() + f", {run.status}",
         )
         tables = load_tables(RunFolder(folder).results) or followed[folder].tables()
         charts = build_run_charts(run, history, tables, with_learning=not compared)

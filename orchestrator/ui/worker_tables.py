@@ -43,7 +43,7 @@ def list_worker_rows(spec: Spec, seen: RunObserver) -> list[WorkerRow]:
     typical_s, results = median_low(
         [(worker.p50_s, worker.answered) for worker in workers if worker.p50_s] or [(0.0, 0)]
     )
-    is_comparable = bool(spec.train or spec.served) and results >= MIN_RESULTS
+    is_comparable = bool(spec.train or spec.served or spec.command) and results >= MIN_RESULTS
     waits = (
         spec.train is not None
         and not spec.train.fixed_gradients
