@@ -5,6 +5,7 @@ The exchange thread takes part in every step, and queues the results. The script
 
 from __future__ import annotations
 
+import weakref
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
@@ -101,6 +102,7 @@ class StepExchange:
         self.votes = QuorumAllReduce(Group(torch.device("cpu")), changed=state.changed)
         self._pass, self._gradient = Pass(0, 1, 0.0, False, inf), LocalGradient(0)
         self._unconfirmed: StepResult | None = None
+        self._spare = deque[torch.Tensor](maxlen=1)
         self._ranks: Sequence[int] = ()
         self._checksums: dict[float, tuple[int, float]] = {}
         self._ended, self._applied_s, self._gap_s, self._began_s = "", 0.0, 0.0, inf
@@ -255,6 +257,17 @@ class StepExchange:
         while len(self._checksums) > self.model.max_lag + 2:
             del self._checksums[min(self._checksums)]
 
+    def _allocate(self, size: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+        """Return memory for a mean. On the CPU, reuse that of one which the script has dropped, to save page faults."""
+        if device.type != "cpu":
+            return torch.empty(size, dtype=dtype, device=device)
+        with self._state.changed:
+            memory = self._spare.pop() if self._spare else None
+        if memory is None or len(memory) != size * dtype.itemsize:
+            memory = torch.empty(size * dtype.itemsize, dtype=torch.uint8)
+        weakref.finalize(array := memory.numpy(), self._spare.append, memory).atexit = False
+        return torch.from_numpy(array).view(dtype)
+
     def _average(
         self, votes: QuorumAllReduce, rules: StepRules, require_current: Callable[[], None], counted: Counted
     ) -> None:
@@ -266,7 +279,7 @@ class StepExchange:
         self._compare_checksums(notes)
         for position, gradient in own.items():
             gradient.timeout_s = rules.choose_stall_s(counted[position][1]) if len(counted) > 1 else None
-        out = torch.empty(sum(piece.size for piece in layout.pieces), dtype=layout.dtype, device=device)
+        out = self._allocate(sum(piece.size for piece in layout.pieces), layout.dtype, device)
         equal, weights = [1.0] * len(counted), [gradient.metrics["weight"] for _, gradient in counted]
         if counted:
             mean = average(layout, before, own, weights if any(weights) else equal, equal, group, out=out)

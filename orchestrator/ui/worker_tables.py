@@ -44,7 +44,7 @@ def list_worker_rows(spec: Spec, seen: RunObserver) -> list[WorkerRow]:
         [(worker.p50_s, worker.answered) for worker in workers if worker.p50_s] or [(0.0, 0)]
     )
     is_comparable = bool(spec.train or spec.served or spec.command) and results >= MIN_RESULTS
-    waits = (
+    waits = spec.command is not None or (
         spec.train is not None
         and not spec.train.fixed_gradients
         and not spec.train.overlap
@@ -81,7 +81,7 @@ def describe_stragglers(spec: Spec, seen: RunObserver) -> Notice | None:
     if spec.train and wait_s and spec.train.quorum.name == "full":
         sentences.append("Set train.quorum=dynamic to stop waiting for it when that is faster.")
     elif (
-        spec.train
+        (spec.train or spec.command)
         and (saved := estimate_time_saved(spec, seen.summary.full_quorum))
         and saved.same_data_s > 1.01 * saved.actual_s
     ):
