@@ -27,7 +27,7 @@ from tests.support.team_cluster import start_ui
 
 PATIENCE_S = 240.0
 SPEC = {
-    "task": "tests.support.digits_task:Digits",
+    "task": "tests.support.team_tasks:Held",
     "train": {"workers": 2, "batch_size": 50, "epochs": 20},
     "tracking": {"enabled": False},
 }
@@ -50,7 +50,8 @@ def url(tmp_path: Path) -> Iterator[str]:
 
 
 def begin(folder: Path) -> Command:
-    (folder / "train.yaml").write_text(yaml.safe_dump(SPEC))
+    environment = {"variables": {"RELEASE_FILE": str(folder / "release")}}
+    (folder / "train.yaml").write_text(yaml.safe_dump({**SPEC, "environment": environment}))
     return start_command("run", "train.yaml", "--name", "followed", output=folder / "run", folder=folder)
 
 
@@ -60,6 +61,7 @@ def test_a_page_updates_live_from_a_runs_start_to_its_end(tmp_path: Path, url: s
         window.get_by_role("link", name="followed").click()
         window.wait_for_selector("#chart-0 .main-svg")
         window.wait_for_selector("h1 .running")
+        (tmp_path / "release").touch()
         window.wait_for_selector("h1 .done")
         assert run.wait(PATIENCE_S) == 0
     window.wait_for_selector("#results dd")

@@ -1,8 +1,9 @@
-"""The code that the users of `team_cluster` submit."""
+"""The code that the users in the web UI's browser tests run."""
 
 import math
 import os
 import time
+from pathlib import Path
 
 from tests.support import digits_task
 
@@ -25,6 +26,18 @@ class BadLabels(digits_task.Digits):
         if BadLabels.batches > 40:
             print(f"reading {os.environ['SHARD_FILE']}")
             raise ValueError(f"{os.environ['SHARD_FILE']} has the label 11, but the model has 10 classes")
+        return super().loss(model, batch)
+
+
+class Held(digits_task.Digits):
+    """Passes the dry run, and then barely advances until the file that the variable RELEASE_FILE names exists."""
+
+    batches = 0
+
+    def loss(self, model, batch):
+        Held.batches += model.training
+        if model.training and Held.batches > 40 and not Path(os.environ["RELEASE_FILE"]).exists():
+            time.sleep(2)
         return super().loss(model, batch)
 
 
