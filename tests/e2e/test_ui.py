@@ -50,8 +50,7 @@ def url(tmp_path: Path) -> Iterator[str]:
 
 
 def begin(folder: Path) -> Command:
-    environment = {"variables": {"RELEASE_FILE": str(folder / "release")}}
-    (folder / "train.yaml").write_text(yaml.safe_dump({**SPEC, "environment": environment}))
+    (folder / "train.yaml").write_text(yaml.safe_dump(SPEC))
     return start_command("run", "train.yaml", "--name", "followed", output=folder / "run", folder=folder)
 
 

@@ -30,13 +30,13 @@ class BadLabels(digits_task.Digits):
 
 
 class Held(digits_task.Digits):
-    """Passes the dry run, and then barely advances until the file that the variable RELEASE_FILE names exists."""
+    """Passes the dry run, and then barely advances until the working directory has the file `release`."""
 
     batches = 0
 
     def loss(self, model, batch):
         Held.batches += model.training
-        if model.training and Held.batches > 40 and not Path(os.environ["RELEASE_FILE"]).exists():
+        if model.training and Held.batches > 40 and not Path("release").exists():
             time.sleep(2)
         return super().loss(model, batch)
 
