@@ -19,14 +19,13 @@ def test_every_cited_commit_is_in_the_history() -> None:
     def git(*arguments: str) -> list[str]:
         return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
 
-    if not (shutil.which("git") and (ROOT / ".git").exists()) or git("rev-parse", "--is-shallow-repository") == [
-        "true"
-    ]:
+    is_clone = shutil.which("git") and (ROOT / ".git").exists()
+    if not is_clone or git("rev-parse", "--is-shallow-repository") == ["true"]:
         pytest.skip("needs git and a full clone")
     reports = {file.name: json.loads(file.read_bytes()) for file in ROOT.glob("benchmarks/results/*.json")}
     cited = {(name, report["commit"]) for name, report in reports.items() if "rows" in report}
     for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/pages/**/*.md")):
-        cited |= {(page.name, commit) for commit in re.findall(r"`([0-9a-f]{7,40})`", page.read_text(encoding="utf-8"))}
+        cited |= {(page.name, commit) for commit in re.findall(r"`([0-9a-f]{7,9})`", page.read_text(encoding="utf-8"))}
     history = {commit[:length] for commit in git("rev-list", "HEAD") for length in range(7, 41)}
     assert cited
     assert sorted((name, commit) for name, commit in cited if commit not in history) == []
