@@ -211,7 +211,7 @@ class _RunPage:
                     else None
                 }
             )
-        if self._spec.get("command"):  # it has no progress or curves
+        if self._spec.get("command") and not self._follower.read_state(lambda seen: seen.summary.rounds):  # no curves
             return PageContent({}) if self._run.status == "failed" else collect_logs(self._source, self._url, self._run)
         trials = self._trials
         tables = {

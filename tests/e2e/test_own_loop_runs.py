@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
 from collections import Counter
@@ -78,12 +79,26 @@ def test_the_run_has_a_timeline_time_saved_and_metrics(tmp_path):
     assert outcome.rounds == steps
     assert outcome.time_saved.actual_s < outcome.time_saved.same_data_s
     assert outcome.workers[0].worker == "rank-2"
-    assert not outcome.faults.left
+    assert (outcome.faults.left, outcome.faults.failures) == (0, {})
     ripieno(tmp_path, "report", "loop")
     assert "static" in ripieno(tmp_path, "show", "loop", "--why")
     client = MlflowClient(f"sqlite:///{tmp_path}/mlflow.db")
     (tracked,) = client.search_runs([experiment.experiment_id for experiment in client.search_experiments()])
     assert len(client.get_metric_history(tracked.info.run_id, "loss")) >= 10
+
+
+@SOAK
+def test_an_interrupted_script_starts_again_on_resume(tmp_path):
+    words = "run", "--name", "loop", "--nodes", "2", "--cpus", "1", *UNTRACKED, *script("plain:train_until_told")
+    with start_command(*words, output=tmp_path / "log", folder=tmp_path) as process:
+        wait_until(lambda: "step" in process.read_output(), 200)
+        process.send_signal(signal.SIGTERM)
+        process.wait(200)
+    assert read_status(tmp_path / "runs/loop").status == "interrupted"
+    (tmp_path / "stop").touch()
+    ripieno(tmp_path, "resume", "loop")
+    assert count_starts(tmp_path) == {0: 2, 1: 2}
+    assert_identical(load_results(tmp_path, 2))
 
 
 @SOAK

@@ -67,14 +67,16 @@ def invoke(model, body, content_type="application/json"):
 @contextmanager
 def serve(model, tracking_uri):
     """Run `mlflow models serve`, and yield a function that posts JSON to it."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    reserved = socket.socket()  # bound but not listening: the server can bind it, and nobody is assigned it
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserved.bind(("127.0.0.1", 0))
+    port = reserved.getsockname()[1]
     command = [sys.executable, "-m", "mlflow", "models", "serve", "-m", model, "-p", str(port), "--env-manager=local"]
     variables = {
         "MLFLOW_TRACKING_URI": tracking_uri,
         "PATH": f"{Path(sys.executable).parent}{pathsep}{environ['PATH']}",
     }
-    with subprocess.Popen(command, env=environ | variables, start_new_session=True) as server:
+    with reserved, subprocess.Popen(command, env=environ | variables, start_new_session=True) as server:
         try:
             while server.poll() is None:
                 with suppress(requests.ConnectionError):
