@@ -147,6 +147,8 @@ def read_conversation(value: Any) -> list[dict[str, Any]]:
     for number, message in enumerate(messages, 1):
         if not (isinstance(message, dict) and "role" in message and {"content", "tool_calls"} & message.keys()):
             raise ValueError(f"message {number} is {message!r:.60}, but must have the keys 'role' and 'content'")
+        if (role := str(message["role"]).strip().lower()) in ("system", "user", "assistant", "tool"):
+            message["role"] = role  # a template may leave out the messages of "User"
     return [{"content": "", **message} for message in messages]
 
 

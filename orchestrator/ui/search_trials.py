@@ -46,7 +46,8 @@ class Trials:
         for name in [name for name in table.column_names if name.startswith(PREFIXES)][:MAX_COLUMNS]:
             label = name.partition(".")[2]
             self._names[name if label in self._names or label in last else label] = name
-        self._names |= {label: name for label, name in last.items() if label not in self._names}
+        stored = set(table.column_names)  # earlier releases wrote fewer columns
+        self._names |= {label: name for label, name in last.items() if label not in self._names and name in stored}
 
     def summarize(self) -> Mapping[str, str]:
         """Return headline figures: the best value, and the number of trials by status."""

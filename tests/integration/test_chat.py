@@ -11,6 +11,7 @@ from ripieno import Split
 from ripieno.orchestrator.replay.model_export import export
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.trainers import Context, load_task
+from ripieno.trainers.standalone_predictor import read_conversation
 from tests.support import raw_input_tasks as tasks
 from tests.support.model_routes import LOOP, STILL, TRAIN, invoke, load_logged, predict, run, serve
 
@@ -115,6 +116,11 @@ def test_a_chat_model_answers_by_every_route(tiny, task, section, monkeypatch):
     assert invoke(served, {**rows[0], "max_new_tokens": 1}) == ["fine"]
     for body in ({"inputs": list(REPLIES)}, {"inputs": conversations}, {"inputs": rows}, {"dataframe_records": rows}):
         assert invoke(served, body)["predictions"] == answers
+
+
+def test_roles_are_read_in_any_case():
+    messages = [{"role": " User", "content": "Good"}, {"role": "ASSISTANT", "content": "bad"}]
+    assert read_conversation(messages) == converse("Good", "bad")
 
 
 def test_a_language_model_continues_the_prompts_of_a_file(tiny):
