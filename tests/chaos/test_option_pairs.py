@@ -91,7 +91,9 @@ class Trace:
         self.rows: list[Any] = []
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
-        self.rows += [(batch.now_s, repr(row)) for row in actions.rows]
+        for row in actions.rows:  # a budget's progress metric appears even if the budget has no effect
+            metrics = {name: value for name, value in row.metrics.items() if name != "budget_used"}
+            self.rows.append((batch.now_s, repr(row._replace(metrics=metrics))))
 
 
 @cache
