@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from ripieno.lazy_exports import import_export
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.own_loop.transformers_trainer import Trainer as Trainer
-    from ripieno.orchestrator.own_loop.transformers_trainer import TrainingArguments as TrainingArguments
+    from ripieno.orchestrator.own_loop.transformers_trainer import BackupWorkersArguments, BackupWorkersTrainer
 
-__all__ = ["HuggingFaceTask"]
+__all__ = ["BackupWorkersArguments", "BackupWorkersTrainer", "HuggingFaceTask"]
 
 
 def __getattr__(name: str) -> Any:
-    if name not in ("Trainer", "TrainingArguments"):  # imported on first use, because the library is optional
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module("ripieno.orchestrator.own_loop.transformers_trainer"), name)
+    return import_export(globals(), name)

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from ripieno.lazy_exports import import_export
 from ripieno.trainers.tasks.lightning import LightningTask
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.own_loop.lightning_strategy import BackupWorkersStrategy as BackupWorkersStrategy
+    from ripieno.orchestrator.own_loop.lightning_strategy import BackupWorkersStrategy
 
-__all__ = ["LightningTask"]
+__all__ = ["BackupWorkersStrategy", "LightningTask"]
 
 
 def __getattr__(name: str) -> Any:
-    if name not in ("BackupWorkersStrategy",):  # imported on first use, because the library is optional
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module("ripieno.orchestrator.own_loop.lightning_strategy"), name)
+    return import_export(globals(), name)

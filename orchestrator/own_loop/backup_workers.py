@@ -131,6 +131,11 @@ class BackupWorkers(nn.Module):
 
     @require_backward_grad_sync.setter
     def require_backward_grad_sync(self, value: bool) -> None:
+        """Choose whether the next backward pass ends a step.
+
+        Args:
+            value: False accumulates its gradient locally.
+        """
         self._hooks.syncs = value
 
     @property

@@ -26,8 +26,8 @@ DDP_OPTIONS = ("ddp_backend", "ddp_bucket_cap_mb", "deepspeed", "fsdp", "paralle
 
 
 @dataclass
-class TrainingArguments(transformers.TrainingArguments):
-    """The arguments of transformers, and those of `BackupWorkers`. Creating them connects the ranks."""
+class BackupWorkersArguments(transformers.TrainingArguments):
+    """`TrainingArguments` with the `quorum` and `max_lag` of `BackupWorkers`. Creating them connects the ranks."""
 
     quorum: str = field(default="dynamic", metadata={"help": "dynamic, full, or the number of gradients to wait for"})
     max_lag: int = field(default=MAX_LAG, metadata={"help": "the most steps that a rank may fall behind"})
@@ -38,7 +38,7 @@ class TrainingArguments(transformers.TrainingArguments):
         super().__post_init__()  # type: ignore[no-untyped-call]
 
 
-class Trainer(transformers.Trainer):
+class BackupWorkersTrainer(transformers.Trainer):
     """A `Trainer` that skips stragglers and survives lost ranks. To use a subclass, derive from this class and it."""
 
     _replica: LoopReplica | None = None
@@ -111,7 +111,7 @@ class Trainer(transformers.Trainer):
 
 
 class _Registration(transformers.TrainerCallback):
-    def __init__(self, trainer: Trainer) -> None:
+    def __init__(self, trainer: BackupWorkersTrainer) -> None:
         self._trainer = trainer
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
@@ -126,7 +126,7 @@ class _Registration(transformers.TrainerCallback):
 class _Progress:
     """The counters of a `Trainer` and of its stateful callbacks, such as early stopping."""
 
-    def __init__(self, trainer: Trainer) -> None:
+    def __init__(self, trainer: BackupWorkersTrainer) -> None:
         self._trainer = trainer
 
     def state_dict(self) -> dict[str, Any]:

@@ -179,6 +179,7 @@ def run_commands(lines: list[str], folder: Path, **variables: str) -> str:
     """Run the lines in one shell and return their output. Commands left in the background are killed."""
     path, log = f"{Path(sys.executable).parent}:{os.environ['PATH']}", folder / "shell.log"
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PATH": path, "MLFLOW_DISABLE_TELEMETRY": "true", **variables}
+    environment["XDG_STATE_HOME"] = str(folder / "state")  # other tests must not find these runs by name
     command = ["bash", "-ec", "\n".join(lines)]
     with (
         log.open("w") as file,

@@ -12,10 +12,12 @@ from tests.support.own_loops.plain import Gpt, make_optimizer
 def train_transformers(quorum, faults=(), epochs=2, resume=None):
     import transformers
 
-    import ripieno.huggingface
+    from ripieno.huggingface import BackupWorkersArguments, BackupWorkersTrainer
 
-    library, options = (transformers, {}) if quorum == "ddp" else (ripieno.huggingface, {"quorum": quorum})
-    arguments = library.TrainingArguments(
+    make_trainer, make_arguments, options = BackupWorkersTrainer, BackupWorkersArguments, {"quorum": quorum}
+    if quorum == "ddp":
+        make_trainer, make_arguments, options = transformers.Trainer, transformers.TrainingArguments, {}
+    arguments = make_arguments(
         "out", use_cpu=True, per_device_train_batch_size=2, gradient_accumulation_steps=2, num_train_epochs=epochs,
         logging_steps=2, eval_strategy="epoch", save_steps=5, learning_rate=0.01, report_to=[], disable_tqdm=True,
         **options,
@@ -30,7 +32,7 @@ def train_transformers(quorum, faults=(), epochs=2, resume=None):
         def on_step_end(self, args, state, control, **_):
             injected.after_step(state.global_step)
 
-    trainer = library.Trainer(model, arguments, train_dataset=rows, eval_dataset=rows[:9], callbacks=[Inject()])
+    trainer = make_trainer(model, arguments, train_dataset=rows, eval_dataset=rows[:9], callbacks=[Inject()])
     injected = Faults(**dict(faults))
     model.register_forward_hook(injected.delay)
     trainer.train(resume)
