@@ -51,7 +51,7 @@ class Dealer:
 
     @property
     def shortfall(self) -> int:
-        """How many more batches DDP would have used in as many iterations."""
+        """The number of batches that DDP uses in these iterations, minus those dealt."""
         return self.iterations * self.world_size - self.dealt
 
     def has_next(self, *, is_whole: bool) -> bool:
