@@ -158,7 +158,7 @@ class Merge(ByMetric, VerbSection):
 
     @property
     def max_sources(self) -> int:
-        """Upper bound on the number of sources, before it is known how many trials a search kept."""
+        """Number of sources before they are resolved: N for `search:RUN/top:N`, and 1 for any other."""
         if self.parents is not None:
             return self.parents.count
         return sum(count_source_models(source) if isinstance(source, str) else 1 for source in self.sources)
@@ -169,6 +169,11 @@ def count_source_models(source: str) -> int:
     kind, _, rest = source.partition(":")
     number = rest.rpartition("/top:")[2]
     return int(number) if kind == "search" and "/top:" in rest and number.isdecimal() else 1
+
+
+def takes_whole_search(source: Source) -> bool:
+    """Return whether a source is `search:RUN`, whose number of models is known only once it is resolved."""
+    return isinstance(source, str) and source.startswith("search:") and "/top:" not in source
 
 
 def normalize_methods(value: Any) -> Any:

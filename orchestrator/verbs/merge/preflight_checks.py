@@ -34,14 +34,15 @@ def check_merge(spec: Spec, context: Context | None) -> Iterator[Violation]:
             yield from check_scheduler("merge.parents", schedule, parents.optimizer, steps - 1)
     yield from (problems := [*validate_merge_inputs(spec, None if context is None else context.task)])
     if context is not None:
-        for keys, model in () if problems else find_merge_inputs(spec).sources:
+        sources = () if problems else find_merge_inputs(spec).sources
+        for keys, model in sources:
             origin = describe_origin(spec, "source", model.open())
             if why := find_interface_error(origin, model.arguments or merge.model, context):
                 yield reject(keys, why, ("task",))
-        yield from _check_source_data(context, merge)
+        yield from _check_source_data(context, merge, len(sources) or merge.max_sources)
 
 
-def _check_source_data(context: Context, merge: Merge) -> Iterator[Violation]:
+def _check_source_data(context: Context, merge: Merge, sources: int) -> Iterator[Violation]:
     """Check that the dataset assigns training samples to sources, if a method needs each source's own data."""
     from ripieno.trainers.data.client_partition import Natural
     from ripieno.trainers.errors import ClientIdsMissing
@@ -51,7 +52,7 @@ def _check_source_data(context: Context, merge: Merge) -> Iterator[Violation]:
     if not needing_data:
         return
     try:
-        context.clients(Natural(merge.max_sources))
+        context.clients(Natural(sources))
     except ClientIdsMissing as error:
         why = (
             f"is {needing_data[0]}, which runs each input model on its own training samples, and finds them by client "

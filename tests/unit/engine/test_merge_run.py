@@ -301,3 +301,14 @@ def test_parents_that_differ_in_both_factors_are_rejected_unless_the_method_mult
         check(spec)
     for method in ("ensemble", "uniform"):
         assert check(spec | {"merge": {"workers": 1, "parents": PARENTS, "method": method}})
+
+
+def test_a_search_without_top_gives_all_its_kept_trials(tmp_path: Path) -> None:
+    search = {"workers": 2, "method": "grid", "epochs": 1, "space": {"optimizer.lr": {"choice": [0.01, 0.02, 0.03]}}}
+    start(check({**merge_spec(tmp_path), "merge": None, "search": search}), open_pool=open_inline_pool, name="sweep")
+    trials = [load_file(file) for file in (tmp_path / "sweep" / "models").glob("*.safetensors")]
+    outcome = merged(tmp_path, sources=["search:sweep"], method="uniform")
+    explicit = merged(tmp_path, name="explicit", sources=[f"search:sweep/top:{len(trials)}"], method="uniform")
+    assert len(trials) == 3
+    assert len(table(outcome)) == len(table(explicit))
+    torch.testing.assert_close(load_file(outcome.model_file), load_file(explicit.model_file), rtol=0, atol=0)
