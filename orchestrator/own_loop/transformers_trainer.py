@@ -52,6 +52,8 @@ class BackupWorkersTrainer(transformers.Trainer):
         given = [name for name in DDP_OPTIONS if getattr(self.args, name, None)] + ["model_init"] * bool(
             self.model_init
         )
+        if self.args.ddp_broadcast_buffers is False:
+            given.append("ddp_broadcast_buffers=False")
         if given:
             raise LoopError(f"{given[0]} is not supported with backup workers. Remove it.")
         if self.args.world_size != rank.state.world_size:

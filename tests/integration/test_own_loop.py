@@ -115,6 +115,14 @@ def test_a_trainer_resumes_within_an_epoch(tmp_path):
     torch.testing.assert_close(resumed["weights"], whole["weights"])
 
 
+@SOAK
+@pytest.mark.parametrize(("option", "value"), [("ddp_broadcast_buffers", False), ("ddp_bucket_cap_mb", 5)])
+def test_a_trainer_rejects_an_option_of_ddp_by_name(tmp_path, option, value):
+    codes, output = launch(tmp_path, "frameworks:train_transformers", quorum="full", **{option: value})
+    assert codes[0] != 0
+    assert any("LoopError" in line and option in line for line in output.splitlines()), output
+
+
 def test_collectives_give_the_results_of_gloo(tmp_path):
     ours, gloo = (train(tmp_path / str(flag), "plain:call_collectives", is_ours=flag) for flag in (True, False))
     assert ours == gloo

@@ -9,7 +9,7 @@ from tests.support.own_loops import Faults, make_tokens
 from tests.support.own_loops.plain import Gpt, make_optimizer
 
 
-def train_transformers(quorum, faults=(), epochs=2, resume=None):
+def train_transformers(quorum, faults=(), epochs=2, resume=None, **given):
     import transformers
 
     from ripieno.huggingface import BackupWorkersArguments, BackupWorkersTrainer
@@ -20,7 +20,7 @@ def train_transformers(quorum, faults=(), epochs=2, resume=None):
     arguments = make_arguments(
         "out", use_cpu=True, per_device_train_batch_size=2, gradient_accumulation_steps=2, num_train_epochs=epochs,
         logging_steps=2, eval_strategy="epoch", save_steps=5, learning_rate=0.01, report_to=[], disable_tqdm=True,
-        **options,
+        **options, **given,
     )  # fmt: skip
     torch.manual_seed(0)
     model = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=128, n_embd=16, n_layer=1, n_head=2))
