@@ -116,7 +116,7 @@ def test_the_federated_tutorial_supports_its_conclusions(tmp_path: Path) -> None
     assert traffic["scaffold"] / rounds["scaffold"] == pytest.approx(2 * traffic["fedavg"] / rounds["fedavg"], rel=0.1)
     assert accuracy["fedprox"] == pytest.approx(accuracy["fedavg"], abs=0.01)
     assert rounds["fedlaw"] == min(rounds.values())
-    assert loss["fedlaw"] > loss["fedavg"]
+    assert loss["fedlaw"] < loss["fedavg"]
     assert read_status(tmp_path / "runs/scaffold").metrics["clients_evaluated"] == 20
 
 

@@ -27,16 +27,20 @@ Learn: TypeAlias = Literal["both", "lambda", "gamma"]
 GAMMA_THRESHOLD = 0.9
 """Threshold on γ. It stays above this value when a good mixture exists, and below otherwise."""
 
+MIN_ERRORS = 10
+"""The misclassified proxy samples needed for γ > 1. Only their loss rises with γ, so without them γ has no optimum."""
+
 
 class FedLaw(Rule, frozen=True):
     """Client weights and a global shrinking factor, learned on the proxy set.
 
     w ← γ·Σᵢ λᵢ·wᵢ, optimized by Adam on the proxy set from λᵢ = nᵢ / Σⱼ nⱼ and γ = 1. No state is kept between rounds.
 
-    Two guards apply. If the proxy loss is no better than FedAvg's, FedAvg is used. If proxy accuracy falls below the
+    Three guards apply. If the proxy loss is no better than FedAvg's, FedAvg is used. If proxy accuracy falls below the
     previous global model's, significantly or while γ < GAMMA_THRESHOLD, only λ is learned and the result is fine-tuned
     on the proxy set. With few non-IID clients no mixture is good, and γ would otherwise shrink the model until training
-    stalls.
+    stalls. If fewer than MIN_ERRORS proxy samples are misclassified, γ is at most 1, because scaling up would make the
+    model more overconfident in every round.
 
     Unless the proxy set is class-balanced, all this uses one half of it, and the result replaces FedAvg only if its
     loss on the other half is significantly lower. If the proxy set lacks a class, FedAvg is used.
@@ -79,7 +83,8 @@ class FedLaw(Rule, frozen=True):
         bool,
         Meta(
             description="if true, the server fine-tunes the averaged model instead of scaling it whenever accuracy "
-            "drops on the server's own samples (federate.proxy). Unless their classes are balanced, it also keeps "
+            "drops on the server's own samples (federate.proxy), and does not scale up a model that misclassifies "
+            "fewer than ten of them. Unless their classes are balanced, it also keeps "
             "FedAvg's model if held-out samples do not confirm a gain. The paper has no such checks"
         ),
     ] = True
@@ -132,6 +137,10 @@ class FedLaw(Rule, frozen=True):
             kept = start if self.learn == "gamma" else learn_mixture(self, cohort, proxy, mean, "lambda")
             weights = kept.combine(models)
             score = proxy.judge(weights)
+        elif self.guard and kept.scale > 1 and _has_too_few_errors(score, proxy):
+            kept = Mixture(1.0, kept.shares)
+            weights = kept.combine(models)
+            score = proxy.judge(weights)
         if not score.loss < loss_before:
             kept, weights = start, mean
             score = proxy.judge(weights)
@@ -152,3 +161,13 @@ class FedLaw(Rule, frozen=True):
 def _has_accuracy_dropped(now: ProxyScore, before: ProxyScore, scale: float) -> bool:
     """Return whether accuracy dropped significantly, or dropped at all while the model was shrunk."""
     return now.is_below(before) or (scale < GAMMA_THRESHOLD and now.accuracy < before.accuracy)
+
+
+def _has_too_few_errors(score: ProxyScore, proxy: ProxyData) -> bool:
+    """Return whether the proxy set is fitted too well to calibrate γ. Runs before behavior version 3 do not check."""
+    from ripieno.trainers.training.federated_server_data import Proxy
+
+    if isinstance(proxy, Proxy) and proxy.context.task._compute.behavior < 3:
+        return False
+    accuracy = score.accuracy / 100 if score.accuracy > 1 else score.accuracy  # a custom one may be a percentage
+    return round((1 - accuracy) * score.samples, 3) < MIN_ERRORS

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import chain, repeat
+from math import nan
+from random import Random
 from typing import Any, get_args
 
 import pytest
@@ -20,6 +22,7 @@ from ripieno.trainers.aggregation import AggregationResult, Cohort, Update
 from ripieno.trainers.aggregation.fedavg import average_cohort
 from ripieno.trainers.aggregation.fedlaw import FedLaw, Learn
 from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
+from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.training.federated_server_data import Proxy, ProxyScore
 from ripieno.trainers.training.local_training_results import TrainingPlan
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
@@ -290,3 +293,41 @@ def test_resampled_proxy_data_depend_only_on_the_work_item() -> None:
         return fingerprint(federation.combine(sent, {})[0]["weights"])
 
     assert combined(1) == combined(2)
+
+
+@pytest.mark.parametrize(
+    ("accuracy", "guard", "target", "scales"),
+    [
+        (1.0, True, 2.0, False),
+        (0.955, True, 2.0, False),
+        (95.5, True, 2.0, False),
+        (0.95, True, 2.0, True),
+        (nan, True, 2.0, True),
+        (1.0, False, 2.0, True),
+        (1.0, True, 0.5, True),
+    ],
+)
+def test_a_model_with_fewer_than_ten_proxy_errors_is_not_scaled_up(accuracy, guard, target, scales):
+    proxy = NearTarget(target * normal(1), repeat(accuracy))
+    metrics = FedLaw(guard=guard).combine(cohort_of([normal(1), 1.1 * normal(1)], [1, 1]), proxy).metrics
+    assert (metrics["gamma"] != 1) == scales
+    assert metrics["guarded"] != scales
+
+
+def train_skewed_clients(rule, proxy_samples, rounds, behavior=3):
+    """Return the test loss."""
+    federation = Federation(rule, clients=20, epochs=2, batch_size=16, alpha=0.1, proxy_samples=proxy_samples)
+    task, random = federation.context.task, Random(0)
+    task._compute = ComputeOptions(behavior=behavior)
+    for _ in range(rounds):
+        federation.round(sorted(random.sample(range(20), 5)))
+    params = {"split": "test", "start": 0, "count": federation.context.samples(Split.TEST)}
+    return federation.run("evaluate", {"weights": federation.weights}, params)[1]["loss"]
+
+
+@pytest.mark.parametrize("size", [(50, 20), *soak_only((200, 40), (20, 40))], ids=str)
+def test_fitting_the_proxy_set_does_not_raise_the_test_loss_above_fedavgs(size):
+    proxy_samples, rounds = size
+    fedavg = train_skewed_clients(FEDAVG, proxy_samples, rounds)
+    assert train_skewed_clients(FEDLAW, proxy_samples, rounds) < fedavg
+    assert train_skewed_clients(FEDLAW, proxy_samples, rounds, behavior=2) > fedavg  # stored runs replay unchanged
