@@ -6,11 +6,13 @@ import json
 import re
 import shutil
 import subprocess
+from importlib.metadata import version
 from pathlib import Path
 from statistics import fmean
 
 import pytest
 
+from benchmarks import baseline_environments
 from benchmarks.backup_workers.latency_traces import SPREAD, load_traces
 from benchmarks.code_hash import ROOT, collect_sources
 
@@ -73,3 +75,15 @@ def test_synthetic_latencies_have_the_traces_spread(traces: Path) -> None:
     mean = fmean(draws)
     assert mean == pytest.approx(1.0, abs=0.02)
     assert fmean((draw - mean) ** 2 for draw in draws) ** 0.5 == pytest.approx(mix.spread, rel=0.1)
+
+
+def test_a_baseline_must_have_our_build_of_pytorch(tmp_path, monkeypatch):
+    monkeypatch.setattr(baseline_environments, "FOLDER", tmp_path)
+    metadata = tmp_path / "peer/lib/python3/site-packages/torch-2.dist-info/METADATA"
+    metadata.parent.mkdir(parents=True)
+    (tmp_path / "peer/.complete").touch()
+    metadata.write_text(f"Name: torch\nVersion: {version('torch')}\n")
+    assert baseline_environments.ensure_environment("peer") == tmp_path / "peer/bin"
+    metadata.write_text("Name: torch\nVersion: 2.0.0+other\n")
+    with pytest.raises(SystemExit, match="other"):
+        baseline_environments.ensure_environment("peer")
