@@ -223,12 +223,6 @@ TABLES: Mapping[str, Callable[[], str]] = {
          "After SIGSTOP, s": "after SIGSTOP, s", "After SIGKILL, s": "after SIGKILL, s"},
         "system", lambda row: row["samples/s, straggler"] is not None,
     ),
-    "hosts_own_loop": Table(
-        "multi_node --part own_loop", "multi_node_own_loop",
-        {"System": "system", "Step, s": "step, s", "Range": "step, range",
-         "Samples/s with a straggler": "samples/s, straggler", "After SIGSTOP, s": "after SIGSTOP, s",
-         "After SIGKILL, s": "after SIGKILL, s", "Memory, MB": "worker peak, MB"},
-    ),
     "hosts_traffic": Table(
         "multi_node", "multi_node",
         {"Hosts": "hosts", "Workers per host": "workers a host", "Busiest link, MB": "Ripieno's busiest link, MB",
