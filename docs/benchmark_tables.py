@@ -283,7 +283,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "ours / DDP",
     ),
     "step_all_reduce": Table(
-        "step_overhead --quick", "step_overhead_quick",
+        "step_overhead", "step_overhead",
         {"Parameters": "parameters", "Workers": "processes", "Ripieno, ms": "collective, ms", "DDP, ms": "DDP, ms",
          "Ratio, exact": "collective / DDP", "Ratio, bfloat16": "bfloat16 / DDP"},
         "collective / DDP",
