@@ -289,7 +289,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "collective / DDP",
     ),
     "start_up": Table(
-        "start_up", "start_up start_up_cluster",
+        "start_up", "start_up",
         {"System": "system", "MLflow": "MLflow", "First round, s": with_range("first round, s"),
          "Exit, s": with_range("whole, s")},
     ),
