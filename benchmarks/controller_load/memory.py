@@ -7,6 +7,7 @@ host. The commands sleep, and each Task run takes a step every five seconds. Som
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import sys
 import time
@@ -90,15 +91,18 @@ def _read_pss_mib(process: psutil.Process) -> float:
 
 
 def _sample(host: Host) -> dict[str, float]:
-    """Return the totals of the host's processes."""
+    """Return the totals of the host's processes. Ray's spill workers, which RAY_MIB allows for, are counted apart."""
     time.sleep(SETTLE_S)
-    processes, totals = host.list_processes(), Counter[str]()
+    processes, totals = host.list_processes(), Counter[str](spill_workers_mib=0)
     for process in processes:
         with suppress(psutil.NoSuchProcess):
             process.cpu_percent()  # starts the interval
     time.sleep(SAMPLE_S)
     for process in processes:
         with suppress(psutil.NoSuchProcess):
+            if re.match(r"ray::\w*(spill|restore)", " ".join(process.cmdline()), re.IGNORECASE):
+                totals.update({"spill_workers_mib": _read_pss_mib(process)})
+                continue
             totals.update({"pss_mib": _read_pss_mib(process), "cpu_percent": process.cpu_percent()})
             totals.update({"threads": process.num_threads(), "files": process.num_fds()})
     return dict(totals)
