@@ -43,6 +43,7 @@ OUTPUTS: Mapping[str, Iterable[str]] = {
     "combine": ("weights", "server"),
     "trial": ("weights", "optimizer"),
     "merge": ("weights",),
+    "cosines": ("cosines",),
     "evaluate": (),
 }
 
@@ -52,6 +53,7 @@ def execute(work: Work, train_samples: int) -> tuple[Mapping[str, Ref], Mapping[
     quality = hash_to_uniform(7, work.id)
     metrics = {
         "samples": 10.0,
+        "weight": 10.0,
         "loss": quality,
         "accuracy": quality,
         "validation_accuracy": quality,
@@ -79,6 +81,9 @@ class NoValues:
     def persist(self, refs: Iterable[Ref]) -> None: ...
     def release(self, refs: Iterable[Ref]) -> None: ...
     def retain(self, refs: Iterable[Ref]) -> None: ...
+
+    def checksums(self, refs: Iterable[Ref]) -> Mapping[Ref, str]:
+        return {}
 
 
 class NoSnapshots:
@@ -163,7 +168,7 @@ def _trials(searcher: str, trials: int, workers: int) -> Run:
 
 
 def _search(searcher: str, size: int, folder: Path) -> Run:
-    return _trials(searcher, size, WORKERS)
+    return _trials(searcher, size // 10 if searcher == "gp" else size, WORKERS)
 
 
 def _search_workers(size: int, folder: Path) -> Run:
@@ -185,7 +190,8 @@ def _candidates(size: int, folder: Path) -> Run:
 
 TPE = "TPE reads the whole history for each suggestion"
 PBT = "the population is ranked for every segment; it is only as large as the pool"
-WHY = {"tpe": TPE, "pbt": PBT}
+GP = "a Gaussian process is fitted to the whole history, so it runs a tenth of the trials"
+WHY = {"tpe": TPE, "gp": GP, "pbt": PBT}
 SOUP = "a greedy soup averages all its members again for each candidate"
 
 ENGINE = (

@@ -15,6 +15,7 @@ import pytest
 from benchmarks import baseline_environments
 from benchmarks.backup_workers.latency_traces import SPREAD, load_traces
 from benchmarks.code_hash import ROOT, collect_sources
+from benchmarks.scalability.measure import LOOPS, SIZES
 
 
 def test_every_cited_commit_is_in_the_history() -> None:
@@ -87,3 +88,9 @@ def test_a_baseline_must_have_our_build_of_pytorch(tmp_path, monkeypatch):
     metadata.write_text("Name: torch\nVersion: 2.0.0+other\n")
     with pytest.raises(SystemExit, match="other"):
         baseline_environments.ensure_environment("peer")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loop", LOOPS, ids=lambda loop: loop.name)
+def test_every_scalability_loop_runs_against_the_product(loop, tmp_path):
+    assert loop.prepare(SIZES[0], tmp_path)() > 0
