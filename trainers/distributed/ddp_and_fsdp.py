@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -34,7 +34,8 @@ def build_ddp_backend(module: LossModule, layout: Layout, training: TrainerSetti
     optimizer = build_gang_optimizer(training, layout, trained)
     shards = Shards(optimizer, VectorTransfer(ranks, owners, replicated=True), layout.size)
     dense = all(buffer.layout == torch.strided for buffer in module.buffers())  # sparse buffers cannot be broadcast
-    model = DistributedDataParallel(module, find_unused_parameters=True, broadcast_buffers=dense, init_sync=False)
+    options: dict[str, Any] = {} if dense else {"broadcast_buffers": False}  # torch 2.13 warns about either value
+    model = DistributedDataParallel(module, find_unused_parameters=True, init_sync=False, **options)
     return Backend(model, shards)
 
 
