@@ -92,7 +92,7 @@ def _run_task(file: Path) -> tuple[dict[str, Any], nn.Module]:
 
 
 def _get_loop_settings(spec: Spec) -> Mapping[str, Any]:
-    """Return the settings of a plain loop with the spec's optimizer and training length."""
+    """Return the settings of a plain loop with the spec's optimizer, global batch size and training length."""
     whole: Any = spec.section
     section = {"federate": "local", "merge": "parents"}.get(spec.verb)
     section = getattr(whole, section) if section else whole
@@ -101,7 +101,7 @@ def _get_loop_settings(spec: Spec) -> Mapping[str, Any]:
     return {
         "optimizer": partial(optimizers[section.optimizer.name], **section.optimizer.options),
         "epochs": int(epochs),
-        "batch_size": section.batch_size,
+        "batch_size": section.batch_size * (whole.max_worker_count if spec.verb == "train" else 1),
     }
 
 
