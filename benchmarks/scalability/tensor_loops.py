@@ -70,7 +70,7 @@ def _clients(description: type[Iid] | type[Dirichlet], size: int, folder: Path) 
     return lambda: len(partition(settings, data))
 
 
-CUT = "with more sources, fewer elements of each fit into 32 MiB, so each is read in more chunks"
+CUT = "with more sources, fewer elements of each fit into 4 MiB, so each is read in more chunks"
 
 TENSORS = (
     Loop("tensors in shards, opened", _opened),
