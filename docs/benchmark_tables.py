@@ -374,7 +374,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "pfllib": Table(
         "fedlaw --part pfllib", "fedlaw_pfllib", {"Round": lambda row: "Accuracy, %"},
-        where=lambda row: row["PFLlib's setting, rounds"] % 20 == 0, pivot=("PFLlib's setting, rounds", "accuracy %"),
+        where=lambda row: row["PFLlib's setting, rounds"] % 15 == 0, pivot=("PFLlib's setting, rounds", "accuracy %"),
     ),
     "byzantine": Table(
         "method_accuracy --part byzantine", "method_accuracy_byzantine",
