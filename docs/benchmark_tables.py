@@ -153,7 +153,7 @@ def compare_rules(epochs: int) -> Table:
     parts = [f"fedlaw_{alpha}-{clients}-{epochs}" for clients in (5, 20) for alpha in (0.1, 1, 10)]
     return Table(
         "fedlaw",
-        " ".join([*parts, "fedlaw_scaffold_momentum", "fedlaw_equal_shares"]),
+        " ".join(parts),
         {"Rule": "rule"},
         where=lambda row: row["local epochs"] == epochs,
         pivot=(lambda row: f"α={row['α']:g}, {row['clients a round']}", format_accuracy),
@@ -374,7 +374,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "pfllib": Table(
         "fedlaw --part pfllib", "fedlaw_pfllib", {"Round": lambda row: "Accuracy, %"},
-        where=lambda row: row["PFLlib's setting, rounds"] % 15 == 0, pivot=("PFLlib's setting, rounds", "accuracy %"),
+        where=lambda row: row["PFLlib's setting, rounds"] % 25 == 0, pivot=("PFLlib's setting, rounds", "accuracy %"),
     ),
     "byzantine": Table(
         "method_accuracy --part byzantine", "method_accuracy_byzantine",
@@ -391,9 +391,9 @@ TABLES: Mapping[str, Callable[[], str]] = {
         note="`FOLDER` is a clone of [yahpo_data](https://github.com/slds-lmu/yahpo_data).",
     ),
     "search_finished": Table(
-        "search_tables --part tables", "search_tables_policy search_tables_finished",
+        "search_tables --part tables", "search_tables_finished",
         {"Method": "method", "Regret": REGRET, "Searches": "searches"},
-        where=lambda row: row["budget, trainings"] == 50 and (row["method"] == "gp" or row["searches"] > 100),
+        where=lambda row: row["budget, trainings"] == 50,
     ),
     "autohas_grid": Table(
         "method_accuracy --part autohas", "method_accuracy_autohas",
