@@ -155,7 +155,6 @@ def compare_rules(epochs: int) -> Table:
         "fedlaw",
         " ".join(parts),
         {"Rule": "rule"},
-        where=lambda row: row["local epochs"] == epochs,
         pivot=(lambda row: f"α={row['α']:g}, {row['clients a round']}", format_accuracy),
     )
 
