@@ -36,7 +36,7 @@ VERBS = ("train", "federate", "search", "merge", "compress", "predict")
 SECTIONS = (*VERBS, "command")
 """Names of all verb sections. A spec has exactly one."""
 
-BEHAVIOR = 3
+BEHAVIOR = 4
 """Behavior version of new runs, and the newest one that this code can read.
 
 A stored run is read by feeding its journal to the core again, so a change to what a strategy or quorum decides must

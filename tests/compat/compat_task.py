@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -27,3 +29,17 @@ class Tiny(Task):
 
 def bowl(config):
     return {"loss": (config["x"] - 2) ** 2}
+
+
+class Paced(Tiny):
+    """While the file `pace` exists, training is slow, and creates `reached` once it is well under way."""
+
+    calls = 0
+
+    def loss(self, model: nn.Module, batch: Any) -> Any:
+        self.calls += 1
+        if Path("pace").exists():
+            time.sleep(0.1)
+            if self.calls > 30:
+                Path("reached").touch()
+        return super().loss(model, batch)

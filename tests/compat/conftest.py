@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import structlog
 
-from tests.compat.stored_releases import RELEASES, Unpack
+from tests.compat.stored_releases import PROGRAMS, RELEASES, Unpack
 from tests.support.digits_runs import make_virtual_opener
 
 
@@ -32,7 +32,7 @@ def unpack(project: Path) -> Unpack:
     def unpack(release: str, *names: str, state: str = "runs") -> Path:
         def is_wanted(member: tarfile.TarInfo) -> bool:
             top, run, *_ = *member.name.split("/"), ""
-            return top == "compat_task.py" or (top == state and (not names or run.partition(".")[0] in names))
+            return top in PROGRAMS or (top == state and (not names or run.partition(".")[0] in names))
 
         with tarfile.open(RELEASES / release / "runs.tar.xz") as packed:
             packed.extractall(project, filter(is_wanted, packed), filter="data")

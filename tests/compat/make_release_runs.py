@@ -2,17 +2,19 @@
 
 Most runs use the release's virtual workers, of which one is slow; those named `ray-*` and the queue use real ones.
 A name that ends in `-stopped` was stopped cleanly. One in `-killed` was resumed after that and then copied in the
-middle of a round, so that its journal goes on beyond its last snapshot.
+middle of a round, or killed if its workers are real, so that its journal goes on beyond its last snapshot.
 """
 
 from __future__ import annotations
 
 import json
 import shutil
+import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
@@ -72,6 +74,21 @@ FINISHED: dict[str, dict[str, Any]] = {
     "fedavg": {"federate": {**FEDERATE, "aggregation": "fedavg"}},
 }
 CHAIN = {"train": TRAIN, "then": [{"search": TUNE}, {"merge": {"workers": 2}}, {"federate": FEDERATE}]}
+LEASED = {**TRAIN, "workers": 3, "epochs": 16, "exchange": "collective", "optimizer": {"name": "adamw", "lr": 0.02}}
+ON_RAY: dict[str, dict[str, Any]] = {
+    "ray-leased": {"train": {**LEASED, "quorum": "dynamic", "checkpoints": {"every": {"epochs": 4}}}},
+    "ray-fixed-batch": {"train": {**LEASED, "workers": 2, "gradients_per_round": 4}},
+    "ray-sharded": {"train": {**LEASED, "workers": 2, "trainer": "fsdp"}, "resources": {"per_worker": {"cpu": 2}}},
+}
+"""Runs on real workers, which virtual ones would make without leases. Each is also stored stopped and killed."""
+
+COUNT = """
+n=$(cat count.txt 2>/dev/null || echo 0)
+echo $((n + 1)) >count.txt
+test "$n" -gt 0 || sleep 600
+echo "starts: $((n + 1))"
+"""
+"""A submitted script that keeps its state in its working directory, and does not end at its first start."""
 
 
 def complete(sections: dict[str, Any], *, tracked: bool = False) -> dict[str, Any]:
@@ -131,6 +148,31 @@ def write_spec(name: str, sections: dict[str, Any], *, tracked: bool = False) ->
     return f"{name}.json"
 
 
+def wait_until(condition: Callable[[], object], process: subprocess.Popen[bytes]) -> None:
+    while not condition():
+        assert process.poll() is None
+        time.sleep(0.2)
+
+
+def interrupt(number: signal.Signals, *words: str) -> None:
+    """Run a command of `compat_task.Paced` until its training is under way, and send it a signal."""
+    Path("pace").touch()
+    with subprocess.Popen([sys.executable, "-m", "ripieno", *words], stdout=subprocess.DEVNULL) as engine:
+        wait_until(Path("reached").exists, engine)
+        engine.send_signal(number)
+    Path("pace").unlink()
+    time.sleep(3)  # the workers of a killed engine take a moment to notice
+    Path("reached").unlink()
+
+
+def run_and_interrupt(name: str, *words: str) -> None:
+    """Store a finished, a stopped and a killed run. `words` follow `ripieno run --name NAME`."""
+    ripieno("run", "--name", name, *words)
+    for run in (f"{name}-stopped", f"{name}-killed"):
+        interrupt(signal.SIGTERM, "run", "--name", run, *words)
+    interrupt(signal.SIGKILL, "resume", f"{name}-killed")
+
+
 def run_on_ray() -> None:
     spec = write_spec("ray-train", {"train": TRAIN, "inject": {"slow": {"worker": 3, "factor": 5}}}, tracked=True)
     ripieno("run", spec, "--name", "ray-train")
@@ -140,26 +182,57 @@ def run_on_ray() -> None:
     Path("function.json").write_text(json.dumps({"search": search, "tracking": {"enabled": False}}))
     ripieno("run", "function.json", "--name", "ray-function")
     ripieno("run", "--name", "ray-command", "--set", "tracking.enabled=false", "--", "echo", "hello")
+    for name, sections in ON_RAY.items():
+        run_and_interrupt(name, write_spec(name, {"task": "compat_task:Paced", **sections}))
+    options = ["--nproc-per-node", "2", "--set", "tracking.enabled=false"]
+    run_and_interrupt("ray-script", *options, "--", "python", "compat_script.py", "{checkpoint_dir}")
 
 
 def fill_queue() -> None:
-    """Leave a queue with a run that is done, one that is paused before it began, and one that waits.
+    """Leave a queue with runs that are done, waiting, and paused before and after they began.
 
-    The first run uses up its user's hours, so the others do not start.
+    Those named `uploaded-*` come from a remote user. A user's first run uses up the hours, so later ones do not start.
     """
-    spec, state = write_spec("queued", {"train": {**TRAIN, "workers": 2}}), ["--state", "queue"]
-    command = [sys.executable, "-m", "ripieno", "controller", "--local", "--hours", "user=0.00001", *state]
+    spec = write_spec("queued", {"train": {**TRAIN, "workers": 2}})
+    hours = [word for user in ("user", "ann", "bob") for word in ("--hours", f"{user}=0.00001")]
+    command = [sys.executable, "-m", "ripieno", "controller", "--local", *hours, "--state", "queue"]
     with subprocess.Popen(command) as controller:
         try:
-            while not Path("queue/controller/access.json").exists():
-                assert controller.poll() is None
-                time.sleep(0.5)
+            wait_until(Path("queue/controller/access.json").exists, controller)
             client = Client("queue")
             client.wait(client.submit(spec, name="done"))
             client.pause(client.submit(spec, name="paused"))
             client.submit(spec, name="waiting")
+            upload_runs(client, controller)
         finally:
             controller.terminate()
+
+
+def upload_runs(operator: Client, controller: subprocess.Popen[bytes]) -> None:
+    folder = Path("upload").absolute()
+    folder.mkdir()
+    (folder / "count.sh").write_text(COUNT)
+    (folder / "pace").touch()
+    shutil.copy("compat_task.py", folder)
+    packages = Path("queue/controller/packages").absolute()
+
+    def start_and_pause(user: str, name: str, spec: dict[str, Any], marker: str) -> Client:
+        access = Path(f"{user}.json").absolute()
+        operator.admit(user).write(access)
+        client = Client(access=access)
+        with chdir(folder):
+            client.submit(spec, name=name)
+        wait_until(lambda: any(packages.glob(f"*/{marker}")), controller)
+        client.pause(name)
+        wait_until(lambda: client.run(name).status == "paused", controller)
+        return client
+
+    training = complete({"task": "compat_task:Paced", "train": {**LEASED, "workers": 2}})
+    start_and_pause("bob", "uploaded-training", training, "reached")
+    counting = {"command": ["sh", "count.sh"], "tracking": {"enabled": False}}
+    ann = start_and_pause("ann", "uploaded-paused", counting, "count.txt")
+    with chdir(folder):
+        ann.submit({**counting, "command": ["cat", "count.sh"]}, name="uploaded-waiting")
 
 
 if __name__ == "__main__":

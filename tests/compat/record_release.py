@@ -21,10 +21,10 @@ from tempfile import TemporaryDirectory
 
 import psutil
 
-from tests.compat.stored_releases import describe_cpu
+from tests.compat.stored_releases import PROGRAMS, describe_cpu
 
 HERE = Path(__file__).parent
-LEFT_OUT = ("*.png", "*.svg", "lock", "access.json", "*.pem", "*.key")
+LEFT_OUT = ("*.png", "*.svg", "lock", "access.json", "*.pem", "*.key", "__pycache__")
 """Plots, which nothing reads and which would be most of the bytes; and what belongs to a process that has ended."""
 
 
@@ -69,7 +69,7 @@ def record(commit: str, folder: Path) -> None:
     for program, *arguments in (["public_surface", release, target / "surface.json"], ["make_release_runs"]):
         project = folder / ("project" if program == "make_release_runs" else program)
         project.mkdir()
-        for name in (f"{program}.py", "compat_task.py"):
+        for name in (f"{program}.py", *PROGRAMS):
             shutil.copy(HERE / name, project)
         subprocess.run([python, f"{program}.py", *arguments], cwd=project, env=environment, check=True)
     for _ in range(60):  # Ray ends a moment after the controller, and imports from this folder while it does
@@ -77,7 +77,7 @@ def record(commit: str, folder: Path) -> None:
             break
         time.sleep(1)
     with tarfile.open(target / "runs.tar.xz", "w:xz") as packed:
-        for name in ("compat_task.py", "runs", "queue"):
+        for name in (*PROGRAMS, "runs", "queue"):
             if (project / name).exists():
                 packed.add(project / name, name, filter=strip)
 

@@ -14,8 +14,10 @@ import pytest
 from tests.compat.public_surface import invoke
 
 RELEASES = Path(__file__).parent / "releases"
-FIRST, SECOND, THIRD = ALL = "06598dc", "f0f68e89", "5b17cb43"
-WITHOUT_MODEL = ("predict", "ray-command", "ray-function")
+FIRST, SECOND, THIRD, FOURTH = ALL = "06598dc", "f0f68e89", "5b17cb43", "5829c4c8"
+WITHOUT_MODEL = ("predict", "ray-command", "ray-function", "ray-script")
+PROGRAMS = ("compat_task.py", "compat_script.py")
+"""The user code of the stored runs."""
 
 Unpack: TypeAlias = Callable[..., Path]
 
@@ -27,9 +29,13 @@ def list_runs(release: str, *, finished: bool) -> list[str]:
     return sorted(name for name in names if "." not in name and name.endswith(("-stopped", "-killed")) != finished)
 
 
-def list_interrupted(release: str) -> list[Any]:
-    """Return test cases; a cleanly stopped run is left to `make soak` where a killed one of its kind is stored too."""
-    names = list_runs(release, finished=False)
+def list_interrupted(release: str, *, on_ray: bool = False) -> list[Any]:
+    """Return test cases; a cleanly stopped run is left to `make soak` where a killed one of its kind is stored too.
+
+    Args:
+        on_ray: List the runs that had real workers, instead of those that had virtual ones.
+    """
+    names = [name for name in list_runs(release, finished=False) if name.startswith("ray-") == on_ray]
     spare = {name.replace("-killed", "-stopped") for name in names if name.endswith("-killed")}
     return [pytest.param(name, marks=[pytest.mark.soak] if name in spare else []) for name in names]
 

@@ -1,0 +1,81 @@
+"""Runs that release 5829c4c8 made on real workers: they hold leases, and continue on real workers."""
+
+import json
+import signal
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from ripieno.orchestrator.client.controller_client import Client
+from ripieno.orchestrator.core.event_and_action_types import LEASE, EventBatch
+from ripieno.orchestrator.replay.stored_run_reader import read_run
+from ripieno.orchestrator.verbs.state_machine_factory import build_core
+from tests.compat.stored_releases import FOURTH, list_interrupted
+from tests.compat.test_runs_replay_and_resume import check_replay, has_exact_hashes
+from tests.support.forked_command import Command, start_command
+from tests.support.remote_worker import wait_until
+
+PATIENCE_S = 250.0
+LEASED = ("ray-leased", "ray-fixed-batch", "ray-sharded", "ray-script")
+
+
+@pytest.mark.parametrize("name", [f"{name}{end}" for name in LEASED for end in ("", "-stopped", "-killed")])
+def test_a_stored_run_with_leases_makes_the_same_decisions(unpack, name):
+    folder = unpack(FOURTH, name) / name
+    run = read_run(folder)
+    core = build_core(run.spec)
+    batches = (record for record in run.journal.records() if isinstance(record, EventBatch))
+    assert LEASE in {assignment.work.kind for batch in batches for assignment in core.handle(batch).submit}
+    assert has_exact_hashes(folder)
+
+
+def mark_long(case):
+    (name,) = case.values
+    return pytest.param(name, marks=[] if name == "ray-fixed-batch-killed" else [pytest.mark.soak])
+
+
+@pytest.mark.parametrize("name", [mark_long(case) for case in list_interrupted(FOURTH, on_ray=True)])
+def test_an_interrupted_run_resumes_on_real_workers(unpack, project, name):
+    whole = name.rpartition("-")[0]
+    state = unpack(FOURTH, name, whole)
+    with start_command("resume", name, output=project / "output", folder=project) as process:
+        assert process.wait(PATIENCE_S) == 0, process.read_output()
+    assert read_run(state / name).spec.behavior == 3
+    check_replay(FOURTH, state / name)
+    if whole == "ray-script":
+        saved = torch.load(state / name / "checkpoints/checkpoint.pt", weights_only=True)
+        assert 0 < saved["first_epoch"] < saved["epochs"] == 8
+    if whole == "ray-fixed-batch":  # its weights do not depend on timing
+        torch.testing.assert_close(*(load_file(state / run / "model.safetensors") for run in (name, whole)))
+
+
+def move_queue(state):
+    """Point the stored queue's absolute paths to where it was unpacked, as if it had been there all along."""
+    with closing(sqlite3.connect(state / "controller/queue.db")) as database, database:
+        ((spec,),) = database.execute("SELECT spec FROM runs WHERE run = 'done'")
+        paths = (str(Path(json.loads(spec)["state"]).parent), str(state.parent))
+        for column in ("spec", "cwd", "folder"):
+            database.execute(f"UPDATE runs SET {column} = replace({column}, ?, ?)", paths)
+
+
+@pytest.mark.soak
+def test_a_controller_finishes_the_waiting_and_paused_runs_of_a_stored_queue(unpack, project):
+    state = unpack(FOURTH, state="queue")
+    move_queue(state)
+    next(state.glob("controller/packages/*/pace")).unlink()
+    options = json.dumps(["--local", "--state", str(state)])
+    with Command("tests.support.forked_controller:main", options, output=project / "log", folder=project) as controller:
+        wait_until((state / "controller/access.json").exists, PATIENCE_S)
+        client = Client(state)
+        paused = ["paused", "uploaded-paused", "uploaded-training"]
+        assert [client.run(name).status for name in paused] == ["paused"] * 3
+        for name in paused:
+            client.resume(name)
+        assert [client.wait(name).status for name in ("waiting", "uploaded-waiting", *paused)] == ["done"] * 5
+        assert b"starts: 2" in client.read("uploaded-paused")[0], "it continued from the file that it had written"
+        controller.send_signal(signal.SIGINT)
+    check_replay(FOURTH, state / "uploaded-training")
