@@ -118,7 +118,7 @@ def search(
     Raises:
         SpecInvalid: An option or the objective is invalid. Nothing was started.
         BadInput: The function cannot be pickled.
-        RunFailed: Most trials failed, or more than `max_failed_trials` allows.
+        RunFailed: No trial is usable, or more failed than `max_failed_trials` or `fail_early` allows.
     """
     from ripieno.orchestrator.search_objectives.python_values import DecodingObjective, PythonValues
     from ripieno.orchestrator.spec import Spec

@@ -171,7 +171,11 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         ge=0,
         le=100_000,
         description="number of trials that may raise an exception, crash or run out of memory before the whole "
-        "search fails. Default: the search fails if most trials do",
+        "search fails. Default: the search fails only if no trial is usable",
+    )
+    fail_early: bool = Field(
+        default=False,
+        description="fail the search if more than half of ten or more trials fail, and end it as soon as that is clear",
     )
     optimizer: Optimizer = Field(
         default=Optimizer.model_validate({"name": "sgd", "lr": 0.05, "momentum": 0.9}),

@@ -60,7 +60,14 @@ VALUES: Mapping[str, Mapping[str, Any]] = {
 }
 """Values that must show in these short runs, where the first value in `random_specs` need not."""
 
-ONLY_ON_FAULTS = {"min_workers", "audit_every", "max_failed_trials", "allow_unrelated", "wait_for_retries"}
+ONLY_ON_FAULTS = {
+    "min_workers",
+    "audit_every",
+    "max_failed_trials",
+    "fail_early",
+    "allow_unrelated",
+    "wait_for_retries",
+}
 """Options for events that a healthy run does not have."""
 
 OPTIONS = {

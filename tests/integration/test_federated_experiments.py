@@ -178,7 +178,6 @@ def test_a_search_stops_weak_federations_early(run):
         ({"local": {"steps": 2, "epochs": 2}}, None, "steps"),
         ({"aggregation": "scaffold", "weighting": "samples"}, None, "weighting"),
         ({"aggregation": "fedbuff", "client_state": True}, None, "client_state"),
-        ({"aggregation": "median", "draw": {"by": "samples"}}, None, "by"),
         ({}, {"batch_size": 3}, "batch_size"),
         ({}, {"epochs": 3}, "epochs"),
         ({}, {"target": 0.5}, "target"),

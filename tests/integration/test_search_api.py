@@ -228,10 +228,10 @@ def test_each_result_of_pbt_belongs_to_its_configuration_and_curve(every, last, 
         assert 0 < np.diff([point["value"] for point in row["points"]]).max() <= 1 + 1e-9
 
 
-def test_a_search_of_a_task_fails_if_most_trials_do_and_keeps_its_results(tmp_path):
+def test_a_search_of_a_task_can_fail_if_most_trials_do_and_keeps_its_results(tmp_path):
+    space = {"model.width": {"choice": [*range(-7, 0), 4, 5, 6, 7]}}
     outcome = start(
-        search_spec(tmp_path, "random", trials=11, space={"model.width": {"choice": [*range(-7, 0), 4, 5, 6, 7]}}),
-        open_pool=open_inline_pool,
+        search_spec(tmp_path, "random", trials=11, space=space, fail_early=True), open_pool=open_inline_pool
     )
     assert (outcome.outcome, "7 of 11" in outcome.reason) == ("failed", True)
     assert all((outcome.folder / name).exists() for name in ("model.safetensors", "results/trials.arrow"))

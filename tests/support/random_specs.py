@@ -163,6 +163,7 @@ SEARCH: Options = {
     "budget_steps": [60],
     "patience": [3],
     "max_failed_trials": [2],
+    "fail_early": [True],
     "optimizer": OPTIMIZERS,
     "clip_norm": [0.5],
     "clip_value": [0.01],

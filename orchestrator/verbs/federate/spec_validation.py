@@ -15,7 +15,6 @@ from ripieno.trainers.optimizing.elementwise_optimizers import ELEMENTWISE
 
 QUORUM: Keys = ("federate", "quorum")
 OPTIMIZER: Keys = ("federate", "local", "optimizer", "name")
-UNWEIGHTED_RULES = ("median", "trimmed_mean", "krum")
 MAX_LISTED_CLIENTS = 10_000
 """Maximum number of clients whose sample counts are recorded; see `operations.federate.client_data_partition`."""
 MIN_PRIVATE_CLIENTS = 20
@@ -52,9 +51,6 @@ def validate_federate(spec: Spec) -> Iterator[Violation]:
         why = "could carry samples from round to round without noise. Remove it, or remove federate.local.privacy."
         yield reject(("federate", "client_state"), why, ("federate", "local", "privacy"))
     yield from _validate_weighting(federate)
-    if spec.behavior >= 3 and federate.draw.by == "samples" and federate.aggregation.name in UNWEIGHTED_RULES:
-        why = f"is `samples`, but {federate.aggregation.name} has no weights to undo that bias. Set it to `chance`."
-        yield reject(("federate", "draw", "by"), why, ("federate", "aggregation"))
     if federate.together > 1:
         yield from _validate_together(federate)
     if federate.has_real_sites and federate.partition.name != "iid":

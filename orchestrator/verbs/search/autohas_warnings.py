@@ -42,7 +42,7 @@ def warn_of_unused_autohas_options(search: Search, space: Space) -> None:
     """Warn of each key that differs from its default, but has no effect on this AutoHAS search."""
     if (options := search.autohas) is None:
         return
-    for name in ("trials", "max_failed_trials"):
+    for name in ("trials", "max_failed_trials", "fail_early"):
         _warn_if_changed("search", search, name, "autohas runs no separate trials. Remove the key")
     for name, reason in _list_unused_options(search, options, space):
         _warn_if_changed("search.method.autohas", options, name, reason)

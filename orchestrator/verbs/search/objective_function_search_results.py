@@ -24,6 +24,7 @@ from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
     format_config_value,
 )
 from ripieno.orchestrator.verbs.search.strategy.objective_function_search import ObjectiveTrials
+from ripieno.orchestrator.verbs.search.strategy.search_limits import warn_of_failed_majority
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, count_causes
 from ripieno.orchestrator.verbs.search.trial_settings_and_results import (
     format_config,
@@ -141,6 +142,7 @@ def _summarize(strategy: ObjectiveTrials, rows: Sequence[TrialRow], best: Sequen
     return [
         ("trials", f"{len(rows):,}: {counts}{f'; ended by {state.ended_by}' if state.ended_by else ''}"),
         *(("" if number else "failed trials", cause) for number, cause in enumerate(causes)),
+        *warn_of_failed_majority([row.status for row in rows]),
         *chosen,
         *summarize_front(rows, metric),
     ]

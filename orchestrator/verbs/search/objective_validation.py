@@ -12,13 +12,8 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from ripieno.cluster.runtime_environment import build_search_path
-from ripieno.orchestrator.external_programs.arguments import (
-    BUILT_IN,
-    PLACEHOLDER,
-    READS_ARGUMENTS,
-    find_script,
-    list_placeholders,
-)
+from ripieno.orchestrator.external_programs.arguments import READS_ARGUMENTS
+from ripieno.orchestrator.external_programs.placeholders import BUILT_IN, PLACEHOLDER, find_script, list_placed_names
 from ripieno.orchestrator.search_objectives.function_process import FunctionProcess, LoadFailed
 from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
 from ripieno.orchestrator.searching.search_space import Space
@@ -32,6 +27,10 @@ from ripieno.orchestrator.verbs.search.constraint_validation import (
     apply_constraints,
     find_syntax_error,
     warn_of_unknown_choices,
+)
+from ripieno.orchestrator.verbs.search.placeholder_checks import (
+    validate_word_placeholders,
+    warn_of_changed_placeholders,
 )
 from ripieno.orchestrator.verbs.search.preflight_checks import check_earlier_search
 from ripieno.orchestrator.verbs.search.spec_validation import COMMAND_KEYS, validate_population, validate_sampling
@@ -51,7 +50,7 @@ SEARCH_KEYS = frozenset((
     "objective", "command", "space", "constraints", "method", "metric", "mode", "objectives", "trials", "epochs",
     "budget_s", "budget_steps", "budget_gpu_s", "patience", "max_failed_trials", "start_from", "known", "keep",
     "workers", "min_workers", "prefetch", "trial_resources", "extends", "enqueue", "inherited_trials",
-    "reuse_processes", *COMMAND_KEYS,
+    "reuse_processes", "fail_early", *COMMAND_KEYS,
 ))
 # fmt: on
 """The keys that apply without a Task. All others must keep their defaults."""
@@ -111,7 +110,9 @@ def _validate_target(search: Search, space: Space) -> Iterator[Violation]:
     for number, argument in enumerate(search.command or ()):
         if "\0" in argument or not (number or argument.strip()):
             yield reject((*COMMAND, number), f"is {argument!r}, which is blank or contains a NUL character. Remove it.")
-        for name in PLACEHOLDER.findall(argument) if PLACEHOLDER.fullmatch(argument.rpartition("=")[2]) else ():
+        if not PLACEHOLDER.fullmatch(argument.rpartition("=")[2]):
+            continue
+        for name, _ in PLACEHOLDER.findall(argument):
             if name not in (*names, *BUILT_IN):
                 yield reject(
                     (*COMMAND, number), f"uses {{{name}}}, which is not in search.space{did_you_mean(name, names)}"
@@ -120,7 +121,7 @@ def _validate_target(search: Search, space: Space) -> Iterator[Violation]:
 
 def _validate_launch(spec: Spec, search: Search, space: Space) -> Iterator[Violation]:
     command, hosts = search.command or [], ("resources", "per_worker", "hosts")
-    unplaced = sorted({parameter.name for _, parameter in walk_parameters(space)} - list_placeholders(command))
+    unplaced = sorted({parameter.name for _, parameter in walk_parameters(space)} - list_placed_names(command))
     script = find_script(command) if spec.behavior >= 3 else None
     if script is not None and unplaced and not READS_ARGUMENTS.search(command[script]):
         why = (
@@ -128,6 +129,7 @@ def _validate_launch(spec: Spec, search: Search, space: Space) -> Iterator[Viola
             'value belongs, or "$@" for all values as options.'
         )
         yield reject((*COMMAND, script), why)
+    yield from validate_word_placeholders(command, space)
     if spec.resources.per_worker.hosts > 1 and search.trial_resources:
         yield reject(("search", "trial_resources"), "cannot divide a worker that has several hosts. Remove it.", hosts)
     if spec.resources.per_worker.hosts > 1 and not LAUNCHERS.get(launcher := find_launcher(command), True):
@@ -200,6 +202,8 @@ def check_objective_search(spec: Spec) -> Iterator[Violation]:
     if not faults:
         space = apply_constraints(spec, space)
         warn_of_unknown_choices(space)
+    if not faults and search.command and spec.behavior >= 3:
+        warn_of_changed_placeholders(search.command, space)
     yield from check_earlier_search(spec, search)
     if any(_validate_target(search, space)) or spec.environment.image:  # this process is outside the image
         return

@@ -35,7 +35,7 @@ from ripieno.orchestrator.verbs.search.preflight_checks import check_search, get
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import TrialRow, format_config_value
 from ripieno.orchestrator.verbs.search.spec_validation import uses_supernet, validate_search
 from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
-from ripieno.orchestrator.verbs.search.strategy.search_limits import BUDGET_USED
+from ripieno.orchestrator.verbs.search.strategy.search_limits import BUDGET_USED, warn_of_failed_majority
 from ripieno.orchestrator.verbs.search.supernet_search_definition import SUPERNET
 from ripieno.orchestrator.verbs.search.trial_settings_and_results import (
     Method,
@@ -64,7 +64,7 @@ def build_limits(spec: Spec) -> dict[str, Any]:
         "gpus": spec.resources.per_worker.gpu,
         "patience": search.patience or 0,
         "may_fail": inf if search.max_failed_trials is None else search.max_failed_trials,
-        "needs_majority": search.max_failed_trials is None and spec.behavior >= 3,
+        "needs_majority": search.fail_early or (spec.behavior == 3 and search.max_failed_trials is None),
         "earlier": list_extended_trials(search),
     }
 
@@ -201,6 +201,7 @@ def _summarize_trials(trials: TrialSearch, rows: Sequence[TrialRow], unit: str) 
     return [
         ("trials", f"{len(rows)}: {counts}{ended}"),
         *(("failed trials" if not n else "", cause) for n, cause in enumerate(trials.table.causes())),
+        *warn_of_failed_majority([row.status for row in rows]),
         (
             "training",
             f"{format_progress(spent, full_epochs * len(rows), unit)} that full trials would take{confirmation}",

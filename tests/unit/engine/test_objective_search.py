@@ -167,9 +167,10 @@ def test_the_default_number_of_trials_cuts_no_grid_or_budget_short(options, tria
     assert len(run(section)[1]) == trials
 
 
-def test_a_search_fails_early_if_most_trials_do_and_not_if_a_minority_does():
+def test_a_search_can_fail_early_if_most_trials_do_and_not_if_a_minority_does():
     def describe_failing(share, **options):
-        return describe("fragile", space={**SPACE, "y": {"choice": [share]}}, **{"trials": 200, **options})
+        options = {"trials": 200, "fail_early": True, **options}
+        return describe("fragile", space={**SPACE, "y": {"choice": [share]}}, **options)
 
     ended = []
     with pytest.raises(RunFailed, match=r"common.*rare"):
@@ -177,7 +178,7 @@ def test_a_search_fails_early_if_most_trials_do_and_not_if_a_minority_does():
     assert ended[-1] < 50
     with pytest.raises(RunFailed, match="7 of 11"):
         run(describe_failing(0.65, method={"grid": {"values": 11}}))
-    assert len(run(describe_failing(0.4))[1]) == len(run(describe_failing(0.85, max_failed_trials=200))[1]) == 200
+    assert len(run(describe_failing(0.4))[1]) == len(run(describe_failing(0.85, fail_early=False))[1]) == 200
 
 
 @pytest.mark.parametrize(("function", "hint"), [("iterative", "checkpoint="), ("forgetful", "get_checkpoint")])

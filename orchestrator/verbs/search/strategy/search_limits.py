@@ -76,7 +76,18 @@ class SearchLimits:
         if (started >= MIN_JUDGED and failed > started / 2 + margin) or (is_over and failed == started):
             causes = "; ".join(count_causes(own, (Status.FAILED,))).rstrip(".")
             raise RunFailed(
-                f"{failed} of {started} trials failed: {causes}. Fix the error, or set search.max_failed_trials if "
-                "failures are expected",
+                f"{failed} of {started} trials failed: {causes}. Fix the error. If failures are expected, start a "
+                "search without search.fail_early",
                 traceback=traceback,
             )
+
+
+def warn_of_failed_majority(statuses: Sequence[str]) -> list[tuple[str, str]]:
+    """Return a row for the summary if most trials have failed but some have not."""
+    failed = statuses.count(Status.FAILED)
+    if not len(statuses) / 2 < failed < len(statuses):
+        return []
+    advice = "To end such a search as a failure, set search.fail_early"
+    return [
+        ("warning", f"{failed:,} of {len(statuses):,} trials failed, so the result is the best of the rest. {advice}")
+    ]
