@@ -47,7 +47,9 @@ Retries = Annotated[
 NoRankVariables = Annotated[
     bool,
     typer.Option(
-        "--no-rank-variables", rich_help_panel=PANEL, help="Run a single process without RANK and WORLD_SIZE."
+        "--no-rank-variables",
+        rich_help_panel=PANEL,
+        help="Run a single process without RANK and WORLD_SIZE, such as a script that starts its own processes.",
     ),
 ]
 

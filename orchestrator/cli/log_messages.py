@@ -17,6 +17,7 @@ DETAIL_FIELDS = {"reason": ": ", "error": ": ", "why": ": ", "because": ": ", "s
 SENTENCES = {
     # workers and sites
     "member_restarted": "restarting {member}",
+    "command_not_restarted": "the command lost a worker or node, and schedule.requeue forbids a restart",
     "member_given_up": "{member} will not be restarted again",
     "resources_awaited": "waiting for {needed}",
     "gpus_unused": "this run uses {used} of the {available} GPUs",

@@ -46,6 +46,12 @@ def submit(
             help="Priority in the queue; a run with a higher priority starts first. Overrides schedule.priority.",
         ),
     ] = None,
+    no_requeue: Annotated[
+        bool,
+        typer.Option(
+            "--no-requeue", help="After a preemption, fail instead of starting again. Sets schedule.requeue to false."
+        ),
+    ] = False,
     nodes: Nodes = None,
     gpus: Gpus = None,
     cpus: Cpus = None,
@@ -64,6 +70,7 @@ def submit(
     overrides = [
         *make_command_overrides(context, spec, nodes, gpus, cpus, processes, retries, no_rank_variables),
         *([] if priority is None else [f"schedule.priority={priority}"]),
+        *(["schedule.requeue=false"] if no_requeue else []),
         *(overrides or ()),
     ]
     from ripieno.orchestrator.client.controller_client import Client

@@ -296,6 +296,8 @@ class Controller:
             return self._set_status(
                 entry, now_s, Status.FAILED, why=f"{why}; `ripieno resume {entry.run}` continues it"
             )
+        if why := _explain_no_requeue(entry, outcome, reason):
+            return self._set_status(entry, now_s, Status.FAILED, why=why)
         if outcome or entry.wish is not DesiredState.RUN or entry.status is Status.STOPPING:
             return self._set_status(entry, now_s, IDLE_STATUS[entry.wish], deaths=0)
         return self._handle_engine_death(entry, now_s, reason)
@@ -534,6 +536,20 @@ class Controller:
             usage_records += build_notifications(changed, self._limits.policy.webhooks)
         self._queue.change(entry.run, *usage_records, **values)
         return changed
+
+
+def _explain_no_requeue(entry: Entry, outcome: str, last_error: str) -> str:
+    """Return why a run whose engine has exited early must not start again by itself, or ""."""
+    was_stopped_by_user = entry.wish is not DesiredState.RUN or (entry.status is Status.STOPPING and not entry.why)
+    if entry.get_schedule("requeue") is not False or was_stopped_by_user:
+        return ""
+    if entry.status is Status.STOPPING:
+        cause = entry.why
+    elif outcome:
+        cause = f"interrupted by a signal or a lost node; see `ripieno logs {entry.run}`"
+    else:
+        cause = f"the run's main process died; last output: {last_error}"
+    return f"{cause}. It is not requeued, as schedule.requeue is false; `ripieno resume {entry.run}` starts it again"
 
 
 def _accrue_usage(entry: Entry, now_s: float) -> dict[str, float]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import re
 import signal
 import socket
 from collections.abc import Callable, Container, Mapping
@@ -33,6 +34,8 @@ MAX_REPLACEMENTS, HEALTHY_S = 10, 600.0
 """A rank that is replaced this often within this time has failed."""
 NOT_EXECUTABLE, NOT_FOUND, SIGNALED = 126, 127, 128
 """Exit codes as a shell reports them."""
+
+WORLD_SIZE_MENTION = re.compile(r"^\S*(Error|Exception)\b.*world[ _]size", re.IGNORECASE | re.MULTILINE)
 
 End: TypeAlias = tuple[Mapping[str, float], Failure | None]
 
@@ -140,17 +143,28 @@ class NodeProcesses:
             message += ", perhaps because the node ran out of memory"
         elif found.tail:
             message += f": {found.tail[-1].strip()}"
-        if (
-            single
-            and not self.settings.parameters
-            and self.settings.rank_variables
-            and "torch/distributed" in str(found.tail)
-        ):
-            message += ". If the script should not start a process group, pass --no-rank-variables"
-        if self.settings.is_elastic and "MASTER_ADDR" in str(found.tail):
-            message += ". With a range as command.workers, the script must use ripieno.distributed"
+        if advice := _advise_on_launch(self.settings, "\n".join(found.tail)):
+            message = f"{message.rstrip('.')}. {advice}"
         code = found.code if found.code > 0 else SIGNALED - found.code
         return {"exit_code": code}, Failure(Cause.USER_ERROR, message, "\n".join(found.tail))
+
+
+def _advise_on_launch(settings: CommandSettings, output: str) -> str:
+    """Return a remedy if a failed process's last output shows that it expected another way of being started."""
+    if settings.is_elastic and "MASTER_ADDR" in output:
+        return "With a range as command.workers, the script must use ripieno.distributed"
+    if settings.parameters or not settings.rank_variables:
+        return ""
+    size = settings.nodes * settings.ranks
+    expects_other_size = WORLD_SIZE_MENTION.search(output)
+    if size == 1 and (expects_other_size or "torch/distributed" in output):
+        return "If the script starts its own processes, or should not start a process group, pass --no-rank-variables"
+    if expects_other_size and not settings.launches:
+        return (
+            f"Ripieno has started {size} ranks. Have the script expect them (in Lightning: devices={settings.ranks}, "
+            f"num_nodes={settings.nodes}), or change --nproc-per-node and --nodes"
+        )
+    return ""
 
 
 def _describe_start_error(program: str, error: OSError) -> End:

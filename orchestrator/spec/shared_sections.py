@@ -259,6 +259,11 @@ class Schedule(Section):
         default=True,
         description="if true, the controller may pause this run to free resources for other runs, and resumes it later",
     )
+    requeue: bool = Field(
+        default=True,
+        description="if false, the run never starts a second time by itself. After a preemption, maintenance or a "
+        "crash of its main process, or if its command loses a node, it fails, and `ripieno resume` starts it again",
+    )
     retries: int = Field(
         default=2,
         ge=0,

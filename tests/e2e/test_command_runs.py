@@ -128,3 +128,32 @@ def test_a_lightning_script_trains_one_model_on_two_nodes(tmp_path):
     first, second = (torch.load(tmp_path / f"rank-{rank}.pt") for rank in range(2))
     assert first[0] == 4  # each rank took half of the 8 batches
     torch.testing.assert_close(first, second, rtol=0, atol=0)
+
+
+FABRIC = """
+import pathlib, lightning
+fabric = lightning.Fabric(accelerator="cpu", devices=2, strategy="ddp")
+fabric.launch()
+pathlib.Path(f"rank-{fabric.global_rank}-of-{fabric.world_size}").touch()
+fabric.barrier()
+"""
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("options", "advice", "advised"),
+    [
+        ("", "--no-rank-variables", "--no-rank-variables"),
+        ("--nproc-per-node 3", "--nproc-per-node", "--nproc-per-node 2"),
+    ],
+)
+def test_a_script_that_starts_its_own_processes_runs_with_the_option_that_its_failure_names(
+    tmp_path, options, advice, advised
+):
+    (tmp_path / "fit.py").write_text(FABRIC)
+    with run(tmp_path, options, "python", "fit.py") as process:
+        assert process.wait(400) == 1, process.read_output()
+    assert all(part in load_outcome(tmp_path / "runs/r").reason for part in ("devices=2", advice))
+    with run(tmp_path, f"{advised} --name again", "python", "fit.py") as process:
+        assert process.wait(400) == 0, process.read_output()
+    assert sorted(file.name for file in tmp_path.glob("rank-*")) == ["rank-0-of-2", "rank-1-of-2"]

@@ -39,6 +39,9 @@ def validate_command(spec: Spec) -> Iterator[Violation]:
     for keys in (tuple(key.split(".")) for key in UNUSED_KEYS):
         if reduce(getattr, keys, spec) != reduce(getattr, keys, default):
             yield reject(keys, "does not apply to a run of an external program (`command`). Remove the key.")
+    if command.retries and not spec.schedule.requeue:
+        why = f"is {command.retries}, but with schedule.requeue: false the command never starts again. Set it to 0."
+        yield reject(("command", "retries"), why, ("schedule", "requeue"))
     if not command.args[0].strip():
         yield reject(ARGS, "starts with an empty program name. Start it with a program, such as python.")
     if any("\0" in argument for argument in command.args):

@@ -448,3 +448,43 @@ def test_a_run_may_limit_its_waiting_time(queue: Queue) -> None:
     queue.set_desired_state("impatient", DesiredState.RUN, HOUR_S + 2)
     cluster.look(2 * HOUR_S)
     assert queue.get("impatient").status is Status.WAITING
+
+
+@pytest.mark.parametrize("requeue", [True, False])
+@pytest.mark.parametrize(
+    ("event", "outcome"), [("preempted", "interrupted"), ("preempted", ""), ("signal", "interrupted"), ("died", "")]
+)
+def test_a_run_without_requeue_starts_again_only_by_hand(queue: Queue, requeue: bool, event: str, outcome: str) -> None:
+    cluster = Cluster(queue)
+    queue.add(structs.replace(entry("low", 4), spec={"schedule": {"requeue": requeue}}))
+    cluster.look(1.0)
+    if event == "preempted":
+        queue.add(structs.replace(entry("urgent", 4), priority=5))
+        cluster.look(HOUR_S)
+        assert cluster.engines.stop_requested == {"low"}
+    cluster.engines.ended("low", outcome)
+    cluster.look(HOUR_S + 1)
+    if event == "preempted":
+        cluster.engines.ended("urgent", "done")
+    cluster.look(2 * HOUR_S)
+    low = queue.get("low")
+    if requeue:
+        assert (low.status, cluster.engines.started.count("low")) == ("running", 2)
+        return
+    assert (low.status, cluster.engines.started.count("low")) == ("failed", 1)
+    assert all(word in low.why for word in (event, "schedule.requeue"))
+    queue.set_desired_state("low", DesiredState.RUN, 2 * HOUR_S)
+    cluster.look(2 * HOUR_S + 1)
+    assert cluster.engines.started.count("low") == 2
+
+
+def test_a_run_without_requeue_that_its_user_resumes_while_it_stops_starts_again(queue: Queue) -> None:
+    cluster = Cluster(queue)
+    queue.add(structs.replace(entry("a"), spec={"schedule": {"requeue": False}}))
+    cluster.look(1.0)
+    for now_s, wish in ((2.0, DesiredState.PAUSE), (3.0, DesiredState.RUN)):
+        queue.set_desired_state("a", wish, now_s)
+        cluster.look(now_s)
+    cluster.engines.ended("a", "interrupted")
+    cluster.look(4.0)
+    assert cluster.engines.started == ["a", "a"]
