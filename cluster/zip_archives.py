@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import shutil
 import stat
 import zipfile
 from collections.abc import Iterable
@@ -28,6 +29,16 @@ def extract_files(archive: zipfile.ZipFile, folder: Path) -> None:
     """Extract all files. Never writes outside the folder."""
     folder.mkdir(exist_ok=True)
     for info in archive.infolist():
-        file = Path(archive.extract(info, folder))
-        if info.external_attr == EXECUTABLE:
-            file.chmod(file.stat().st_mode | stat.S_IXUSR)
+        _restore_mode(info, Path(archive.extract(info, folder)))
+
+
+def extract_file(archive: zipfile.ZipFile, info: zipfile.ZipInfo, file: Path) -> None:
+    """Extract one member to the given path."""
+    with archive.open(info) as source, file.open("wb") as target:
+        shutil.copyfileobj(source, target)
+    _restore_mode(info, file)
+
+
+def _restore_mode(info: zipfile.ZipInfo, file: Path) -> None:
+    if info.external_attr == EXECUTABLE:
+        file.chmod(file.stat().st_mode | stat.S_IXUSR)

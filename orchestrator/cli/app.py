@@ -392,6 +392,7 @@ for inspection in (
     run_inspection_commands.bundle,
     run_inspection_commands.report,
     run_inspection_commands.export,
+    run_inspection_commands.files,
     run_inspection_commands.download,
     run_inspection_commands.diff,
 ):

@@ -21,6 +21,7 @@ EXAMPLES: Mapping[str, str] = {
     "bundle": "last --to failed.tar.gz",
     "report": "r-7f3a2c r-ee1313 --to both.html",
     "export": "last tuned",
+    "files": "last",
     "download": "last model",
     "diff": "r-7f3a2c r-ee1313",
     "list": "--best accuracy --where train.quorum=dynamic",

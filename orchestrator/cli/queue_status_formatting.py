@@ -89,6 +89,8 @@ def render_finished(run: SubmittedRun, folder: Path, extra_rows: Sequence[tuple[
         return render_outcome(run.outcome, extra_rows, status=run.status)
     if run.outcome.model_file is not None:
         commands[:0] = build_commands(folder, [("download {} FOLDER", "model"), ("report {}", "report")])
+    elif "command" in run.spec:
+        commands[:0] = build_commands(folder, [("files {}", "list outputs"), ("download {} FOLDER", "outputs")])
     if run.outcome.tracking_uri.startswith("http"):
         commands.insert(0, (run.outcome.tracking_uri, "curves"))
     return render_outcome(run.outcome, [("files", "on the controller's machine"), *extra_rows], commands, run.status)

@@ -1,8 +1,9 @@
-"""Commands that inspect stored runs: list, show, diff, report, export, download, bundle, replay and ui."""
+"""Commands that inspect stored runs: list, show, diff, report, export, files, download, bundle, replay and ui."""
 
 from __future__ import annotations
 
 import shlex
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -103,13 +104,28 @@ def download(
     state: State = RUNS,
     link: Annotated[bool, typer.Option("--link", hidden=True)] = False,  # for the controller, which sends the files
 ) -> None:
-    """Copy a run's models and result files, or a registered model, to a folder on this machine."""
+    """Copy a run's models, results and outputs, or a registered model, to a folder on this machine."""
     source = source.removeprefix("run:")
     forward_if_remote("download", [source], state, folder)
     from ripieno.orchestrator.replay.artifact_download import download as copy
 
     copy(source, state, folder, link=link)
     print(f"downloaded to {folder}: {', '.join(sorted(file.name for file in folder.iterdir()))}")
+
+
+def files(run: RunName, state: State = RUNS, json: Json = False) -> None:
+    """List the files that `download` would copy, with their sizes."""
+    forward_if_remote("files", [run], state, json=json)
+    from ripieno.cluster.text_sanitizing import sanitize_text
+    from ripieno.orchestrator.replay.artifact_download import list_run_files
+
+    sizes = {str(name): file.stat().st_size for name, file in sorted(list_run_files(run, state).items())}
+    if json:
+        print(encode_json([{"path": name, "size_bytes": size} for name, size in sizes.items()]))
+    elif sizes:
+        print("\n".join(f"{size:>15,}  {sanitize_text(name)}" for name, size in sizes.items()))
+    else:
+        print(f"{run} has no files to download", file=sys.stderr)
 
 
 def diff(run: RunName, other: RunName, state: State = RUNS, json: Json = False) -> None:

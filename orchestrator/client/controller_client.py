@@ -170,7 +170,7 @@ class Client(AdminCalls):
         return text
 
     def download(self, name: str, folder: Path | str) -> Path:
-        """Download a run's models and result files.
+        """Download a run's models and result files, and under `outputs` what it wrote to its working directory.
 
         Args:
             name: The run's name, or a model in the controller's MLflow, such as `models:/NAME@ALIAS`.

@@ -26,7 +26,12 @@ from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.node_pools import make_label_selector, parse_host_labels
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
-from ripieno.orchestrator.controller.run_submission import make_submission_environment
+from ripieno.orchestrator.controller.run_submission import (
+    locate_code,
+    make_submission_environment,
+    prepare_code,
+    release_code,
+)
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.replay.run_status import find_engine, is_held_elsewhere
 from ripieno.orchestrator.spec.stored_spec_loading import upgrade
@@ -168,7 +173,7 @@ class LocalEngines:
                     name="ripieno engine",
                     path=environment["PYTHONPATH"].split(os.pathsep),
                     environment={**environment, NAME_VARIABLE: self._fork_server.name},
-                    folder=entry.cwd,
+                    folder=locate_code(self._folder, entry).cwd,
                     streams=(devnull.fileno(), output.fileno(), output.fileno()),
                     outlives=True,
                 ) as child:
@@ -177,14 +182,15 @@ class LocalEngines:
                 raise OSError(f"could not start the engine process: {error}") from error
 
     def _build_command(self, entry: Entry) -> tuple[Sequence[str], Mapping[str, str]]:
-        """Write the spec file, and return the engine's arguments and extra environment."""
+        """Write the spec file and the working directory, and return the engine's arguments and extra environment."""
+        folders = prepare_code(self._folder, entry)
         spec, refusal = get_spec_path(self._folder, entry.run), get_refusal_path(self._folder, entry.run)
         with private_files():
             spec.parent.mkdir(exist_ok=True)
             refusal.unlink(missing_ok=True)
             write_durably(spec, [json.dumps(upgrade(entry.spec)).encode()])
         return ["--refusal-file", str(refusal), "run", str(spec), "--name", entry.run, "--resume"], {
-            "PYTHONPATH": f"{make_pythonpath_env()['PYTHONPATH']}{os.pathsep}{entry.folder}",
+            "PYTHONPATH": f"{make_pythonpath_env()['PYTHONPATH']}{os.pathsep}{folders.spec_folder}",
             ENGINE_VARIABLE: str(self._folder / FILE),
             OWNER_VARIABLE: f"{name_owner(self._folder)}-{entry.run}",
             NODES_VARIABLE: json.dumps(
@@ -209,6 +215,12 @@ class LocalEngines:
                 found.kill()
 
     def end(self, entry: Entry) -> EngineExit:
+        ended = self._read_exit(entry)
+        if ended.outcome:  # the commands of an engine that died may still be writing
+            release_code(self._folder, entry.run)
+        return ended
+
+    def _read_exit(self, entry: Entry) -> EngineExit:
         try:
             outcome = load_outcome(_get_run_folder(entry).path)
             if outcome is not None and (outcome.outcome == "done" or self._is_outcome_current(entry)):
@@ -338,7 +350,7 @@ class RayJobEngines(LocalEngines):
             shlex.join(make_python_command("ripieno", *words)),
             shlex.quote(str(get_log_path(self._folder, entry.run))),
         )
-        script = f"cd {shlex.quote(entry.cwd)} && exec {command} >>{log} 2>&1"
+        script = f"cd {shlex.quote(locate_code(self._folder, entry).cwd)} && exec {command} >>{log} 2>&1"
         self._jobs.submit(_make_job_id(entry.run, entry.since_s), script, environment, MEMORY_BYTES)
         return Process(RAY_JOB_PID, entry.since_s)
 

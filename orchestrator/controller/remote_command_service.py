@@ -72,6 +72,7 @@ COMMANDS = {
     "list": Command(("--where", "--best", "--all", "--json"), audited=False),
     "show": Command(("--why", "--all", "--advice", "--json"), audited=False),
     "diff": Command(("--json",), audited=False),
+    "files": Command(("--json",), audited=False),
     "report": Command(fixed=("--to", OUTPUT), audited=False),
     "bundle": Command(fixed=("--to", OUTPUT)),
     "download": Command(fixed=(OUTPUT, "--link")),

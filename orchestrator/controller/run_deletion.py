@@ -14,11 +14,12 @@ from ripieno.orchestrator.controller.admin_settings import TeamPolicy, load_sett
 from ripieno.orchestrator.controller.auth import UserStore
 from ripieno.orchestrator.controller.engine_processes import get_log_path, get_refusal_path, get_spec_path
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
-from ripieno.orchestrator.controller.run_submission import get_submission_path
+from ripieno.orchestrator.controller.run_submission import get_private_directory, get_submission_path
 from ripieno.orchestrator.controller.uploaded_code_store import NAME, PACKAGES, Packages
 from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.run_deletion import KnownRun, RunGraph, empty_trash, find_obstacles, move_to_trash
+from ripieno.orchestrator.storage.private_working_directory import UNPACKED, PrivateDirectory
 from ripieno.orchestrator.storage.run_lookup import list_run_folders
 
 DAY_S = 24 * 3600.0
@@ -27,7 +28,7 @@ _log = structlog.get_logger()
 
 
 def delete_runs(queue: Queue, names: Collection[str], *, check_registry: bool = True) -> Mapping[str, str]:
-    """Delete runs with their folders, logs and unshared code. Return why each of the others was kept."""
+    """Delete runs with their folders, outputs, logs and unshared code. Return why each of the others was kept."""
 
     def load_graph() -> RunGraph:
         submitted = {
@@ -48,7 +49,7 @@ def delete_runs(queue: Queue, names: Collection[str], *, check_registry: bool = 
             if entry is not None:
                 _remove_controller_files(queue, entry)
                 packages.add(Path(entry.cwd))
-    _remove_unused_packages(queue, [folder.name for folder in packages if folder.parent == queue.folder / PACKAGES])
+    _remove_unused_packages(queue, [folder.stem for folder in packages if folder.parent == queue.folder / PACKAGES])
     empty_trash(queue.state)
     return kept
 
@@ -58,17 +59,25 @@ def _remove_unused_packages(queue: Queue, names: Collection[str]) -> None:
     if not names:
         return
     folders = {entry.run: entry.cwd for entry in queue.list_all()}
-    if not (unused := set(filter(NAME.fullmatch, names)).difference(*(Path(cwd).parts for cwd in folders.values()))):
+    if not (unused := set(filter(NAME.fullmatch, names)).difference(*map(_list_package_names, folders.values()))):
         return
     for folder in list_run_folders(queue.state):
         if folder.name not in folders:
-            with suppress(RipienoError):
-                unused -= set(Path(read_run(folder).started.folder).parts)
+            with suppress(RipienoError, OSError):
+                cwd = read_run(folder).started.folder
+                private = PrivateDirectory.find(cwd)
+                unused -= _list_package_names(private.upload if private else cwd)
     for name in unused:
         Packages(queue.folder / PACKAGES).remove(name)
 
 
+def _list_package_names(folder: Path | str) -> set[str]:
+    """Return the names that a package would have if the folder were inside it."""
+    return {part.removesuffix(UNPACKED) for part in Path(folder).parts}
+
+
 def _remove_controller_files(queue: Queue, entry: Entry) -> None:
+    get_private_directory(queue.folder, entry.run).remove()
     getters = (get_log_path, get_spec_path, get_refusal_path, get_submission_path)
     legacy_spec = queue.folder / f"{entry.run}.json"
     for file in {legacy_spec, *(get(queue.folder, entry.run) for get in getters)} - {queue.folder / FILE}:

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import filecmp
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from threading import Lock
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -21,6 +21,7 @@ from ripieno.orchestrator.controller.run_queue import Entry, NameTaken, Queue, i
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES
 from ripieno.orchestrator.environment.secrets import SECRETS_FILE_ENV
 from ripieno.orchestrator.replay.stored_run_reader import Resubmission
+from ripieno.orchestrator.storage.private_working_directory import UNPACKED, PrivateDirectory
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.safe_file_writes import private_files, write_durably
 from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
@@ -44,6 +45,40 @@ def get_submission_path(folder: Path, run: str) -> Path:
     return folder / "submissions" / f"{run}.json"
 
 
+class CodeFolders(NamedTuple):
+    """The working directory of a run's processes, and the folder of its spec."""
+
+    cwd: str
+    spec_folder: str
+
+
+def get_private_directory(folder: Path, run: str) -> PrivateDirectory:
+    """Return a run's working directory in the controller's folder. Only runs with uploaded code use one."""
+    return PrivateDirectory(folder / "work" / run)
+
+
+def locate_code(folder: Path, entry: Entry) -> CodeFolders:
+    """Return where a run executes: in its private copy of an upload, or else in the folders of its entry."""
+    if not _has_private_directory(folder, entry):
+        return CodeFolders(entry.cwd, entry.folder)
+    cwd = get_private_directory(folder, entry.run).path
+    return CodeFolders(str(cwd), str(cwd / Path(entry.folder).relative_to(entry.cwd)))
+
+
+def prepare_code(folder: Path, entry: Entry) -> CodeFolders:
+    """Like `locate_code`, and bring the private copy up to date. Raises OSError."""
+    if _has_private_directory(folder, entry):
+        with private_files():
+            get_private_directory(folder, entry.run).prepare(Path(entry.cwd))
+    return locate_code(folder, entry)
+
+
+def release_code(folder: Path, run: str) -> None:
+    """Let an idle run share its unchanged files with its upload. Without hard links, it keeps its copy."""
+    with private_files(), suppress(OSError):
+        get_private_directory(folder, run).release()
+
+
 def lock_name(run: str) -> AbstractContextManager[object]:
     """Return the lock that excludes other submissions of this name."""
     return _name_locks[hash(run) % len(_name_locks)]
@@ -64,10 +99,16 @@ def submit(queue: Queue, known: Entry | None, entry: Entry, submission: Submissi
         with private_files():
             file.parent.mkdir(mode=0o700, exist_ok=True)
             write_durably(file, [msgspec.json.encode(submission)])
+    files = RunFolder(queue.state / entry.run)
+    if known is None or (changes and not files.journal.exists()):
+        get_private_directory(queue.folder, entry.run).remove()
+    elif changes:
+        # Now, since the earlier upload is needed for this and may be removed once the entry has changed.
+        folders = prepare_code(queue.folder, msgspec.structs.replace(known, **changes))
+        release_code(queue.folder, entry.run)
+        code = Resubmission(folders.cwd, folders.spec_folder, entry.spec.get("environment", {}))
+        write_durably(files.resubmission, [msgspec.json.encode(code)])
     if changes:
-        if (files := RunFolder(queue.state / entry.run)).journal.exists():
-            code = Resubmission(changes["cwd"], changes["folder"], entry.spec.get("environment", {}))
-            write_durably(files.resubmission, [msgspec.json.encode(code)])
         queue.change(entry.run, **changes)
     queue.add(entry)
 
@@ -81,6 +122,9 @@ def _plan_changes(queue: Queue, known: Entry, new: Entry) -> dict[str, Any]:
     if is_idle and not RunFolder(queue.state / known.run).journal.exists():  # e.g. it failed preflight
         unchanged = is_same_spec(known.spec, new.spec)
         return code | ({"spec": known.spec} if unchanged else {name: getattr(new, name) for name in FROM_SPEC})
+    if Path(new.cwd) == Path(f"{known.cwd}{UNPACKED}"):  # release 0.2.0 ran it in this upload, which has its outputs
+        new = msgspec.structs.replace(new, cwd=known.cwd, folder=new.folder.replace(new.cwd, known.cwd, 1))
+        code |= {"folder": new.folder}
     spec = {key: value for key, value in known.spec.items() if key != "environment"}
     spec |= {key: value for key, value in new.spec.items() if key == "environment"}
     if not is_same_spec(spec, new.spec) or not (is_idle or is_same_spec(known.spec, new.spec)):
@@ -110,6 +154,10 @@ def _list_changed_files(old: Path, new: Path) -> Sequence[str]:
 
 def _is_uploaded(folder: Path, entry: Entry) -> bool:
     return Path(entry.cwd).is_relative_to(folder / PACKAGES)
+
+
+def _has_private_directory(folder: Path, entry: Entry) -> bool:
+    return _is_uploaded(folder, entry) and Path(entry.cwd).suffix == UNPACKED
 
 
 def make_submission_environment(folder: Path, entry: Entry) -> Mapping[str, str]:

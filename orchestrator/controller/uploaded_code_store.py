@@ -14,6 +14,7 @@ from threading import RLock
 
 from ripieno.cluster.zip_archives import extract_files
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.storage.private_working_directory import ARCHIVE, UNPACKED
 from ripieno.orchestrator.storage.safe_file_writes import private_files
 from ripieno.orchestrator.storage.user_code_archive import MAX_PACKAGE_BYTES
 
@@ -36,9 +37,10 @@ class PackageInvalid(BadInput):
 
 
 class Packages:
-    """Package store: NAME.part during the upload, then the unpacked folder NAME/. Thread-safe.
+    """Package store: NAME.part during the upload, then NAME.zip and its files in NAME.files/. Thread-safe.
 
-    The modification time of NAME.claim is when a client last asked for the package.
+    The modification time of NAME.claim is when a client last asked for the package. Releases up to 0.2.0 unpacked into
+    NAME/ and let runs write there, so no new run starts from such a folder.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -68,8 +70,8 @@ class Packages:
 
     def find(self, name: str) -> Path | None:
         """Return the folder of a completely uploaded package, or None."""
-        folder = self._folder / name
-        return folder if NAME.fullmatch(name) and folder.is_dir() else None
+        folder = self._folder / f"{name}{UNPACKED}"
+        return folder if NAME.fullmatch(name) and folder.is_dir() and folder.with_suffix(ARCHIVE).exists() else None
 
     def claim(self, name: str) -> Path | None:
         """Like `find`, and protect the package from removal for CLAIM_S."""
@@ -88,16 +90,18 @@ class Packages:
     def remove(self, name: str) -> None:
         """Remove a package and the remains of its uploads, unless it is claimed or being uploaded."""
         folder = self._folder / name
-        files, renamed = [folder.with_suffix(".claim"), folder.with_suffix(".part")], folder.with_suffix(".old")
+        files = [folder.with_suffix(".claim"), folder.with_suffix(".part")]
+        renamed = folder.with_suffix(".old")
         shutil.rmtree(renamed, ignore_errors=True)
         with _lock:
             if any(file.exists() and time.time() - file.stat().st_mtime < CLAIM_S for file in files):
                 return
-            for file in files:
+            for file in (*files, folder.with_suffix(ARCHIVE)):
                 file.unlink(missing_ok=True)
             shutil.rmtree(folder.with_suffix(".new"), ignore_errors=True)
-            if folder.exists():
-                folder.rename(renamed)  # so that no half-removed package is found
+            for unpacked in filter(Path.exists, (folder, folder.with_suffix(UNPACKED))):
+                renamed.mkdir(exist_ok=True)
+                unpacked.rename(renamed / unpacked.name)  # so that no half-removed package is found
         shutil.rmtree(renamed, ignore_errors=True)
 
     def _unpack(self, part: Path, name: str) -> None:
@@ -110,10 +114,19 @@ class Packages:
             with zipfile.ZipFile(io.BytesIO(data)) as package:
                 if sum(file.file_size for file in package.infolist()) > MAX_PACKAGE_BYTES:
                     raise PackageInvalid
+                if not all(map(_is_plain_path, package.namelist())):
+                    raise PackageInvalid
                 extract_files(package, temporary)
-            temporary.rename(self._folder / name)
+            shutil.rmtree(part.with_suffix(UNPACKED), ignore_errors=True)
+            temporary.rename(part.with_suffix(UNPACKED))
+            part.rename(part.with_suffix(ARCHIVE))
         except (zipfile.BadZipFile, ValueError):
             raise PackageInvalid from None
         finally:
-            part.unlink()
+            part.unlink(missing_ok=True)
             shutil.rmtree(temporary, ignore_errors=True)
+
+
+def _is_plain_path(name: str) -> bool:
+    """Return whether a member's name is a path that stays inside the folder to which it is joined."""
+    return not Path(name).is_absolute() and ".." not in Path(name).parts

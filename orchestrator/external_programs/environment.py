@@ -84,6 +84,11 @@ def prepare_node(settings: CommandSettings) -> CommandSettings:
     """Enter the working directory and create the checkpoint folder. Warn about files that this node cannot reach."""
     if Path(settings.folder).is_dir():
         os.chdir(settings.folder)
+    else:
+        _warn(
+            f"this node cannot reach {settings.folder}, so the command runs in a temporary copy, and files that it "
+            "writes to relative paths are not kept. Write them to {checkpoint_dir}."
+        )
     checkpoints, tracking = settings.checkpoints.removeprefix("file://"), settings.tracking
     if "://" not in checkpoints:
         try:

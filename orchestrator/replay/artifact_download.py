@@ -1,4 +1,4 @@
-"""Copying of a run's models and result files, or of a model in MLflow, to a new folder."""
+"""Copying of a run's models, result files and outputs, or of a model in MLflow, to a new folder."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.replay.stored_run_reader import find_model_folder, list_stage_folders
+from ripieno.orchestrator.replay.stored_run_reader import find_model_folder, list_stage_folders, read_run
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.storage.private_working_directory import PrivateDirectory
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.summary.model_hash_verification import verify_model_file
+
+OUTPUTS = "outputs"
 
 
 class NotDownloaded(BadInput):
@@ -39,7 +42,11 @@ def download(source: str, state: Path, folder: Path, *, link: bool = False) -> N
     """
     if os.path.lexists(folder):
         raise NotDownloaded(source, f"{folder} already exists; choose a new folder")
-    files = _fetch_model(source, state) if is_mlflow_reference(source) else _list_run_files(source, state)
+    files = _fetch_model(source, state) if is_mlflow_reference(source) else list_run_files(source, state)
+    if not files:
+        raise NotDownloaded(
+            source, f"the run has no model, checkpoints, results or outputs; see `ripieno show {source}`"
+        )
     folder.parent.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix=".ripieno-", dir=folder.parent) as parent:
         new = Path(parent, "output")
@@ -56,10 +63,11 @@ def _fetch_model(source: str, state: Path) -> Mapping[Path, Path]:
     return {RunFolder(Path()).model: find_models(source, state, uri)[0].path}
 
 
-def _list_run_files(run: str, state: Path) -> Mapping[Path, Path]:
+def list_run_files(run: str, state: Path) -> Mapping[Path, Path]:
     """Return the files of a run, or of a chain's last stage, by relative path. Verifies the models.
 
-    A run without a model, such as a command's, gives its checkpoints instead.
+    A run without a model, such as a command's, gives its checkpoints instead. What a run with uploaded code has written
+    to its working directory is under OUTPUTS.
     """
     folder = find_run_anywhere(run, state)
     stages = list_stage_folders(folder) or [folder]
@@ -69,10 +77,17 @@ def _list_run_files(run: str, state: Path) -> Mapping[Path, Path]:
         verify_model_file(files, model)
     outputs = [*filter(Path.is_file, (*models, *files.merged.rglob("*")))] or [*files.checkpoints.rglob("*")]
     found = [*filter(Path.is_file, (*outputs, *files.results.rglob("*")))]
-    if not found:
-        raise NotDownloaded(run, f"the run has no model, checkpoints or results; see `ripieno show {files.run}`")
     named = {file.relative_to(files.path): file for file in found}
     if files.model in found and (trained := RunFolder(find_model_folder(stages))).path != files.path:
         verify_model_file(trained, trained.model)
         named[files.model.relative_to(files.path)] = trained.model  # instead of a prediction's dense copy
-    return named
+    return {**named, **_list_outputs(folder)}
+
+
+def _list_outputs(folder: Path) -> Mapping[Path, Path]:
+    private = PrivateDirectory.find(read_run(folder).started.folder)
+    if private is None:
+        return {}
+    # A name that is not UTF-8 could not be sent to a client.
+    names = {os.fsencode(file.relative_to(private.path)): file for file in private.list_outputs()}
+    return {Path(OUTPUTS, name.decode(errors="backslashreplace")): file for name, file in names.items()}

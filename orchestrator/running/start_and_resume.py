@@ -20,8 +20,9 @@ from ripieno.orchestrator.running.existing_run_detection import has_started
 from ripieno.orchestrator.running.external_program_launch import describe_command_members
 from ripieno.orchestrator.running.legacy_run_resume import name_successor, plan_remainder
 from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
-from ripieno.orchestrator.running.stop_signal import NeverStop, Stop
+from ripieno.orchestrator.running.stop_signal import NeverStop, Stop, StopBeforeRestart
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.storage.private_working_directory import PrivateDirectory
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
@@ -78,6 +79,8 @@ def resume_run(run: RecordedRun, prestart: Prestart, *, watch: RunWrapper = run_
     folder, before = run.files.path, load_outcome(run.files.path)
     if before is None or before.outcome != "done":
         state = run.files.state.absolute()
+        if private := PrivateDirectory.find(run.started.folder):  # a submitted run may resume without its controller
+            private.prepare()
         activate_environment(run.spec, run.files.state, Path(run.started.folder))
         prestart.begin(run.spec)
         with chdir(run.started.folder if Path(run.started.folder).is_dir() else "."):  # tracking.uri may be relative
@@ -131,6 +134,9 @@ class _Launcher:
     def _run_observed(self, spec: Spec, execute: Callable[..., Outcome]) -> Outcome:
         def run_engine(observers: Sequence[Observer], stop: Stop) -> Outcome:
             with send_heartbeats(spec, stop) as (scaling, heartbeat, stop_signal):
+                if spec.command and not spec.schedule.requeue:
+                    stop_signal = guard = StopBeforeRestart(stop_signal)
+                    observers = [*observers, guard]
                 describe = partial(describe_command_members, stopped=stop_signal) if spec.runs_command else None
                 return execute(
                     open_pool=make_ray_pool_opener(self.prestart, scaling, stop_signal, describe),

@@ -31,6 +31,7 @@ from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
+from ripieno.orchestrator.storage.private_working_directory import ARCHIVE, PrivateDirectory
 from ripieno.orchestrator.storage.user_code_archive import FolderTooLarge, pack_folder
 from ripieno.orchestrator.worker_pools.latency_models import Pareto
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
@@ -171,7 +172,10 @@ def pack_code(working_folder: str, paths: Sequence[str]) -> Mapping[str, bytes |
     found: dict[str, bytes | str] = {}
     for folder in separate:
         try:
-            found[folder] = pack_folder(Path(folder), ZIP_STORED)  # uncompressed for speed: every cluster run does this
+            if private := PrivateDirectory.find(folder):  # the upload itself, whatever the run has written since
+                found[folder] = private.upload.with_suffix(ARCHIVE).read_bytes()
+            else:
+                found[folder] = pack_folder(Path(folder), ZIP_STORED)  # uncompressed, since every cluster run does this
         except (FolderTooLarge, OSError) as error:
             found[folder] = str(error)
     return found

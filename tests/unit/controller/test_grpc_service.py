@@ -287,7 +287,7 @@ def test_an_upload_survives_a_controller_failover(tmp_path: Path) -> None:
     packages.take(name, len(data), 0, data[:5])
     assert packages.find(name) is None
     assert packages.take(name, len(data), 5, data[5:]) == len(data)
-    assert packages.find(name) == tmp_path / name
+    assert packages.find(name) == tmp_path / f"{name}.files"
 
 
 def test_an_invalid_package_leaves_no_files(tmp_path: Path) -> None:

@@ -24,7 +24,11 @@ from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.run_deletion import DAY_S, PackageSweep
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.controller.run_submission import get_submission_path, make_submission_environment
+from ripieno.orchestrator.controller.run_submission import (
+    get_submission_path,
+    make_submission_environment,
+    prepare_code,
+)
 from ripieno.orchestrator.environment.secrets import SecretInvalid
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.replay.stored_run_reader import read_run
@@ -61,7 +65,8 @@ def start(controlled, run, status, parent=""):
     entry, files = controlled.queue.get(parent or run), RunFolder(controlled.queue.state / run)
     files.path.mkdir()
     files.spec.write_text(json.dumps(entry.spec))
-    append(files, Started(run, entry.spec, "", "", {}, 0, "", (entry.cwd, "/lib"), parent, folder=entry.cwd))
+    cwd = prepare_code(controlled.queue.folder, entry).cwd
+    append(files, Started(run, entry.spec, "", "", {}, 0, "", (cwd, "/lib"), parent, folder=cwd))
     if status == "done":
         files.model.write_bytes(WEIGHTS)
         append(files, Ended("done", "", "ab", "", hash_model_files(files)))
@@ -158,7 +163,8 @@ def test_a_stopped_run_continues_with_the_code_and_environment_sent_last(control
         entry = controlled.queue.get("a")
         assert (Path(entry.cwd, "task.py").read_text(), entry.wish) == (version, "run")
         for run in map(read_run, (files.path, stage.path)):
-            assert (run.started.folder, run.started.paths) == (entry.cwd, (entry.cwd, "/lib"))
+            assert Path(run.started.folder, "task.py").read_text() == version
+            assert run.started.paths == (run.started.folder, "/lib")
             assert run.spec.environment.variables == {"V": version}
     controlled.queue.change("a", status="failed")
     with pytest.raises(Refused, match="spec"):
