@@ -5,16 +5,22 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from pyarrow import fs
 
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.errors import StorageInvalid, StorageUnavailable
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
+from ripieno.orchestrator.storage.split_objects import (
+    FOLDER_SUFFIX,
+    MAX_OBJECT_BYTES,
+    read_index,
+    remove_parts,
+    write_parts,
+)
 from ripieno.orchestrator.storage.uris import redact_credentials
 
 PIECE_BYTES = 32 << 20
@@ -33,6 +39,7 @@ class Storage:
     """A folder of files at a path or a `pyarrow.fs` URI (file://, s3://, gs://, hdfs://).
 
     A local folder is created on the first write; a bucket must already exist. Any method may raise OSError.
+    A file that exceeds the store's limit for one object is stored in parts, and listed and read as one file.
 
     Args:
         check: Called before each change, which it prevents by raising.
@@ -54,6 +61,8 @@ class Storage:
             raise StorageInvalid(redact_credentials(uri), redact_credentials(str(error))) from error
         self._local = isinstance(self._files, fs.LocalFileSystem)
         self.folder: str = self._root if self._local else ""
+        self._max_object_bytes = MAX_OBJECT_BYTES.get(self._files.type_name)
+        self._split: set[str] = set()  # files that are known to have parts
 
     def write(self, name: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
         """Replace a file with the concatenated parts.
@@ -68,10 +77,7 @@ class Storage:
             write_durably(path, parts)
         else:
             data = b"".join(parts)  # join before opening: an aborted stream publishes partial data
-            # Do not infer compression from the extension.
-            stream = self._files.open_output_stream(f"{self._root}/{name}", compression=None)
-            with stream:
-                stream.write(data)
+            self._write_object(name, [data], len(data))
 
     def upload(self, name: str, file: Path) -> None:
         """Replace a file with a local one, holding one piece of it in memory."""
@@ -87,38 +93,86 @@ class Storage:
                 self.write(name, read_pieces())
             else:
                 self._check()
-                with self._files.open_output_stream(f"{self._root}/{name}", compression=None) as stream:
-                    for piece in read_pieces():
-                        stream.write(piece)
-                        stream.flush()
+                self._write_object(name, read_pieces(), os.fstat(source.fileno()).st_size)
         self._sent_bytes.pop(name, None)
+
+    def _write_object(self, name: str, pieces: Iterable[bytes], size_bytes: int) -> None:
+        path = f"{self._root}/{name}"
+        if self._max_object_bytes is not None and size_bytes > self._max_object_bytes:
+            self._split.add(name)
+            write_parts(self._files, path, pieces, self._max_object_bytes)
+            return
+        # Do not infer compression from the extension.
+        with self._files.open_output_stream(path, compression=None) as stream:
+            for piece in pieces:
+                stream.write(piece)
+                stream.flush()
+        if name in self._split:
+            self._remove_parts(name)
+
+    def _remove_parts(self, name: str) -> None:
+        if self._max_object_bytes is not None:
+            remove_parts(self._files, f"{self._root}/{name}")
+        self._split.discard(name)
+
+    def _open_objects(self, name: str) -> Iterator[Any]:
+        """Open a file, or else each of its parts in turn. Raises FileNotFoundError."""
+        path = f"{self._root}/{name}"
+        try:
+            whole = self._files.open_input_file(path)
+        except FileNotFoundError:
+            index = None if self._max_object_bytes is None else read_index(self._files, path)
+            if index is None:
+                raise
+        else:
+            with whole:
+                yield whole
+            return
+        self._split.add(name)
+        for part in index.parts:
+            with self._files.open_input_file(f"{path}{FOLDER_SUFFIX}/{part}") as file:
+                yield file
 
     def read(self, name: str) -> memoryview:
         """Read a whole file. Raises FileNotFoundError."""
-        with self._files.open_input_file(f"{self._root}/{name}") as file:
-            return memoryview(file.read_buffer())
+        buffers = [file.read_buffer() for file in self._open_objects(name)]
+        return memoryview(buffers[0] if len(buffers) == 1 else b"".join(buffers))
 
     def read_pieces(self, name: str, piece_bytes: int) -> Iterator[bytes]:
         """Yield a file's contents in pieces. Raises FileNotFoundError."""
-        with self._files.open_input_file(f"{self._root}/{name}") as file:
+        for file in self._open_objects(name):
             while piece := file.read(piece_bytes):
                 yield piece
 
     def size_bytes(self, name: str) -> int:
         """Return a file's size. Raises FileNotFoundError."""
-        with self._files.open_input_file(f"{self._root}/{name}") as file:
-            return int(file.size())
+        return sum(int(file.size()) for file in self._open_objects(name))
 
     def names(self) -> set[str]:
-        """List all file names. Cost: one listing."""
+        """List all file names. Cost: one listing, and one read for each file in parts."""
         found = self._files.get_file_info(fs.FileSelector(self._root, allow_not_found=True))
-        return {info.base_name for info in found if info.is_file and info.extension != "tmp"}
+        whole = {info.base_name for info in found if info.is_file and info.extension != "tmp"}
+        return whole | self._measure_split_files(info.base_name for info in found if not info.is_file).keys()
 
     def list_sizes(self) -> dict[str, int]:
         """Return the size of each file, also in subfolders, by relative path. Keys that are not paths are left out."""
         found = self._files.get_file_info(fs.FileSelector(self._root, allow_not_found=True, recursive=True))
         sizes = {info.path.removeprefix(f"{self._root}/"): info.size for info in found if info.is_file}
-        return {name: size for name, size in sizes.items() if {"", ".", ".."}.isdisjoint(name.split("/"))}
+        sizes = {name: size for name, size in sizes.items() if {"", ".", ".."}.isdisjoint(name.split("/"))}
+        if self._max_object_bytes is None:
+            return sizes
+        folders = {name: name.rpartition("/")[0] for name in sizes}
+        whole = {name: size for name, size in sizes.items() if not folders[name].endswith(FOLDER_SUFFIX)}
+        return self._measure_split_files(set(folders.values())) | whole
+
+    def _measure_split_files(self, folders: Iterable[str]) -> dict[str, int]:
+        """Return the sizes of the complete files whose parts are in some of these folders."""
+        if self._max_object_bytes is None:
+            return {}
+        names = [folder.removesuffix(FOLDER_SUFFIX) for folder in folders if folder.endswith(FOLDER_SUFFIX)]
+        self._split.update(names)
+        indexes = {name: read_index(self._files, f"{self._root}/{name}") for name in names}
+        return {name: index.size_bytes for name, index in indexes.items() if index is not None}
 
     def probe(self) -> None:
         """Write, list, read and delete a small file, as a run will."""
@@ -133,8 +187,12 @@ class Storage:
     def remove(self, name: str) -> None:
         """Delete a file if it exists."""
         self._check()
-        with suppress(FileNotFoundError):
+        if name in self._split:
+            self._remove_parts(name)
+        try:
             self._files.delete_file(f"{self._root}/{name}")
+        except FileNotFoundError:
+            self._remove_parts(name)
 
 
 def retry_storage(uri: str, action: Callable[[], T], wait_s: float = 0.0, stopped: Callable[[], bool] = bool) -> T:
