@@ -34,7 +34,11 @@ def merge(
     out: Annotated[Path, typer.Option("--out", metavar="FOLDER", help="New or empty output folder.")],
     models: Annotated[
         list[str] | None,
-        typer.Argument(metavar="MODEL", help="A weights file, a model or adapter folder, or hf:OWNER/NAME."),
+        typer.Argument(
+            metavar="MODEL",
+            help="A weights file, a model or adapter folder, or hf:OWNER/NAME. A quoted pattern, such as "
+            "'checkpoint-*', gives its matches in order of their steps.",
+        ),
     ] = None,
     base: Annotated[
         str | None,
@@ -68,6 +72,14 @@ def merge(
             help="Merge the models even if they seem to come from different random initializations.",
         ),
     ] = False,
+    keep_order: Annotated[
+        bool,
+        typer.Option(
+            "--keep-order",
+            help="Take the models in the given order. Otherwise `ema` and `lawa` sort numbered checkpoints by step "
+            "if they are given in alphabetical order, as by a shell pattern.",
+        ),
+    ] = False,
 ) -> None:
     """Merge model files tensor by tensor, or run a mergekit configuration."""
     models = models or []
@@ -77,7 +89,9 @@ def merge(
             _import_torch([*models, base or ""])
         from ripieno.trainers.merging.merge_command import Request, run_request
 
-        request = Request(method, models, out, base, option or [], shard_bytes, threads, keep_heads, allow_unrelated)
+        request = Request(
+            method, models, out, base, option or [], shard_bytes, threads, keep_heads, allow_unrelated, keep_order
+        )
         raise typer.Exit(run_request(request))
 
 

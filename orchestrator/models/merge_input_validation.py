@@ -8,6 +8,8 @@ from pathlib import Path
 from shutil import disk_usage
 from typing import Any, NamedTuple
 
+import structlog
+
 from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.models.model_reference_resolution import FoundModel, SourceMissing, find_models
@@ -31,6 +33,7 @@ from ripieno.trainers.merging import (
     find_unusable_values,
     recipe_of,
 )
+from ripieno.trainers.merging.checkpoint_order import undo_shell_order
 from ripieno.trainers.merging.errors import (
     DiskTooSmall,
     MethodNeeds,
@@ -39,6 +42,7 @@ from ripieno.trainers.merging.errors import (
     SourceInvalid,
     SourcesFactored,
 )
+from ripieno.trainers.merging.io.checkpoint_patterns import expand_pattern
 from ripieno.trainers.merging.model_compatibility_checks import find_base_duplicates
 from ripieno.trainers.merging.per_tensor_options import require_matching_patterns
 from ripieno.trainers.merging.source_alignment import align_names, find_interface_conflicts
@@ -48,6 +52,8 @@ from ripieno.trainers.training.checkpoint_alignment import convert_checkpoint
 from ripieno.trainers.weights.flat_parameter_layout import Layout
 
 SOURCES, BASE, METHOD, PARENTS = (("merge", key) for key in ("sources", "base", "method", "parents"))
+
+_log = structlog.get_logger()
 
 REMEDY = (
     "If this model was built by calling Task.model with different arguments, write its entry in the spec as "
@@ -91,7 +97,8 @@ def find_merge_inputs(spec: Spec) -> MergeInputs:
     """Find the merge's models, downloading remote ones. Reads only headers."""
     merge, models = _get_section(spec), MergeInputs()
     for number, source in enumerate(merge.sources):
-        models.sources.extend(_find_source(spec, (*SOURCES, number), source, models.problems))
+        for match in _expand_source((*SOURCES, number), source, models.problems):
+            models.sources.extend(_find_source(spec, (*SOURCES, number), match, models.problems))
     if merge.base is not None:
         for named in _find_source(spec, BASE, merge.base, models.problems):
             models.base = named
@@ -136,6 +143,7 @@ def resolve_merge_sources(spec: Spec) -> Spec:
     problems = models.problems or list(_check_models(spec, models, None))
     if problems:
         raise ModelsNotMergeable(tuple(problem.message for problem in problems))
+    _warn_about_order(merge)
     arguments = get_common_arguments(merge, models.all)
     defaults = _get_default_arguments(merge, models)
     base = None if models.base is None else _to_source_file(models.base.found, defaults)
@@ -168,6 +176,26 @@ def _list_recipes(merge: Merge) -> Sequence[Recipe]:
 def _get_section(spec: Spec) -> Merge:
     assert spec.merge is not None
     return spec.merge
+
+
+def _expand_source(keys: Keys, source: str | SourceFile, problems: list[Violation]) -> Sequence[str | SourceFile]:
+    try:
+        return expand_pattern(source) if isinstance(source, str) else [source]
+    except SourceInvalid as error:
+        problems.append(reject(keys, f"is {source!r}, but {error.problem}."))
+        return ()
+
+
+def _warn_about_order(merge: Merge) -> None:
+    """Warn if a method needs training order, and the sources are listed as `ls` would list them."""
+    written = [source if isinstance(source, str) else source.path for source in merge.sources]
+    methods = [recipe.name for recipe in _list_recipes(merge) if recipe.chronological]
+    if methods and undo_shell_order(written) != written:
+        message = (
+            f"{methods[0]} takes merge.sources in the written order, {', '.join(written)}, which is not that of their "
+            "steps. List them in training order, or write a pattern such as checkpoint-*"
+        )
+        _log.warning("sources_not_in_step_order", message=message)
 
 
 def _find_source(spec: Spec, keys: Keys, declared: str | SourceFile, problems: list[Violation]) -> Sequence[SpecModel]:

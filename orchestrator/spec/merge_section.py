@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from glob import has_magic
 from itertools import product
 from math import prod
 from typing import Annotated, Any, TypeAlias
@@ -92,8 +93,8 @@ class Merge(ByMetric, VerbSection):
         default=[],
         max_length=1000,
         description="the models to merge. Each is run:RUN, search:RUN/top:N, mlflow:RUN_ID, models:/NAME@ALIAS, "
-        "hf:OWNER/NAME, a .safetensors file, a folder of shards, or {path: …, model: {…}}. Default: the models "
-        "trained by merge.parents or by the previous stage",
+        "hf:OWNER/NAME, a .safetensors file, a folder of shards, a pattern such as checkpoint-* (in order of the "
+        "steps), or {path: …, model: {…}}. Default: the models trained by merge.parents or by the previous stage",
     )
     base: Source | None = Field(
         default=None,
@@ -171,9 +172,11 @@ def count_source_models(source: str) -> int:
     return int(number) if kind == "search" and "/top:" in rest and number.isdecimal() else 1
 
 
-def takes_whole_search(source: Source) -> bool:
-    """Return whether a source is `search:RUN`, whose number of models is known only once it is resolved."""
-    return isinstance(source, str) and source.startswith("search:") and "/top:" not in source
+def has_unknown_count(source: Source) -> bool:
+    """Return whether a source is `search:RUN` or a pattern, whose number of models is known once it is resolved."""
+    if not isinstance(source, str):
+        return False
+    return has_magic(source) or (source.startswith("search:") and "/top:" not in source)
 
 
 def normalize_methods(value: Any) -> Any:

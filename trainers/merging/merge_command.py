@@ -26,13 +26,16 @@ from ripieno.trainers.merging import (
     merge_to_folder,
     open_source,
 )
+from ripieno.trainers.merging.checkpoint_order import undo_shell_order
 from ripieno.trainers.merging.errors import ConfigurationInvalid, SourceInvalid, SourceNonFinite
+from ripieno.trainers.merging.io.checkpoint_patterns import expand_pattern
 from ripieno.trainers.merging.io.huggingface_hub_download import resolve_model_path
 from ripieno.trainers.merging.io.robust_weight_signature_writer import SIGNATURE, write_signature
 from ripieno.trainers.merging.io.shard_writer import MANIFEST, UNFINISHED
 from ripieno.trainers.merging.io.weight_delta_writer import RESIDUAL, write_residual
 from ripieno.trainers.merging.method_interface import Options, Recipe
 from ripieno.trainers.merging.model_compatibility_checks import find_base_duplicates
+from ripieno.trainers.merging.per_tensor_options import iter_source_counts
 from ripieno.trainers.merging.single_tensor_merge import TensorOrigin
 from ripieno.trainers.merging.source_alignment import align_plan
 from ripieno.trainers.merging.source_model_interface import Source
@@ -58,6 +61,7 @@ class Request(NamedTuple):
     threads: int
     keep_heads: bool
     allow_unrelated: bool
+    keep_order: bool = False
 
 
 def run_request(request: Request) -> int:
@@ -159,7 +163,8 @@ def _plan_from_arguments(request: Request, errors: list[TrainersError]) -> Plan 
         else _collect_error(errors, MergeError, lambda: method.options(_parse_options(request.option)))
     )
     base = _collect_error(errors, SourceInvalid, partial(_open, request.base)) if request.base else None
-    found = [_collect_error(errors, SourceInvalid, partial(_open, name, base)) for name in request.models]
+    names = _order_models(request, method, options or {}, errors)
+    found = [_collect_error(errors, SourceInvalid, partial(_open, name, base)) for name in names]
     sources, with_base = tuple(model for model in found if model is not None), bool(request.base)
     if method is not None:
         given = options or {}
@@ -175,6 +180,39 @@ def _plan_from_arguments(request: Request, errors: list[TrainersError]) -> Plan 
     if method is None or options is None:
         return None
     return plan if method.needs_base else replace(plan, base=None)
+
+
+def _order_models(request: Request, method: Recipe | None, options: Options, errors: list[TrainersError]) -> list[str]:
+    """Return the models with patterns expanded, in the order in which they are merged, and print an order that matters.
+
+    A pattern that the shell has expanded looks like a written list. It is sorted only for a method that is defined on
+    training order, because with other methods the user may have matched weights to that list.
+    """
+    written = list(request.models)
+    by_step = written if request.keep_order else undo_shell_order(written)
+    is_chronological = method is not None and method.chronological
+    names = []
+    for model in by_step if is_chronological else written:
+        names += _collect_error(errors, SourceInvalid, partial(expand_pattern, model)) or []
+    if errors:
+        return names
+    if is_chronological and by_step != written:
+        print(f"order, by step: {', '.join(names)}. To merge them in the given order, pass --keep-order")
+    elif is_chronological or names != written:
+        print(f"order: {', '.join(names)}")
+    elif by_step != written and _depends_on_order(request, options):
+        print(
+            f"warning: the models are merged in the given order, {', '.join(names)}, which is not that of their steps. "
+            "To order them by step, quote the pattern, as in 'checkpoint-*'. To confirm this order, pass --keep-order",
+            file=sys.stderr,
+        )
+    return names
+
+
+def _depends_on_order(request: Request, options: Options) -> bool:
+    """Return whether the options treat the models differently by their position."""
+    has_own_values = any(list(iter_source_counts(value)) for value in options.values())
+    return has_own_values or request.keep_heads or options.get("t", 0.5) != 0.5
 
 
 def _open(name: str, base: Source | None = None) -> Source:

@@ -76,6 +76,7 @@ class Recipe:
         schema: The options, by name.
         learns: The recipe uses training data. It runs as the worker operation of the same name, on unmodified weights.
         any_start: The sources may have different initializations.
+        chronological: The sources are checkpoints in training order.
     """
 
     name: str
@@ -86,6 +87,7 @@ class Recipe:
     schema: Mapping[str, Option]
     learns: bool = field(default=False, kw_only=True)
     any_start: bool = field(default=False, kw_only=True)
+    chronological: bool = field(default=False, kw_only=True)
 
     def options(self, given: Mapping[str, object]) -> Options:
         """Validate options and fill in the defaults.
@@ -163,6 +165,7 @@ class MergeMethod(Recipe):
         schema: The options, by name.
         learns: The method uses training data; always False here.
         any_start: The sources may have different initializations.
+        chronological: The sources are checkpoints in training order.
         function: Merges one tensor.
         scratch: Peak memory besides the inputs, in float32 tensors of the merged size, including the result.
         whole: For a method that works in chunks, how many of the scratch tensors are full-sized; the rest have at most
@@ -221,6 +224,7 @@ def merge_method(
     most: int | None = None,
     scratch: int = 4,
     whole: int | None = None,
+    chronological: bool = False,
 ) -> Callable[[Function], MergeMethod]:
     """Declare a function as a merge method.
 
@@ -235,12 +239,16 @@ def merge_method(
         most: Maximum number of sources, or None for no limit.
         scratch: See `MergeMethod`.
         whole: See `MergeMethod`.
+        chronological: See `MergeMethod`.
 
     Returns:
         A decorator that returns a `MergeMethod`.
     """
 
     def register(function: Function) -> MergeMethod:
-        return MergeMethod(name, source, needs_base, fewest, most, derive_schema(function), function, scratch, whole)
+        schema = derive_schema(function)
+        return MergeMethod(
+            name, source, needs_base, fewest, most, schema, function, scratch, whole, chronological=chronological
+        )
 
     return register

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ripieno.orchestrator.searching.merge_search_space import is_range
-from ripieno.orchestrator.spec.merge_section import Merge, takes_whole_search
+from ripieno.orchestrator.spec.merge_section import Merge, has_unknown_count
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 
@@ -81,6 +81,6 @@ def _validate_sources(merge: Merge) -> Iterator[Violation]:
     elif not merge.sources:
         why = "is empty. List the models to merge, or train them in this run with parents: {count: 4}."
         yield reject(SOURCES, why, PARENTS)
-    elif merge.max_sources < 2 and merge.base is None and not takes_whole_search(merge.sources[0]):
+    elif merge.max_sources < 2 and merge.base is None and not has_unknown_count(merge.sources[0]):
         why = "has only one model. List at least two, or set merge.base to merge the model with its base model."
         yield reject(SOURCES, why, BASE)

@@ -41,7 +41,7 @@ def linear(base: Tensor | None, sources: Sequence[Tensor], *, weight: Weight | B
     return combine_linearly(sources, [w / sum(weights) for w in weights])
 
 
-@merge_method("lawa", source="arXiv:2209.14981", whole=1)
+@merge_method("lawa", source="arXiv:2209.14981", whole=1, chronological=True)
 def lawa(base: Tensor | None, sources: Sequence[Tensor], *, latest: Annotated[int, Meta(ge=1)] = 6) -> Tensor:
     """Average the last `latest` sources, or all if there are fewer.
 
@@ -52,7 +52,7 @@ def lawa(base: Tensor | None, sources: Sequence[Tensor], *, latest: Annotated[in
     return combine_linearly(chosen, [1 / len(chosen)] * len(chosen))
 
 
-@merge_method("ema", source="doi:10.1137/0330046", whole=1)
+@merge_method("ema", source="doi:10.1137/0330046", whole=1, chronological=True)
 def ema(base: Tensor | None, sources: Sequence[Tensor], *, decay: Annotated[float, Meta(ge=0, lt=1)] = 0.9) -> Tensor:
     """Compute the moving average θ̄₁ = θ₁, θ̄ₜ = d·θ̄ₜ₋₁ + (1 - d)·θₜ, which spans about 1 / (1 - d) checkpoints.
 
