@@ -29,7 +29,8 @@ def read_table(path: Paths, columns: Sequence[str] = (), strings: Collection[str
         strings: Columns of CSV and JSON files to read as strings, even if they look like numbers.
 
     Returns:
-        A `pyarrow.Table`. Categories are replaced by their values, and empty cells are nulls.
+        A `pyarrow.Table`. Categories are replaced by their values, and empty cells are nulls. `to_pylist` returns
+        the conversations, tool calls and tool definitions of a JSON file as they are written.
 
     Raises:
         DataInvalid: A file or column is missing, damaged or ambiguous.

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import IO, Any
@@ -16,52 +18,154 @@ from typing import IO, Any
 import pyarrow as pa
 
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.tabular_files.column_types import find_common_type, mark_unreadable
+from ripieno.trainers.tabular_files.column_types import find_common_type, mark_exact, mark_hidden, mark_unreadable
+from ripieno.trainers.tabular_files.csv_reader import Verbatim
+from ripieno.trainers.tabular_files.json_column import JSON, make_json_array
+from ripieno.trainers.tabular_files.json_shape import MAX_FIELDS_PER_KEY, ColumnShape
 from ripieno.trainers.tabular_files.leaf_layout import LEAF_COLUMNS, is_leaf, iterate_leaf_records, narrow_floats
 from ripieno.trainers.tabular_files.path_resolution import get_suffix
 from ripieno.trainers.tabular_files.text_decoding import open_text
 
 CHUNK_RECORDS = 1_024  # held as Python objects at a time
 CONVERSION_ERRORS = (pa.ArrowException, OverflowError, UnicodeError, RecursionError)
+MAX_FIELD_DEPTH = 3  # of the dotted names within a JSON column; each level stores its values again
+
+
+class JsonCells(Verbatim):
+    """Columns whose cells keep their own types: a JSON file's are read as `JSON`, and a CSV file's as `Verbatim`."""
 
 
 def read_json_records(file: Path, strings: Collection[str] = ()) -> Any:
     """Read objects, one per line or in an array, as a table. A missing key is a null.
 
     A .json file may also hold the array under one key, a table in a layout of pandas' `to_json`, or LEAF's users.
+    A column of objects has the type `JSON` if `ColumnShape` says so, or if its values have no common type.
 
     Args:
         strings: Columns to read as strings. Values of other types become their JSON text.
     Raises:
         DataInvalid: The file is not JSON, or does not hold objects.
+    Cost: The file is parsed a second time if it has a `JSON` column.
     """
     records, leaf = _open_records(open_text(file), file)
-    chunks: dict[str, list[Any]] = {name: [pa.nulls(0)] for name in LEAF_COLUMNS if leaf}
-    problems: dict[str, str] = {}
-    count = 0
+    columns = _read_columns(_require_objects(records, file), strings, LEAF_COLUMNS if leaf else ())
+    if not columns.rows and not leaf:
+        raise DataInvalid(str(file), "the file holds no records")
+    pairs = columns.finish(lambda: _open_records(open_text(file), file)[0])
+    if leaf:
+        pairs = [(field.with_type(narrow_floats(field.type)), column) for field, column in pairs]
+    arrays = [column if column.type == field.type else column.cast(field.type) for field, column in pairs]
+    return pa.table(arrays, schema=pa.schema([field for field, _ in pairs]))
+
+
+class _Column:
+    """A column that is being read. It stops collecting once it has a `problem`, or once it `is_json`."""
+
+    def __init__(self, name: str, missing_rows: int, *, is_json: bool = False) -> None:
+        self.shape = ColumnShape(name)
+        self.chunks = [pa.nulls(missing_rows)]
+        self.is_json = is_json
+        self.problem = ""
+
+    def append(self, values: list[Any], start: int) -> None:
+        if self.is_json:
+            return
+        self.shape.add(values)
+        self.is_json = self.shape.needs_json()
+        if not self.is_json and not self.problem:
+            try:
+                self.chunks = _append_chunk(self.chunks, values)
+            except CONVERSION_ERRORS as error:
+                self.problem = _describe_mismatch(self.chunks, values, start, error)
+        if self.problem and self.shape.has_objects:
+            self.is_json = True
+        if self.is_json:
+            self.chunks = []
+
+
+class _Columns:
+    """The columns of the records that have been read, and the number of those."""
+
+    def __init__(self, names: Sequence[str]) -> None:
+        self.by_name = {name: _Column(name, 0) for name in names}
+        self.rows = 0
+
+    def finish(self, reopen: Callable[[], Iterator[Any]], depth: int = 0) -> list[tuple[Any, Any]]:
+        """Return each column's field and values. `reopen` yields the records again."""
+        texts = _read_json_columns(reopen, [name for name, column in self.by_name.items() if column.is_json])
+        pairs = []
+        for name, column in self.by_name.items():
+            if column.is_json:
+                pairs.append((pa.field(name, JSON), texts[name]))
+            elif column.problem:
+                pairs.append((mark_unreadable(pa.field(name, pa.null()), column.problem), pa.nulls(self.rows)))
+            else:
+                field = pa.field(name, column.chunks[0].type)
+                is_exact = column.shape.is_chat and column.shape.has_objects
+                pairs.append((mark_exact(field) if is_exact else field, pa.chunked_array(column.chunks)))
+        if depth < MAX_FIELD_DEPTH:
+            for name, values in texts.items():
+                pairs += [pair for pair in _extract_fields(name, values, depth) if pair[0].name not in self.by_name]
+        return pairs
+
+
+def _require_objects(records: Iterator[Any], file: Path) -> Iterator[dict[str, Any]]:
+    for number, record in enumerate(records, 1):
+        if not isinstance(record, dict):
+            problem = f'record {number} is {json.dumps(record)[:40]}, but must be an object such as {{"x": 1}}'
+            raise DataInvalid(str(file), problem)
+        yield record
+
+
+def _read_columns(
+    records: Iterator[Mapping[str, Any]], strings: Collection[str] = (), required: Sequence[str] = ()
+) -> _Columns:
+    columns = _Columns(required)
     while chunk := list(islice(records, CHUNK_RECORDS)):
-        for number, record in enumerate(chunk, count + 1):
-            if not isinstance(record, dict):
-                problem = f'record {number} is {json.dumps(record)[:40]}, but must be an object such as {{"x": 1}}'
-                raise DataInvalid(str(file), problem)
-        for name in dict.fromkeys([*chunks, *(name for record in chunk for name in record)]):
+        for name in dict.fromkeys(name for record in chunk for name in record):
+            if name not in columns.by_name:
+                is_json = isinstance(strings, JsonCells) and name in strings
+                columns.by_name[name] = _Column(name, columns.rows, is_json=is_json)
+        for name, column in columns.by_name.items():
             values = [record.get(name) for record in chunk]
             if name in strings:
                 values = [value if value is None or isinstance(value, str) else json.dumps(value) for value in values]
-            if name not in problems:
-                try:
-                    chunks[name] = _append_chunk(chunks.setdefault(name, [pa.nulls(count)]), values)
-                except CONVERSION_ERRORS as error:
-                    problems[name] = _describe_mismatch(chunks[name], values, count, error)
-        count += len(chunk)
-    if not count and not leaf:
-        raise DataInvalid(str(file), "the file holds no records")
-    columns = [pa.nulls(count) if name in problems else pa.chunked_array(parts) for name, parts in chunks.items()]
-    if leaf:
-        columns = [column.cast(narrow_floats(column.type)) for column in columns]
-    fields = [pa.field(name, column.type) for name, column in zip(chunks, columns, strict=True)]
-    fields = [mark_unreadable(field, problems[field.name]) if field.name in problems else field for field in fields]
-    return pa.table(columns, schema=pa.schema(fields))
+            column.append(values, columns.rows)
+        columns.rows += len(chunk)
+    return columns
+
+
+def _read_json_columns(reopen: Callable[[], Iterator[Any]], names: Sequence[str]) -> dict[str, Any]:
+    if not names:
+        return {}
+    records = reopen()
+    chunks: dict[str, list[Any]] = {name: [] for name in names}
+    while chunk := list(islice(records, CHUNK_RECORDS)):
+        for name in names:
+            chunks[name].append(make_json_array(record.get(name) for record in chunk))
+    return {name: pa.chunked_array(parts, JSON) for name, parts in chunks.items()}
+
+
+def _extract_fields(name: str, column: Any, depth: int) -> list[tuple[Any, Any]]:
+    """Return the common keys of a `JSON` column's objects as hidden columns, so that dotted names select them."""
+    counts = Counter(key for value in _iterate_objects(column) for key in value)
+    common = {key for key, count in counts.items() if count * MAX_FIELDS_PER_KEY >= len(column)}
+    if not common:
+        return []
+    reopen = partial(_iterate_fields, name, column, common)
+    return [(mark_hidden(field), values) for field, values in _read_columns(reopen()).finish(reopen, depth + 1)]
+
+
+def _iterate_objects(column: Any) -> Iterator[dict[str, Any]]:
+    """Yield each cell of a `JSON` column, or an empty object in place of a cell that is no object."""
+    for chunk in column.chunks:
+        for text in chunk.storage.to_pylist():
+            yield json.loads(text) if text and text.startswith("{") else {}
+
+
+def _iterate_fields(name: str, column: Any, keys: Collection[str]) -> Iterator[dict[str, Any]]:
+    for value in _iterate_objects(column):
+        yield {f"{name}.{key}": item for key, item in value.items() if key in keys}
 
 
 def _append_chunk(chunks: list[Any], values: Sequence[Any]) -> list[Any]:

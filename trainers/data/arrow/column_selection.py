@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 from ripieno.trainers.data.arrow.memory_mapped_file import MappedFile, map_converted
 from ripieno.trainers.errors import DataInvalid, suggest_name
 from ripieno.trainers.tabular_files.column_types import conform_batch, get_column, select_schema
+from ripieno.trainers.tabular_files.json_column import JSON, make_json_array
 
 Nulls: TypeAlias = Literal["error", "drop"] | Mapping[str, Any]
 """Handling of missing values: raise an error, drop their rows, or fill them with a value per column."""
@@ -58,7 +59,7 @@ class Selection:
         if self.nulls == "drop":
             conformed = conformed.filter(reduce(pc.and_, (get_column(batch, name).is_valid() for name in self.names)))
         columns = zip(schema.names, conformed.columns, strict=True)
-        return {name: column.fill_null(fills[name]) if name in fills else column for name, column in columns}
+        return {name: _fill_nulls(column, fills[name]) if name in fills else column for name, column in columns}
 
     def _make_fill_values(self, schema: Any, file: Path) -> dict[str, Any]:
         if not isinstance(self.nulls, Mapping):
@@ -78,10 +79,12 @@ class Selection:
             kind = schema.field(name).type
             widens = pa.types.is_null(kind) or (pa.types.is_integer(kind) and isinstance(value, float))
             try:
-                fills[name] = pa.scalar(value, None if widens else kind)
+                fills[name] = (
+                    make_json_array([value])[0] if kind == JSON else pa.scalar(value, None if widens else kind)
+                )
                 if not fills[name].is_valid:
                     raise ValueError("it is null itself")
-            except (pa.ArrowException, OverflowError, ValueError) as error:
+            except (pa.ArrowException, OverflowError, ValueError, TypeError) as error:
                 raise DataInvalid(str(file), f"{value!r} cannot fill column {name!r} of {kind} ({error})") from error
         return fills
 
@@ -129,6 +132,12 @@ class Selection:
                 str(file),
                 f"`classes` needs one label per row, but the label column {self.label!r} has the type {labels.type}",
             ) from None
+
+
+def _fill_nulls(column: Any, value: Any) -> Any:
+    if column.type == JSON:
+        return pa.ExtensionArray.from_storage(JSON, column.storage.fill_null(value.value))
+    return column.fill_null(value)
 
 
 def _require_no_nulls(file: MappedFile, names: Sequence[str]) -> None:

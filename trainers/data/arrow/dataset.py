@@ -26,6 +26,7 @@ from ripieno.trainers.data.arrow.column_selection import Nulls, Selection
 from ripieno.trainers.data.arrow.memory_mapped_file import MappedFile, map_data_file
 from ripieno.trainers.errors import DataInvalid, LabelsMissing, suggest_name
 from ripieno.trainers.tabular_files.column_types import list_data_columns
+from ripieno.trainers.tabular_files.json_column import JSON
 from ripieno.trainers.tabular_files.path_resolution import Paths, resolve_data_files
 
 CACHE = Path("~/.cache/ripieno/arrow")
@@ -265,6 +266,8 @@ class ArrowData(Dataset[Any]):
             DataInvalid: The column does not exist.
         """
         chunks = self._selection.read_column(self._sources, name)
+        if chunks[0].type == JSON:
+            return np.fromiter((value for chunk in chunks for value in chunk.to_pylist()), object)
         return np.concatenate([chunk.to_numpy(zero_copy_only=False) for chunk in chunks])
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -22,7 +22,7 @@ from ripieno.trainers.tabular_files.data_file_reader import (
 from ripieno.trainers.tabular_files.path_resolution import DataFile
 from ripieno.uri_detection import describe_uri
 
-READER_VERSION = 5
+READER_VERSION = 6
 """Increase this when a reader returns something else for the same file, to invalidate the cache."""
 
 
@@ -55,7 +55,9 @@ def map_data_file(file: DataFile, cache: Path, strings: Collection[str] = ()) ->
     direct = not file.partition and detect_format(file.path) == "Arrow"
     if direct and (opened := _open(file.path, file.path, "")):
         return opened
-    recipe = repr((file.partition, sorted(strings))) + " verbatim" * isinstance(strings, Verbatim)
+    recipe = repr((file.partition, sorted(strings)))
+    if isinstance(strings, Verbatim):
+        recipe += f" {type(strings).__name__.lower()}"
     return map_converted(file.path, cache, recipe, lambda: read_batches(file, strings))
 
 
