@@ -201,4 +201,4 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
     hooks: HookOptions = HookOptions()
     shards_weights: bool = False
     keyed_shuffle: bool = False
-    behavior: int = 3
+    behavior: int = 4

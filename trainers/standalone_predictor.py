@@ -21,6 +21,24 @@ from torch import Tensor
 INTERFACE_FILE, GRAPH_FILE = "ripieno.json", "model.pt2"
 MAX_ANSWER_TOKENS = 30  # as in transformers' question-answering pipeline
 
+CHAT_COLUMNS = ("messages", "conversations")
+ROLES = ("system", "user", "assistant", "tool")
+SHAREGPT_ROLES = {
+    "system": "system",
+    "human": "user",
+    "user": "user",
+    "gpt": "assistant",
+    "chatgpt": "assistant",
+    "assistant": "assistant",
+    "model": "assistant",
+    "function_call": "assistant",
+    "observation": "tool",
+    "function_response": "tool",
+    "tool": "tool",
+}
+SCHEMA_KEYS = ("type", "description", "parameters", "properties", "required", "items", "enum")
+"""Keys that are never null in a tool's JSON schema."""
+
 NAMESPACES = {"torch": torch, "functional": torch.nn.functional, "Tensor": Tensor}
 OPERATIONS = frozenset(
     """
@@ -139,39 +157,165 @@ def process_media(processor: Any, kind: str, value: Any) -> dict[str, Tensor]:
     return dict(processor(image, return_tensors="pt"))
 
 
-def read_conversation(value: Any) -> list[dict[str, Any]]:
-    """Return a list of messages; a string is one message of the user. Raises ValueError."""
-    messages = [{"role": "user", "content": value}] if isinstance(value, str) else drop_nulls(value)
-    if not isinstance(messages, list) or not messages:
+def read_conversation(value: Any, system: Any = None) -> list[dict[str, Any]]:
+    """Return a list of messages; a string is one message of the user. Raises ValueError.
+
+    ShareGPT turns are converted. If they have no system message, the text `system` becomes one.
+    """
+    if isinstance(value, str):
+        return [{"role": "user", "content": value}]
+    is_padded = _are_turns_padded(value)
+    turns = copy_nested(value, keep_nulls=not is_padded)
+    if not isinstance(turns, list) or not turns:
         raise ValueError(f"the conversation is {value!r:.60}, but must be a list of one or more messages")
-    for number, message in enumerate(messages, 1):
-        if not (isinstance(message, dict) and "role" in message and {"content", "tool_calls"} & message.keys()):
-            raise ValueError(f"message {number} is {message!r:.60}, but must have the keys 'role' and 'content'")
-        if (role := str(message["role"]).strip().lower()) in ("system", "user", "assistant", "tool"):
-            message["role"] = role  # a template may leave out the messages of "User"
-    return [{"content": "", **message} for message in messages]
+    messages = [_read_message(turn, number) for number, turn in enumerate(turns, 1)]
+    if system and isinstance(system, str) and _is_sharegpt(turns[0]) and messages[0]["role"] != "system":
+        messages.insert(0, {"role": "system", "content": system})
+    return [*map(_fill_message, messages)] if is_padded else messages
 
 
-def drop_nulls(value: Any) -> Any:
-    """Remove the keys that a table format added to a nested value because other rows have them."""
+def _fill_message(message: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a message without null keys, and with "" for a missing content."""
+    return {"content": "", **{key: item for key, item in message.items() if item is not None}}
+
+
+def _is_sharegpt(turn: Any) -> bool:
+    return isinstance(turn, Mapping) and "role" not in turn and {"from", "value"} <= turn.keys()
+
+
+def _is_message(turn: Any) -> bool:
+    return isinstance(turn, Mapping) and "role" in turn and bool({"content", "tool_calls"} & turn.keys())
+
+
+def _read_message(turn: Any, number: int) -> dict[str, Any]:
+    if _is_sharegpt(turn):
+        turn = _convert_sharegpt(turn, number)
+    if not _is_message(turn) or turn["role"] is None or turn.get("content") is turn.get("tool_calls") is None:
+        raise ValueError(
+            f"message {number} is {turn!r:.60}, but must have the keys 'role' and 'content', or ShareGPT's 'from' and "
+            "'value'"
+        )
+    role = str(turn["role"]).strip().lower()  # a template may leave out the messages of "User"
+    return {**turn, "role": role if role in ROLES else turn["role"]}
+
+
+def _convert_sharegpt(turn: Mapping[str, Any], number: int) -> dict[str, Any]:
+    speaker = str(turn["from"]).strip().lower()
+    if speaker not in SHAREGPT_ROLES:
+        raise ValueError(
+            f"message {number} is from {turn['from']!r}, which is not a ShareGPT role; use one of "
+            f"{', '.join(SHAREGPT_ROLES)}"
+        )
+    others = {key: item for key, item in turn.items() if key not in ("from", "value")}
+    message = {"role": SHAREGPT_ROLES[speaker], "content": turn["value"], **others}
+    if speaker != "function_call":
+        return message
+    calls = _parse_json(turn["value"], f"the function_call in message {number}")
+    calls = calls if isinstance(calls, list) else [calls]
+    if not all(isinstance(call, dict) and "name" in call for call in calls):
+        raise ValueError(
+            f"the function_call in message {number} is {turn['value']!r:.60}, but must have the keys 'name' and "
+            "'arguments'"
+        )
+    return {**message, "content": "", "tool_calls": [{"type": "function", "function": call} for call in calls]}
+
+
+def _parse_json(value: Any, subject: str) -> Any:
+    """Decode a string, and return any other value as it is."""
+    try:
+        return json.loads(value) if isinstance(value, str) else value
+    except json.JSONDecodeError as error:
+        raise ValueError(f"{subject} is {value!r:.60}, but must be valid JSON ({error})") from None
+
+
+def copy_nested(value: Any, *, keep_nulls: bool = True) -> Any:
+    """Return a copy that consists of lists and dicts. Without `keep_nulls`, keys whose value is null are removed."""
     if isinstance(value, Mapping):
-        return {key: drop_nulls(item) for key, item in value.items() if item is not None}
-    return [*map(drop_nulls, value)] if isinstance(value, list | tuple | np.ndarray) else value
+        kept = (key for key in value if keep_nulls or value[key] is not None)
+        return {key: copy_nested(value[key], keep_nulls=keep_nulls) for key in kept}
+    if isinstance(value, list | tuple | np.ndarray):
+        return [copy_nested(item, keep_nulls=keep_nulls) for item in value]
+    return value
+
+
+def _is_verbatim(value: Any) -> bool:
+    """Return whether Ripieno has read a value from a JSON file, so that every null in it was written."""
+    return getattr(value, "is_verbatim", False)
+
+
+def _are_turns_padded(turns: Any) -> bool:
+    """Recognize a conversation from Parquet or `datasets`, which give every turn all keys and fill them with nulls."""
+    if _is_verbatim(turns) or not isinstance(turns, list | tuple | np.ndarray):
+        return False
+    if not all(isinstance(turn, Mapping) for turn in turns) or len(set(map(tuple, turns))) > 1:
+        return False
+    parts = [part for turn in turns if isinstance(turn.get("content"), list | np.ndarray) for part in turn["content"]]
+    return any(item is None for entry in (*turns, *parts) if isinstance(entry, Mapping) for item in entry.values())
+
+
+def _is_schema_padded(value: Any, parent: str = "") -> bool:
+    """Recognize such nulls in tool definitions, by a null where a JSON schema allows none."""
+    if isinstance(value, list | tuple | np.ndarray):
+        return any(map(_is_schema_padded, value))
+    if not isinstance(value, Mapping):
+        return False
+    if any(item is None and (parent == "properties" or key in SCHEMA_KEYS) for key, item in value.items()):
+        return True
+    return any(_is_schema_padded(item, key) for key, item in value.items() if key not in ("default", "const"))
 
 
 def get_template_arguments(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a row's `tools` and `chat_template_kwargs` as arguments of `apply_chat_template`."""
-    tools = drop_nulls(row.get("tools")) or None
-    extra = drop_nulls(row.get("chat_template_kwargs")) or {}
-    return {"tools": json.loads(tools) if isinstance(tools, str) else tools, **extra}
+    """Return a row's `tools` and `chat_template_kwargs` as arguments of `apply_chat_template`. Raises ValueError."""
+    tools = row.get("tools")
+    if isinstance(tools, str):
+        tools = _parse_json(tools or None, "the column 'tools'")
+    else:
+        is_padded = _is_schema_padded(tools) or any(_are_turns_padded(row.get(name)) for name in CHAT_COLUMNS)
+        tools = copy_nested(tools, keep_nulls=_is_verbatim(tools) or not is_padded)
+    extra = row.get("chat_template_kwargs")
+    return {"tools": tools, **(copy_nested(extra, keep_nulls=_is_verbatim(extra)) or {})}
+
+
+def fit_to_template(tokenizer: Any, messages: list[Any], arguments: Mapping[str, Any]) -> list[Any]:
+    """Return the messages as they are, or else without null keys and with "" for a missing content.
+
+    Raises:
+        ValueError: The chat template rejects both.
+    """
+    filled = [*map(_fill_message, messages)]
+    for candidate in (messages, filled):
+        try:
+            tokenizer.apply_chat_template(candidate, tokenize=False, **arguments)
+        except (import_module("jinja2").TemplateError, TypeError) as error:
+            problem = f"the chat template rejects the conversation ({error})"
+        else:
+            return candidate
+    for number, message in enumerate(filled, 1):
+        if not isinstance(message["content"], str):
+            raise ValueError(
+                f"{problem}. The content of message {number} is {message['content']!r:.60}; write it as a string, or "
+                "use a template that reads such content"
+            )
+    raise ValueError(f"{problem}; fix or remove the row")
 
 
 def encode_chat_prompt(tokenizer: Any, row: Mapping[str, Any], column: str) -> tuple[list[int], str]:
     """Return the tokens that ask for the assistant's turn, and that turn if the conversation ends with it."""
-    messages = read_conversation(row[column])
-    answer = messages.pop()["content"] if len(messages) > 1 and messages[-1]["role"] == "assistant" else ""
-    arguments = {"add_generation_prompt": True, "return_dict": True, **get_template_arguments(row)}
-    return tokenizer.apply_chat_template(messages, **arguments)["input_ids"], str(answer)
+    messages = read_conversation(row[column], row.get("system"))
+    answer = _read_answer(messages.pop()) if len(messages) > 1 and messages[-1]["role"] == "assistant" else ""
+    arguments = {"add_generation_prompt": True, **get_template_arguments(row)}
+    messages = fit_to_template(tokenizer, messages, arguments)
+    return tokenizer.apply_chat_template(messages, return_dict=True, **arguments)["input_ids"], answer
+
+
+def _read_answer(message: Mapping[str, Any]) -> str:
+    """Return the text of an assistant's turn, or "" if its weight of 0 says that it is no target."""
+    content = message.get("content")
+    if content is None or message.get("weight") == 0:
+        return ""
+    if isinstance(content, list):
+        return "".join(str(part.get("text", "") if isinstance(part, dict) else part) for part in content)
+    return str(content)
 
 
 def continue_prompts(model: Any, tokenizer: Any, prompts: Sequence[list[int]], options: Mapping[str, Any]) -> list[str]:
@@ -214,6 +358,7 @@ class Predictor:
     def __init__(self, folder: str | Path = Path(__file__).parent) -> None:
         self.interface = json.loads(Path(folder, INTERFACE_FILE).read_bytes())
         self.kind, self.columns = self.interface["kind"], self.interface["columns"]
+        self.device = "cpu"
         if self.kind == "table":
             self.model: Any = torch.export.load(Path(folder, GRAPH_FILE)).module()
             return
@@ -234,13 +379,14 @@ class Predictor:
 
         Returns:
             A list of strings for a text model, with `params` passed to `generate`. Otherwise a data frame with
-            `prediction` and, for a classifier, `confidence` and `probabilities`.
+            `prediction` and, for a classifier, `confidence` and `probabilities`. A table model in MLflow also takes
+            the module's input as an array, and then returns the module's output.
 
         Raises:
             ValueError: A column is missing, or a cell is invalid.
         """
-        if self.kind == "table" and (tensor := self._read_unnamed(model_input)) is not None:
-            return self.model(tensor).numpy()
+        if self.kind == "table" and (array := self._read_array(model_input)) is not None:
+            return self._run_module(torch.from_numpy(array)).numpy()
         results: list[Any] = []
         options = {**self.interface.get("generation", {}), **(params or {})}
         for number, row in enumerate(self._list_rows(model_input), 1):
@@ -253,19 +399,62 @@ class Predictor:
         if self.kind != "table":
             return self._name_outputs(torch.cat(results), self.model.config.problem_type)
         inputs = run_steps(self.interface["transform"]["steps"], [*map(torch.stack, zip(*results, strict=True))])
-        return self._name_outputs(self.model(*inputs), "" if self.interface.get("classifies") else "regression")
+        return self._name_outputs(self._run_module(*inputs), "" if self.interface.get("classifies") else "regression")
 
-    def _read_unnamed(self, given: Any) -> Tensor | None:
-        """Return an array without column names as the module's input, or None for named columns."""
+    def _run_module(self, *inputs: Tensor) -> Tensor:
+        outputs: Tensor = self.model(*(tensor.to(self.device) for tensor in inputs))
+        return outputs.cpu()
+
+    def _read_array(self, given: Any) -> Any:
+        """Return an array as the module's input, or None for raw columns.
+
+        As in MLflow's PyTorch flavor, a data frame is an array too, unless it has one of the model's columns.
+        """
+        takes_array = bool(self.interface["array_dtype"])
         if hasattr(given, "columns"):
-            is_named = any(isinstance(name, str) for name in given.columns)
+            names = [name for name in given.columns if isinstance(name, str)]
+            is_named = self._has_own_column(names) if takes_array else bool(names)
+        elif isinstance(given, np.ndarray) and given.dtype != object:
+            is_named = False
         else:
             is_named = isinstance(given, Mapping) or not len(given) or isinstance(given[0], Mapping)
         if is_named and self.interface.get("prepared_by"):
             raise ValueError(f"{self.interface['warning']} Pass the result as an array.")
-        if not is_named and not self.interface["array_dtype"]:
+        if is_named:
+            return None
+        if not takes_array:
             raise ValueError(f"the input has no column names; pass a table with the columns {self.columns}")
-        return None if is_named else torch.from_numpy(np.array(given, self.interface["array_dtype"]))
+        return self._conform_array(given)
+
+    def _list_column_names(self) -> list[str]:
+        return [name for entry in self.columns for name in ([entry] if isinstance(entry, str) else entry)]
+
+    def _has_own_column(self, names: Sequence[str]) -> bool:
+        """Return whether a name is one of the model's columns, or differs from one only in case or spaces."""
+        own = {name.partition(".")[0].strip().lower() for name in self._list_column_names()}
+        return any(name.partition(".")[0].strip().lower() in own for name in names)
+
+    def _conform_array(self, given: Any) -> Any:
+        """Return the input with the module's dtype, or None if it lists the raw values of the only column."""
+        dtype = np.dtype(self.interface["array_dtype"])
+        shape = self.interface["array_shape"]
+        expected = f"pass a table with the columns {self.columns}, or an array of {dtype} with the shape {shape}"
+        is_frame = hasattr(given, "columns")
+        has_array_cells = is_frame and given.shape[1] == 1
+        try:
+            array = np.array(given.iloc[:, 0].tolist() if has_array_cells else given)
+        except ValueError:
+            raise ValueError(f"the input's rows have different lengths; {expected}") from None
+        if has_array_cells and -1 not in shape[1:] and array.size == len(array) * np.prod(shape[1:]):
+            array = array.reshape(len(array), *shape[1:])
+        is_only_column = not is_frame and len(self._list_column_names()) == 1 and not self.interface.get("prepared_by")
+        if is_only_column and array.ndim == 1 and len(shape) > 1:
+            return None
+        if array.ndim != len(shape) or any(size not in (-1, own) for size, own in zip(shape, array.shape, strict=True)):
+            raise ValueError(f"the input has the shape {list(array.shape)} and no known column; {expected}")
+        if array.dtype.kind not in "biuf" or (dtype.kind != "f" and (array.astype(dtype) != array).any()):
+            raise ValueError(f"the input has no known column, and values that are not {dtype}; {expected}")
+        return array.astype(dtype)
 
     def _list_rows(self, given: Any) -> list[Mapping[str, Any]]:
         if hasattr(given, "columns"):
@@ -286,7 +475,7 @@ class Predictor:
         return [
             row
             if isinstance(row, Mapping) and (self.kind == "table" or not {"array", "bytes"} & {*row})
-            else {self.columns[0]: row}
+            else {self._list_column_names()[0]: row}
             for row in map(_unwrap_scalars, given)
         ]
 
@@ -305,7 +494,7 @@ class Predictor:
         cell = self._get_cell(row, name)
         if dtype == "image":
             return decode_pixels(cell)
-        values = np.array(drop_nulls(cell) if getattr(cell, "dtype", None) == "O" else cell)
+        values = np.array(copy_nested(cell) if getattr(cell, "dtype", None) == "O" else cell)
         if values.dtype.kind not in "biuf" or (np.dtype(dtype).kind != "f" and (values.astype(dtype) != values).any()):
             raise ValueError(f"the column {name!r} has the value {cell!r:.60}, but must hold {dtype} numbers")
         return torch.from_numpy(values.astype(dtype))
@@ -339,7 +528,7 @@ class Predictor:
         return extract_answer(outputs.start_logits[0], outputs.end_logits[0], tokens, cells)[0]
 
     def _answer_chat(self, row: Mapping[str, Any], options: Mapping[str, Any]) -> str:
-        names = [*self.columns, "messages", "prompt", "text"]
+        names = [*self.columns, *CHAT_COLUMNS, "prompt", "text"]
         column = next((name for name in names if row.get(name) is not None), names[0])
         self._get_cell(row, column)
         if ignored := sorted({"temperature", "top_p", "max_tokens", "stop", "stream"} & {*row}):
@@ -381,10 +570,20 @@ def _is_one_cell(value: Any) -> bool:
     if isinstance(value, str | bytes | Mapping) or not hasattr(value, "__len__"):
         return True
     first = next(iter(value), None)
-    return isinstance(first, Mapping) and {"role", "content"} <= first.keys()
+    return _is_message(first) or _is_sharegpt(first)
 
 
 class _ServedPredictor(Predictor):
+    """The predictor in MLflow. As the result of `get_raw_model`, it can also be used in place of its module."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self.model(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or "model" not in vars(self):
+            raise AttributeError(name)
+        return getattr(self.model, name)
+
     def predict(self, model_input: Any, params: Mapping[str, Any] | None = None) -> Any:
         try:
             return super().predict(model_input, params)
@@ -392,6 +591,10 @@ class _ServedPredictor(Predictor):
             raise import_module("mlflow").MlflowException.invalid_parameter_value(str(error)) from None
 
 
-def _load_pyfunc(folder: str) -> Predictor:
-    """Load the model. MLflow calls this."""
-    return _ServedPredictor(folder)
+def _load_pyfunc(folder: str, model_config: Mapping[str, Any] | None = None) -> Predictor:
+    """Load the model, on the `device` of a table model's configuration if it has one. MLflow calls this."""
+    predictor = _ServedPredictor(folder)
+    if device := (model_config or {}).get("device"):
+        predictor.model.to(device)
+        predictor.device = device
+    return predictor

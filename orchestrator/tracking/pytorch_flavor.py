@@ -35,7 +35,7 @@ def export_traced(
 
     The result contains no pickle and loads without the user's code. The batch dimension is dynamic, as are the length
     of token ids and every dimension in which the calls differ. A model with a single tensor input and output also gets
-    the `mlflow.pyfunc` flavor. For a table's `interface`, that flavor takes the raw columns.
+    the `mlflow.pyfunc` flavor. For a table's `interface`, that flavor also takes the raw columns.
 
     `mlflow.pytorch.save_model` writes the same files, but takes several seconds longer: it imports Lightning and scans
     all installed packages.
@@ -57,12 +57,12 @@ def export_traced(
         and isinstance(outputs, Tensor)
         and (takes_array or not interface.prepared_by)
     ):
-        # An array of raw values fits the module too, so one is accepted only if no transform is skipped unnoticed.
-        is_raw = interface.transform is not None and len(interface.transform.steps or ()) == 1
-        takes_array = takes_array and (is_raw or bool(interface.prepared_by))
-        save_interface(interface, folder / DATA, inputs.inputs[0].type.name if takes_array else "")
+        if takes_array:
+            save_interface(interface, folder / DATA, inputs.inputs[0].type.name, inputs.inputs[0].shape)
+        else:
+            save_interface(interface, folder / DATA)
         mlmodel.signature = make_column_signature(interface, named=not takes_array)
-        add_predictor(mlmodel, folder, DATA)
+        add_predictor(mlmodel, folder, DATA, {"device": None})
     elif takes_array:
         mlflow.pyfunc.add_to_model(
             mlmodel, "mlflow.pytorch", data=DATA, conda_env=CONDA, python_env=VIRTUALENV, model_config={"device": None}
@@ -74,10 +74,12 @@ def export_traced(
     mlmodel.save(str(folder / "MLmodel"))
 
 
-def add_predictor(mlmodel: Model, folder: Path, data: str) -> None:
+def add_predictor(mlmodel: Model, folder: Path, data: str, model_config: dict[str, Any] | None = None) -> None:
     """Add the `mlflow.pyfunc` flavor that runs `standalone_predictor` on the subfolder `data`."""
     copy_predictor(folder / "code")
-    mlflow.pyfunc.add_to_model(mlmodel, PREDICTOR, data=data, code="code", conda_env=CONDA, python_env=VIRTUALENV)
+    mlflow.pyfunc.add_to_model(
+        mlmodel, PREDICTOR, data=data, code="code", conda_env=CONDA, python_env=VIRTUALENV, model_config=model_config
+    )
 
 
 def make_column_signature(interface: ModelInterface, *, named: bool) -> ModelSignature:

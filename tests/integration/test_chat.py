@@ -71,7 +71,7 @@ def test_only_the_assistants_tokens_have_labels(tiny, name):
     [
         (converse("good"), "assistant"),
         (converse("good " * 40, "fine"), "max_length"),
-        ([{"from": "human", "value": "good"}], "role"),
+        ([{"speaker": "human", "value": "good"}], "role"),
         (None, "list"),
     ],
 )

@@ -222,7 +222,7 @@ def test_a_transform_that_was_not_saved_must_be_unchanged():
         predict("ScaledByNumpy", trained, files="test.csv")
 
 
-def test_arrays_are_served_only_if_no_transform_is_skipped():
+def test_named_columns_are_raw_values_and_arrays_are_the_modules_input():
     from mlflow import MlflowException
 
     rows = pd.read_csv("test.csv")
@@ -237,8 +237,8 @@ def test_arrays_are_served_only_if_no_transform_is_skipped():
                 served.predict(bad)
         if task == "Unscaled":
             assert_reported(trained, [CLASSES[index] for index in served.predict(array).argmax(1)])
-    with pytest.raises(MlflowException, match="morning"):
-        served.predict(array)
+        expected = ripieno.load(trained.run)(torch.tensor(array)).detach()
+        np.testing.assert_allclose(served.predict(array), expected, atol=1e-6)
 
 
 def test_texts_that_data_prepares_are_named_at_registration_and_refused_as_files():
@@ -336,10 +336,10 @@ def test_a_regression_on_encoded_images_and_filled_cells_is_served(monkeypatch):
         assert (errors**2).mean() == pytest.approx(trained.metrics["test_loss"], rel=1e-5)
 
 
-def test_columns_of_floats_are_named_in_the_signature():
+def test_columns_of_floats_are_named_in_the_signature_of_a_model_that_takes_no_array():
     for file in Path().glob("*.csv"):
         pd.read_csv(file).astype({"evening": float}).to_csv(file, index=False)
-    served = load_logged(trained := run("Table", train=STILL))
+    served = load_logged(trained := run("TwoInputs", train=STILL))
     assert served.metadata.get_input_schema().input_names() == ["morning", "evening"]
     assert_reported(trained, *read_answer(invoke(served, make_request("table"))))
     assert_reported(trained, *read_answer(invoke(served, Path("test.csv").read_text(), "text/csv")))

@@ -105,6 +105,26 @@ class ScaledInLoss(Unscaled):
         return nn.functional.cross_entropy(model(batch[0] / 100), batch[1])
 
 
+class _Joined(nn.Linear):
+    def forward(self, morning, evening):
+        return super().forward(torch.stack([morning, evening], dim=1).float() / 500)
+
+
+class TwoInputs(Task):
+    def model(self):
+        return _Joined(2, 3)
+
+    def data(self, split):
+        return ArrowData(f"{split}.csv", ("morning", "evening", "label"), cache="cache", classes=CLASSES)
+
+    def loss(self, model, batch):
+        return nn.functional.cross_entropy(model(*batch[:2]), batch[2])
+
+    def metrics(self, model, batch):
+        accuracy = (model(*batch[:2]).argmax(1) == batch[2]).double().mean()
+        return {"accuracy": accuracy, "loss": self.loss(model, batch)}
+
+
 class Text(HuggingFaceTask):
     checkpoint, classes = "bert", CLASSES
 

@@ -17,22 +17,28 @@ from ripieno.trainers.data.dataset_interface import conform_dataset
 from ripieno.trainers.data.raw_text_check import are_texts_unchanged
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.model_interface import find_order, flatten_names
+from ripieno.trainers.standalone_predictor import CHAT_COLUMNS
 from ripieno.trainers.tabular_files.column_types import conform_batch, get_problem, list_data_columns, select_schema
 from ripieno.trainers.tabular_files.csv_reader import Verbatim
 from ripieno.trainers.tabular_files.data_file_reader import detect_format
+from ripieno.trainers.tabular_files.json_column import JSON
+from ripieno.trainers.tabular_files.json_reader import JsonCells
 from ripieno.trainers.tabular_files.path_resolution import resolve_data_files
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
-from ripieno.trainers.tasks.huggingface_chat import MESSAGES, PROMPT
+from ripieno.trainers.tasks.huggingface_chat import PROMPT
 from ripieno.trainers.tasks.task_base_class import Task
 
+TEMPLATE_COLUMNS = ("tools", "chat_template_kwargs")
 MEDIA_SUFFIXES = {
     "image": (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp"),
     "audio": (".wav", ".flac", ".mp3", ".ogg", ".opus", ".m4a"),
 }
 
 
-def load_new_files(task: Task, files: Sequence[str], keep: Sequence[str] | None) -> tuple[Any, Any]:
+def load_new_files(
+    task: Task, files: Sequence[str], keep: Sequence[str] | None, output_format: str = "parquet"
+) -> tuple[Any, Any]:
     """Return `Task.load_files` or else the files as the model reads them, and the table of the columns to copy.
 
     Raises:
@@ -58,6 +64,8 @@ def load_new_files(task: Task, files: Sequence[str], keep: Sequence[str] | None)
     names = unread if keep is None else keep
     if task._compute.behavior < 3 and names:
         return dataset, _map_columns(files, names, strings)
+    if output_format != "parquet":
+        return dataset, pa.table({name: _copy_for_text(files, name, strings, names, output_format) for name in names})
     return dataset, pa.table({name: _copy_cells(files, name, strings, Verbatim(names)) for name in names})
 
 
@@ -110,20 +118,25 @@ def _read_rows(task: HuggingFaceTask, files: Sequence[str]) -> tuple[_Rows, list
     schemas = [map_data_file(file, CACHE.expanduser()).schema for file in resolve_data_files(files)]
     present = [name for name in list_data_columns(schemas[0]) if all(name in schema.names for schema in schemas)]
     names, trained = list(task.text), task._trained
+    has_only_chat = names[0] not in present and any(name in present for name in CHAT_COLUMNS)
+    context: list[str] = []  # read, and also copied to the predictions
     if task._media_kind:
         names = [task.media_column or task._media_kind]
-    elif task._objective == "causal" and (trained.kind == "chat" or (MESSAGES in present and names[0] not in present)):
-        names = [name for name in dict.fromkeys((MESSAGES, names[0], PROMPT)) if name in present] or [MESSAGES]
-        names += [name for name in ("tools", "chat_template_kwargs") if name in present]
+    elif task._objective == "causal" and (trained.kind == "chat" or has_only_chat):
+        names = [name for name in dict.fromkeys((*CHAT_COLUMNS, names[0], PROMPT)) if name in present]
+        names = names or [CHAT_COLUMNS[0]]
+        names += [name for name in TEMPLATE_COLUMNS if name in present]
+        context = ["system"] if "system" in present else []
     elif find_order(names, trained.columns):
         raise DataInvalid(
             type(task).__name__, f"`text` is {names}, but the model reads {trained.columns}; use that order"
         )
-    strings = [name for name in names if name in present and not pa.types.is_nested(schemas[0].field(name).type)]
-    strings = [name for name in strings if name not in (MESSAGES, "tools", "chat_template_kwargs")]
+    nested = {field.name for schema in schemas for field in schema if field.type == JSON or field.type.num_fields}
+    strings = [name for name in (*names, *context) if name in present]
+    strings = [name for name in strings if name not in (*nested, *CHAT_COLUMNS, *TEMPLATE_COLUMNS)]
     unread = [name for name in present if name not in names]
     if not task._overrides("preprocess_row"):
-        return _Rows(_map_columns(files, names, strings)), unread
+        return _Rows(_map_columns(files, [*names, *context], strings)), unread
     used = [name for name in present if name not in (*task._label_columns, "answers")]
     unreadable = [name for name in used if any(get_problem(schema.field(name)) for schema in schemas)]
     return _Rows(_map_columns(files, used, [*strings, *unreadable])), unread
@@ -152,6 +165,16 @@ def _copy_cells(files: Sequence[str], name: str, strings: Collection[str], verba
     written = _map_columns(files, [name], verbatim, simplify=False)[name]
     pairs = () if typed is None else zip(typed.chunks, written.chunks, strict=True)
     return typed if pairs and all(_prints_as(*pair) for pair in pairs) else written
+
+
+def _copy_for_text(
+    files: Sequence[str], name: str, strings: Collection[str], names: Sequence[str], output_format: str
+) -> Any:
+    """Return a column for CSV or JSON Lines, in which each cell can have a type of its own."""
+    formats = {detect_format(file.path) for file in resolve_data_files(files)}
+    if "JSON" in formats or ("CSV" in formats and output_format == "csv"):
+        return _map_columns(files, [name], JsonCells(names), simplify=False)[name]
+    return _copy_cells(files, name, strings, Verbatim(names))
 
 
 def _prints_as(values: Any, cells: Any) -> bool:

@@ -20,6 +20,7 @@ from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 MAX_BYTES = 1 << 27  # of the files that are read again
 COMPARED_ROWS = 2_000
 MISSING = ("", "nan", "None")  # what `str` and `fillna` make of an empty cell
+TEXT_KEYS = ("content", "value", "text")  # of a message, a ShareGPT turn and a part of a message
 
 _watchers: list[set[Path]] = []
 
@@ -55,7 +56,7 @@ def _iter_texts(value: Any) -> Iterator[str]:
     if isinstance(value, str):
         yield " ".join(value.split())  # readers differ in what they do with spaces and line ends
     elif isinstance(value, Mapping):
-        yield from _iter_texts(value.get("content"))
+        yield from _iter_texts([value.get(key) for key in TEXT_KEYS])
     elif isinstance(value, list | tuple):
         for item in value:
             yield from _iter_texts(item)

@@ -5,13 +5,16 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 from jinja2 import TemplateError
 
 from ripieno.trainers.model_interface import count_common
 from ripieno.trainers.standalone_predictor import (
+    CHAT_COLUMNS,
     encode_chat_prompt,
+    fit_to_template,
     get_template_arguments,
     read_conversation,
     require_room,
@@ -21,7 +24,7 @@ from ripieno.trainers.tasks.metrics import IGNORE_INDEX
 if TYPE_CHECKING:
     from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 
-MESSAGES, PROMPT = "messages", "prompt"
+PROMPT = "prompt"
 MARK = "\ue000"  # a private-use character
 
 
@@ -30,9 +33,11 @@ def find_chat_column(task: HuggingFaceTask, row: Any) -> str:
     if task._objective != "causal" or not isinstance(row, Mapping) or "input_ids" in row:
         return ""
     if task._predicted_targets is not None and task._trained.kind == "chat":
-        return next((name for name in (MESSAGES, task.text[0], PROMPT) if row.get(name) is not None), "")
+        return next((name for name in (*CHAT_COLUMNS, task.text[0], PROMPT) if row.get(name) is not None), "")
     if task.text[0] not in row:
-        return MESSAGES if MESSAGES in row else ""
+        present = [name for name in CHAT_COLUMNS if name in row]
+        filled = [name for name in present if row[name] is not None]
+        return next(iter(filled or present), "")
     text = row[task.text[0]]
     return task.text[0] if isinstance(text, list) and any(isinstance(item, Mapping) for item in text) else ""
 
@@ -55,7 +60,9 @@ def encode_conversation(task: HuggingFaceTask, row: Mapping[str, Any], column: s
             require_room(prompt, task._config)
             answer = tokenizer(text, add_special_tokens=False)["input_ids"]
             return {"input_ids": prompt + answer, "labels": [IGNORE_INDEX] * len(prompt) + answer}
-        ids, learned = _mark_answers(tokenizer, read_conversation(row[column]), get_template_arguments(row))
+        arguments = get_template_arguments(row)
+        messages = fit_to_template(tokenizer, read_conversation(row[column], row.get("system")), arguments)
+        ids, learned = _mark_answers(task, messages, arguments)
     except (TemplateError, TypeError) as error:
         raise ValueError(f"the chat template rejects the conversation ({error}); fix or remove the row") from error
     limit = tokenizer.model_max_length
@@ -73,25 +80,87 @@ def encode_conversation(task: HuggingFaceTask, row: Mapping[str, Any], column: s
     return {"input_ids": ids[kept], "labels": labels[kept]}
 
 
-def _mark_answers(tokenizer: Any, messages: list[Any], arguments: Mapping[str, Any]) -> tuple[list[int], list[Any]]:
-    """Return a conversation's tokens, and which of them the assistant writes."""
-    turns = [number for number, message in enumerate(messages) if message["role"] == "assistant"]
-    if not turns:
+def _split_answers(task: HuggingFaceTask, messages: list[Any]) -> tuple[list[int], list[int]]:
+    """Return the positions of the assistant's turns that are learned, and of those with the weight 0."""
+    learned: list[int] = []
+    skipped: list[int] = []
+    for number, message in enumerate(messages):
+        weight = message.get("weight") if task._compute.behavior >= 4 else None  # earlier runs replay as they ran
+        if weight not in (None, 0, 1):
+            raise ValueError(
+                f"message {number + 1} has the weight {weight!r:.60}, but a weight must be 0 (context only) or 1"
+            )
+        if message["role"] == "assistant":
+            (skipped if weight == 0 else learned).append(number)
+        elif weight:
+            task._warn_once(
+                f"a {message['role']!r} turn has the weight 1, but only the assistant's turns are learned. Remove that "
+                "weight, or set it to 0."
+            )
+    if skipped and not learned:
+        raise ValueError("every 'assistant' turn has the weight 0; give one the weight 1, or remove the row")
+    if not learned:
         roles = [message["role"] for message in messages]
         raise ValueError(
             f"the conversation has no 'assistant' turn to learn from, only {roles}; add one, or remove the row"
         )
+    return learned, skipped
+
+
+def _mark_answers(
+    task: HuggingFaceTask, messages: list[Any], arguments: Mapping[str, Any]
+) -> tuple[list[int], list[Any]]:
+    """Return a conversation's tokens, and which of them are learned."""
+    tokenizer = task.tokenizer
+    learned, skipped = _split_answers(task, messages)
     apply = partial(tokenizer.apply_chat_template, **arguments)
-    if re.search(r"\{%-?\s*generation\s*-?%\}", tokenizer.get_chat_template(tools=arguments["tools"])):
-        tokens = apply(messages, return_dict=True, return_assistant_tokens_mask=True)
-        return tokens["input_ids"], tokens["assistant_masks"]
     render = partial(apply, tokenize=False)
     text = render(messages)
-    spans = [_locate_turn(render, messages, number, text) for number in turns]
+    _warn_about_printed_values(task, render, messages, text)
+    tagged = None
+    if re.search(r"\{%-?\s*generation\s*-?%\}", tokenizer.get_chat_template(tools=arguments["tools"])):
+        tagged = apply(messages, return_dict=True, return_assistant_tokens_mask=True)
+        if not skipped:
+            return tagged["input_ids"], tagged["assistant_masks"]
     tokens = tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
     if "offset_mapping" not in tokens:
         raise ValueError("the tokenizer reports no character offsets, which locate the answers; use a fast tokenizer")
-    return tokens["input_ids"], [any(a < end <= b for a, b in spans) for _, end in tokens["offset_mapping"]]
+
+    def mark_turns(turns: list[int]) -> list[bool]:
+        spans = [_locate_turn(render, messages, number, text) for number in turns]
+        return [any(first < end <= last for first, last in spans) for _, end in tokens["offset_mapping"]]
+
+    if tagged is None:
+        return tokens["input_ids"], mark_turns(learned)
+    return tokens["input_ids"], _select_tagged(tagged["assistant_masks"], mark_turns(learned), mark_turns(skipped))
+
+
+def _select_tagged(tagged: list[int], learned: list[bool], skipped: list[bool]) -> list[bool]:
+    """Keep the runs of tagged tokens that overlap a learned turn. A tag may also enclose the turn's header."""
+    candidates = [bool(is_tagged) and not is_skipped for is_tagged, is_skipped in zip(tagged, skipped, strict=True)]
+    selected: list[bool] = []
+    for is_candidate, run in groupby(candidates):
+        length = len(list(run))
+        overlaps = any(learned[len(selected) : len(selected) + length])
+        selected += [is_candidate and overlaps] * length
+    return selected
+
+
+def _warn_about_printed_values(
+    task: HuggingFaceTask, render: Callable[..., str], messages: list[Any], text: str
+) -> None:
+    """Warn if the template writes a null or a list of parts in Python's notation."""
+    for number, message in enumerate(messages):
+        content = message.get("content", "")
+        if not isinstance(content, list | None) or message["role"] == "tool" or str(content) not in text:
+            continue
+        emptied = [*messages[:number], {**message, "content": ""}, *messages[number + 1 :]]
+        if content is not None or render(emptied).count("None") < text.count("None"):
+            form = "a null content as 'None'" if content is None else "a content that is a list as Python code"
+            task._warn_once(
+                f"the chat template writes {form} into the training text. Write the content as a string, or set "
+                "`chat_template` in the task to a template that reads it."
+            )
 
 
 def _locate_turn(render: Callable[..., str], messages: list[Any], number: int, text: str) -> tuple[int, int]:

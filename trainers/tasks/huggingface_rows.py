@@ -98,14 +98,36 @@ def _encode_row(task: HuggingFaceTask, row: Mapping[str, Any]) -> dict[str, Any]
             raise ValueError(f"the column {columns[0]!r} has no {kind}; remove the row")
         inputs = process_media(task.processor, kind, Path(cell) if isinstance(cell, str) else cell)
         return {name: tensor[0] for name, tensor in inputs.items()} | _encode_labels(task, row)
-    if column := next((name for name in columns if isinstance(row[name], str | bytes | Path)), ""):
-        texts = ("question", "context") if {"question", "context"} <= row.keys() else (column,)
-        setting = f"media_column = {column!r}" if task._media_kind else f"text = {texts!r}"
-        raise ValueError(
-            f"there is no column {task.media_column or task._media_kind or task.text[0]!r} among {list(row)}; name the "
-            f"input in the task, as in {setting}"
-        )
+    if column := next((name for name in columns if _holds_text(row[name])), ""):
+        raise ValueError(_describe_missing_input(task, row, column))
     return {name: row[name] for name in columns} | _encode_labels(task, row)
+
+
+def _holds_text(value: Any) -> bool:
+    """Return whether a cell has a string or a file anywhere, so that it cannot become a tensor."""
+    if isinstance(value, Mapping):
+        return any(map(_holds_text, value.values()))
+    if isinstance(value, list | tuple):
+        return bool(value) and _holds_text(value[0])
+    return isinstance(value, str | bytes | Path)
+
+
+def _describe_missing_input(task: HuggingFaceTask, row: Mapping[str, Any], column: str) -> str:
+    """Return the error for a row without a known input column. `column` is one that holds text."""
+    if task._objective == "causal":
+        column = next((name for name in row if isinstance(row[name], list) and _holds_text(row[name])), column)
+    texts = ("question", "context") if {"question", "context"} <= row.keys() else (column,)
+    setting = f"media_column = {column!r}" if task._media_kind else f"text = {texts!r}"
+    problem = (
+        f"there is no column {task.media_column or task._media_kind or task.text[0]!r} among {list(row)}; name the "
+        f"input in the task, as in {setting}"
+    )
+    if task._objective != "causal":
+        return problem
+    return (
+        f"{problem}. A conversation is read from 'messages' or 'conversations', and its turns have the keys 'role' and "
+        "'content', or 'from' and 'value'"
+    )
 
 
 def _pad_audio(rows: list[dict[str, Any]]) -> dict[str, Any]:

@@ -25,9 +25,19 @@ PREDICTOR = "ripieno_predictor"
 """The module name of the copy of `standalone_predictor`."""
 
 
-def save_interface(interface: ModelInterface, folder: Path, array_dtype: str = "") -> None:
-    """Write the interface into a model's folder. With `array_dtype`, its predictor also takes the module's tensor."""
-    fields = {**json.loads(interface.to_json() or "{}"), "warning": interface.input_warning, "array_dtype": array_dtype}
+def save_interface(
+    interface: ModelInterface, folder: Path, array_dtype: str = "", array_shape: Sequence[int] = ()
+) -> None:
+    """Write the interface into a model's folder.
+
+    With `array_dtype`, its predictor also takes the module's tensor, whose `array_shape` has -1 for any size.
+    """
+    fields = {
+        **json.loads(interface.to_json() or "{}"),
+        "warning": interface.input_warning,
+        "array_dtype": array_dtype,
+        "array_shape": list(array_shape),
+    }
     (folder / standalone_predictor.INTERFACE_FILE).write_text(json.dumps(fields))
 
 
