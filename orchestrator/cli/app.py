@@ -301,7 +301,9 @@ def predict(
     split: Annotated[
         Literal["train", "validation", "test"], typer.Option("--split", help="Split to predict.")
     ] = "test",
-    to: Annotated[Path | None, typer.Option("--to", metavar="FILE", help="New file for the predictions.")] = None,
+    to: Annotated[
+        Path | None, typer.Option("--to", metavar="FILE", help="New .parquet, .csv or .jsonl file for the predictions.")
+    ] = None,
     workers: Annotated[int, typer.Option("--workers", metavar="N", min=1, help="Number of workers.")] = 1,
     overrides: Overrides = None,
     name: Name = None,
@@ -309,7 +311,7 @@ def predict(
     json: Json = False,
     quiet: Quiet = False,
 ) -> None:
-    """Predict a split or new files with a run's model, and write one Parquet row per sample."""
+    """Predict a split or new files with a run's model, and write one row per sample."""
     from ripieno.orchestrator.cli import predict_command
     from ripieno.orchestrator.cli.log_config import log_to_stderr
     from ripieno.orchestrator.preflight import check
@@ -320,13 +322,16 @@ def predict(
     log_to_stderr("warning")
     trained, to = predict_command.read_trained_run(run, state), to and predict_command.require_new_file(to)
     paths = [str(file.absolute()) for file in files or ()]
-    spec = predict_command.build_predict_spec(trained, {"workers": workers, "split": split, "files": paths})
+    file_format = predict_command.select_format(to) or "parquet"
+    section = {"workers": workers, "split": split, "files": paths, "format": file_format}
+    spec = predict_command.build_predict_spec(trained, section)
     add_import_paths(*trained.started.paths, Path.cwd())
     with use_original_directory(trained.started), Prestart(_get_ray_address()) as prestart:
         checked_spec = check(spec, overrides or (), make_capacity_check(prestart), prestart.begin, prestart)
+        predict_command.require_same_format(to, checked_spec)
         outcome = _start_or_resume(checked_spec, prestart, name, _select_output_mode(json, quiet), resume=False)
     if to is not None and outcome.outcome == "done":
-        predict_command.copy_table(outcome.folder, to)
+        predict_command.copy_table(outcome.folder, checked_spec, to)
     _exit(outcome)
 
 

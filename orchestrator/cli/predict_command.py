@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 from typing import Any
 
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, list_stage_folders, read_run
+from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
 
 INHERITED = {"task", "seed", "environment", "tracking", "deterministic", "evaluation_batch_size"}
 INHERITED |= {"evaluation_precision", "tf32"}
+FORMATS = {".parquet": "parquet", ".csv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl"}
+UNSUPPORTED = re.compile(r"\.(tsv|json|(csv|tsv|json|jsonl|ndjson)\.(gz|bz2|zst))$")
 
 
 def read_trained_run(name: str, state: Path) -> RecordedRun:
@@ -29,19 +33,36 @@ def read_trained_run(name: str, state: Path) -> RecordedRun:
 
 
 def require_new_file(file: Path) -> Path:
-    """Return the absolute path of the output. Raises BadInput if it exists or has no folder."""
+    """Return the output's absolute path. Raises BadInput if it exists, has no folder or names an unknown format."""
     if os.path.lexists(file):
         raise BadInput(f"--to {file} already exists; choose a new file.")
     if not file.absolute().parent.is_dir():
         raise BadInput(f"--to {file}: the folder {file.parent} does not exist; create it first.")
-    if file.suffix in (".csv", ".tsv", ".json", ".jsonl"):
-        raise BadInput(f"--to {file}: the table is written as Parquet; name it {file.with_suffix('.parquet')}.")
+    suffixes = "".join(file.suffixes[-2:]).lower()
+    if file.suffix.lower() not in FORMATS and UNSUPPORTED.search(suffixes):
+        raise BadInput(f"--to {file}: predictions are not written as {suffixes}; name it .parquet, .csv or .jsonl.")
     return file.absolute()
 
 
-def copy_table(folder: Path, file: Path) -> None:
+def select_format(file: Path | None) -> str:
+    """Return the format that the suffix of --to names, or ""."""
+    return FORMATS.get(file.suffix.lower(), "") if file else ""
+
+
+def require_same_format(file: Path | None, spec: Spec) -> None:
+    """Raise BadInput if an override has replaced the format that --to names."""
+    assert spec.predict is not None
+    if select_format(file) not in ("", spec.predict.format):
+        raise BadInput(
+            f"--to {file} names the format {select_format(file)}, but predict.format is {spec.predict.format}; rename "
+            "the file, or remove the override."
+        )
+
+
+def copy_table(folder: Path, spec: Spec, file: Path) -> None:
     """Copy a run's predictions atomically. Raises OSError."""
-    with RunFolder(folder).predictions.open("rb") as table:
+    assert spec.predict is not None
+    with RunFolder(folder).locate_predictions(spec.predict.format).open("rb") as table:
         write_durably(file, iter(lambda: table.read(1 << 20), b""))
 
 

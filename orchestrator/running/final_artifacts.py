@@ -22,6 +22,7 @@ from ripieno.orchestrator.verbs.federate.results.personal_models import write_pe
 from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
 from ripieno.orchestrator.verbs.predict.batch_inference import Prediction
 from ripieno.orchestrator.verbs.predict.parquet_output import write_predictions
+from ripieno.orchestrator.verbs.predict.text_output import write_as_text
 from ripieno.orchestrator.verbs.registry import FinishedRun
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.trainers import fingerprint
@@ -67,6 +68,9 @@ def write_table(run: OpenRun, strategy: Strategy) -> None:
     if isinstance(strategy, Prediction):
         deque(register_checksums(run.journal.records(), run.values), maxlen=0)  # snapshots omit the parts' checksums
         write_predictions(strategy.parts, run.values, run.files.predictions)
+        assert run.spec.predict is not None
+        if (file_format := run.spec.predict.format) != "parquet":
+            write_as_text(run.files.predictions, file_format, run.files.locate_predictions(file_format))
 
 
 def write_results(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelWriter) -> None:

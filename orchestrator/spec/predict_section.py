@@ -40,6 +40,11 @@ class Predict(VerbSection):
         description="columns of predict.files to copy into the table of predictions. Default: the columns that the "
         "model does not read",
     )
+    format: Literal["parquet", "csv", "jsonl"] = Field(
+        default="parquet",
+        description="format of the predictions. With csv or jsonl, the run writes results/predictions.csv or "
+        "results/predictions.jsonl next to the Parquet file",
+    )
     part_size: int = Field(
         default=1000,
         ge=1,

@@ -76,7 +76,11 @@ class RunFolder:
     @property
     def predictions(self) -> Path:
         """The table of a `predict` run."""
-        return self.results / "predictions.parquet"
+        return self.locate_predictions("parquet")
+
+    def locate_predictions(self, file_format: str) -> Path:
+        """Return the table of a `predict` run in a format of `predict.format`."""
+        return self.results / f"predictions.{file_format}"
 
     @property
     def checkpoints(self) -> Path:

@@ -28,6 +28,7 @@ class PredictRowsParams(msgspec.Struct, frozen=True):
 
     Attributes:
         keep: The columns of the files to copy. None copies those that an `ArrowData` does not read.
+        format: The format of the run's output, which decides the types of the copied columns.
     """
 
     model: dict[str, Any]
@@ -36,6 +37,7 @@ class PredictRowsParams(msgspec.Struct, frozen=True):
     keep: tuple[str, ...] | None = None
     start: int = 0
     count: int = 0
+    format: str = "parquet"
 
 
 class _Source:
@@ -46,7 +48,7 @@ class _Source:
         self.caches: dict[str, Any] = {}
         if request.files:
             with context.for_work(0).randomness():
-                dataset, self.kept = load_new_files(context.task, request.files, request.keep)
+                dataset, self.kept = load_new_files(context.task, request.files, request.keep, request.format)
             self.caches = {"_datasets": {self.split: dataset}, "_loaders": {}, "_fingerprints": {}}
         context = self.enter(context)
         dataset, self.samples = context.dataset(self.split), context.samples(self.split)
@@ -92,7 +94,8 @@ _sources: SingleItemCache[_Source] = SingleItemCache()
 
 
 def _open_source(request: PredictRowsParams, context: Context) -> _Source:
-    key = id(context.task), request.split, request.files, request.keep  # the source keeps its task alive
+    # The source keeps its task alive, so the id stays unique.
+    key = id(context.task), request.split, request.files, request.keep, request.format
     return _sources.get(key, lambda: _Source(request, context))
 
 

@@ -31,7 +31,10 @@ def _get_section(spec: Spec) -> Predict:
 
 
 def _encode_source(predict: Predict) -> dict[str, Any]:
-    return predict.model_dump(include={"split", "files", "keep"})
+    source = predict.model_dump(include={"split", "files", "keep"})
+    if predict.format != "parquet":  # stored runs do not have the key
+        source["format"] = predict.format
+    return source
 
 
 def _build_strategy(spec: Spec) -> Prediction:
@@ -134,8 +137,10 @@ def _write_results(finished: FinishedRun) -> Results:
 
     file = finished.files.predictions
     rows, columns = format_count(pq.read_metadata(file).num_rows, "rows"), ", ".join(pq.read_schema(file).names)
-    lineage = build_start_lineage(finished, _get_section(finished.spec).start)
-    return Results(tags=lineage.tags, rows=[("predictions", f"{file} ({rows})"), ("columns", columns)])
+    predict = _get_section(finished.spec)
+    lineage = build_start_lineage(finished, predict.start)
+    output = finished.files.locate_predictions(predict.format)
+    return Results(tags=lineage.tags, rows=[("predictions", f"{output} ({rows})"), ("columns", columns)])
 
 
 PREDICT = Verb(
