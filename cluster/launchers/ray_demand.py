@@ -18,6 +18,7 @@ from threading import Thread
 from typing import IO, TypeAlias
 
 import msgspec
+import structlog
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.launchers.launcher_interface import ResourceRequest
@@ -31,6 +32,8 @@ RETRY_S = 10.0
 
 Gangs: TypeAlias = Mapping[str, Sequence[ResourceRequest]]
 """By run, the bundles that it needs at the same time."""
+
+_log = structlog.get_logger(__name__)
 
 
 class Demand:
@@ -49,7 +52,10 @@ class Demand:
 
     def update(self, gangs: Gangs) -> Mapping[str, Outlook]:
         """Replace the demand, and return what is known about the gangs that are pending. Call it regularly."""
-        if self._process is None or self._process.poll() is not None:
+        if self._process is not None and (code := self._process.poll()) is not None:
+            _log.warning("cluster_not_asked", reason=f"the process that asks for nodes exited with code {code}")
+            self._process = None
+        if self._process is None:
             if not gangs or time.monotonic() < self._started_s + RETRY_S:
                 return {}
             self._process = subprocess.Popen(
@@ -65,6 +71,8 @@ class Demand:
             self._sent, self._outlooks = gangs, {}
             with suppress(BrokenPipeError):
                 _write_line(self._process.stdin, gangs)
+            needs = [need for gang in gangs.values() for need in gang]
+            _log.info("cluster_asked", cpus=sum(need.cpu for need in needs), gpus=sum(need.gpu for need in needs))
         return self._outlooks
 
     def _read_outlooks(self, lines: IO[bytes]) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from ripieno.cluster.text_sanitizing import sanitize_text
 
-ROUTINE_EVENTS = ("worker_joined", "audit_passed")
+ROUTINE_EVENTS = ("worker_joined", "audit_passed", "values_are_made_again")
 """Events that people are not shown."""
 
 DETAIL_FIELDS = {"reason": ": ", "error": ": ", "why": ": ", "because": ": ", "so": "; "}
@@ -69,6 +69,8 @@ SENTENCES = {
     "working_directory_gone": "the run's working directory {folder} no longer exists",
     # the controller
     "cluster_changed": "the cluster's capacity has changed from {before} to {now}",
+    "cluster_asked": "requested {cpus} CPUs and {gpus} GPUs from Ray's autoscaler",
+    "cluster_not_asked": "could not request resources from Ray's autoscaler",
     "queue_away": "the queue's database is unavailable",
     "setting_unreadable": "could not read the stored setting {name}",
     "scheduling_failed": "a scheduling pass failed",

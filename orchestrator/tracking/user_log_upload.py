@@ -25,6 +25,9 @@ PROGRESS = "mlflow-logged.json"
 RECORDS_PER_BATCH = 1000
 TRIALS_PER_BATCH = 50
 METRICS_PER_REQUEST = 1000
+PREFIXED_TRIALS = frozenset(f"trial-{number}" for number in range(100))
+"""The trials whose values are also in the search's run, as `trial-N/NAME`. Thousands would make its page unusable."""
+
 RESERVED_TAGS = ("ripieno.", "mlflow.parentRunId", "mlflow.user", "mlflow.source.")
 MAX_NAMES_SHOWN = 5
 
@@ -57,6 +60,8 @@ class UserRecords:
         for child, logged in by_child.items():
             started_ms = logged[0].get("ms") or time.time_ns() // 1_000_000
             self._send_values(self.trials.open(child, started_ms) if child else self._run, logged)
+        prefixed = [_add_prefix(record) for record in records if _is_prefixed(record)]
+        self._send_values(self._run, prefixed)
         for name in dict.fromkeys(record["file"] for record in records if "file" in record):
             path, folder = str(self._folder / ARTIFACTS / name), posixpath.dirname(name) or None
             self._send(name, partial(self._run.client.log_artifact, self._run.run_id, path, folder))
@@ -113,3 +118,17 @@ class UserRecords:
             if error.error_code != "INVALID_PARAMETER_VALUE" or not self._run.is_active():
                 raise
             self.rejected[description] = None
+
+
+def _is_prefixed(record: Mapping[str, Any]) -> bool:
+    """Return whether a record goes to the search's run too. A trial's configuration, `unless_set`, does not."""
+    return record.get("child") in PREFIXED_TRIALS and not record.get("unless_set")
+
+
+def _add_prefix(record: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a trial's record for the search's run. MLflow's own tags describe the nested run, and are left out."""
+    prefixed = {**record, "unless_set": True}  # a second value is reported for the nested run
+    for kind in record.keys() & {"metrics", "params", "tags"}:
+        own = (name for name in record[kind] if not name.startswith("mlflow."))
+        prefixed[kind] = {f"{record['child']}/{name}": record[kind][name] for name in own}
+    return prefixed

@@ -69,3 +69,10 @@ class Misspelled(ripieno.Callback):
 def objective(config):
     ripieno.log_text(str(config), "x.txt")
     return {"loss": config["x"]}
+
+
+def log_values(config):
+    ripieno.log_metrics({"grad/norm": 2 * config["x"]})
+    mlflow.log_param("depth", config["x"] + 1)
+    mlflow.set_tag("note", f"x is {config['x']}")
+    return {"loss": config["x"]}
