@@ -28,6 +28,7 @@ from ripieno.orchestrator.external_programs.environment import (
     build_environments,
     expand_arguments,
 )
+from ripieno.orchestrator.external_programs.mlflow_startup import add_mlflow_startup
 
 POLL_S = 0.05
 MAX_REPLACEMENTS, HEALTHY_S = 10, 600.0
@@ -88,7 +89,8 @@ class NodeProcesses:
 
         def start(rank: int) -> None:
             tokens[rank], starts_s[rank] = token_hex(8), [*starts_s.get(rank, ()), monotonic()]
-            variables, on_line = environments[rank] | {PROCESS_TOKEN: tokens[rank]}, partial(self.on_line, rank)
+            variables = add_mlflow_startup(environments[rank], settings.tracking) | {PROCESS_TOKEN: tokens[rank]}
+            on_line = partial(self.on_line, rank)
             running[rank] = stack.enter_context(
                 SupervisedCommand(arguments, env=variables, grace_s=grace_s, on_line=on_line)
             )
@@ -153,6 +155,11 @@ def _advise_on_launch(settings: CommandSettings, output: str) -> str:
     """Return a remedy if a failed process's last output shows that it expected another way of being started."""
     if settings.is_elastic and "MASTER_ADDR" in output:
         return "With a range as command.workers, the script must use ripieno.distributed"
+    if settings.tracking and "Changing param values is not allowed" in output:
+        return (
+            "All starts of a command share one MLflow run. A script may change its parameters only if the command "
+            "keeps PYTHONPATH, as in PYTHONPATH=$PYTHONPATH:src, and does not use python -I or -E"
+        )
     if settings.parameters or not settings.rank_variables:
         return ""
     size = settings.nodes * settings.ranks

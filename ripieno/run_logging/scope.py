@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
-from importlib.machinery import ModuleSpec, PathFinder
-from types import ModuleType
 from typing import IO, Any, TypeAlias
+
+from ripieno.run_logging.script_startup.ripieno_import_hook import call_after_import
 
 Destination: TypeAlias = Callable[[Mapping[str, Any], IO[bytes] | None], None]
 """A callable that stores a JSON record and, if the record names a file, its contents."""
@@ -76,10 +76,7 @@ def _enter(scope: Scope) -> Iterator[None]:
 @cache
 def _redirect_mlflow() -> None:
     """Install the redirection now or, since importing MLflow takes seconds, when user code imports it."""
-    if "mlflow" in sys.modules:
-        _install_redirection()
-    else:
-        sys.meta_path.insert(0, _MlflowFinder)
+    call_after_import("mlflow", _install_redirection)
 
 
 def _install_redirection() -> None:
@@ -95,20 +92,3 @@ def _install_redirection() -> None:
                 "Use mlflow.log_metric, mlflow.log_artifact and the like, or upgrade Ripieno.",
                 stacklevel=1,
             )
-
-
-class _MlflowFinder:
-    """Import finder that installs the redirection as the last step of `import mlflow`."""
-
-    @staticmethod
-    def find_spec(name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name != "mlflow" or (spec := PathFinder.find_spec(name, path)) is None or spec.loader is None:
-            return None
-        execute = spec.loader.exec_module
-
-        def execute_and_redirect(module: ModuleType) -> None:
-            execute(module)
-            _install_redirection()
-
-        spec.loader.exec_module = execute_and_redirect  # type: ignore[method-assign]
-        return spec

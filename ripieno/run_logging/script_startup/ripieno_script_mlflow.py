@@ -1,0 +1,126 @@
+"""Adaptation of MLflow to a script whose starts all share one MLflow run.
+
+MLflow has no setting for either change, so three of its public methods are wrapped:
+
+- It refuses a second value of a parameter, which a restarted script often has. That value gets a numbered name.
+- It ignores MLFLOW_RUN_ID for a model that is logged without an active run. That model is linked to the run.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, suppress
+from functools import wraps
+from typing import Any
+
+RUN_ID = os.environ.get("MLFLOW_RUN_ID", "")  # read now, because `mlflow.start_run` removes it
+TRACKING_URI = os.environ.get("MLFLOW_TRACKING_URI", "")
+NAME_CHARS = 240  # leaves room for the number within MLflow's limit
+VALUE_CHARS = 6000  # MLflow cuts longer values
+ATTEMPTS = 5  # another rank may take the same name at the same time
+
+_known: dict[str, str] = {}  # the run's parameters, as far as this process has seen them
+
+
+def install() -> None:
+    """Wrap MLflow's methods. A package without them, such as mlflow-tracing, stays as it is."""
+    mlflow = sys.modules["mlflow"]
+    with suppress(AttributeError):
+        client = mlflow.MlflowClient
+        client.log_param = _wrap_log_param(client.log_param)
+        client.log_batch = _wrap_log_batch(client.log_batch)
+        mlflow.models.Model.log = classmethod(_wrap_log_model(mlflow.models.Model.log.__func__))
+
+
+def _wrap_log_param(original: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(original)
+    def log_param(self: Any, run_id: str, key: str, value: Any, *arguments: Any, **keywords: Any) -> Any:
+        def send(names: list[str]) -> Any:
+            return original(self, run_id, names[0], value, *arguments, **keywords)
+
+        return _send_with_free_names(self, [(key, value)], send) if run_id == RUN_ID else send([key])
+
+    return log_param
+
+
+def _wrap_log_batch(original: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(original)
+    def log_batch(self: Any, run_id: str, metrics: Any = (), params: Any = (), *arguments: Any, **keywords: Any) -> Any:
+        if run_id != RUN_ID or not params:
+            return original(self, run_id, metrics, params, *arguments, **keywords)
+
+        def send(names: list[str]) -> Any:
+            renamed = [type(params[index])(name, params[index].value) for index, name in enumerate(names)]
+            return original(self, run_id, metrics, renamed, *arguments, **keywords)
+
+        return _send_with_free_names(self, [(param.key, param.value) for param in params], send)
+
+    return log_batch
+
+
+def _send_with_free_names(client: Any, params: list[tuple[str, Any]], send: Callable[[list[str]], Any]) -> Any:
+    """Call `send` with a name for each parameter under which the run has no other value."""
+    texts = [(key, str(value)[:VALUE_CHARS]) for key, value in params]
+    if not _known:
+        _read_known(client)
+    attempts = ATTEMPTS
+    while True:
+        names = _choose_names(texts)
+        attempts -= 1
+        try:
+            result = send(names)
+        except Exception:
+            _read_known(client)
+            if not attempts or _choose_names(texts) == names:
+                raise
+        else:
+            _record_names(texts, names)
+            return result
+
+
+def _read_known(client: Any) -> None:
+    with suppress(Exception):  # the script's own request reports an outage
+        _known.update(client.get_run(RUN_ID).data.params)
+
+
+def _choose_names(params: Iterable[tuple[str, str]]) -> list[str]:
+    """Return for each parameter its latest name if that has the same value, or else the next of KEY, KEY.2, KEY.3."""
+    names = []
+    for key, text in params:
+        latest = following = key
+        number = 1
+        while following in _known:
+            latest = following
+            number += 1
+            following = f"{key[:NAME_CHARS]}.{number}"
+        names.append(latest if _known.get(latest) == text else following)
+    return names
+
+
+def _record_names(params: list[tuple[str, str]], names: list[str]) -> None:
+    for index, (key, text) in enumerate(params):
+        name = names[index]
+        if name != key and name not in _known:
+            print(
+                f"warning: the MLflow parameter {key} has changed; its new value is logged as {name}", file=sys.stderr
+            )
+        _known[name] = text
+
+
+def _wrap_log_model(original: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(original)
+    def log(cls: type, *arguments: Any, **keywords: Any) -> Any:
+        mlflow = sys.modules["mlflow"]
+        has_run = keywords.get("run_id") or keywords.get("model_id") or mlflow.active_run()
+        if has_run or mlflow.get_tracking_uri() != TRACKING_URI or mlflow.__version__.startswith(("1.", "2.")):
+            return original(cls, *arguments, **keywords)  # before version 3, MLflow starts the run itself
+        with ExitStack() as stack:
+            last = mlflow.last_active_run()
+            run_id = last.info.run_id if last else RUN_ID
+            if not run_id:  # a trial, whose runs are nested in the search's
+                run_id = stack.enter_context(mlflow.start_run()).info.run_id
+            return original(cls, *arguments, **{**keywords, "run_id": run_id})
+
+    return log
