@@ -19,13 +19,23 @@ from typing import Any, NamedTuple
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.orchestrator.replay.run_status import find_engine, is_held_elsewhere
 from ripieno.orchestrator.spec import SECTIONS
+from ripieno.orchestrator.storage.mlflow_uris import (
+    DATABRICKS,
+    REGISTRY_VARIABLE,
+    choose_registry,
+    get_scheme,
+    is_missing_database,
+    is_unity_catalog,
+    make_absolute,
+)
 from ripieno.orchestrator.storage.run_folder import RESERVED_NAMES, RUN_NAME_PATTERN, STAGE_NAME_PATTERN, RunFolder
 from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run, get_start_time_s, list_run_folders
 from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.tracking.run_id_file import load_stored_identity
+from ripieno.orchestrator.tracking.mlflow_variables import TRACKING_VARIABLE
+from ripieno.orchestrator.tracking.run_id_file import list_identities
 
 TRASH = ".trash"
-SQLITE = "sqlite:///"
+MLFLOW_VARIABLES = (TRACKING_VARIABLE, REGISTRY_VARIABLE)
 REGISTRY_TIMEOUT_S = 120.0
 
 REFERENCE = re.compile(rf"(?:run|search|start):({RUN_NAME_PATTERN.pattern})")
@@ -89,16 +99,14 @@ def _find_registered(graph: RunGraph, candidates: Collection[str]) -> Mapping[st
     for run in [*graph.folders]:
         if graph.find_needed([run]).keys().isdisjoint(candidates):
             continue
-        for folder in graph.folders[run]:
-            uri, run_id = load_stored_identity(folder)
-            if not run_id:
-                continue
-            versions = fetch(_complete_uri(uri, graph.runs[run]))
+        names = _list_registered_names(graph.runs[run].spec)
+        for uri, registry, run_id in _list_registries(graph.folders[run], graph.runs[run]):
+            versions = fetch(uri, registry, names if is_unity_catalog(registry) else ())
             if isinstance(versions, str):
                 found[run] = (
-                    f"may be needed by a registered model, and the MLflow registry at {uri} cannot be checked: "
-                    f"{versions}. If that registry no longer exists, pass --without-mlflow (on a controller, this "
-                    "needs the `operate` role)"
+                    f"may be needed by a registered model, and the MLflow registry at {redact_credentials(registry)} "
+                    f"cannot be checked: {versions}. If that registry no longer exists, pass --without-mlflow (on a "
+                    "controller, this needs the `operate` role)"
                 )
             elif run_id in versions:
                 found[run] = (
@@ -107,22 +115,53 @@ def _find_registered(graph: RunGraph, candidates: Collection[str]) -> Mapping[st
     return found
 
 
+def _list_registries(folders: Iterable[Path], run: KnownRun) -> Iterator[tuple[str, str, str]]:
+    """Yield the tracking URI, registry and MLflow run ID of each place where a run's model may be registered."""
+    configured = (run.spec.get("tracking") or {}).get("registry_uri")
+    for folder in folders:
+        for number, identity in enumerate(list_identities(folder)):
+            uri = _complete_uri(identity.uri, run)
+            if not identity.run_id or (number and is_missing_database(uri)):  # the folder of runs has been moved
+                continue
+            used = [_complete_uri(registry, run) for registry in identity.registries]
+            by_others = make_absolute(choose_registry(uri, configured), run.cwd)  # a script may register its model
+            for registry in dict.fromkeys([uri, *used, by_others]):
+                is_legacy = get_scheme(registry) == DATABRICKS and by_others != registry  # most accounts lack it
+                is_certain = registry in used or (registry == uri and not is_legacy)
+                if is_certain or not (is_legacy or is_missing_database(registry)):
+                    yield uri, registry, identity.run_id
+
+
+def _list_registered_names(spec: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the names, without aliases, under which a spec's stages register their models."""
+    sections = (stage.get(verb) or {} for stage in (spec, *(spec.get("then") or ())) for verb in SECTIONS)
+    return tuple(name.partition("@")[0] for section in sections if (name := section.get("registered_as")))
+
+
 def _complete_uri(uri: str, run: KnownRun) -> str:
-    """Restore a stored tracking URI's credentials, and make a SQLite path absolute."""
-    configured = (run.spec.get("tracking") or {}).get("uri") or ""
-    uri = configured if redact_credentials(configured) == uri else uri
-    return f"{SQLITE}{run.cwd / uri.removeprefix(SQLITE)}" if uri.startswith(SQLITE) else uri
+    """Restore a stored URI's credentials, and make a SQLite path absolute."""
+    tracking = run.spec.get("tracking") or {}
+    known = (tracking.get("uri"), tracking.get("registry_uri"), *map(os.environ.get, MLFLOW_VARIABLES))
+    uri = next((whole for whole in known if whole and redact_credentials(whole) == uri), uri)
+    return make_absolute(uri, run.cwd)
 
 
-def _fetch_registered(uri: str) -> Mapping[str, str] | str:
+def _fetch_registered(uri: str, registry: str, names: tuple[str, ...]) -> Mapping[str, str] | str:
     """Return the registered model versions by MLflow run ID, or an error message."""
-    if uri.startswith(SQLITE) and not Path(uri.removeprefix(SQLITE).partition("?")[0]).is_file():
+    if is_missing_database(registry):
         return "the file does not exist"
+    request = json.dumps([uri, registry, names])
     command = make_python_command("ripieno.orchestrator.tracking.mlflow_queries", "versions")
     environment = os.environ | make_pythonpath_env() | {"MLFLOW_HTTP_REQUEST_MAX_RETRIES": "1"}
     try:
         done = subprocess.run(
-            command, input=uri, env=environment, capture_output=True, text=True, timeout=REGISTRY_TIMEOUT_S, check=False
+            command,
+            input=request,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=REGISTRY_TIMEOUT_S,
+            check=False,
         )
     except subprocess.TimeoutExpired:
         return f"no answer within {REGISTRY_TIMEOUT_S:g} s"

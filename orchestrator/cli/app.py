@@ -37,7 +37,7 @@ from ripieno.orchestrator.cli.json_output import print_text_or_json
 from ripieno.orchestrator.cli.logs_command import logs
 from ripieno.orchestrator.cli.lr_range_test import range_test
 from ripieno.orchestrator.cli.merge_command import merge
-from ripieno.orchestrator.cli.remote_commands import forward_if_remote
+from ripieno.orchestrator.cli.remote_commands import forward_if_remote, should_ask_controller
 from ripieno.orchestrator.cli.shared_options import (
     RUNS,
     Check,
@@ -502,9 +502,24 @@ app.add_typer(track, name="track")
 
 
 @track.command()
-def sync(run: RunName, state: State = RUNS) -> None:
+def sync(
+    run: RunName,
+    state: State = RUNS,
+    to: Annotated[
+        str | None, typer.Option(metavar="URI", help="Send the run to this tracking URI instead of its own.")
+    ] = None,
+    registry: Annotated[
+        str | None, typer.Option(metavar="URI", help="Register the model in this registry instead of the run's.")
+    ] = None,
+) -> None:
     """Send a run's missing records to MLflow. Exits with 1 if some are still missing."""
-    forward_if_remote("track sync", [run], state)
+    if to is None and registry is None:
+        forward_if_remote("track sync", [run], state)
+    elif should_ask_controller([run], state):
+        raise typer.BadParameter(
+            f"--to and --registry need the full name of a run on this machine, which {run} is not. For a submitted "
+            "run, use them on the controller's machine."
+        )
     from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
     from ripieno.orchestrator.replay.stored_run_reader import list_stage_folders
     from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
@@ -513,7 +528,7 @@ def sync(run: RunName, state: State = RUNS) -> None:
     complete = True
     # Sync the chain first: its stages are nested MLflow runs.
     for each in dict.fromkeys([folder, *list_stage_folders(folder)]):
-        report = sync_tracking(each)
+        report = sync_tracking(each, to, registry)
         complete = complete and report.complete
         print(report.message)
     raise typer.Exit(0 if complete else 1)

@@ -18,6 +18,7 @@ from ripieno.orchestrator.spec.environment_section import Environment
 from ripieno.orchestrator.storage.user_code_archive import has_untracked_files, pack_folder
 from ripieno.orchestrator.supported_platforms import is_linux
 from ripieno.orchestrator.tracking.git_commit import get_git_commit
+from ripieno.orchestrator.tracking.mlflow_variables import adopt_registry, list_ignored_variables
 from ripieno.protos import controller_pb2 as pb
 
 
@@ -39,6 +40,9 @@ def prepare_submission(
     spec = check_statically(source, overrides)
     if local_checks and not upload and _can_check_here(spec):
         spec = check(source, overrides)
+    spec = adopt_registry(spec, is_remote=upload)
+    for message in list_ignored_variables(spec, spec.tracking.uri or ""):
+        print(f"warning: {message}", file=sys.stderr)
     text = json.dumps(spec.model_dump(mode="json", exclude_unset=True))
     request = pb.SubmitRequest(spec=text.encode(), secrets=read_secrets(spec.environment.secrets, text))
     folder = Path.cwd()

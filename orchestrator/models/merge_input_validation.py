@@ -202,7 +202,7 @@ def _find_source(spec: Spec, keys: Keys, declared: str | SourceFile, problems: l
     source = declared if isinstance(declared, str) else declared.path
     state = Path(spec.state).resolve()
     try:
-        models = find_models(source, state, spec.tracking_uri(state))
+        models = find_models(source, state, spec.tracking_uri(state), spec.tracking.registry_uri)
     except SourceMissing as error:
         problems.append(reject(keys, f"{str(error).rstrip('.')}."))
         return ()

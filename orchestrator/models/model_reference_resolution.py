@@ -16,6 +16,7 @@ import msgspec
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
+from ripieno.orchestrator.storage.mlflow_uris import REGISTRY_VARIABLE, SQLITE, choose_registry, is_missing_database
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import NoSuchRun, find_run
 from ripieno.orchestrator.storage.uris import redact_credentials
@@ -43,7 +44,6 @@ FORMS = (
 REGISTERED = re.compile(r"models:/[^/@]+(@[^/@]+|/[0-9]+|/latest)")
 MLFLOW_QUERIES = "ripieno.orchestrator.tracking.mlflow_queries"
 FETCH_TIMEOUT_S = 600.0
-SQLITE = "sqlite:///"
 SEARCH_REFERENCE = re.compile(r"(?P<run>[^/]+)(/top:(?P<top>[1-9][0-9]*))?")
 
 
@@ -78,12 +78,15 @@ class FoundModel(NamedTuple):
         return open_source(self.name, self.path, base)
 
 
-def find_models(source: str, state: Path, tracking_uri: str = "", *, with_base: bool = True) -> Sequence[FoundModel]:
+def find_models(
+    source: str, state: Path, tracking_uri: str = "", registry_uri: str | None = None, *, with_base: bool = True
+) -> Sequence[FoundModel]:
     """Resolve a reference to one model, or to a search's best kept models.
 
     Args:
         state: The folder of runs.
         tracking_uri: The MLflow tracking URI.
+        registry_uri: The model registry's URI. By default MLflow's rules choose it.
         with_base: False returns a run's adapter file as it is, instead of a copy that includes its base model.
     Raises:
         SourceMissing: The reference is invalid, or its model does not exist yet.
@@ -106,10 +109,11 @@ def find_models(source: str, state: Path, tracking_uri: str = "", *, with_base: 
     if kind == "search":
         return _find_trial_models(source, state, rest)
     if kind == "start":
-        return find_models(_read_start(source, _find_run_folder(source, state, rest)), state, tracking_uri)
+        return find_models(
+            _read_start(source, _find_run_folder(source, state, rest)), state, tracking_uri, registry_uri
+        )
     if kind == "models":
-        run = f"{MLFLOW}{_resolve_registered(source, tracking_uri)}"
-        return [_read_metadata(run, _download_model(run, tracking_uri), "")]
+        return [_download_registered(source, tracking_uri, choose_registry(tracking_uri, registry_uri))]
     if kind == "mlflow":
         return [_read_metadata(source, _download_model(source, tracking_uri), "")]
     try:
@@ -121,9 +125,9 @@ def find_models(source: str, state: Path, tracking_uri: str = "", *, with_base: 
     return [_read_metadata(source, _convert_deepspeed(source, path) or path, "")]
 
 
-def find_model_file(source: str, state: Path, tracking_uri: str = "") -> Path:
+def find_model_file(source: str, state: Path, tracking_uri: str = "", registry_uri: str | None = None) -> Path:
     """Return the path of the referenced model, or of a search's best. Raises SourceMissing."""
-    return find_models(source, state, tracking_uri)[0].path
+    return find_models(source, state, tracking_uri, registry_uri)[0].path
 
 
 def load_model_tensors(path: Path) -> Tensors:
@@ -206,12 +210,23 @@ def _add_base(source: str, file: Path) -> Path:
     return complete
 
 
-def _resolve_registered(source: str, tracking_uri: str) -> str:
-    """Return the MLflow run of a registered model. Never cached, because aliases can move."""
+def _download_registered(source: str, tracking_uri: str, registry: str) -> FoundModel:
+    """Download a registered model. Its version is looked up every time, because aliases can move."""
     if not REGISTERED.fullmatch(source):
         raise SourceMissing(source, "is not of the form models:/NAME@ALIAS or models:/NAME/VERSION")
-    _require_database(source, tracking_uri)
-    return _run_module(source, "resolved in MLflow", MLFLOW_QUERIES, "source-run", tracking_uri, source).strip()
+    _require_database(source, registry, "tracking.uri" if registry == tracking_uri else REGISTRY_VARIABLE)
+    place = f"the MLflow registry at {redact_credentials(registry)}"
+    version = tracking_uri, registry, source
+    run_id = _run_module(source, f"resolved in {place}", MLFLOW_QUERIES, "source-run", *version).strip()
+    run = f"{MLFLOW}{run_id}"
+    try:
+        file = _download_model(run, tracking_uri)
+    except SourceMissing:
+        if registry == tracking_uri or not run_id.isalnum():
+            raise
+        query = MLFLOW_QUERIES, "registered", *version  # a shared registry has versions from other tracking servers
+        file = _create_cached(source, f"{run_id}.safetensors", f"downloaded from {place}", *query)
+    return _read_metadata(run, file, "")
 
 
 def _download_model(source: str, tracking_uri: str) -> Path:
@@ -229,10 +244,10 @@ def _parse_run_id(source: str, tracking_uri: str) -> str:
     return run_id
 
 
-def _require_database(source: str, tracking_uri: str) -> None:
-    database = Path(tracking_uri.removeprefix(SQLITE))
-    if tracking_uri.startswith(SQLITE) and not database.exists():  # MLflow would create an empty one
-        raise SourceMissing(source, f"cannot be downloaded from MLflow: {database} does not exist; check tracking.uri")
+def _require_database(source: str, uri: str, setting: str = "tracking.uri") -> None:
+    if is_missing_database(uri):
+        database = uri.removeprefix(SQLITE)
+        raise SourceMissing(source, f"cannot be downloaded from MLflow: {database} does not exist; check {setting}")
 
 
 def _convert_deepspeed(source: str, folder: Path) -> Path | None:
@@ -266,7 +281,7 @@ def _open_cache(source: str, action: str) -> Path:
 def _run_module(source: str, action: str, program: str, *arguments: str) -> str:
     """Run one of our modules and return its output. On failure, raise SourceMissing with "cannot be {action}"."""
     command = make_python_command(program, *arguments)
-    environment = os.environ | make_pythonpath_env()
+    environment = {"MLFLOW_HTTP_REQUEST_MAX_RETRIES": "2", **os.environ, **make_pythonpath_env()}  # 7 take minutes
     try:
         done = subprocess.run(
             command, env=environment, capture_output=True, text=True, timeout=FETCH_TIMEOUT_S, check=False

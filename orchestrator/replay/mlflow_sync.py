@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,14 +11,19 @@ from ripieno.orchestrator.environment.environment_activation import activate_for
 from ripieno.orchestrator.errors import BadInput, JournalDamaged
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck, build_replay_core
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, list_stage_folders, read_run
+from ripieno.orchestrator.storage.mlflow_uris import is_unity_catalog, make_absolute
 from ripieno.orchestrator.storage.safe_file_writes import private_files
+from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.summary.registration_outcome import apply_stage_registrations
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome, save_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport, load_final
-from ripieno.orchestrator.tracking.mlflow_destination import get_destination
+from ripieno.orchestrator.tracking.mlflow_destination import Destination, get_destination
+from ripieno.orchestrator.tracking.mlflow_preflight import describe_file_store, find_problem
+from ripieno.orchestrator.tracking.mlflow_variables import list_ignored_variables
 from ripieno.orchestrator.tracking.tracking_outcome import apply_report
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
+from ripieno.uri_detection import describe_database_uri
 
 WRITER_TIMEOUT_S = 120.0  # per message to a busy writer process
 TIMEOUT_S = 600.0  # for the writer to finish after the last message
@@ -36,14 +43,23 @@ class NotTracked(BadInput):
         )
 
 
+class DestinationUnusable(BadInput):
+    """MLflow at the URI of `track sync --to` cannot take the run. The argument is the message."""
+
+
 @private_files()
-def sync_tracking(folder: Path) -> TrackingReport:
+def sync_tracking(folder: Path, to: str | None = None, registry: str | None = None) -> TrackingReport:
     """Replay a run and send MLflow the missing metrics, plus the artifacts if the run has ended.
 
     Round metrics are skipped if this code makes different decisions than the recorded ones, because they would be
     wrong.
 
+    Args:
+        to: A tracking URI to use instead of the run's. MLflow's rules then choose the registry for it.
+        registry: A model registry to use instead.
+
     Raises:
+        DestinationUnusable: Nothing was sent.
         NotTracked: Tracking is disabled for the run.
         JournalDamaged: The journal is damaged.
 
@@ -53,8 +69,31 @@ def sync_tracking(folder: Path) -> TrackingReport:
     if not run.spec.tracking.enabled:
         raise NotTracked(run.files.run)
     activate_for_reading(run.spec, run.started, run.files.state)  # logging the model imports the task
+    destination = get_destination(run.spec, run.files, run.started)
+    options = ""
+    if to is not None:
+        destination = replace(destination, uri=_check_uri("--to", to), registry=None)
+        options += f" --to {shlex.quote(redact_credentials(destination.uri))}"
+        if (problem := find_problem(destination, ())) is not None:
+            raise DestinationUnusable(f"--to: cannot send run {run.files.run}: {problem.message}.")
+    if registry is not None:
+        destination = replace(destination, registry=_check_uri("--registry", registry))
+        options += f" --registry {shlex.quote(redact_credentials(registry))}"
     with use_original_directory(run.started):
-        return _send_missing(run)
+        if not options and not run.started.parent:
+            for message in list_ignored_variables(run.spec, destination.uri, has_started=True):
+                print(f"warning: {message}", file=sys.stderr)
+        report = _send_missing(run, destination, options)
+    if to is not None and run.spec.runs_command:
+        return replace(report, message=f"{report.message} What the command itself logged to MLflow is not copied.")
+    return report
+
+
+def _check_uri(option: str, uri: str) -> str:
+    """Return an option's URI with an absolute path. Raises DestinationUnusable."""
+    if why := describe_database_uri(uri) or ("" if is_unity_catalog(uri) else describe_file_store(uri)):
+        raise DestinationUnusable(f"{option}: {why}.")
+    return make_absolute(uri)
 
 
 def retry_registration(outcome: Outcome) -> Outcome:
@@ -64,23 +103,24 @@ def retry_registration(outcome: Outcome) -> Outcome:
     for folder in dict.fromkeys([outcome.folder, *list_stage_folders(outcome.folder)]):
         run = read_run(folder.absolute())
         with use_original_directory(run.started):
-            _send_missing(run)
+            _send_missing(run, get_destination(run.spec, run.files, run.started))
     return load_outcome(outcome.folder) or outcome
 
 
-def _send_missing(run: RecordedRun) -> TrackingReport:
+def _send_missing(run: RecordedRun, destination: Destination, options: str = "") -> TrackingReport:
     files, journal, started, spec = run
     left_out = _explain_unreplayable(run)
-    tracker = Tracker.catch_up(started, files.path, get_destination(spec, files, started), WRITER_TIMEOUT_S)
+    tracker = Tracker.catch_up(started, files.path, destination, WRITER_TIMEOUT_S, options)
     if not left_out:
         ReplayCheck(build_replay_core(spec, files), [tracker]).run(journal.records())
     final = load_final(files.path) or FinalRecord("interrupted")
     report = tracker.finish(final, TIMEOUT_S)
-    _update_outcomes(run, report)
+    if report.registered or not options:
+        _update_outcomes(run, report, destination.uri)
     if final.registered and final.model:
-        message = (
-            f"The model is {'' if report.registered else 'not '}registered as {final.registered}. {report.message}"
-        )
+        place = f" in {report.registry}" if report.registry else ""
+        state = "registered" if report.registered else "not registered"
+        message = f"The model is {state} as {final.registered}{place}. {report.message}"
         report = replace(report, complete=report.complete and report.registered, message=message)
     if not left_out:
         return report
@@ -89,9 +129,10 @@ def _send_missing(run: RecordedRun) -> TrackingReport:
     return replace(report, complete=False, message=f"{rest if report.complete else report.message} {left_out}".lstrip())
 
 
-def _update_outcomes(run: RecordedRun, report: TrackingReport) -> None:
+def _update_outcomes(run: RecordedRun, report: TrackingReport, uri: str) -> None:
     """Save the result of a registration that had failed, in the run's outcome and in its chain's."""
     if (outcome := load_outcome(run.files.path)) and outcome.unregistered:
+        outcome = replace(outcome, tracking_uri=redact_credentials(uri))
         save_outcome(apply_report(outcome, report, None if run.spec.then else run.spec.section.registered_as))
     parent = run.files.state / run.started.parent
     if run.started.parent and parent.exists() and (chain := load_outcome(parent)) and chain.unregistered:

@@ -26,6 +26,7 @@ from ripieno.orchestrator.external_programs.environment import (
     build_environments,
     expand_arguments,
 )
+from ripieno.orchestrator.external_programs.mlflow_startup import add_mlflow_startup
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.check_environment import check_user_code, check_without_task
@@ -45,6 +46,7 @@ from ripieno.orchestrator.storage.user_logged_data import UserLog
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
+from ripieno.orchestrator.tracking.mlflow_variables import adopt_registry
 from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
@@ -151,6 +153,7 @@ def debug_run(
         return outcome
 
     existing = find_existing_run(spec, name) if resume and name else None
+    spec = adopt_registry(spec) if existing is None else spec
     check_tracking(spec, "start" if existing is None else "resume")
     if existing is not None and spec.then:
         return resume_chain(existing, spec.resources, do=run_stage)
@@ -216,6 +219,7 @@ def make_command_executor(started: Started, spec: Spec, stopped: Callable[[], bo
             with socket.create_server((LOOPBACK, 0)) as listener:
                 return {}, {"port": listener.getsockname()[1]}
         (environment,) = build_environments(settings, work.params, LOOPBACK).values()
+        environment = add_mlflow_startup(environment, settings.tracking)
         arguments = expand_arguments(settings)
         try:
             code = subprocess.run(arguments, env=environment, check=False).returncode

@@ -89,6 +89,9 @@ def find_existing_run(spec: Spec, name: str) -> Path | None:
         requested = requested.model_copy(
             update={"search": new.model_copy(update={"trials": trials, "extends": extends})}
         )
+    if requested.tracking.registry_uri is None:  # the run has kept the registry of the shell that started it
+        tracking = requested.tracking.model_copy(update={"registry_uri": stored.tracking.registry_uri})
+        requested = requested.model_copy(update={"tracking": tracking})
     has_inputs = True
     try:
         requested = requested if requested.previous == stored.previous else resolve_previous(requested)

@@ -16,12 +16,12 @@ from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.core.event_and_action_types import WORKER
 from ripieno.orchestrator.external_programs.environment import (
     MLFLOW_VARIABLES,
-    SQLITE,
     CommandSettings,
     locate_checkpoints,
 )
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.storage.mlflow_uris import REGISTRY_VARIABLE, make_absolute
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tracking.run_id_file import load_identity
 from ripieno.orchestrator.workers.external_program_worker import ENTRY
@@ -94,7 +94,8 @@ def _make_tracking_variables(spec: Spec, files: RunFolder, stopped: Callable[[],
         return {}
     uri = spec.tracking_uri(files.state)
     run_id = _wait_for_mlflow_run(files, uri, stopped)
-    if uri.startswith(SQLITE):  # a node may work in a copy of the working directory
-        uri = f"{SQLITE}{Path(uri.removeprefix(SQLITE)).absolute()}"
+    uri = make_absolute(uri)  # a node may work in a copy of the working directory
     variables = {"MLFLOW_TRACKING_URI": uri, "MLFLOW_EXPERIMENT_NAME": spec.tracking.experiment}
+    if registry := spec.tracking.registry_uri:
+        variables[REGISTRY_VARIABLE] = make_absolute(registry)
     return variables | ({"MLFLOW_RUN_ID": run_id} if run_id else {})

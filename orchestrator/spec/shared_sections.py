@@ -303,6 +303,12 @@ class Tracking(Section):
         min_length=1,
         description="MLflow tracking URI. Default: a SQLite database next to the folder that stores the runs",
     )
+    registry_uri: str | None = Field(
+        default=None,
+        min_length=1,
+        description="MLflow model registry URI. Default: MLFLOW_REGISTRY_URI when the run starts, or else the tracking "
+        "URI; for `databricks`, Unity Catalog",
+    )
 
 
 class Times(Section):

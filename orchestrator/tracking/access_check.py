@@ -13,9 +13,11 @@ from mlflow import MlflowClient
 from mlflow.artifacts import list_artifacts
 from mlflow.exceptions import MlflowException
 
+from ripieno.orchestrator.storage.mlflow_uris import SQLITE, is_missing_database
 from ripieno.orchestrator.tracking.access_problems import Problem, describe_outage, find_refusal
 from ripieno.orchestrator.tracking.mlflow_preflight import PROXIED, SERVERS
 from ripieno.orchestrator.tracking.mlflow_run import open_experiment
+from ripieno.orchestrator.tracking.mlflow_searches import MISSING, open_registry
 from ripieno.orchestrator.tracking.mlflow_writer_connection import CheckAccess
 
 ENVIRONMENT = {"MLFLOW_HTTP_REQUEST_MAX_RETRIES": "0", "MLFLOW_HTTP_REQUEST_TIMEOUT": "10", "AWS_MAX_ATTEMPTS": "1"}
@@ -28,19 +30,21 @@ def find_problem(request: CheckAccess) -> Problem | None:
     Write permission is tested with a tag that has no key. A server checks the permission and then rejects the tag.
     """
     os.environ.update(ENVIRONMENT)
+    problems = [problem for problem in (_check_experiment(request), _check_registry(request)) if problem]
+    return max(problems, key=lambda problem: bool(problem.fixed_by), default=None)
+
+
+def _check_experiment(request: CheckAccess) -> Problem | None:
+    if not request.creates and is_missing_database(request.uri):
+        return None
     uri, subject, location, is_guess = request.uri, f"the experiment {request.experiment!r}", "", False
     try:
-        client = open_experiment(uri, request.experiment)[0] if request.creates else MlflowClient(uri, uri)
+        client = open_experiment(uri, request.experiment)[0] if request.creates else MlflowClient(uri)
         experiment = client.get_experiment_by_name(request.experiment)
         if uri.startswith(SERVERS):
             if experiment is not None:
                 with _expect_rejection():
                     client.set_experiment_tag(experiment.experiment_id, "", "")
-            for name in request.models:
-                subject = f"the registered model {name!r}"
-                with _expect_rejection():
-                    client.get_registered_model(name)
-                    client.set_registered_model_tag(name, "", "")
             if is_guess := experiment is None:  # a new experiment will probably use the same store
                 with suppress(MlflowException):
                     experiment = client.get_experiment(DEFAULT_EXPERIMENT_ID)
@@ -53,12 +57,26 @@ def find_problem(request: CheckAccess) -> Problem | None:
     return None
 
 
+def _check_registry(request: CheckAccess) -> Problem | None:
+    registry = request.registry
+    for name in () if registry.startswith(SQLITE) else request.models:
+        try:
+            client = open_registry(request.uri, registry)
+            with _expect_rejection():
+                client.get_registered_model(name)
+                if registry.startswith(SERVERS):
+                    client.set_registered_model_tag(name, "", "")
+        except Exception as error:
+            return find_refusal(error, registry, f"the registered model {name!r}") or describe_outage(error, registry)
+    return None
+
+
 @contextmanager
 def _expect_rejection() -> Iterator[None]:
     try:
         yield
     except MlflowException as error:
-        if error.error_code not in ("INVALID_PARAMETER_VALUE", "BAD_REQUEST", "RESOURCE_DOES_NOT_EXIST"):
+        if error.error_code not in ("INVALID_PARAMETER_VALUE", "BAD_REQUEST", *MISSING):
             raise
 
 

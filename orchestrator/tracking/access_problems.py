@@ -26,6 +26,8 @@ _LOGIN = re.compile(
     r"UNAUTHENTICATED|error code (401|407|30\d)|401 Client Error|not in a valid JSON format|Exceeded \d+ redirects"
     r"|authentication failed|no password supplied|Access denied for user|Login failed for user"
 )
+_DATABRICKS_LOGIN = re.compile(r"Reading Databricks credential|cannot configure default credentials")
+_SCHEME = re.compile(r"got unsupported URI|not supported by the store with URI")
 _PERMISSION = re.compile(r"PERMISSION_DENIED|error code 403|403 Client Error")
 _TLS = re.compile(r"CERTIFICATE_VERIFY_FAILED|CERTIFICATE_REQUIRED")
 _STORE = re.compile(
@@ -84,6 +86,11 @@ def find_refusal(error: Exception, uri: str, subject: str = "this item", artifac
     if isinstance(error, ImportError):
         fix = f"Run `pip install {packages}`" if packages else "Install the package"
         return Problem("user", f"{store if artifacts else server} needs a package that is missing ({cause}). {fix}")
+    if _SCHEME.search(text):
+        return Problem("server", f"MLflow has no store for the URI {redact_credentials(uri)!r}. Correct its scheme")
+    if uri.startswith("databricks") and (_LOGIN.search(text) or _DATABRICKS_LOGIN.search(text)):
+        fix = f"Set DATABRICKS_HOST and DATABRICKS_TOKEN. {SUBMITTED}"
+        return Problem("user", f"{server} has missing or wrong credentials ({cause}). {fix}")
     if _LOGIN.search(text):
         fix = f"Set MLFLOW_TRACKING_USERNAME and MLFLOW_TRACKING_PASSWORD, or MLFLOW_TRACKING_TOKEN. {SUBMITTED}"
         fix = fix if uri.startswith("http") else "Check the credentials for tracking.uri"

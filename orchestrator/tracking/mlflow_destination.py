@@ -22,14 +22,16 @@ class Destination:
         experiment: The experiment's name.
         parent: The folder of the parent run, such as a stage's chain. Its MLflow id may not exist yet, so the writer
             waits for it.
+        registry: The model registry's URI. By default MLflow's rules choose it.
     """
 
     uri: str
     experiment: str
     parent: Path | None = None
+    registry: str | None = None
 
 
 def get_destination(spec: Spec, files: RunFolder, started: Started) -> Destination:
     """Return a run's MLflow location. A stage is nested in its chain."""
     parent = files.state / started.parent if started.parent else None
-    return Destination(spec.tracking_uri(files.state), spec.tracking.experiment, parent)
+    return Destination(spec.tracking_uri(files.state), spec.tracking.experiment, parent, spec.tracking.registry_uri)

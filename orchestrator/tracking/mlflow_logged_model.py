@@ -11,16 +11,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-import mlflow
 import torch
-from mlflow.entities import LoggedModel, LoggedModelOutput, LoggedModelStatus
+from mlflow.entities import LoggedModel, LoggedModelStatus
 from mlflow.models import Model
 from torch import nn
 
 from ripieno.orchestrator.tracking.final_results_payload import ModelFiles
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
+from ripieno.orchestrator.tracking.mlflow_searches import FINAL_MODEL, list_logged_models
 from ripieno.orchestrator.tracking.model_export_on_worker import export_on_worker
+from ripieno.orchestrator.tracking.model_linking import get_or_create_model
 from ripieno.orchestrator.tracking.pytorch_flavor import export_traced
 from ripieno.orchestrator.tracking.transformers_flavor import export_classifier, export_text_model, is_text_model
 from ripieno.orchestrator.workers.model_loading import load_trained_model
@@ -31,7 +32,7 @@ from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.huggingface_export import is_adapter
 from ripieno.trainers.tensors.allocator_tuning import memory_bytes
 
-NAME = "model"
+NAME = FINAL_MODEL
 EXPORT_ERROR = "ripieno.export_error"
 """The tag of a logged model that MLflow cannot load, with the reason."""
 
@@ -41,10 +42,6 @@ DIGEST = "ripieno.file_sha256"
 EXPORT_COPIES = 3  # the model, its serialized form, and the copy that is loaded to check it
 PROBES = 8  # batches that are searched for other input shapes
 _log = logging.getLogger("ripieno.tracking")
-
-
-RUN, ALIAS, INPUTS = "ripieno.run", "ripieno.alias", "ripieno.inputs"
-"""Tags of a model version."""
 
 
 class Export(NamedTuple):
@@ -64,7 +61,7 @@ def log_model(
 
     Cost: 1 to 3 s for a small model, mostly in torch.export.
     """
-    logged = _get_or_create_model(run)
+    logged = get_or_create_model(run, NAME)
     with files.weights.open("rb") as file:
         digest = hashlib.file_digest(file, "sha256").hexdigest()
     has_weights = logged.status == LoggedModelStatus.READY and logged.tags.get(DIGEST, digest) == digest
@@ -88,7 +85,7 @@ def log_model(
 
 def export_model(run: MlflowRun, files: ModelFiles, paths: Sequence[str]) -> Export:
     """Do the slow part of `log_model`, which needs neither the final metrics nor the artifact store."""
-    logged, folder = _get_or_create_model(run), tempfile.TemporaryDirectory()
+    logged, folder = get_or_create_model(run, NAME), tempfile.TemporaryDirectory()
     try:
         with mute_logging():
             if not export_on_worker(_write_flavor, files, Path(folder.name, NAME), logged):
@@ -151,41 +148,5 @@ def _collect_calls(task: Task, model: nn.Module, example: Call) -> list[Call]:
 
 def find_logged_model(run: MlflowRun) -> LoggedModel | None:
     """Return the run's LoggedModel, finished or not, or None."""
-    experiment_id = run.client.get_run(run.run_id).info.experiment_id
-    found = run.client.search_logged_models([experiment_id], f"source_run_id = '{run.run_id}' AND name = '{NAME}'")
+    found = list_logged_models(run.client, run.run_id, NAME)
     return found[0] if found else None
-
-
-def _get_or_create_model(run: MlflowRun) -> LoggedModel:
-    client, mlflow_run = run.client, run.client.get_run(run.run_id)
-    logged = find_logged_model(run) or client.create_logged_model(
-        mlflow_run.info.experiment_id, NAME, source_run_id=run.run_id, params=mlflow_run.data.params
-    )
-    outputs = mlflow_run.outputs.model_outputs if mlflow_run.outputs else []
-    if logged.model_id not in [output.model_id for output in outputs]:
-        client.log_outputs(run.run_id, [LoggedModelOutput(logged.model_id, step=0)])
-    return logged
-
-
-def register(run: MlflowRun, registered: str, run_name: str, input_warning: str = "") -> bool:
-    """Register the run's logged model once, as NAME or NAME@ALIAS. Return False if MLflow cannot load it.
-
-    The alias is set only the first time, so sending the run again does not take the alias back from a newer version.
-    """
-    name, _, alias = registered.partition("@")
-    if known := run.client.search_model_versions(f"name = '{name}' AND run_id = '{run.run_id}'"):
-        version = known[0]
-    else:
-        logged = find_logged_model(run)
-        assert logged is not None, "logged before it is registered"
-        if EXPORT_ERROR in logged.tags:
-            return False
-        mlflow.set_tracking_uri(run.client.tracking_uri)  # `register_model` uses MLflow's default client
-        mlflow.set_registry_uri(run.client.tracking_uri)
-        source = f"models:/{logged.model_id}"
-        tags = {RUN: run_name} | ({INPUTS: input_warning} if input_warning else {})
-        version = mlflow.register_model(source, name, await_registration_for=0, tags=tags)
-    if alias and version.tags.get(ALIAS) != alias:
-        run.client.set_registered_model_alias(name, alias, version.version)
-        run.client.set_model_version_tag(name, version.version, ALIAS, alias)
-    return True

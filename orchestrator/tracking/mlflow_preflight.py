@@ -22,6 +22,7 @@ from urllib.parse import unquote, urlencode, urlsplit
 import structlog
 
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
+from ripieno.orchestrator.storage.mlflow_uris import DATABRICKS, SQLITE, choose_registry, get_scheme, is_unity_catalog
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.access_problems import (
     ExperimentDeleted,
@@ -30,13 +31,16 @@ from ripieno.orchestrator.tracking.access_problems import (
     describe_outage,
     find_refusal,
 )
+from ripieno.orchestrator.tracking.mlflow_destination import Destination
+from ripieno.orchestrator.tracking.mlflow_variables import adopt_registry, list_ignored_variables
 from ripieno.orchestrator.tracking.mlflow_writer_connection import CheckAccess, WriterConnection
+from ripieno.orchestrator.tracking.params_and_tags import read_queue_tags
+from ripieno.orchestrator.tracking.unity_catalog_rules import describe_refused_name
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.spec import Spec
 
 QUICK_S, THOROUGH_S = 2.0, 45.0
-SQLITE = "sqlite:///"
 DATABASES = ("postgresql", "mysql", "mssql")
 SERVERS = ("http://", "https://")
 PROXIED = ("mlflow-artifacts:", *SERVERS)  # artifact locations that the server writes to
@@ -64,16 +68,20 @@ def check_tracking(
     An outage never stops a run. A resumed run cannot change its spec, so only what its user can fix stops it.
 
     Raises:
-        TrackingRefused: The spec has `registered_as`, and MLflow refuses the credentials or lacks a package.
+        TrackingRefused: The spec has `registered_as`, and MLflow refuses the name or credentials or lacks a package.
         ExperimentDeleted: The experiment of a new run is deleted.
     """
     names = [name for stage in (spec, *spec.then) if (name := stage.section.registered_as)]
     if not spec.tracking.enabled:
         return _warn(f"registered_as: {names[0]} has no effect, because tracking.enabled is false") if names else ""
-    uri, models = spec.tracking_uri(Path(spec.state)), [name.partition("@")[0] for name in names]
-    request = CheckAccess(uri, spec.tracking.experiment, models, action != "check", THOROUGH_S)
+    uri = spec.tracking_uri(Path(spec.state))
+    if not read_queue_tags():  # a submitted run has the controller's variables, not its user's
+        adopted = spec if action == "resume" else adopt_registry(spec)
+        for message in list_ignored_variables(adopted, uri, has_started=action == "resume"):
+            _log.warning("mlflow_variable_ignored", message=message)
+    destination = Destination(uri, spec.tracking.experiment, registry=spec.tracking.registry_uri)
     try:
-        problem = _find_problem(request, fork_server)
+        problem = find_problem(destination, names, fork_server, creates=action != "check")
     except ExperimentDeleted as deleted:
         if action != "resume":
             raise
@@ -87,6 +95,40 @@ def check_tracking(
     return _warn(f"{problem.message}. Training is not affected{failure}. `ripieno track sync` sends what MLflow misses")
 
 
+def find_problem(
+    destination: Destination, names: Sequence[str], fork_server: ForkServer | None = None, *, creates: bool = False
+) -> Problem | None:
+    """Return the first reason why MLflow would not record a run or register its models, or None.
+
+    Args:
+        names: The values of `registered_as`.
+        creates: Create the experiment if that is needed to check it.
+    Raises:
+        ExperimentDeleted: The experiment is deleted.
+    """
+    uri = destination.uri
+    registry = choose_registry(uri, destination.registry)
+    for name in names:
+        if why := describe_refused_name(registry, name):
+            return Problem("server", why)
+    if names and registry != uri and (why := _describe_local_registry(registry)):
+        return Problem("server", f"the model registry {why}")
+    if get_scheme(uri) == DATABRICKS and not destination.experiment.startswith("/"):
+        fix = f"Set tracking.experiment to a path such as /Shared/{destination.experiment}"
+        return Problem("server", f"Databricks has no experiment name {destination.experiment!r}. {fix}")
+    models = [name.partition("@")[0] for name in names]
+    return _find_problem(CheckAccess(uri, destination.experiment, registry, models, creates, THOROUGH_S), fork_server)
+
+
+def _describe_local_registry(registry: str) -> str:
+    """Return why a registry that is a folder or a SQLite file cannot be used, or ""."""
+    if registry.startswith(SQLITE):
+        file = Path(registry.removeprefix(SQLITE).partition("?")[0]).absolute()
+        can_write = _is_writable(file.parent.as_uri()) and not file.is_dir()
+        return "" if can_write else f"{registry!r} cannot be written. Set MLFLOW_REGISTRY_URI to another file"
+    return "" if is_unity_catalog(registry) else describe_file_store(registry)
+
+
 def _warn(message: str) -> str:
     _log.warning("tracking_unavailable", message=message)
     return message
@@ -95,12 +137,14 @@ def _warn(message: str) -> str:
 def _find_problem(request: CheckAccess, fork_server: ForkServer | None) -> Problem | None:
     """Look quickly, and ask a writer in doubt. Raises ExperimentDeleted."""
     uri, is_server = request.uri, request.uri.startswith(SERVERS)
+    asks_registry = bool(request.models) and request.registry != uri and not request.registry.startswith(SQLITE)
     try:
         rows = _query_briefly(uri, request.experiment)
     except Exception as error:
         if not is_server:  # or the database has no tables yet
             is_down = uri.startswith(DATABASES) and (isinstance(error, TimeoutError) or "connect" in str(error))
-            return find_refusal(error, uri) or (describe_outage(error, uri) if is_down else None)
+            problem = find_refusal(error, uri) or (describe_outage(error, uri) if is_down else None)
+            return problem or (_ask_writer(request, fork_server) if asks_registry else None)
         cause = getattr(error, "reason", error)
         if _is_down(error) and not (request.models and isinstance(cause, TimeoutError)):  # it may only be slow
             return describe_outage(error, uri)
@@ -109,7 +153,7 @@ def _find_problem(request: CheckAccess, fork_server: ForkServer | None) -> Probl
     if rows and not locations:
         raise ExperimentDeleted(uri, request.experiment, str(rows[0][0]))
     has_permissions = is_server or uri.startswith("databricks")
-    if (has_permissions and request.models) or not all(map(_is_writable, locations)):
+    if (has_permissions and request.models) or asks_registry or not all(map(_is_writable, locations)):
         return _ask_writer(request, fork_server)
     return None
 

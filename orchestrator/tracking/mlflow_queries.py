@@ -11,26 +11,28 @@ import logging
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import mlflow
 from mlflow import MlflowClient
 from mlflow.artifacts import download_artifacts
+from mlflow.entities.model_registry import ModelVersion
 from mlflow.exceptions import MlflowException
+
+from ripieno.orchestrator.storage.mlflow_uris import is_unity_catalog
+from ripieno.orchestrator.tracking.mlflow_searches import FINAL_MODEL, iter_versions, list_logged_models, open_registry
 
 MODEL_FILE = "model.safetensors"
 SEARCH_FILES = ("spec.json", "results/trials.arrow")
 REGISTRY = "models:/"
-PAGE = 1000  # model versions per request
 
 
 def fetch_model(uri: str, run_id: str, target: str) -> None:
-    """Download the run's newest safetensors model to `target`."""
+    """Download the run's final model, or else its newest safetensors model, to `target`."""
     mlflow.set_tracking_uri(uri)
     client = MlflowClient(tracking_uri=uri)
-    experiment = client.get_run(run_id).info.experiment_id
-    models = client.search_logged_models([experiment], f"source_run_id = '{run_id}'")
+    models = [*list_logged_models(client, run_id, FINAL_MODEL), *list_logged_models(client, run_id)]
     for model in models:
         location = f"{model.artifact_location.rstrip('/')}/{MODEL_FILE}"
         with tempfile.TemporaryDirectory(dir=Path(target).parent) as folder:
@@ -62,27 +64,49 @@ def fetch_search(uri: str, run_id: str, target: str) -> None:
         run.rename(target)
 
 
-def find_source_run(uri: str, registered: str) -> str:
-    """Return the run id for models:/NAME@ALIAS, models:/NAME/VERSION or models:/NAME/latest."""
-    client = MlflowClient(tracking_uri=uri, registry_uri=uri)
+def fetch_registered(uri: str, registry: str, registered: str, target: str) -> None:
+    """Download the safetensors file of a model version to `target`, without looking for its run."""
+    client = open_registry(uri, registry)
+    version = _find_version(client, registered)
+    mlflow.set_tracking_uri(client.tracking_uri)
+    mlflow.set_registry_uri(registry)
+    with tempfile.TemporaryDirectory(dir=Path(target).parent) as folder:
+        file = Path(download_artifacts(f"{REGISTRY}{version.name}/{version.version}", dst_path=folder), MODEL_FILE)
+        if not file.exists():
+            raise LookupError(f"the model version has no {MODEL_FILE}")
+        shutil.move(file, target)
+
+
+def find_source_run(uri: str, registry: str, registered: str) -> str:
+    """Return the run id of a model version."""
+    return str(_find_version(open_registry(uri, registry), registered).run_id)
+
+
+def _find_version(client: MlflowClient, registered: str) -> ModelVersion:
+    """Resolve models:/NAME@ALIAS, models:/NAME/VERSION or models:/NAME/latest."""
     name, separator, alias = registered.removeprefix(REGISTRY).partition("@")
     if separator:
-        return str(client.get_model_version_by_alias(name, alias).run_id)
+        return client.get_model_version_by_alias(name, alias)
     name, _, version = name.rpartition("/")
-    if version == "latest":
-        version = str(max(int(entry.version) for entry in client.search_model_versions(f"name = '{name}'")))
-    return str(client.get_model_version(name, version).run_id)
+    if version != "latest":
+        return client.get_model_version(name, version)
+    if not (versions := [*iter_versions(client, name)]):
+        raise LookupError(f"the model {name} has no versions")
+    return max(versions, key=lambda entry: int(entry.version))
 
 
-def list_versions(uri: str) -> dict[str, str]:
-    """Return NAME/VERSION for each run that is, or is the parent of, the source of a model version."""
-    client = MlflowClient(tracking_uri=uri, registry_uri=uri)
-    found, token = dict[str, str](), None
-    while True:
-        page = client.search_model_versions(max_results=PAGE, page_token=token)
-        found |= {version.run_id: f"{version.name}/{version.version}" for version in page if version.run_id}
-        if not (token := page.token):
-            break
+def list_versions(uri: str, registry: str, names: Sequence[str]) -> dict[str, str]:
+    """Return NAME/VERSION for each run that is, or is the parent of, the source of a model version.
+
+    Unity Catalog cannot list all versions, so there only the models `names` are searched.
+    """
+    client = open_registry(uri, registry)
+    found = {
+        version.run_id: f"{version.name}/{version.version}"
+        for name in (names if is_unity_catalog(registry) else [""])
+        for version in iter_versions(client, name)
+        if version.run_id
+    }
     for run_id, version in [*found.items()]:
         try:
             if parent := client.get_run(run_id).data.tags.get("mlflow.parentRunId"):
@@ -95,9 +119,10 @@ def list_versions(uri: str) -> dict[str, str]:
 
 QUERIES: Mapping[str, Callable[..., str | None]] = {
     "model": fetch_model,
+    "registered": fetch_registered,
     "search": fetch_search,
     "source-run": find_source_run,
-    "versions": lambda: json.dumps(list_versions(sys.stdin.read())),
+    "versions": lambda: json.dumps(list_versions(*json.load(sys.stdin))),
 }
 
 

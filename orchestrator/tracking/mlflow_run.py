@@ -18,11 +18,11 @@ from mlflow.exceptions import MlflowException
 from mlflow.utils.mlflow_tags import MLFLOW_PARENT_RUN_ID
 
 from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.storage.mlflow_uris import SQLITE
 from ripieno.orchestrator.storage.uris import redact_spec
 from ripieno.orchestrator.tracking.access_problems import ExperimentDeleted
 from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
 from ripieno.orchestrator.tracking.metrics_from_events import Point
-from ripieno.orchestrator.tracking.mlflow_preflight import SQLITE
 from ripieno.orchestrator.tracking.mlflow_writer_connection import Hello
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 from ripieno.orchestrator.tracking.params_and_tags import (
@@ -124,8 +124,8 @@ def open_run(hello: Hello, started: Started) -> MlflowRun:
 
 def open_experiment(uri: str, name: str) -> tuple[MlflowClient, str]:
     """Return a client and the ID of the experiment, which is created if necessary. Raises ExperimentDeleted."""
-    with _lock_database(uri):
-        client = _Client(uri, registry_uri=uri)
+    with lock_database(uri):
+        client = _Client(uri)
         return client, _get_or_create_experiment(client, uri, name)
 
 
@@ -182,7 +182,7 @@ def _get_artifact_location(uri: str) -> str | None:
 
 
 @contextlib.contextmanager
-def _lock_database(uri: str) -> Iterator[None]:
+def lock_database(uri: str) -> Iterator[None]:
     """Lock a SQLite database, which concurrent runs would corrupt by creating and migrating it at once."""
     if not uri.startswith(SQLITE):
         yield

@@ -13,6 +13,7 @@ from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.journal import record_serialization
 from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.storage.mlflow_uris import choose_registry
 from ripieno.orchestrator.storage.run_lookup import format_sync_command
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS
@@ -50,6 +51,8 @@ class TrackingReport:
         remark: A warning, such as why a model could not be exported, or "".
         registered: The model is in the registry. A model is registered only after it has been loaded and run.
         cause: What is missing and why, with the remark, or "".
+        model_uri: The `models:/` URI of the registered model, or "".
+        registry: The registry's URI without credentials, if it is not the tracking URI.
     """
 
     mlflow_run_id: str | None
@@ -58,6 +61,8 @@ class TrackingReport:
     remark: str = ""
     registered: bool = False
     cause: str = ""
+    model_uri: str = ""
+    registry: str = ""
 
 
 class Tracker:
@@ -79,6 +84,7 @@ class Tracker:
         self._handed_over_s = time.monotonic()
         self._lost = 0  # dropped entries
         self._error = ""
+        self._sync_options = ""
         self._link: WriterConnection | None = None
         try:
             self._link = WriterConnection(hello.folder / LOG, fork_server)
@@ -98,12 +104,17 @@ class Tracker:
         return cls(_make_hello(started, folder, destination, catching_up=False), started.run, 0.0, fork_server)
 
     @classmethod
-    def catch_up(cls, started: Started, folder: Path, destination: Destination, patience_s: float) -> Tracker:
+    def catch_up(
+        cls, started: Started, folder: Path, destination: Destination, patience_s: float, options: str = ""
+    ) -> Tracker:
         """Create a tracker that is fed a whole journal and sends everything that MLflow lacks.
 
-        Each call of `observe` may wait up to `patience_s` for a busy writer.
+        Each call of `observe` may wait up to `patience_s` for a busy writer. `options` are those of `track sync` that
+        chose the destination, for the command that the report suggests.
         """
-        return cls(_make_hello(started, folder, destination, catching_up=True), started.run, patience_s)
+        tracker = cls(_make_hello(started, folder, destination, catching_up=True), started.run, patience_s)
+        tracker._sync_options = options
+        return tracker
 
     @property
     def recorded_s(self) -> float:
@@ -148,14 +159,19 @@ class Tracker:
         if not missing:
             message = f"{server} has the complete record of run {self._run}, in experiment {self._hello.experiment!r}."
         else:
+            command = format_sync_command(self._hello.folder.with_name(self._run)) + self._sync_options
             message = (
                 f"{server} is missing data of run {self._run}: {'; '.join(missing)}. "
-                f"Send the missing data with: {format_sync_command(self._hello.folder.with_name(self._run))}"
+                f"Send the missing data with: {command}"
             )
         remark = answer.remark if isinstance(answer, Report) else ""
-        registered = isinstance(answer, Report) and answer.registered
+        model_uri = answer.model_uri if isinstance(answer, Report) else ""
+        registry = "" if self._hello.registry == self._hello.uri else redact_credentials(self._hello.registry)
         cause = f"MLflow lacks {'; '.join(missing)}. {remark}".rstrip() if missing else remark
-        return TrackingReport(identity or None, not missing, f"{message} {remark}".rstrip(), remark, registered, cause)
+        message = f"{message} {remark}".rstrip()
+        return TrackingReport(
+            identity or None, not missing, message, remark, bool(model_uri), cause, model_uri, registry
+        )
 
     def _hand_over(self) -> None:
         if self._entries and not self._offer(Entries(self._entries, whole=not self._lost)):
@@ -212,4 +228,5 @@ def _make_hello(started: Started, folder: Path, destination: Destination, catchi
         destination.experiment,
         catching_up,
         destination.parent,
+        choose_registry(destination.uri, destination.registry),
     )

@@ -132,6 +132,7 @@ class Hello(msgspec.Struct, frozen=True, tag=True):
         folder: The run's folder.
         catching_up: Query MLflow first, and send only what it lacks.
         parent: The folder of the parent run, if any.
+        registry: The model registry's URI. "" means `uri`.
     """
 
     started: bytes
@@ -140,6 +141,7 @@ class Hello(msgspec.Struct, frozen=True, tag=True):
     experiment: str
     catching_up: bool
     parent: Path | None = None
+    registry: str = ""
 
 
 class Entries(msgspec.Struct, frozen=True, tag=True):
@@ -170,23 +172,28 @@ class Goodbye(msgspec.Struct, frozen=True, tag=True):
 
 
 class Report(msgspec.Struct, frozen=True, tag=True):
-    """The writer's only reply: a phrase for each item that MLflow lacks, with the reason, and an optional warning."""
+    """The writer's only reply: a phrase for each item that MLflow lacks, with the reason, and an optional warning.
+
+    `model_uri` is the `models:/` URI of the model, if it is registered.
+    """
 
     missing: list[str]
     remark: str
-    registered: bool = False
+    model_uri: str = ""
 
 
 class CheckAccess(msgspec.Struct, frozen=True, tag=True):
     """The only message to a writer that logs nothing. The reply is a Problem, or an empty Report.
 
     Attributes:
+        registry: The model registry's URI.
         models: The registered models that get a new version.
         creates: Create the experiment if it is missing, which decides its artifact location.
     """
 
     uri: str
     experiment: str
+    registry: str
     models: list[str]
     creates: bool
     timeout_s: float

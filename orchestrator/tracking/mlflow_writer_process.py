@@ -18,6 +18,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from math import inf
 from pathlib import Path
@@ -47,13 +48,17 @@ from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM, sanitize_name
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, is_command, read_queue_tags
 from ripieno.orchestrator.tracking.request_timeouts import (
     CATCHING_UP_TIMEOUT_S,
-    LONGEST_TIMEOUT_S,
     SUBMITTED_TIMEOUT_S,
     adapt_timeout,
-    extend_timeout,
     raise_timeout,
 )
-from ripieno.orchestrator.tracking.run_id_file import ParentMissing, load_identity, load_recorded_s, save_identity
+from ripieno.orchestrator.tracking.run_id_file import (
+    ParentMissing,
+    load_identity,
+    load_recorded_s,
+    save_identity,
+    save_registry,
+)
 
 
 class RedactingFormatter(logging.Formatter):
@@ -84,6 +89,7 @@ ENVIRONMENT = {
     "CUDA_VISIBLE_DEVICES": "",  # the model is exported on the CPU
 }
 LONGEST_PAUSE_S = 30.0
+REGISTRY_ATTEMPTS = 10  # of a registry other than the tracking server; about 5 s if it refuses connections
 USER_RECORDS_S = 2.0  # maximum time spent on the task's records before logging the run's own metrics again
 SYSTEM_METRICS_INTERVAL_S = 5.0  # interval of the system metrics
 SUBMITTED_METRICS_INTERVAL_S = 30.0  # a controller's runs all describe one host to one server
@@ -118,8 +124,9 @@ class Writer:
         self._missing: dict[str, list[str]] = {}  # missing items by reason
         self._spans: RunTrace | None = None
         self._outcome = ABANDONED
-        self._registered = self._has_spec = False
-        self._uri = self._artifact_uri = ""
+        self._has_spec = False
+        self._uri = self._artifact_uri = self._registry = ""
+        self._model_uri = ""  # set once the model is registered
 
     def record(self) -> Report | Problem:
         """Log all messages until the connection closes, and report what is missing."""
@@ -131,6 +138,7 @@ class Writer:
                 return _check_access(hello) or Report([], "")
             assert isinstance(hello, Hello)
             self._uri = hello.uri
+            self._registry = hello.registry or hello.uri
             started = record_serialization.decode(hello.started)
             assert isinstance(started, Started)
             self._catching_up, self._zero_ms = hello.catching_up, get_start_ms(started)
@@ -147,7 +155,7 @@ class Writer:
                 self._artifact_uri = run.client.get_run(run.run_id).info.artifact_uri
                 run.upload_spec(started)
                 self._has_spec = True
-            records = _open_user_records(run, hello)
+            records = _open_user_records(run, hello, started)
             goodbye = self._log_all(run, messages, hello, started.paths, records)
         except LoggingAbandoned as error:
             while self._inbox.take():
@@ -190,10 +198,13 @@ class Writer:
         self._try("the outcome", lambda: run.end(final.outcome, self._get_end_ms() or final.ended_ms, final.tags))
         if artifacts := final.artifacts:
             self._try("the result files", lambda: run.upload(artifacts))
+        register = None
         if model := final.model:
             logged = self._try("the model", lambda: _log_model(run, model, started.paths, model_points, self._exported))
-            if logged and (name := final.registered):
-                self._try("the registry entry", lambda: self._register(run, name, started.run, folder, model))
+            if logged and final.registered:
+                register = partial(self._register, run, final.registered, started.run, folder, model)
+        if register is not None and self._registry == self._uri:
+            self._try("the registry entry", register)
         if not self._has_spec:
             self._try("spec.json", lambda: run.upload_spec(started))
         if children := final.children:  # the best trials must not wait for the records of thousands of others
@@ -205,19 +216,30 @@ class Writer:
         parents = [*final.parents, *(ParentRun(run.run_id, child.key) for child in final.children if child.model)]
         if final.splits or parents:
             self._try("the datasets and parent models", lambda: _log_inputs(run, started, folder, final, parents))
+        if register is not None and self._registry != self._uri:  # last, so that its outage delays nothing else
+            self._try_separate_registry(register)
         missing = [f"{', '.join(items)} ({reason})" for reason, items in self._missing.items()]
-        return Report(missing, " ".join(dict.fromkeys(self._remarks)), self._registered)
+        return Report(missing, " ".join(dict.fromkeys(self._remarks)), self._model_uri)
 
     def _register(self, run: MlflowRun, name: str, run_name: str, folder: Path, model: ModelFiles) -> None:
-        from ripieno.orchestrator.tracking.mlflow_logged_model import register
+        from ripieno.orchestrator.tracking.model_registration import register
         from ripieno.trainers.weights.model_description import read_description
 
         warning = read_description(model.weights).interface.input_warning
-        # A second `track sync`, or a request that is repeated after a timeout, would add a second version.
-        with (folder / LOG).open("ab") as lock, extend_timeout(LONGEST_TIMEOUT_S):
+        with (folder / LOG).open("ab") as lock:  # a second `track sync` would add a second version
             fcntl.flock(lock, fcntl.LOCK_EX)
-            self._registered = register(run, name, run_name, warning)
-        self._remarks += [warning] if warning and self._registered else []
+            self._model_uri = register(run, self._registry, name, run_name, warning)
+        if self._model_uri:
+            save_registry(folder, self._uri, self._registry)
+        self._remarks += [warning] if warning and self._model_uri else []
+
+    def _try_separate_registry(self, attempt: Callable[[], None]) -> None:
+        """Like `_try`, but with few attempts, and naming the registry as the cause of a failure."""
+        try:
+            self._retry_with_backoff(attempt, self._registry, REGISTRY_ATTEMPTS)
+        except LoggingAbandoned as error:
+            item = f"the entry in the model registry at {redact_credentials(self._registry)}"
+            self._missing.setdefault(str(error), []).append(item)
 
     def _log_all(
         self, run: MlflowRun, messages: Sequence[object], hello: Hello, paths: Sequence[str], records: UserRecords
@@ -293,20 +315,24 @@ class Writer:
         self._remarks += [remark] if remark else []
         return True
 
-    def _retry_with_backoff(self, attempt: Callable[[], _T]) -> _T:
-        """Retry with exponential backoff until the attempt succeeds. Raises LoggingAbandoned."""
+    def _retry_with_backoff(self, attempt: Callable[[], _T], uri: str = "", attempts: float = inf) -> _T:
+        """Retry with exponential backoff until the attempt succeeds. Raises LoggingAbandoned.
+
+        `uri` is the server that is asked, if it is not the tracking server.
+        """
         pause_s = 1.0
         while True:
+            attempts -= 1
             try:
                 return attempt()
             except Exception as error:
                 adapt_timeout(error)
-                refusal = find_refusal(error, self._uri, artifacts=self._artifact_uri)
+                refusal = find_refusal(error, uri or self._uri, artifacts=self._artifact_uri)
                 reason = refusal.message if refusal else summarize_error(error)
                 if reason != self._last_error:
                     _log.warning("attempt_failed", exc_info=True)
                 self._last_error = reason
-                if self._is_permanent_error(error, refusal):
+                if not attempts or self._is_permanent_error(error, refusal):
                     raise LoggingAbandoned(reason) from error
                 if not self._inbox.pause(pause_s):
                     self._timed_out = True
@@ -379,10 +405,11 @@ def _open(hello: Hello, started: Started) -> MlflowRun:
     return open_run(hello, started)
 
 
-def _open_user_records(run: MlflowRun, hello: Hello) -> UserRecords:
+def _open_user_records(run: MlflowRun, hello: Hello, started: Started) -> UserRecords:
     from ripieno.orchestrator.tracking.user_log_upload import UserRecords
 
-    return UserRecords(run, hello.folder)
+    has_task = isinstance(started.spec, Mapping) and bool(started.spec.get("task"))
+    return UserRecords(run, hello.folder, has_final_model=has_task)
 
 
 def _send_user_records(records: UserRecords, budget_s: float) -> str:

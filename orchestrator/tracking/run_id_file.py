@@ -5,10 +5,26 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import msgspec
+
 from ripieno.orchestrator.storage.safe_file_writes import read_file, write_durably
 from ripieno.orchestrator.storage.uris import redact_credentials
 
 FILE = "mlflow.json"
+
+
+class Identity(msgspec.Struct, frozen=True):
+    """A run's place in one MLflow. URIs are without credentials.
+
+    Attributes:
+        recorded_s: The run time up to which metrics are logged.
+        registries: The model registries in which Ripieno has registered this MLflow run's model.
+    """
+
+    uri: str
+    run_id: str
+    recorded_s: float = 0.0
+    registries: tuple[str, ...] = ()
 
 
 class ParentMissing(Exception):
@@ -24,12 +40,12 @@ class ParentMissing(Exception):
 
 def load_identity(folder: Path, uri: str) -> str:
     """Return the MLflow run id at this tracking URI, or "" if there is none yet."""
-    return _load_id_file(folder, uri)[0]
+    return _find_identity(folder, uri).run_id
 
 
 def load_recorded_s(folder: Path, uri: str) -> float:
     """Return the run time up to which MLflow is known to have the run's metrics."""
-    return _load_id_file(folder, uri)[1]
+    return _find_identity(folder, uri).recorded_s
 
 
 def make_run_url(uri: str, run_id: str) -> str:
@@ -38,12 +54,8 @@ def make_run_url(uri: str, run_id: str) -> str:
 
 
 def load_stored_identity(folder: Path) -> tuple[str, str]:
-    """Return the tracking URI, without credentials, and the MLflow run id of the run in this folder, or two ""."""
-    try:
-        kept = json.loads(read_file(folder / FILE))
-        return str(kept["uri"]), str(kept["run_id"])
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
-        return "", ""
+    """Return the latest tracking URI, without credentials, and MLflow run id of the run in this folder, or two ""."""
+    return next(((identity.uri, identity.run_id) for identity in list_identities(folder)), ("", ""))
 
 
 def load_run_url(folder: Path) -> str:
@@ -51,17 +63,34 @@ def load_run_url(folder: Path) -> str:
     return make_run_url(*load_stored_identity(folder))
 
 
-def save_identity(folder: Path, uri: str, run_id: str, until_s: float = 0.0) -> None:
-    """Save the MLflow run id, and the run time `until_s` up to which metrics are logged."""
-    kept = {"uri": redact_credentials(uri), "run_id": run_id, "recorded_s": until_s}
-    write_durably(folder / FILE, [json.dumps(kept).encode()])
-
-
-def _load_id_file(folder: Path, uri: str) -> tuple[str, float]:
+def list_identities(folder: Path) -> list[Identity]:
+    """Return the run's identity at each tracking URI that it was sent to, the latest first."""
     try:
         kept = json.loads(read_file(folder / FILE))
-        if redact_credentials(kept["uri"]) == redact_credentials(uri):
-            return str(kept["run_id"]), float(kept["recorded_s"])
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
-        pass
-    return "", 0.0
+        return msgspec.convert([kept, *kept.get("earlier", ())], list[Identity])
+    except (OSError, ValueError, TypeError, AttributeError, RecursionError, msgspec.ValidationError):
+        return []
+
+
+def save_identity(folder: Path, uri: str, run_id: str, until_s: float = 0.0) -> None:
+    """Save the MLflow run id, and the run time `until_s` up to which metrics are logged."""
+    known = _find_identity(folder, uri)
+    _save(folder, Identity(known.uri, run_id, until_s, known.registries if known.run_id == run_id else ()))
+
+
+def save_registry(folder: Path, uri: str, registry: str) -> None:
+    """Save that this registry has a version from the MLflow run at `uri`."""
+    known = _find_identity(folder, uri)
+    registries = tuple(dict.fromkeys([*known.registries, redact_credentials(registry)]))
+    _save(folder, msgspec.structs.replace(known, registries=registries))
+
+
+def _save(folder: Path, identity: Identity) -> None:
+    earlier = [other for other in list_identities(folder) if redact_credentials(other.uri) != identity.uri]
+    write_durably(folder / FILE, [msgspec.json.encode({**msgspec.structs.asdict(identity), "earlier": earlier})])
+
+
+def _find_identity(folder: Path, uri: str) -> Identity:
+    uri = redact_credentials(uri)
+    found = (identity for identity in list_identities(folder) if redact_credentials(identity.uri) == uri)
+    return msgspec.structs.replace(next(found, Identity(uri, "")), uri=uri)

@@ -8,15 +8,15 @@ from ripieno.orchestrator.summary.registration_outcome import apply_registration
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.tracking.mlflow_tracker import TrackingReport
 
-LABELS = ("registered", "not registered", "not recorded", "in MLflow")
+LABELS = ("registered", "not registered", "registry", "not recorded", "in MLflow")
 
 
 def apply_report(outcome: Outcome, report: TrackingReport, registered_as: str | None) -> Outcome:
     """Return the outcome with this report in place of any earlier one."""
     rows = [row for row in outcome.rows if row[0] not in LABELS]
     if (name := registered_as) and outcome.weights_sha256:
-        uri = f"models:/{name}" if "@" in name else f"models:/{name}/latest"
-        rows.append(("registered", uri) if report.registered else ("not registered", name))
+        rows.append(("registered", report.model_uri) if report.registered else ("not registered", name))
+        rows += [("registry", report.registry)] if report.registry else []
         outcome = apply_registration(outcome, [] if report.registered else [name], report.cause)
     rows += [] if report.complete or outcome.unregistered else [("not recorded", report.message)]
     rows += [("in MLflow", report.remark)] if report.remark else []

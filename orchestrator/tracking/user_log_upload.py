@@ -18,6 +18,8 @@ from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS, read_records
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
+from ripieno.orchestrator.tracking.mlflow_searches import FINAL_MODEL
+from ripieno.orchestrator.tracking.model_linking import link_model
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 from ripieno.orchestrator.tracking.nested_mlflow_runs import TrialRuns
 
@@ -30,21 +32,29 @@ PREFIXED_TRIALS = frozenset(f"trial-{number}" for number in range(100))
 
 RESERVED_TAGS = ("ripieno.", "mlflow.parentRunId", "mlflow.user", "mlflow.source.")
 MAX_NAMES_SHOWN = 5
+USER_MODEL = "user_model"
+"""The name of a task's own model if it would be taken for the final one."""
 
 
 class UserRecords:
     """Sends each record once, also across resumes and `track sync`.
 
+    Args:
+        has_final_model: Ripieno logs a model named "model" to this run or its trials.
+
     Attributes:
         rejected: Names that MLflow cannot take, such as a parameter that changed. They stay in the run's folder.
     """
 
-    def __init__(self, run: MlflowRun, folder: Path) -> None:
+    def __init__(self, run: MlflowRun, folder: Path, *, has_final_model: bool = False) -> None:
         self._run, self._folder, self._offset = run, folder, 0
+        self._renamed = {FINAL_MODEL: USER_MODEL} if has_final_model else {}
+        self._offsets: dict[str, int] = {}  # by MLflow run, since `track sync` may send to several servers
         self.trials = TrialRuns(run)
         self.rejected: dict[str, None] = {}
         with suppress(OSError, ValueError, KeyError, TypeError):
-            self._offset = int(json.loads((folder / PROGRESS).read_bytes())[run.run_id])
+            self._offsets = dict(json.loads((folder / PROGRESS).read_bytes()))
+            self._offset = int(self._offsets[run.run_id])
 
     def send_batch(self) -> bool:
         """Send the next records, and return False if there were none. Safe to retry."""
@@ -65,8 +75,11 @@ class UserRecords:
         for name in dict.fromkeys(record["file"] for record in records if "file" in record):
             path, folder = str(self._folder / ARTIFACTS / name), posixpath.dirname(name) or None
             self._send(name, partial(self._run.client.log_artifact, self._run.run_id, path, folder))
-        self._offset = offset
-        write_durably(self._folder / PROGRESS, [json.dumps({self._run.run_id: offset}).encode()])
+        models = {(record.get("child", ""), record["model"]): record for record in records if "model" in record}
+        for (child, name), record in models.items():
+            self._send(f"the model {name}", partial(self._send_model, child, name, record))
+        self._offset = self._offsets[self._run.run_id] = offset
+        write_durably(self._folder / PROGRESS, [json.dumps(self._offsets).encode()])
         return True
 
     def describe_rejected(self) -> str:
@@ -86,6 +99,10 @@ class UserRecords:
             self._send("metrics", partial(run.log, points[start : start + METRICS_PER_REQUEST]))
         self._send_params(run, [record for record in records if "params" in record])
         self._send_tags(run, {name: value for record in records for name, value in record.get("tags", {}).items()})
+
+    def _send_model(self, child: str, name: str, record: Mapping[str, Any]) -> None:
+        run = self.trials.open(child, record["ms"]) if child else self._run
+        link_model(run, self._folder / ARTIFACTS / child / name, self._renamed.get(name, name), record["step"])
 
     def _send_params(self, run: MlflowRun, records: Sequence[Mapping[str, Any]]) -> None:
         known = run.client.get_run(run.run_id).data.params if records else {}

@@ -122,6 +122,13 @@ def write_strings(kind: str, values: Mapping[str, object], **fields: bool) -> No
         _write_mapping(scope, kind, strings, STRINGS_PER_RECORD, **fields)
 
 
+def write_model(name: str) -> None:
+    """Tell the present destination that the files of the folder `name` are a complete MLflow model."""
+    if (scope := _get_live_scope()) is not None and scope.destination is not None:
+        record = {"model": normalize_file_name(name), "step": scope.step, "ms": time.time_ns() // 1_000_000}
+        scope.destination(record | _get_child(scope), None)
+
+
 def write_file(name: str, contents: IO[bytes]) -> None:
     """Send a file to the present destination. Raises ValueError for an invalid name."""
     if (scope := _get_live_scope()) is not None and scope.destination is not None:
@@ -144,9 +151,14 @@ def _get_live_scope() -> Scope | None:
 
 def _write_mapping(scope: Scope, kind: str, values: Mapping[str, object], per_record: int, **fields: int) -> None:
     assert scope.destination is not None
-    items, child = list(values.items()), {"child": scope.prefix[:-1]} if scope.prefix else {}
+    items = list(values.items())
     for start in range(0, len(items), per_record):
-        scope.destination({kind: dict(items[start : start + per_record]), **child, **fields}, None)
+        scope.destination({kind: dict(items[start : start + per_record]), **_get_child(scope), **fields}, None)
+
+
+def _get_child(scope: Scope) -> dict[str, str]:
+    """Return the field of a record that names its trial, if any."""
+    return {"child": scope.prefix[:-1]} if scope.prefix else {}
 
 
 def _to_float(name: str, value: Any) -> float:

@@ -24,7 +24,7 @@ from mlflow.tracking._tracking_service.utils import _tracking_store_registry
 from mlflow.utils.async_logging.run_operations import RunOperations
 from mlflow.utils.validation import _validate_metric
 
-from ripieno.run_logging.log_functions import log_file, log_text, write_file, write_metrics, write_strings
+from ripieno.run_logging.log_functions import log_file, log_text, write_file, write_metrics, write_model, write_strings
 from ripieno.run_logging.mlflow_function_redirection import (
     EXPERIMENT,
     EXPERIMENT_ID,
@@ -93,6 +93,11 @@ class _RunCalls:
     def get_logged_model(self, model_id: str, *_: object, **__: object) -> LoggedModel:
         return _models[model_id]
 
+    def finalize_logged_model(self, model_id: str, status: object = "READY") -> LoggedModel:
+        if str(status) == "READY":
+            write_model(_models[model_id].name)
+        return _models[model_id]
+
     def get_experiment(self, experiment_id: str) -> Experiment:
         return EXPERIMENT
 
@@ -100,10 +105,9 @@ class _RunCalls:
         return PagedList([], None)
 
     def ignore(self, *_: object, **__: object) -> None:
-        """Ripieno sets the run's status, and a model is stored as plain files."""
+        """Ripieno sets the run's status, and links a model to the run once it is finalized."""
 
     log_batch_async, log_metric_async, log_param_async, set_tag_async = log_batch, log_metric, log_param, set_tag
-    finalize_logged_model = get_logged_model
     set_experiment_tag = ignore
     update_run_info = log_outputs = record_logged_model = set_logged_model_tags = log_logged_model_params = ignore
 

@@ -9,7 +9,7 @@ from mlflow import start_run
 from torch import nn
 
 import ripieno
-from ripieno.data import digits
+from ripieno.data import ArrowData, digits
 
 mlflow.set_experiment("mine")
 
@@ -76,3 +76,30 @@ def log_values(config):
     mlflow.log_param("depth", config["x"] + 1)
     mlflow.set_tag("note", f"x is {config['x']}")
     return {"loss": config["x"]}
+
+
+def log_constant_model(value, name):
+    """Log a model that predicts `value`."""
+    from sklearn.dummy import DummyRegressor
+
+    model = DummyRegressor().fit([[0]], [value])
+    mlflow.sklearn.log_model(model, name=name, pip_requirements=[], serialization_format="pickle")
+
+
+def log_trial_model(config):
+    log_constant_model(config["x"], "model")
+    return {"loss": config["x"]}
+
+
+class LogsModel(Buggy):
+    def summary(self, figures):
+        log_constant_model(1, "model")
+        return {}
+
+
+class Table(ripieno.Task):
+    def model(self):
+        return nn.Linear(1, 2)
+
+    def data(self, split):
+        return ArrowData("rows.csv", columns=(["size"], "label"), classes=("a", "b"))

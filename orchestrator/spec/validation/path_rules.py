@@ -21,6 +21,7 @@ PATH_KEYS: Mapping[str, Callable[[str], str]] = {
     "state": partial(describe_uri, fix=STATE_FIX),
     "storage": describe_mistyped_uri,
     "tracking.uri": describe_database_uri,
+    "tracking.registry_uri": describe_database_uri,
     "serve.certificates": describe_uri,
     "predict.files": describe_uri,
     **{f"merge.{key}": describe_model_uri for key in ("sources", "sources.path", "base", "base.path")},

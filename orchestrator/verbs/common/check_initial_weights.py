@@ -28,7 +28,8 @@ def check_start(spec: Spec, start: str, context: Context | None, *, unchanged: b
 
     keys, section = (spec.verb, "start"), spec.section
     try:
-        model = find_models(start, Path(spec.state), spec.tracking_uri(Path(spec.state)))[0]
+        state = Path(spec.state)
+        model = find_models(start, state, spec.tracking_uri(state), spec.tracking.registry_uri)[0]
     except BadInput as error:
         yield reject(keys, f"{str(error).rstrip('.')}.")
         return

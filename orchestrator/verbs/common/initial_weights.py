@@ -22,7 +22,7 @@ def locate_start(spec: Spec, start: str | None) -> Mapping[str, Path]:
     state = Path(spec.state)
     if start.startswith(RUN):
         warn_about_leakage(spec, start.removeprefix(RUN))
-    return {"start": find_model_file(start, state, spec.tracking_uri(state))}
+    return {"start": find_model_file(start, state, spec.tracking_uri(state), spec.tracking.registry_uri)}
 
 
 def resolve_start(spec: Spec) -> Spec:

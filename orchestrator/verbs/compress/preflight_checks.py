@@ -54,7 +54,8 @@ def inherit_model_arguments(spec: Spec) -> Spec:
     compress, state = get_section(spec), Path(spec.state)
     if compress.start is not None and not compress.model:
         with suppress(BadInput):
-            arguments = find_models(compress.start, state, spec.tracking_uri(state))[0].arguments
+            found = find_models(compress.start, state, spec.tracking_uri(state), spec.tracking.registry_uri)
+            arguments = found[0].arguments
             return spec.model_copy(update={"compress": compress.model_copy(update={"model": arguments or {}})})
     return spec
 

@@ -52,7 +52,7 @@ def _find_model(spec: Spec) -> FoundModel:
     from ripieno.orchestrator.models.model_reference_resolution import find_models
 
     state = Path(spec.state)
-    return find_models(str(_get_section(spec).start), state, spec.tracking_uri(state))[0]
+    return find_models(str(_get_section(spec).start), state, spec.tracking_uri(state), spec.tracking.registry_uri)[0]
 
 
 def _resolve(spec: Spec) -> Spec:
