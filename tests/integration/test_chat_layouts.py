@@ -127,6 +127,7 @@ def test_written_nulls_stay_and_those_of_a_table_format_go(task):
 
     task.tokenizer.chat_template = TEMPLATES["plain"]
     rows = [make_row({name: 1}, {"properties": {name: {"type": "integer"}}}) for name in "ab"]
+    rows = json.loads(json.dumps(rows, sort_keys=True))  # as older versions of pyarrow do
     for padded, row in zip(pa.Table.from_pylist(rows).to_pylist(), rows, strict=True):
         assert read_trained(task, padded) == render(task, row)
 

@@ -74,13 +74,21 @@ class _Column:
         self.is_json = self.shape.needs_json()
         if not self.is_json and not self.problem:
             try:
-                self.chunks = _append_chunk(self.chunks, values)
+                self._append_typed(values)
             except CONVERSION_ERRORS as error:
                 self.problem = _describe_mismatch(self.chunks, values, start, error)
         if self.problem and self.shape.has_objects:
             self.is_json = True
         if self.is_json:
             self.chunks = []
+
+    def _append_typed(self, values: list[Any]) -> None:
+        if not self.shape.is_exact:
+            self.chunks = _append_chunk(self.chunks, values)
+            return
+        self.chunks = _append_chunk(self.chunks, values, self.shape.order_fields(pa.infer_type(values)))
+        kind = self.chunks[0].type
+        self.is_json = kind != self.shape.order_fields(kind)  # earlier chunks were not yet known to be chat
 
 
 class _Columns:
@@ -101,8 +109,7 @@ class _Columns:
                 pairs.append((mark_unreadable(pa.field(name, pa.null()), column.problem), pa.nulls(self.rows)))
             else:
                 field = pa.field(name, column.chunks[0].type)
-                is_exact = column.shape.is_chat and column.shape.has_objects
-                pairs.append((mark_exact(field) if is_exact else field, pa.chunked_array(column.chunks)))
+                pairs.append((mark_exact(field) if column.shape.is_exact else field, pa.chunked_array(column.chunks)))
         if depth < MAX_FIELD_DEPTH:
             for name, values in texts.items():
                 pairs += [pair for pair in _extract_fields(name, values, depth) if pair[0].name not in self.by_name]
@@ -168,9 +175,9 @@ def _iterate_fields(name: str, column: Any, keys: Collection[str]) -> Iterator[d
         yield {f"{name}.{key}": item for key, item in value.items() if key in keys}
 
 
-def _append_chunk(chunks: list[Any], values: Sequence[Any]) -> list[Any]:
+def _append_chunk(chunks: list[Any], values: Sequence[Any], values_type: Any = None) -> list[Any]:
     """Append values to a column, widening its type if necessary."""
-    added = pa.array(values)
+    added = pa.array(values, values_type)
     if added.type == chunks[0].type:
         return [*chunks, added]
     kind = find_common_type([chunks[0].type, added.type])

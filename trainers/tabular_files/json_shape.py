@@ -10,6 +10,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any
 
+import pyarrow as pa
+
 CHAT_COLUMNS = ("messages", "conversations", "tools", "chat_template_kwargs")
 CHAT_KEYS = (
     {"role", "content"},
@@ -57,12 +59,26 @@ class ColumnShape:
         if self.is_chat or self.has_objects or any(map(_starts_with_object, values)):
             self._visit((), [value for value in values if value is not None])
 
+    @property
+    def is_exact(self) -> bool:
+        """True if the column must keep its values as they are written."""
+        return self.is_chat and self.has_objects
+
     def needs_json(self) -> bool:
         """Return whether Arrow's types would change a chat column, or take more than linear memory."""
-        if self.is_chat and self.has_objects and not self._is_uniform:
+        if self.is_exact and not self._is_uniform:
             return True
         fields = sum(position.objects * len(position.keys) for position in self._positions.values())
         return fields > FREE_FIELDS + MAX_FIELDS_PER_KEY * self._written_keys
+
+    def order_fields(self, kind: Any, path: tuple[str | None, ...] = ()) -> Any:
+        """Return a uniform column's type with its fields in the written order. Older versions of pyarrow sort them."""
+        if pa.types.is_list(kind):
+            return pa.list_(self.order_fields(kind.value_type, (*path, None)))
+        if not pa.types.is_struct(kind):
+            return kind
+        (order,) = self._positions[path].key_orders
+        return pa.struct([(key, self.order_fields(kind.field(key).type, (*path, key))) for key in order])
 
     def _visit(self, path: tuple[str | None, ...], values: list[Any]) -> None:
         """Note the values at a path, in which None stands for the items of a list."""

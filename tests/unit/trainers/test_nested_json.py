@@ -66,7 +66,7 @@ def test_records_are_structs_whose_fields_become_tensors():
 def test_uniform_conversations_are_structs():
     rows = [{"messages": [{"role": "user", "content": text}]} for text in "ab"]
     files = [write_lines("a.jsonl", rows), write_lines("b.jsonl", rows)]
-    assert read_table(files).schema == pa.Table.from_pylist(rows).schema
+    assert read_table(files)["messages"].type == pa.list_(pa.struct({"role": pa.string(), "content": pa.string()}))
 
 
 def test_the_fields_of_objects_without_a_common_type_can_be_selected():
@@ -89,4 +89,4 @@ def test_missing_cells_are_filled_or_dropped():
 def test_a_parquet_file_joins_a_json_file_without_its_added_nulls():
     rows = [{"messages": call(a=1)}, {"messages": call(b="x")}]
     pq.write_table(pa.Table.from_pylist(rows), "a.parquet")
-    assert_same_json(read_table(["a.parquet", write_lines("b.jsonl", rows)]).to_pylist(), rows * 2)
+    assert read_table(["a.parquet", write_lines("b.jsonl", rows)]).to_pylist() == rows * 2
