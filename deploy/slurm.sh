@@ -52,8 +52,7 @@ done
 python3 - "$head:$port" "$SLURM_JOB_NUM_NODES" "${JOIN_TIMEOUT_S:-900}" "$cluster" <<'END'
 import os, sys, time
 from contextlib import suppress
-from ripieno.cluster.launchers.errors import ClusterError
-from ripieno.cluster.launchers.ray_private_api import list_nodes
+from ripieno.cluster.launchers import ClusterError, list_nodes
 
 address, (nodes, timeout_s, srun) = sys.argv[1], map(int, sys.argv[2:])
 deadline_s, joined = time.monotonic() + timeout_s, 0
