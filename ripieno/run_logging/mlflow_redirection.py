@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 import json
 import posixpath
+import warnings
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from itertools import groupby
@@ -38,6 +39,7 @@ from ripieno.run_logging.mlflow_function_redirection import (
 from ripieno.run_logging.scope import get_scope
 
 MODEL_PREFIX = "m-ripieno-"
+VERSIONS_TAG = "mlflow.modelVersions"  # set when a logged model is registered
 ID_KEYWORDS = ("run_id", "model_id", "experiment_id", "experiment_ids")
 TABLE_SUFFIXES, MAX_TABLE_BYTES = (".json", ".parquet"), 16 << 20
 
@@ -98,6 +100,14 @@ class _RunCalls:
             write_model(_models[model_id].name)
         return _models[model_id]
 
+    def set_logged_model_tags(self, model_id: str, tags: Sequence[Any]) -> None:
+        if any(tag.key == VERSIONS_TAG for tag in tags):
+            warnings.warn(
+                "a model that a task or objective registers itself cannot be loaded from the registry, because it has "
+                "no ID in MLflow yet. Use the spec key registered_as, or register the logged model after the run.",
+                stacklevel=1,
+            )
+
     def get_experiment(self, experiment_id: str) -> Experiment:
         return EXPERIMENT
 
@@ -109,7 +119,7 @@ class _RunCalls:
 
     log_batch_async, log_metric_async, log_param_async, set_tag_async = log_batch, log_metric, log_param, set_tag
     set_experiment_tag = ignore
-    update_run_info = log_outputs = record_logged_model = set_logged_model_tags = log_logged_model_params = ignore
+    update_run_info = log_outputs = record_logged_model = log_logged_model_params = ignore
 
 
 class _Store:
