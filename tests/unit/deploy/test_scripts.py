@@ -16,6 +16,9 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.support.message_assertions import Mentions
+from tests.support.slurm_stand_in import SRUN, make_job_variables
+
 DEPLOY = Path(__file__).parents[3] / "deploy"
 PATIENCE_S = 30.0
 
@@ -33,18 +36,6 @@ called()
 if "--head" in sys.argv:
     listens = socket.create_server(("", int(options["--port"])))
 signal.pause()
-"""
-SRUN = """
-_, tasks, cpus, *command = sys.argv
-count = int(tasks.removeprefix("--ntasks="))
-tasks, stopped = [], []
-signal.signal(signal.SIGTERM, lambda *_: [stopped.append(1), *(task.terminate() for task in tasks)])
-for n in range(count):
-    tasks.append(subprocess.Popen(command, env=os.environ | {"SLURM_PROCID": str(n)}))
-if stopped:
-    signal.raise_signal(signal.SIGTERM)
-for task in tasks:
-    task.wait()
 """
 RUNS_UNTIL_SIGNALED = """
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(130))
@@ -97,13 +88,14 @@ def calls(folder: Path, name: str, count: int = 1) -> Sequence[Sequence[str]]:
         time.sleep(0.02)
 
 
-def slurm(job: int, nodes: int) -> Mapping[str, str]:
-    return {"SLURM_JOB_ID": str(job), "SLURM_JOB_NUM_NODES": str(nodes), "SLURM_CPUS_PER_TASK": "4"}
-
-
 def test_a_slurm_job_exits_with_its_runs_code_and_cleans_up(start: Start, tmp_path: Path) -> None:
     job = start(
-        "slurm.sh", "train.yaml", environment=slurm(os.getpid(), 2), ray=RAY, srun=SRUN, ripieno="called()\nsys.exit(3)"
+        "slurm.sh",
+        "train.yaml",
+        environment=make_job_variables(os.getpid(), 2),
+        ray=RAY,
+        srun=SRUN,
+        ripieno="called()\nsys.exit(3)",
     )
     assert job.wait(PATIENCE_S) == 3
     ((_, _, address, *words),) = calls(tmp_path, "ripieno")
@@ -117,7 +109,12 @@ def test_a_slurm_job_exits_with_its_runs_code_and_cleans_up(start: Start, tmp_pa
 
 def test_a_signaled_slurm_job_stops_its_run_first(start: Start, tmp_path: Path) -> None:
     job = start(
-        "slurm.sh", "a.yaml", environment=slurm(os.getpid(), 1), ray=RAY, srun=SRUN, ripieno=RUNS_UNTIL_SIGNALED
+        "slurm.sh",
+        "a.yaml",
+        environment=make_job_variables(os.getpid(), 1),
+        ray=RAY,
+        srun=SRUN,
+        ripieno=RUNS_UNTIL_SIGNALED,
     )
     calls(tmp_path, "ripieno")
     job.terminate()
@@ -143,7 +140,7 @@ def test_the_controllers_container_ends_with_its_node_and_with_its_controller(
     assert " ".join(controller[3:]) == served
     assert f"--address={address}" in node
     psutil.Process(int({"ray": node, "ripieno": controller}[ends][0])).kill()
-    assert container.wait(PATIENCE_S) != 0
+    assert container.wait(PATIENCE_S) == 128 + signal.SIGKILL
 
 
 def test_the_controllers_container_forwards_sigterm_and_keeps_its_node_until_the_controller_exits(start, tmp_path):
@@ -182,16 +179,18 @@ def test_an_existing_sqlite_queue_moves_to_its_own_volume_once(start, tmp_path):
         with socket.create_server(("127.0.0.1", 0)) as head:
             folders = {"STATE_FOLDER": str(tmp_path / "state"), "QUEUE_FOLDER": str(volume)}
             environment = {"RAY_ADDRESS": f"127.0.0.1:{head.getsockname()[1]}", **folders}
-            start("controller.sh", environment=environment, ray="signal.pause()", ripieno="", wget="").wait(PATIENCE_S)
+            container = start("controller.sh", environment=environment, ray="signal.pause()", ripieno="", wget="")
+            assert container.wait(PATIENCE_S) == 0
     assert database.resolve() == volume / "queue.db"
     with closing(sqlite3.connect(volume / "queue.db")) as connection:
         assert connection.execute("SELECT count(*) FROM sqlite_master").fetchone() == (3,)
 
 
 @pytest.mark.slow
-def test_a_slurm_job_fails_if_its_nodes_do_not_join(start, tmp_path):
-    environment = {**slurm(os.getpid(), 2), "JOIN_TIMEOUT_S": "0"}
+def test_a_slurm_job_fails_if_its_nodes_do_not_join(start, tmp_path, capfd):
+    environment = {**make_job_variables(os.getpid(), 2), "JOIN_TIMEOUT_S": "0"}
     python3 = f"os.execv({sys.executable!r}, [{sys.executable!r}, *sys.argv[1:]])"
     job = start("slurm.sh", environment=environment, ray=RAY, srun=SRUN, ripieno="called()", python3=python3)
     assert job.wait(4 * PATIENCE_S) == 1
+    assert capfd.readouterr().err == Mentions("0 … 2 … JOIN_TIMEOUT_S")
     assert calls(tmp_path, "ripieno", 0) == []
