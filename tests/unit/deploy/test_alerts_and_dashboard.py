@@ -94,3 +94,44 @@ def test_critical_alerts_fire_within_minutes(tmp_path: Path, alert: str, metric:
     test = {"interval": "1m", "input_series": series, "alert_rule_test": [case]}
     (tmp_path / "test.yaml").write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": [test]}))
     promtool("test", "rules", tmp_path / "test.yaml")
+
+
+@pytest.mark.parametrize(
+    ("alert", "metric", "quiet", "firing"),
+    [
+        ("RipienoSchedulingFails", "ripieno_scheduling_errors_total", "50x40", "0+2x40"),
+        ("RipienoDatabaseFails", "ripieno_database_errors_total", "50x40", "0+1x40"),
+        ("RipienoEnginesDie", "ripieno_engine_deaths_total", "50x40", "0+1x40"),
+        ("RipienoRunWaitsLong", "ripieno_oldest_wait_seconds", "0+60x40", "21600+60x40"),
+        ("RipienoMlflowFallsBehind", "ripieno_run_unrecorded_seconds", "30x40", "0+60x40"),
+    ],
+)
+def test_other_alerts_fire_only_for_a_lasting_problem(
+    tmp_path: Path, alert: str, metric: str, quiet: str, firing: str
+) -> None:
+    (rule,) = (rule for rule in alerts() if rule["alert"] == alert)
+    fired = {"exp_labels": rule["labels"], "exp_annotations": rule["annotations"]}
+    tests = [
+        {
+            "interval": "1m",
+            "input_series": [{"series": metric, "values": values}],
+            "alert_rule_test": [{"eval_time": "30m", "alertname": alert, "exp_alerts": expected}],
+        }
+        for values, expected in ((quiet, []), (firing, [fired]))
+    ]
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": tests}))
+    promtool("test", "rules", tmp_path / "test.yaml")
+
+
+def test_every_panel_has_one_series_with_a_value_for_two_controllers(tmp_path: Path) -> None:
+    series = []
+    for name, labels in METRICS.items():
+        for pod in "ab":
+            for value in ("1", "+Inf") if labels == ["le"] else ("x",):
+                pairs = [f'pod="{pod}"', *(f'{label}="{value}"' for label in labels)]
+                series.append({"series": f"{name}{{{','.join(pairs)}}}", "values": "1+1x70"})
+    one = [{"labels": "{}", "value": 1}]
+    cases = [{"expr": f"count(({query}) > 0)", "eval_time": "65m", "exp_samples": one} for query in panels()]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": cases}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump({"tests": [test]}))
+    promtool("test", "rules", tmp_path / "test.yaml")
