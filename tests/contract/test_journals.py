@@ -102,7 +102,7 @@ class JournalContract:
 
     def test_a_record_that_could_not_be_read_back_is_refused_and_leaves_no_trace(self, journal: Any) -> None:
         journal.append(make_batch(0))
-        with pytest.raises((TypeError, OverflowError, UnicodeEncodeError)):
+        with pytest.raises(TypeError, match="object"):
             journal.append(EventBatch(1.0, (Result(1, 1, "w", {}, {"loss": object()}, 0.0, 0.0),)))  # type: ignore[dict-item]
         journal.append(make_batch(1))
         assert list(journal.records()) == [make_batch(0), make_batch(1)]

@@ -43,7 +43,7 @@ def test_only_a_complete_run_succeeds(tmp_path, slow_tests, limit_s, results):
     assert done.returncode == (results != {"passed"})
 
 
-def test_the_shards_cover_every_test_and_the_count_notices_a_gap(tmp_path):
+def test_the_shards_cover_every_test_and_the_count_notices_a_gap(tmp_path, capfd):
     (tmp_path / "test_sample.py").write_text(SAMPLE)
     (tmp_path / "conftest.py").write_text("pytest_plugins = ['tests.support.ci_accounting']")
     outcomes = tmp_path / "outcomes"
@@ -58,6 +58,8 @@ def test_the_shards_cover_every_test_and_the_count_notices_a_gap(tmp_path):
 
     assert run("pytest", "--shard", "1/2") == 0
     assert [run("tests.support.ci_accounting", shard) for shard in ("1/2", "2/2")] == [0, 1]
+    assert "test_sample.py::test_long" in capfd.readouterr().err
     assert run("pytest", "--shard", "2/2", "--no-skips") == 1
+    assert {line.split()[0] for line in outcomes.read_text().splitlines()} == {"passed", "skipped"}
     assert run("tests.support.ci_accounting", "1/1") == 0
     assert outcomes.read_text().count("test_long") == 20

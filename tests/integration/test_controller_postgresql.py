@@ -127,6 +127,7 @@ def test_nul_bytes_do_not_stop_the_queue(server: Server, tmp_path: Path) -> None
     cluster.engines.ends["a"] = EngineExit("", "bad record \x00")
     cluster.look(2.0)
     assert [queue.get(run).status for run in "ab"] == ["failed", "running"]
+    assert "bad record" in queue.get("a").why
     assert queue.find("\x00") is None
 
 

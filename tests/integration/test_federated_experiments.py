@@ -85,7 +85,7 @@ def test_client_state_lasts_through_rounds_and_a_resume(make):
     spec = make(TASKS + "Diary", {**NATURAL, "rounds": 6, "client_state": True, "draw": {"trace": trace}})
     stop = StopAfter(4)
     stopped = start(spec, open_pool=open_inline_pool, observers=[stop], stop=stop)
-    assert stopped.outcome != "done"
+    assert stopped.outcome == "interrupted"
     assert resume(stopped.folder, open_pool=open_inline_pool).outcome == "done"
     states = [read_personal_value(stopped.folder / "results", client) for client in "014"]
     assert [[t.tolist() for t in state.values()] for state in states] == [[[1, 2, 3, 4, 5, 6]], [[1, 6]], []]

@@ -32,6 +32,7 @@ from ripieno.trainers.tasks.example_model_inputs import CallUnknown
 from tests.support import predict_tasks, standin
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 from tests.support.digits_task import Digits
+from tests.support.message_assertions import Mentions
 from tests.support.predict_tasks import KINDS, Returns, write_table
 
 DIGITS, TASKS = "tests.support.digits_task:Digits", predict_tasks.__name__
@@ -128,7 +129,8 @@ def test_a_resume_with_changed_files_fails_until_they_are_restored(tables):
     spec, stop = predict_spec(tables, f"{TASKS}:Table", files="new.csv", part_size=5, keep="a"), StopAfter(5)
     cut = start(spec, open_pool=open_inline_pool, stop=stop, observers=[stop])
     write_table("new.csv", 100, seed=1)
-    assert resume(cut.folder, open_pool=open_inline_pool).outcome == "failed"
+    refused = resume(cut.folder, open_pool=open_inline_pool)
+    assert (refused.outcome, refused.reason) == ("failed", Mentions("different data"))
     points = write_table("new.csv", 100)
     assert read_predictions(resume(cut.folder, open_pool=open_inline_pool))["a"].to_pylist() == points[:, 0].tolist()
     assert replay(cut.folder).same

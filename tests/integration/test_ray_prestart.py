@@ -48,9 +48,15 @@ def test_failed_validation_leaves_no_prestarted_process(ray_cluster: str) -> Non
     )
 
 
-@pytest.mark.parametrize("wrong", [{"seed": -1}, {"train": {**SPEC["train"], "quorum": {"static": {"k": 9}}}}])  # type: ignore[dict-item]
-def test_prestart_does_not_begin_for_an_invalid_spec(wrong: dict[str, object]) -> None:
+@pytest.mark.parametrize(
+    ("wrong", "key"),
+    [
+        ({"seed": -1}, "seed"),
+        ({"train": {**SPEC["train"], "quorum": {"static": {"k": 9}}}}, "train.quorum"),  # type: ignore[dict-item]
+    ],
+)
+def test_prestart_does_not_begin_for_an_invalid_spec(wrong: dict[str, object], key: str) -> None:
     started: list[Spec] = []
-    with pytest.raises(SpecInvalid):
+    with pytest.raises(SpecInvalid, match=key):
         check({**SPEC, **wrong}, prestart=started.append)
     assert not started

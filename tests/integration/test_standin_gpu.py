@@ -50,13 +50,13 @@ def test_recurrent_layers_autocast_and_pinning():
 @pytest.mark.standin
 def test_the_stand_in_rejects_what_cuda_rejects():
     ones = torch.ones(3, device=standin.get_device())
-    for mistake in (
-        lambda: ones + torch.ones(3),
-        lambda: torch.stack([ones.sum(), torch.tensor(1.0)]),
-        lambda: ones.uniform_(generator=torch.Generator()),
-        ones.numpy,
+    for mistake, error, cause in (
+        (lambda: ones + torch.ones(3), RuntimeError, "same device"),
+        (lambda: torch.stack([ones.sum(), torch.tensor(1.0)]), RuntimeError, "same device"),
+        (lambda: ones.uniform_(generator=torch.Generator()), RuntimeError, "generator"),
+        (ones.numpy, TypeError, "numpy"),
     ):
-        with pytest.raises((RuntimeError, TypeError)):
+        with pytest.raises(error, match=cause):
             mistake()
     if not (child := os.fork()):
         try:

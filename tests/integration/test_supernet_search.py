@@ -29,6 +29,7 @@ from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.rng_seeding import derive_seed
 from tests.support import standin
 from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool
+from tests.support.message_assertions import Mentions
 
 ACTIVATIONS = {"none": nn.Identity, "relu": nn.ReLU}
 SPACE = {"model.width": {"choice": [1, 16]}, "model.activation": {"choice": list(ACTIVATIONS)}}
@@ -257,7 +258,8 @@ def test_no_finalist_exceeds_a_cost_limit_however_small_the_penalty(variant, tmp
 
 def test_an_unsatisfiable_cost_limit_fails_the_search(tmp_path):
     spec = make_spec(tmp_path, {"trainings": 2, "cost": {"parameters": 2, "limit": True}})
-    assert start(spec, open_pool=open_inline_pool).outcome == "failed"
+    outcome = start(spec, open_pool=open_inline_pool)
+    assert (outcome.outcome, outcome.reason) == ("failed", Mentions("cost"))
 
 
 def test_a_resumed_search_ends_with_the_same_model(tmp_path):

@@ -236,6 +236,7 @@ def test_an_artifact_error_ends_the_mlflow_run_and_a_resume_needs_no_workers(tmp
     outcome = run_lifecycle.start(spec, open_pool=open_inline_pool)
     run = only_run(MlflowClient(uri), "ripieno")
     assert (outcome.outcome, run.info.status, "test_accuracy" in run.data.metrics) == ("failed", "FINISHED", True)
+    assert outcome.unregistered == ("m",)
     Path("store").unlink()
     assert run_lifecycle.resume(outcome.folder, open_pool=None).outcome == "done"
     assert len(list_versions(uri, "m")) == 1

@@ -21,6 +21,7 @@ from ripieno.orchestrator.running import run_lifecycle
 from ripieno.orchestrator.spec import SpecInvalid
 from tests.support.digits_runs import StopAfter, digits_spec, make_virtual_opener, open_inline_pool
 from tests.support.forked_command import start_command
+from tests.support.message_assertions import Mentions
 from tests.support.tracked_runs import only_run, sqlite_uri
 
 MODULE = "tests.support.logging_task"
@@ -160,7 +161,8 @@ def test_a_callback_stops_the_search_of_a_function_that_logs():
 
 def test_a_single_process_can_run_without_the_variables_of_a_process_group():
     words = ("--no-rank-variables", "--set", "tracking.enabled=false", "--", "sh", "-c", "env > seen")
-    assert invoke("run", "--nodes", 2, *words).exit_code == 2
+    refused = invoke("run", "--nodes", 2, *words)
+    assert (refused.exit_code, refused.output) == (2, Mentions("rank_variables"))
     assert invoke("run", "--debug", *words).exit_code == 0
     names = {line.partition("=")[0] for line in Path("seen").read_text().splitlines()}
     assert names & {"RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "RIPIENO_SEED"} == {"RIPIENO_SEED"}
@@ -169,7 +171,8 @@ def test_a_single_process_can_run_without_the_variables_of_a_process_group():
 def test_a_command_is_debugged_as_one_rank():
     script = "echo $WORLD_SIZE $PPID > seen; exit 3"
     result = invoke("run", "--debug", "--nodes", 2, "--set", "tracking.enabled=false", "--", "sh", "-c", script)
-    assert (result.exit_code != 0, Path("seen").read_text().split()) == (True, ["1", str(os.getpid())])
+    assert (result.exit_code, result.output) == (1, Mentions("code 3"))
+    assert Path("seen").read_text().split() == ["1", str(os.getpid())]
 
 
 @pytest.mark.parametrize("uri", ["file:///tmp/mlruns", "file:mlruns", "./mlruns", "localhost:5000"])

@@ -38,6 +38,7 @@ def run_on_macos(folder, *words):
 def test_macos_refuses_to_execute_runs(tmp_path, words):
     done = run_on_macos(tmp_path, "-m", "ripieno", *words.split())
     assert (done.returncode, len(done.stderr.splitlines())) == (2, 1), done.stderr
+    assert "RIPIENO_ACCESS" in done.stderr
     assert not any(tmp_path.iterdir())
 
 

@@ -18,6 +18,7 @@ from ripieno.orchestrator.cli.run_inspection_commands import MAX_LISTED
 from ripieno.orchestrator.cli.shared_options import _complete_run_name
 from ripieno.orchestrator.models.model_reference_resolution import SourceMissing
 from ripieno.orchestrator.storage.run_lookup import list_state_folders, remember_state_folder
+from tests.support.message_assertions import Mentions
 from tests.support.recorded_events import make_spec
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.cli.test_run_listing import make, make_outcome
@@ -63,7 +64,7 @@ def test_a_run_is_found_from_any_folder(home: Path) -> None:
     with pytest.raises(SourceMissing):  # Python finds the run too; it has no model
         load("r-7")
     assert f"ripieno list --state {home}/project/runs" in ripieno("list")[1]
-    assert ripieno("show", "r-7f3", "--state", "other")[0] == 2
+    assert ripieno("show", "r-7f3", "--state", "other") == (2, "", Mentions("no runs … other"))
 
 
 def test_the_newest_runs_are_listed_and_the_others_counted(home: Path) -> None:

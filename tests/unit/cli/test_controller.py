@@ -16,6 +16,7 @@ from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
 from ripieno.orchestrator.scheduling import Fifo, Job, Las, State
+from tests.support.message_assertions import Mentions
 from tests.unit.cli.test_commands import ripieno
 
 SPEC = "task: tests.support.digits_task:Digits\ntrain: {workers: 1}\ntracking: {enabled: false}\n"
@@ -49,7 +50,7 @@ def test_a_run_is_deprioritized_paused_and_resumed(tmp_path: Path) -> None:
         assert re.search("^sweep +paused", ripieno("list")[1], re.MULTILINE)
         assert ripieno("resume", "sweep")[0] == 0
         assert queue.get("sweep").wish is DesiredState.RUN
-    assert ripieno("resume", "sweep")[0] == 2, (
+    assert ripieno("resume", "sweep") == (2, "", Mentions("no runs")), (
         "without a controller, a run that never started cannot be resumed locally"
     )
 
@@ -132,4 +133,4 @@ def test_scheduling_decisions_are_replayed_and_compared(tmp_path: Path) -> None:
     assert code == 1
     assert "GPU: tiny gets 1 instead of 0\nreplayed 2 decisions: 1 different\n" in output
     assert ripieno("controller", "replay", "--policy", "goodput")[0] == 0
-    assert ripieno("controller", "replay", "--policy", "best")[0] == 2
+    assert ripieno("controller", "replay", "--policy", "best") == (2, "", Mentions("best … goodput"))

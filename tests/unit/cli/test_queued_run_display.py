@@ -24,6 +24,7 @@ from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.progress import ProgressTracker
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from tests.support.message_assertions import Mentions
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.cli.test_run_listing import make_outcome
 from tests.unit.cli.test_run_reports import printed
@@ -101,7 +102,7 @@ def test_a_run_that_waits_is_listed_and_shown_with_its_reason(queue: Queue) -> N
     assert WHY in ripieno("list")[1]
     assert WHY in " ".join(ripieno("show", "sweep")[1].split())
     assert ripieno("show", "sweep", "--why")[:2] == (0, f"sweep is waiting: {WHY}\n")
-    assert ripieno("show", "nosuch")[0] == 2
+    assert ripieno("show", "nosuch") == (2, "", Mentions("no runs"))
     assert explain_status(structs.replace(RUNNING, frame=None)) == "sweep is running"
 
 

@@ -9,6 +9,7 @@ from ripieno.orchestrator.core.event_and_action_types import Cause, Event, Event
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.rejected_connection_log import RejectionLog
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from tests.support.message_assertions import Mentions
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.cli.test_run_listing import append
 
@@ -33,8 +34,8 @@ def test_invalid_certificate_requests_exit_with_code_2(tmp_path: Path) -> None:
     assert code == 2
     assert ("'North'" in err, "site name" in err) == (True, True)
     assert list(tmp_path.iterdir()) == []
-    code, _, _ = ripieno("certs", "init", str(tmp_path / "new"), "--host", "h", "--site", "a", "--days", "99999999")
-    assert code == 2
+    code, _, err = ripieno("certs", "init", str(tmp_path / "new"), "--host", "h", "--site", "a", "--days", "99999999")
+    assert (code, err) == (2, Mentions("--days"))
     assert list(tmp_path.iterdir()) == []
 
 

@@ -112,7 +112,7 @@ def test_secrets_are_hidden_when_quoted_or_on_several_lines(monkeypatch, secret)
 def test_the_engines_own_output_has_no_secret(tmp_path, secret):
     entry, log_file = "ripieno.orchestrator.cli.forkserver_entry_point:command", tmp_path / "said"
     with Command(entry, json.dumps(["run", SECRET]), output=log_file, folder=tmp_path) as engine:
-        assert engine.wait(60) != 0
+        assert engine.wait(60) == 2
     until(lambda: "***" in log_file.read_text())
     assert "s3cr3t" not in log_file.read_text()
 

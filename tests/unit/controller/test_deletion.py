@@ -10,6 +10,7 @@ from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.run_deletion import DAY_S, Retention, delete_runs
 from ripieno.orchestrator.journal.lock import JournalLock
 from ripieno.orchestrator.tracking.run_id_file import save_identity
+from tests.support.message_assertions import Mentions
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.controller.test_team_policy import add, connect
 
@@ -90,10 +91,8 @@ def test_deleting_a_name_that_is_both_local_and_remote_is_refused(controlled, tm
     folders = [finish(controlled.queue, "a"), store(tmp_path / "laptop", "a")]
     connect(controlled, "ann")
     monkeypatch.setenv("RIPIENO_ACCESS", str(tmp_path / "ann.json"))
-    assert (ripieno("delete", "a", "--state", "laptop")[0], [folder.exists() for folder in folders]) == (
-        2,
-        [True, True],
-    )
+    assert ripieno("delete", "a", "--state", "laptop") == (2, "", Mentions("laptop"))
+    assert [folder.exists() for folder in folders] == [True, True]
     assert (ripieno("delete", "a")[0], [folder.exists() for folder in folders]) == (0, [False, True])
 
 
@@ -103,7 +102,11 @@ def test_without_a_controller_a_running_run_keeps_its_ancestors(tmp_path):
         store(state, run, {"train": {"start": start}})
     lock = JournalLock(state / "c" / "journal")
     lock.fence(0)
-    assert ripieno("delete", "a", "b", "c", "other")[:2] == (1, "deleted other\n")
+    assert ripieno("delete", "a", "b", "c", "other") == (
+        1,
+        "deleted other\n",
+        Mentions("a … c … b … c … c … not ended"),
+    )
     lock.release()
     (state / "c" / "journal" / "lock").unlink()
     assert (ripieno("delete", "a", "b", "c")[0], [*state.iterdir()]) == (0, [])

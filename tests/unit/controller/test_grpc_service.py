@@ -103,7 +103,7 @@ def test_an_invalid_submission_is_rejected_and_not_queued(
     controlled: Controlled, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = controlled.client
-    with pytest.raises(SpecInvalid):
+    with pytest.raises(SpecInvalid, match=r"train\.workers"):
         client.submit({**DIGITS, "train": {"workers": 0}})
     with pytest.raises(Refused, match="no run 'a'"):
         client.cancel("a")

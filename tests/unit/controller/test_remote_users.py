@@ -37,6 +37,7 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.model_hash_verification import hash_model_files
 from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
 from ripieno.protos import controller_pb2 as pb
+from tests.support.message_assertions import Mentions
 from tests.support.remote_worker import wait_until
 from tests.support.user_projects import commit_all, write_files
 from tests.unit.cli.test_run_listing import append
@@ -82,7 +83,7 @@ def invoke(*words):
 def test_the_client_validates_the_spec_but_not_the_task(users):
     for start_from in ("run:other", "models:/m@best"):
         users["ann"].submit(SPEC, overrides=[f"train.start={start_from}"])
-    with pytest.raises(SpecInvalid):
+    with pytest.raises(SpecInvalid, match="min_workers"):
         users["ann"].submit(SPEC, overrides=["train.min_workers=5"])
     assert len(users["ann"].runs()) == 2
 
@@ -147,7 +148,7 @@ def test_a_run_that_failed_before_it_had_a_folder_is_listed_on_the_controllers_m
 
 
 def test_local_checks_are_optional_for_a_local_controller(controlled, users):
-    with pytest.raises(SpecInvalid):
+    with pytest.raises(SpecInvalid, match="absent"):
         controlled.client.submit({**SPEC, "task": "absent:T"})
     controlled.client.submit({**SPEC, "task": "absent:T"}, local_checks=False)
 
@@ -229,7 +230,7 @@ def test_ignored_wheels_are_uploaded(controlled, users):
     run = users["ann"].submit({**SPEC, "environment": {"packages": ["-r .hidden/r.txt"]}})
     assert all(Path(controlled.queue.get(run).cwd, name).exists() for name in files)
     Path("train.json").write_text(json.dumps({**SPEC, "environment": {"packages": ["../outside.whl"]}}))
-    assert invoke("submit", "train.json")[0] == 2
+    assert invoke("submit", "train.json") == (2, Mentions("outside.whl"))
 
 
 @pytest.mark.parametrize("words", ["list", "list --where status=done", "show a", "resume a", "report a", "logs a"])
@@ -276,7 +277,7 @@ def test_commands_that_execute_a_task_are_for_its_owner(controlled, users):
                 with pytest.raises(Refused, match="permission"):
                     users[user].execute(command, [run], (), None, print)
     for command, options in (("run", ()), ("list", ["--state=/"])):
-        with pytest.raises(Refused):
+        with pytest.raises(Refused, match="does not support"):
             users["ann"].execute(command, (), options, None, print)
     for run in ("../a", "controller", "--help"):
         with pytest.raises(NotSubmitted):
@@ -300,7 +301,7 @@ def test_a_hanging_command_is_killed_and_frees_its_slot(users, monkeypatch):
 def test_a_client_that_stops_reading_loses_its_slot(users, monkeypatch):
     held = replace_command(monkeypatch, "while True: print('x' * 100_000)")
     monkeypatch.setattr(remote_command_service, "STALL_S", 0.2)
-    with pytest.raises(Refused):
+    with pytest.raises(Refused, match="CANCELLED"):
         users["ann"].execute("list", (), (), None, lambda *_: wait_until(lambda: not held))
 
 
@@ -320,7 +321,7 @@ def test_unused_packages_are_removed_after_a_day(controlled, users, monkeypatch)
             start(controlled, run, "failed")
     with queue.remove_on_success("unlisted"):
         Path("task.py").write_text("refused")
-    with pytest.raises(Refused):
+    with pytest.raises(Refused, match="code"):
         users["ann"].submit(SPEC, name="a")
     uploaded_code_store.Packages(folder).take("0" * 64, 9, 0, b"half")
     before, sweep = sorted(folder.iterdir()), PackageSweep(queue)
@@ -347,7 +348,7 @@ def test_files_and_lists_come_from_the_controller(controlled, users):
         users[user].submit(SPEC, name=run)
     files = start(controlled, "abc", "done")
     assert (users["eve"].download("ab", "new/model") / "model.safetensors").read_bytes() == WEIGHTS
-    assert invoke("download", "last", "new/model")[0] == 2, "the folder exists"
+    assert invoke("download", "last", "new/model") == (2, Mentions("new/model … exists"))
     assert invoke("bundle", "last", "--to", "mine.tar.gz")[0] == 0
     with tarfile.open("mine.tar.gz") as bundle:
         assert "abc/spec.json" in bundle.getnames()

@@ -19,6 +19,7 @@ from ripieno.orchestrator.controller.run_scheduling_pass import STOP_GRACE_S
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
 from ripieno.orchestrator.controller.waiting_reasons import EXACT_POSITIONS
 from ripieno.orchestrator.spec import Spec
+from tests.support.message_assertions import Mentions
 from tests.unit.cli.test_commands import ripieno
 from tests.unit.controller.test_controller import HOUR_S, Cluster, entry
 from tests.unit.controller.test_grpc_service import DIGITS
@@ -258,7 +259,7 @@ def test_usage_is_clipped_to_the_period_and_survives_deletion(controlled):
     assert (rows["ann", ""]["cpu_hours"], rows["ann", ""]["cpus"]) == (pytest.approx(90, abs=0.1), 3)
     vision, _ = read_json("usage", "--by", "project", "--days", "1")
     assert (vision["project"], vision["gpu_hours"], vision["gpus"]) == ("vision", pytest.approx(8 + 24, abs=0.1), 1)
-    assert ripieno("usage", "--days", "nan")[0] == 2
+    assert ripieno("usage", "--days", "nan") == (2, "", Mentions("period … nan"))
 
 
 def test_access_expires_and_users_are_listed(controlled):
@@ -270,8 +271,13 @@ def test_access_expires_and_users_are_listed(controlled):
     first, second = read_json("controller", "users")
     assert (first["user"], first["projects"], second["role"]) == ("ann", ["vision"], "view")
     assert first["expires_s"] == pytest.approx(time.time() + 24 * HOUR_S, abs=600)
-    for words in (["eve", "--expires", "0"], ["a\nb"], ["x" * 201], ["nobody", "--revoke"]):
-        assert ripieno("access", *words)[0] == 2
+    for words, cause in (
+        (["eve", "--expires", "0"], "expires … 0"),
+        (["a\nb"], "name"),
+        (["x" * 201], "200"),
+        (["nobody", "--revoke"], "nobody"),
+    ):
+        assert ripieno("access", *words) == (2, "", Mentions(cause))
 
 
 def test_the_audit_log_names_each_action(controlled):

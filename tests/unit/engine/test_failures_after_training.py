@@ -21,6 +21,7 @@ from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.trainers import Split
 from tests.support.digits_runs import open_inline_pool
 from tests.support.digits_task import Digits
+from tests.support.message_assertions import Mentions
 from tests.support.soak_marks import soak_only
 from tests.unit.engine.test_chain import Stages
 from tests.unit.engine.test_reported_metrics import SPECS, require_metrics_of_saved_model, scores
@@ -99,6 +100,7 @@ def test_a_run_that_failed_midway_resumes_once_the_cause_is_fixed(tmp_path: Path
     LateBugs.calls = 0
     failed = start(make_spec("train", tmp_path), open_pool=open_inline_pool)
     assert (failed.outcome, failed.model_file) == ("failed", None)
+    assert failed.reason == Mentions("ValueError … step 20")
     assert 0 < failed.rounds < whole.rounds
     for calls, where in ((0, "gradient"), (20, "recomputing")):
         LateBugs.calls = calls
@@ -122,6 +124,7 @@ def test_a_chain_resumes_at_the_failed_stage(tmp_path: Path) -> None:
     chain = make_spec("merge", tmp_path, then=[{"federate": {"workers": 2, "clients": 3, "rounds": 1}}])
     failed = run_chain(chain, do=Stages(10**9).execute, name="c")
     assert (failed.outcome, failed.done) == ("failed", 0.0)
+    assert failed.reason == Mentions("test")
     assert failed.model_file is not None
     BROKEN.clear()
     done = resume_chain(tmp_path / "c", do=Stages(10**9).execute)

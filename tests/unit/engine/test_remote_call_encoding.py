@@ -27,7 +27,7 @@ def test_arguments_and_results_round_trip():
 
 
 def test_other_types_are_rejected():
-    with pytest.raises(TypeError):
+    with pytest.raises(TypeError, match="object"):
         encode_value(object())
     with pytest.raises(msgspec.ValidationError):
         decode_result(function, b'[["task", 3]]')

@@ -82,7 +82,7 @@ def test_other_expressions_are_rejected(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["kind * 9 == 'x'", "9 * [b] == [1]", "'%9d' % b == 'x'"])
 def test_strings_and_lists_are_not_repeated_or_padded(text):
-    with pytest.raises(TypeError):
+    with pytest.raises(TypeError, match="numbers"):
         satisfies(text, {"kind": "x", "b": 1})
 
 

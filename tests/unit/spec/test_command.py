@@ -12,6 +12,7 @@ from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
+from tests.support.message_assertions import Mentions
 
 
 @pytest.fixture
@@ -49,12 +50,21 @@ def test_totals_are_split_among_nodes_and_arguments_stay_as_they_are(parse):
 
 
 @pytest.mark.parametrize(
-    "words",
-    ["", "--", "--gpus 3 --nodes 2 -- a", "--gpus nan -- a", "--cpus 0 -- a", "s.yaml --gpus 1", "-- no-such-program"],
+    ("words", "cause"),
+    [
+        ("", "argument … SPEC"),
+        ("--", "command after"),
+        ("--gpus 3 --nodes 2 -- a", "3 … 2"),
+        ("--gpus nan -- a", "--gpus"),
+        ("--cpus 0 -- a", "cpu"),
+        ("s.yaml --gpus 1", "--gpus"),
+        ("-- no-such-program", "no-such-program"),
+    ],
 )
-def test_bad_options_are_usage_errors(words, tmp_path, monkeypatch):
+def test_bad_options_are_usage_errors(words, cause, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert CliRunner().invoke(app, ["run", "--check", *words.split()]).exit_code == 2
+    result = CliRunner().invoke(app, ["run", "--check", *words.split()])
+    assert (result.exit_code, result.output) == (2, Mentions(cause))
 
 
 def test_yaml_arguments_keep_their_spelling_and_the_shorthand_takes_overrides(parse, tmp_path):
@@ -94,7 +104,7 @@ def test_options_that_a_command_cannot_use_are_rejected_by_name(spec, key):
 
 
 def test_a_controller_that_allows_only_some_tasks_refuses_commands():
-    with pytest.raises(Refused):
+    with pytest.raises(Refused, match="approved"):
         AdmissionRules({"CPU": 4}, tasks=["approved"]).admit_run(
             "", compute_run_resources(check({"command": ["a"]})), "ann"
         )

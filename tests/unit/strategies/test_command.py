@@ -86,12 +86,12 @@ def test_lost_nodes_are_awaited_a_bounded_number_of_times():
         assert not gang.running
         gang.join(1)
     gang.end(0, Cause.USER_ERROR)
-    with pytest.raises(RunFailed):
+    with pytest.raises(RunFailed, match=f"lost .* {MAX_LOSSES}"):
         gang.end(1, Cause.LOST_NODE, 1, Left("worker-1", Cause.LOST_NODE))
 
 
 def test_a_program_that_cannot_start_is_not_retried():
     gang = Gang(retries=5)
     gang.end(0, Cause.UNFIT, 127)
-    with pytest.raises(RunFailed):
+    with pytest.raises(RunFailed, match=r"^node 0$"):
         gang.end(1, Cause.UNFIT, 127)

@@ -135,5 +135,5 @@ def test_an_error_fails_the_run_unless_it_follows_a_loss():
         run.end_node(1, Cause.USER_ERROR)
     after_loss.end_node(0, Cause.CANCELLED)
     assert after_loss.restarts
-    with pytest.raises(RunFailed):
+    with pytest.raises(RunFailed, match=r"^x$"):
         healthy.end_node(0, Cause.CANCELLED)

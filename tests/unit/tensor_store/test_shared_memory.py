@@ -66,7 +66,7 @@ def test_rewriting_equal_bytes_succeeds_and_different_bytes_are_rejected(folder:
 def test_a_view_cannot_be_written_to(folder: SharedFolder) -> None:
     folder.write("name", [b"value"])
     view = folder.read("name")
-    with pytest.raises(TypeError):
+    with pytest.raises(TypeError, match="read-only"):
         view[0] = 0
 
 
@@ -404,7 +404,8 @@ def test_unfinished_writes_of_a_dead_process_can_be_freed(folder: SharedFolder, 
         f"folder.write('there', [b'whole']); draft = folder.draft({LARGE})\n"
         "os.kill(os.getpid(), signal.SIGKILL)"
     )
-    subprocess.run([sys.executable, "-c", program, str(path)], check=False)
+    killed = subprocess.run([sys.executable, "-c", program, str(path)], check=False)
+    assert killed.returncode == -signal.SIGKILL
     own = folder.draft(LARGE)
     folder.abandon("ab")
     assert list(path.glob(".abc-*"))

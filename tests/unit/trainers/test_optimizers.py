@@ -293,7 +293,7 @@ def test_a_failed_step_does_not_affect_the_next() -> None:
     gradient = torch.arange(8.0)
     stepped, fresh = torch.ones(8), torch.ones(8)
     stepper = Stepper(layout, settings)
-    with pytest.raises(TypeError):
+    with pytest.raises(TypeError, match="str"):
         stepper.step(torch.ones(8), gradient, {}, options={"eps": "none"})
     stepper.step(stepped, gradient, {})
     Stepper(layout, settings).step(fresh, gradient, {})
