@@ -18,6 +18,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.workers.worker_launch import open_remote_pool
 from tests.support.digits_runs import StopAfter
 from tests.support.fork_server import get_fork_server
+from tests.support.message_assertions import Mentions
 from tests.support.search_objectives import descend, read_notes
 
 SCRIPT = """
@@ -103,6 +104,7 @@ def test_command_failures_are_recorded_with_their_causes(search):
 def test_a_search_that_fails_still_has_its_table(search):
     outcome, rows = search({"command": ["false"], "space": {"x": {"int": [1, 3]}}})
     assert (outcome.outcome, [row["status"] for row in rows]) == ("failed", ["failed"] * 3)
+    assert outcome.reason == Mentions("code 1")
 
 
 def test_trials_share_a_worker_by_their_own_resources(search, tmp_path):
@@ -116,6 +118,7 @@ def test_trials_share_a_worker_by_their_own_resources(search, tmp_path):
     }
     _, rows = search(section, resources={"per_worker": {"cpu": 2, "gpu": 2}})
     assert {(row["config.cpus"], row["status"]) for row in rows} == {(1, "done"), (2, "done"), (3, "failed")}
+    assert [row["cause"] for row in rows if row["status"] == "failed"] == [Mentions("3 … 2")] * 2
     running = {}
     for entry in read_notes(tmp_path):
         if entry["event"] == "end":
