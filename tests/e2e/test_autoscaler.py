@@ -13,6 +13,7 @@ from ripieno.orchestrator.core.event_and_action_types import EventBatch, Left
 from ripieno.orchestrator.journal.records import Snapshot
 from tests.support.autoscaling_cluster import autoscaling_cluster, node_type
 from tests.support.forked_command import Command
+from tests.support.message_assertions import Mentions
 from tests.support.paced_jobs import PATIENCE_S, Machine, finish, wait_for
 from tests.support.ray_cluster import start_ray_cluster
 from tests.support.ray_environment import make_ray_home
@@ -79,7 +80,8 @@ def test_only_what_no_node_group_offers_is_refused(tmp_path):
         machine = Machine(tmp_path, cluster.environment, train={"workers": 1}, resources={"per_worker": per_worker})
         assert "H100" in machine.run(*RUN, code=2)
         assert not (tmp_path / "runs/job").exists()
-        machine.run("run", *UNTRACKED, "--gpus", "3", "--nodes", "3", "--", "true", code=2)
+        refusal = machine.run("run", *UNTRACKED, "--gpus", "3", "--nodes", "3", "--", "true", code=2)
+        assert refusal == Mentions("needs 3 … GPU … no node group")
         with start_controller(machine) as client:
             machine.run("submit", "spec.json", "--name", "queued", "--no-local-checks", code=1)
             assert "H100" in client.run("queued").why
@@ -104,9 +106,8 @@ def test_runs_wait_for_what_another_job_holds(tmp_path):
         machine = Machine(tmp_path, environment := {"RAY_ADDRESS": cluster.address})
         with start_controller(machine) as client:
             with start_other_job(environment, "ray.util.placement_group([{'CPU': 1}]).wait(200)"):
-                machine.run(
-                    "run", *UNTRACKED, "--set", "schedule.max_wait_h=0.001", "--cpus", "3", "--", "true", code=2
-                )
+                words = ("run", *UNTRACKED, "--set", "schedule.max_wait_h=0.001", "--cpus", "3", "--", "true")
+                assert "schedule.max_wait_h" in machine.run(*words, code=2)
                 machine.run("submit", *UNTRACKED, "--name", "large", "--detach", "--cpus", "3", "--", "true")
                 machine.run("submit", *UNTRACKED, "--name", "held", "--detach", "--", "sleep", "1000")
                 wait_until(lambda: machine.count_results("held") > 0, PATIENCE_S)

@@ -10,6 +10,7 @@ import pytest
 
 from ripieno.orchestrator.journal.records import Resumed, Snapshot
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from tests.support.message_assertions import Mentions
 from tests.support.paced_jobs import Machine, finish, wait_for
 from tests.support.s3_server import s3_server
 from tests.support.soak_marks import soak_only
@@ -188,7 +189,7 @@ def test_of_two_simultaneous_jobs_one_is_refused(make_machine):
         while a.poll() is None and b.poll() is None:
             time.sleep(0.1)
         winner, loser = (a, b) if a.poll() is None else (b, a)
-        finish(loser, 2)
+        assert finish(loser, 2) == Mentions("job … another job")
         for machine in machines:
             machine.pace.unlink()
         finish(winner)
@@ -208,8 +209,8 @@ def test_a_frozen_job_that_was_replaced_overwrites_nothing(s3, make_machine, cou
         second.run(*RUN)
         finished = read_bucket()
         frozen.send_signal(signal.SIGCONT)
-        finish(frozen, 2)
-    first.run("resume", "job", code=1)
+        assert finish(frozen, 2) == Mentions("job … another job")
+    assert first.run("resume", "job", code=1) == Mentions("backup … does not match")
     first.run(*RUN)
     assert read_bucket() == finished
     assert len({load_outcome(each.folder / "runs/job").weights_sha256 for each in (first, second)}) == 1
