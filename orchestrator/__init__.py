@@ -2,10 +2,12 @@
 
 from importlib import import_module
 
+__all__ = ["Spec", "run", "simulate"]  # noqa: F822 (see __getattr__)
+
 
 def __getattr__(name: str) -> object:
     """Keep `from ripieno.orchestrator import Spec, run, simulate` working, as the first release documented it."""
-    if name not in ("Spec", "run", "simulate"):
+    if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module("ripieno"), name)
 

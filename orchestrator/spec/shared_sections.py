@@ -67,6 +67,13 @@ class OneOf(Section):
         """Serialize as the bare name if all options have their defaults."""
         return {self.name: self.options} if self.options.model_dump(exclude_defaults=True) else self.name
 
+    def __eq__(self, other: object) -> bool:
+        """Equal a bare name too, as `train.quorum` did in the first release."""
+        return bool(self._serialize() == other) if isinstance(other, str) else super().__eq__(other)
+
+    def __hash__(self) -> int:
+        return hash(self.name)
+
     @property
     def _set_fields(self) -> Mapping[str, Any]:
         return {name: value for name in type(self).model_fields if (value := getattr(self, name)) is not None}

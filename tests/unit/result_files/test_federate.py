@@ -77,7 +77,13 @@ def test_a_cell_for_several_rounds_shows_the_largest_weight() -> None:
 
 def test_a_metric_missing_from_a_round_is_null(tmp_path: Path) -> None:
     write_rounds([Row(1, {"round": 1.0, "lambda.3": 0.5}), Row(2, {"round": 2.0})], tmp_path)
-    assert table(tmp_path / "rounds.arrow") == [{"round": 1.0}, {"round": 2.0}]
+    assert table(tmp_path / "rounds.arrow") == [{"round": 1.0, "lambda.3": 0.5}, {"round": 2.0, "lambda.3": None}]
+
+
+def test_the_weights_of_very_many_clients_get_no_columns(tmp_path: Path) -> None:
+    write_rounds([Row(1, {"round": 1.0, **{f"lambda.{client}": 0.0 for client in range(1001)}})], tmp_path)
+    assert table(tmp_path / "rounds.arrow") == [{"round": 1.0}]
+    assert len(table(tmp_path / "lambda.arrow")) == 1001
 
 
 def test_a_partition_without_classes_lists_sample_indices(tmp_path: Path) -> None:

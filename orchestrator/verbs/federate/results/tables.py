@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 WORST = "_worst"  # suffix of the worst tenth's mean; see `client_metrics`
 LAMBDA = "lambda."  # prefix of a client's aggregation weight
+MAX_WEIGHT_COLUMNS = 1000
 LACKS = "proxy_lacks."  # prefix of a class without proxy samples
 
 
@@ -92,11 +93,13 @@ def write_partition(partition: Tensors, file: Path) -> None:
 def write_rounds(rows: Sequence[Row], folder: Path) -> None:
     """Write rounds.png, rounds.arrow and, if the rule learned client weights, lambda.arrow.
 
-    rounds.arrow has one row per round and one column per metric, null where missing. Client weights would need a column
-    per client, so lambda.arrow has them as (round, client, lambda) rows.
+    rounds.arrow has one row per round and one column per metric, null where missing. lambda.arrow has the client weights
+    as (round, client, lambda) rows. Up to MAX_WEIGHT_COLUMNS clients, rounds.arrow has a column for each as well.
     """
     rounds = [row for row in rows if "round" in row.metrics]
-    names = dict.fromkeys(name for row in rounds for name in row.metrics if not name.startswith(LAMBDA))
+    names = list(dict.fromkeys(name for row in rounds for name in row.metrics))
+    if sum(name.startswith(LAMBDA) for name in names) > MAX_WEIGHT_COLUMNS:
+        names = [name for name in names if not name.startswith(LAMBDA)]
     table = pa.table({name: [row.metrics.get(name) for row in rounds] for name in names})
     write_arrow(table, folder / "rounds.arrow")
     charts = [chart_evaluations(rows), *chart_clients(table)]
