@@ -323,7 +323,7 @@ class Times(Section):
 
     heartbeat_s: float = Field(
         default=2.0,
-        ge=0.1,
+        ge=0.002,  # gRPC takes half of it in whole milliseconds
         le=1e6,
         description="seconds between a worker's heartbeats, which are used to detect frozen or disconnected workers. "
         "Raise this value if healthy workers on a busy host are reported as lost",

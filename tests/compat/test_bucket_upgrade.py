@@ -8,7 +8,7 @@ from shutil import rmtree
 
 import pytest
 
-from tests.compat.record_release import make_environment
+from tests.compat.release_installation import make_environment
 from tests.compat.stored_releases import THIRD
 from tests.support.external_programs import run
 from tests.support.paced_jobs import PATIENCE_S, Machine

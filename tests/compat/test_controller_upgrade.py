@@ -17,7 +17,7 @@ import pytest
 from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.usage_and_quotas import sum_usage_h
-from tests.compat.record_release import make_environment
+from tests.compat.release_installation import make_environment
 from tests.compat.stored_releases import FOURTH, SECOND, THIRD
 from tests.support.ports import free_port
 from tests.support.postgresql import Server, find_programs

@@ -1,0 +1,60 @@
+"""The old programs that fail with the current code on purpose.
+
+A difference that corrects no wrong result is a break: fix the code instead of listing it here.
+"""
+
+from typing import NamedTuple
+
+
+class Difference(NamedTuple):
+    """`program` is a pattern for "RELEASE ID", and `failure` one for the program's failure. Both must be found."""
+
+    program: str
+    failure: str
+    why: str
+
+
+CORRECTIONS = (
+    Difference(
+        "(06598dc|f0f68e89) .*test_equal_workers_answer_all_at_once",
+        r"assert 30\.\d+ == 30",
+        "`simulate` left out the cost of coordination, so it promised times that no run reaches.",
+    ),
+    Difference(
+        "06598dc .*test_what_needs_classes_is_refused_where_there_are_none",
+        r"Measured\.loss\(\) raises",
+        "The check passed a task whose loss raises an exception on its own data, so its run failed later.",
+    ),
+)
+"""Each with the wrong result that it corrects."""
+
+NOT_PROMISED = (
+    Difference(
+        "(06598dc|f0f68e89) .*test_a_disk_that_takes_no_checkpoint",
+        "has no attribute 'observe'",
+        "It implements the engine's internal observer.",
+    ),
+    Difference(
+        "f0f68e89 .*test_it_is_not_begun_for_a_spec_that_is_wrong",
+        "unexpected keyword argument 'meanwhile'",
+        "It passes an internal hook to a doorway.",
+    ),
+    Difference(
+        "06598dc .*test_a_resumed_run_keeps_what_the_uninterrupted_one_would",
+        "No such file or directory: .*checkpoints",
+        "It counts the engine's internal events until the first checkpoint.",
+    ),
+    Difference(
+        "06598dc .*test_a_table_and_a_picture_and_no_run",
+        "assert 'modelled' in",
+        "It looks for a word of a message.",
+    ),
+    Difference(
+        "f0f68e89 .*test_without_test_data_there_is_a_model",
+        "Extra items in the left set:\nE +'loss'\n",
+        "It requires the absence of a metric, which 06598dc had and which is back.",
+    ),
+)
+"""Tests that were extracted as public, but rely on something that no release documented."""
+
+DIFFERENCES = (*CORRECTIONS, *NOT_PROMISED)
