@@ -423,5 +423,12 @@ def _parse_row(row: Sequence[Any]) -> Entry:
 
 
 def is_same_spec(first: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
-    """Compare specs, ignoring `behavior` so that a run can be resubmitted after an upgrade."""
-    return len({json.dumps({**spec, "behavior": None}, sort_keys=True) for spec in (first, other)}) == 1
+    """Compare specs, ignoring what a user has not changed.
+
+    That is `behavior`, which an upgrade raises, and a registry that only one of two shells exported.
+    """
+    specs = [{**spec, "behavior": None, "tracking": dict(spec.get("tracking") or {})} for spec in (first, other)]
+    if not all("registry_uri" in spec["tracking"] for spec in specs):
+        for spec in specs:
+            spec["tracking"].pop("registry_uri", None)
+    return len({json.dumps(spec, sort_keys=True) for spec in specs}) == 1

@@ -87,7 +87,7 @@ def _trace(source: str, spec: Spec, visited: frozenset[Path]) -> PrivacyRecord:
         return PrivacyRecord.unknown(source)
     state = Path(spec.state)
     try:
-        found = find_models(source, state, spec.tracking_uri(state))
+        found = find_models(source, state, spec.tracking_uri(state), spec.tracking.registry_uri)
         return PrivacyRecord.combine(_read_history(model.name, model.path.resolve(), visited) for model in found)
     except (BadInput, OSError, ValueError):  # the preflight check reports an invalid source
         return PrivacyRecord.unknown(source)

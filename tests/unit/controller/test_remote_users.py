@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import sys
 import tarfile
 import time
@@ -170,6 +171,29 @@ def test_a_stopped_run_continues_with_the_code_and_environment_sent_last(control
     controlled.queue.change("a", status="failed")
     with pytest.raises(Refused, match="spec"):
         users["ann"].submit(SPEC, name="a", overrides=["train.epochs=9"])
+
+
+@pytest.mark.parametrize("exported", [("", "http://127.0.0.1:1"), ("http://127.0.0.1:1", "")])
+def test_a_run_is_resubmitted_from_a_shell_that_differs_in_its_registry(controlled, users, monkeypatch, exported):
+    monkeypatch.setenv("MLFLOW_REGISTRY_URI", exported[0])
+    users["ann"].submit(SPEC, name="a")
+    start(controlled, "a", "failed")
+    monkeypatch.setenv("MLFLOW_REGISTRY_URI", exported[1])
+    users["ann"].submit(SPEC, name="a")
+    entry = controlled.queue.get("a")
+    assert (entry.status, entry.spec.get("tracking", {}).get("registry_uri", "")) == ("waiting", exported[0])
+
+
+def test_a_run_of_an_earlier_release_stays_with_its_outputs_but_no_new_run_sees_them(controlled, users):
+    users["ann"].submit(SPEC, name="old")
+    shared = Path(shutil.copytree(upload := Path(controlled.queue.get("old").cwd), upload.with_suffix("")))
+    (shared / "last.json").touch()
+    controlled.queue.change("old", cwd=str(shared), folder=str(shared))
+    start(controlled, "old", "failed")
+    for run in ("old", "new"):
+        users["ann"].submit(SPEC, name=run)
+    folders = [prepare_code(controlled.queue.folder, controlled.queue.get(run)).cwd for run in ("old", "new")]
+    assert [Path(folder, "last.json").exists() for folder in folders] == [True, False]
 
 
 def test_a_run_that_failed_its_checks_can_be_replaced(controlled, users):
