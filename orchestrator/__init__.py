@@ -2,7 +2,7 @@
 
 from importlib import import_module
 
-__all__ = ["Spec", "run", "simulate"]  # noqa: F822 (see __getattr__)
+__all__ = ["Spec", "run", "simulate"]
 
 
 def __getattr__(name: str) -> object:

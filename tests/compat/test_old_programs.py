@@ -8,6 +8,7 @@ import re
 import shutil
 import tarfile
 from copy import deepcopy
+from itertools import accumulate
 from pathlib import Path
 from zlib import crc32
 
@@ -16,7 +17,7 @@ import pytest
 from ripieno.orchestrator.preflight.validate_spec import check, check_statically
 from ripieno.orchestrator.spec import SpecInvalid
 from tests.compat.programs.differences import DIFFERENCES
-from tests.compat.programs.session import DRY_RUN, RUN, run_programs
+from tests.compat.programs.session import EXAMPLE, run_programs
 from tests.compat.stored_releases import ALL, FIRST, RELEASES, SECOND
 from tests.e2e.test_manual_commands import LONG, SHORT, list_commands, run_commands
 from tests.support.ray_environment import make_ray_home
@@ -27,8 +28,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", ALL)]
 TESTS = Path(__file__).parents[1]
 QUICK_S = 6.0  # the recorded seconds of the programs that always run, for each release
 PARTS = 7
-NEEDS_MORE_THAN_ONE_PROCESS = re.compile(r"sites|deepspeed|multi_node")
-"""Examples whose run needs sites, sharded workers or a cluster. Their dry runs are checked."""
+NEEDS_OUTSIDE_RESOURCES = re.compile(r"arrow/|chat/|fine_tuning/|multi_node/|sites")
+"""Examples that need prepared files, the Hugging Face Hub, a cluster or sites."""
 
 
 def unpack_programs(release, folder):
@@ -37,20 +38,22 @@ def unpack_programs(release, folder):
     return folder
 
 
-def select_programs(recorded, part):
+def list_examples(folder):
+    files = [str(file.relative_to(folder)) for file in (folder / "examples").rglob("*.yaml")]
+    usable = [file for file in files if not NEEDS_OUTSIDE_RESOURCES.search(file)]
+    runs = [f"{EXAMPLE}runs[{file}]" for file in usable if "deepspeed" not in file]  # its workers are processes
+    return [*runs, *(f"{EXAMPLE}passes_its_dry_run[{file}]" for file in usable)]
+
+
+def select_programs(folder, part):
     """Return the IDs of the quick programs for part 0, and otherwise those of one part of the others."""
-    quick = []
-    spent_s = 0.0
-    for name in sorted(recorded, key=recorded.get):
-        spent_s += recorded[name]
-        if spent_s <= QUICK_S:
-            quick.append(name)
-    if part == 0:
-        return quick
-    examples = [name.replace(DRY_RUN, RUN) for name in recorded if name.startswith(DRY_RUN)]
-    runnable = [name for name in examples if not NEEDS_MORE_THAN_ONE_PROCESS.search(name)]
-    others = sorted({*recorded, *runnable} - set(quick))
-    return [name for name in others if crc32(name.encode()) % PARTS == part - 1]
+    seconds = json.loads((folder / "programs.json").read_text())
+    names = sorted(seconds, key=seconds.get)
+    quick = [
+        name for name, total_s in zip(names, accumulate(map(seconds.get, names)), strict=True) if total_s <= QUICK_S
+    ]
+    others = sorted({*names, *list_examples(folder)} - set(quick))
+    return [name for name in others if crc32(name.encode()) % PARTS == part - 1] if part else quick
 
 
 def list_unexplained(release, failures):
@@ -69,7 +72,7 @@ def list_unexplained(release, failures):
 @pytest.mark.parametrize("part", [0, *soak_only(*range(1, PARTS + 1))])
 def test_a_releases_programs_still_work(release, part, tmp_path):
     folder = unpack_programs(release, tmp_path / "programs")
-    names = select_programs(json.loads((folder / "programs.json").read_text()), part)
+    names = select_programs(folder, part)
     assert names
     failures = {name: result["failure"] for name, result in run_programs(folder, names).items()}
     unexplained = list_unexplained(release, failures)

@@ -16,7 +16,7 @@ class Difference(NamedTuple):
 
 CORRECTIONS = (
     Difference(
-        "(06598dc|f0f68e89) .*test_equal_workers_answer_all_at_once",
+        "test_equal_workers_answer_all_at_once|test_with_equal_workers_every_quorum_waits",
         r"assert 30\.\d+ == 30",
         "`simulate` left out the cost of coordination, so it promised times that no run reaches.",
     ),
@@ -54,7 +54,22 @@ NOT_PROMISED = (
         "Extra items in the left set:\nE +'loss'\n",
         "It requires the absence of a metric, which 06598dc had and which is back.",
     ),
+    Difference(
+        "5b17cb43 .*test_(options_that_conflict_with_client_ev|options_that_would_skip_a_hook|clip_value_is_rejected)",
+        "DID NOT RAISE SpecInvalid",
+        "It expects the refusal of options that now work together.",
+    ),
+    Difference(
+        r"5b17cb43 .*test_a_bad_spec_is_rejected_by_key\[search0-",
+        r"\('search', 'epochs'\) != \('search', 'method'\)",
+        "It expects the refusal of pbt for a function, which now works once it has a length.",
+    ),
+    Difference(
+        "5b17cb43 .*test_unsupported_platforms.py::.*(darwin|an_import_raises)",
+        "not enough values to unpack|_scproxy",
+        "It expects the refusal of macOS, where the client now works.",
+    ),
 )
-"""Tests that were extracted as public, but rely on something that no release documented."""
+"""Tests that were extracted as public, but rely on internals, on wording, or on a feature's absence."""
 
 DIFFERENCES = (*CORRECTIONS, *NOT_PROMISED)

@@ -14,6 +14,7 @@ from doorways import check, check_statically, open_inline_pool, run_chain, start
 ROOT = Path(__file__).parent
 PAGES = sorted(file for file in ROOT.rglob("*.md") if not file.name.startswith("CHANGELOG"))
 BLOCK = re.compile(r"^```(python|yaml)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+OF_RAY = re.compile(r"^(from|import) ray\b", re.MULTILINE)  # a program from before its migration to Ripieno
 EXAMPLES = sorted(str(file.relative_to(ROOT)) for file in (ROOT / "examples").rglob("*.yaml"))
 
 
@@ -21,8 +22,8 @@ def list_blocks(language):
     return [
         pytest.param(page, number, id=f"{page.relative_to(ROOT)}:{number}")
         for page in PAGES
-        for number, (its_language, _) in enumerate(BLOCK.findall(page.read_text()))
-        if its_language == language
+        for number, (its_language, text) in enumerate(BLOCK.findall(page.read_text()))
+        if its_language == language and not OF_RAY.search(text)
     ]
 
 
@@ -61,7 +62,7 @@ def test_python_snippet(folder, page, number):
     """A snippet runs with the names that the page's earlier snippets have imported or defined."""
     names = {}
     for language, text in BLOCK.findall(page.read_text())[:number]:
-        if language == "python":
+        if language == "python" and not OF_RAY.search(text):
             with suppress(Exception, SystemExit):
                 exec(text, names)
     names = {name: value for name, value in names.items() if not name.startswith("__")}
@@ -92,12 +93,13 @@ def shorten(section):
 
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_example_passes_its_dry_run(folder, example):
+    sys.path.insert(0, str(Path(example).parent.absolute()))  # as the command line does
     check(example)
 
 
 @pytest.mark.parametrize("example", EXAMPLES)
-def test_example_runs(folder, example, monkeypatch):
-    monkeypatch.syspath_prepend(Path(example).parent.absolute())
+def test_example_runs(folder, example):
+    sys.path.insert(0, str(Path(example).parent.absolute()))
     spec = check({**shorten(yaml.safe_load(Path(example).read_text())), "tracking": {"enabled": False}})
 
     def run_stage(stage, run, parent):

@@ -139,7 +139,9 @@ class Extraction:
                 return False
             if isinstance(node, ast.Attribute) and node.attr in self.removed.get(self.find_module(module, node), ()):
                 return False
-        return self.removed[module].isdisjoint(list_used_names(statement)) and not self.is_about_prose(module, statement)
+        return self.removed[module].isdisjoint(list_used_names(statement)) and not self.is_about_prose(
+            module, statement
+        )
 
     def is_own(self, attribute):
         return attribute.attr in ("_replace", "_asdict", "_fields") or ast.unparse(attribute.value) == "self"

@@ -11,12 +11,12 @@ import tarfile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.compat.programs.session import RUN, run_programs
+from tests.compat.programs.session import EXAMPLE, run_programs
 from tests.compat.release_installation import install_release, remove_owner
 from tests.compat.stored_releases import FIRST, RELEASES, SECOND
 
 HERE = Path(__file__).parent
-OPTIONS = ("-m", "not soak and not gpu and not standin", "--timeout=60", f"--deselect={RUN}")
+OPTIONS = ("-m", "not soak and not gpu and not standin", "--timeout=60", f"--deselect={EXAMPLE}")
 
 DOORWAYS = {
     FIRST: {

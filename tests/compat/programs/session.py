@@ -11,7 +11,8 @@ from tests.support.ray_environment import make_ray_home
 
 HERE = Path(__file__).parent
 DOCUMENTS = "test_documents.py"
-DRY_RUN, RUN = (f"{DOCUMENTS}::test_example_{name}[" for name in ("passes_its_dry_run", "runs"))
+EXAMPLE = f"{DOCUMENTS}::test_example_"
+"""The start of the IDs of examples. They are whole programs, so they need no recording."""
 HELPERS = ("digits_runs.py", "fixed_costs.py")
 
 

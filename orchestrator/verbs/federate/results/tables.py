@@ -93,8 +93,8 @@ def write_partition(partition: Tensors, file: Path) -> None:
 def write_rounds(rows: Sequence[Row], folder: Path) -> None:
     """Write rounds.png, rounds.arrow and, if the rule learned client weights, lambda.arrow.
 
-    rounds.arrow has one row per round and one column per metric, null where missing. lambda.arrow has the client weights
-    as (round, client, lambda) rows. Up to MAX_WEIGHT_COLUMNS clients, rounds.arrow has a column for each as well.
+    rounds.arrow has one row per round and one column per metric, null where missing. lambda.arrow has the client
+    weights as (round, client, lambda) rows. Up to MAX_WEIGHT_COLUMNS clients, they are columns of rounds.arrow too.
     """
     rounds = [row for row in rows if "round" in row.metrics]
     names = list(dict.fromkeys(name for row in rounds for name in row.metrics))
