@@ -49,6 +49,7 @@ COVERED_BY = {
     "controller.md": "tests/e2e/test_controller.py",
     "cross-silo.md": "tests/e2e/test_sites.py",
     "extending.md": "tests/unit/spec/test_plugins.py",
+    "mlflow.md": "tests/integration/test_tracking_settings.py",
     "multi-node.md": "tests/e2e/test_remote_workers.py",
     "predict.md": "tests/e2e/test_predict_command.py",
     "ray-jobs.md": "tests/e2e/test_ray_jobs.py",

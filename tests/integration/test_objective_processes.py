@@ -156,7 +156,8 @@ def test_each_trial_logs_to_a_nested_run_under_the_same_names(search):
     client = MlflowClient(outcome.tracking_uri)
     parent = client.get_run(outcome.mlflow_run_id)
     children = client.search_runs([parent.info.experiment_id], f"tags.mlflow.parentRunId = '{parent.info.run_id}'")
-    assert not [name for name in parent.data.metrics if name.rpartition("/")[2] == "x"]
+    logged = {name: value for name, value in parent.data.metrics.items() if name.rpartition("/")[2] == "x"}
+    assert logged == {f"trial-{row['trial']}/x": row["config.x"] for row in rows}
     assert sorted((run.info.run_name, run.data.metrics["x"], float(run.data.params["y"])) for run in children) == [
         (f"trial {row['trial']}", row["config.x"], row["config.y"]) for row in rows
     ]

@@ -69,6 +69,11 @@ NOT_PROMISED = (
         "not enough values to unpack|_scproxy",
         "It expects the refusal of macOS, where the client now works.",
     ),
+    Difference(
+        "5829c4c8 .*test_a_setting_that_cannot_apply_is_rejected_by_name.*'median'",
+        "DID NOT RAISE SpecInvalid",
+        "It expects the refusal of a spec that 5b17cb43 ran.",
+    ),
 )
 """Tests that were extracted as public, but rely on internals, on wording, or on a feature's absence."""
 

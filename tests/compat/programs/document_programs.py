@@ -1,21 +1,37 @@
 """The examples of a release, and the Python and YAML blocks of its manual, as tests of the session of old programs."""
 
+import ast
 import math
 import re
 import runpy
 import sys
+from collections.abc import Sized
 from contextlib import suppress
 from pathlib import Path
+from pkgutil import resolve_name
 
 import pytest
 import yaml
 from doorways import check, check_statically, open_inline_pool, run_chain, start
+from torch.utils.data import Subset
 
 ROOT = Path(__file__).parent
 PAGES = sorted(file for file in ROOT.rglob("*.md") if not file.name.startswith("CHANGELOG"))
 BLOCK = re.compile(r"^```(python|yaml)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+FILE_NAME = re.compile(r"# (\w+\.\w+)")
 OF_RAY = re.compile(r"^(from|import) ray\b", re.MULTILINE)  # a program from before its migration to Ripieno
 EXAMPLES = sorted(str(file.relative_to(ROOT)) for file in (ROOT / "examples").rglob("*.yaml"))
+LIMITS = {
+    "train.epochs": 1,
+    "federate.rounds": 2,
+    "search.trials": 6,
+    "search.epochs": 3,
+    "parents.epochs": 1,
+    "parents.start_epochs": 1,
+    "autohas.updates": 3,
+    "atlas.steps": 3,
+}
+TRAIN_SAMPLES, OTHER_SAMPLES = 2000, 300
 
 
 def list_blocks(language):
@@ -47,7 +63,7 @@ def save_blocks(page, last):
     names = {}
     for number in [*reversed(range(last + 1, len(blocks))), *range(last + 1)]:
         language, text = blocks[number]
-        if named := re.match(r"# (\w+\.\w+)", text):
+        if named := FILE_NAME.match(text):
             names[number] = named[1]
         elif language == "python":
             names[number] = "task.py" if re.search(r"^class \w+\(\w*Task\)", text, re.MULTILINE) else "snippet.py"
@@ -57,6 +73,12 @@ def save_blocks(page, last):
     return names[last]
 
 
+def keep_definitions(program):
+    """Return a whole program without the statements that would run it."""
+    kinds = ast.Import | ast.ImportFrom | ast.ClassDef | ast.FunctionDef
+    return "\n".join(ast.unparse(statement) for statement in ast.parse(program).body if isinstance(statement, kinds))
+
+
 @pytest.mark.parametrize(("page", "number"), list_blocks("python"))
 def test_python_snippet(folder, page, number):
     """A snippet runs with the names that the page's earlier snippets have imported or defined."""
@@ -64,7 +86,7 @@ def test_python_snippet(folder, page, number):
     for language, text in BLOCK.findall(page.read_text())[:number]:
         if language == "python" and not OF_RAY.search(text):
             with suppress(Exception, SystemExit):
-                exec(text, names)
+                exec(keep_definitions(text) if FILE_NAME.match(text) else text, names)
     names = {name: value for name, value in names.items() if not name.startswith("__")}
     runpy.run_path(save_blocks(page, number), names, run_name="__main__")
 
@@ -79,16 +101,26 @@ def test_spec_snippet_passes_its_dry_run(folder, page, number):
     check(save_blocks(page, number))
 
 
-def shorten(section):
-    """Return a spec or one of its stages with the least work that still takes each verb through all of its phases."""
-    limits = {"train": {"epochs": 0.1}, "federate": {"rounds": 2}, "search": {"trials": 4, "budget_steps": 100}}
-    for verb, values in limits.items():
-        for key, limit in values.items():
-            if isinstance(section.get(verb), dict) and (key in section[verb] or key == "budget_steps"):
-                section[verb][key] = min(section[verb].get(key, limit), limit)
-    for stage in section.get("then", ()):
-        shorten(stage)
-    return section
+def shorten(value, path=""):
+    """Return a spec, or the value at a path of it, with no number above its limit."""
+    if isinstance(value, dict):
+        return {key: shorten(inner, f"{path}.{key}") for key, inner in value.items()}
+    if isinstance(value, list):
+        return [shorten(inner, path) for inner in value]
+    limits = [limit for end, limit in LIMITS.items() if path.endswith(end) and isinstance(value, int | float)]
+    return min([value, *limits]) if limits else value
+
+
+def shrink_data(task, monkeypatch):
+    """Have a task class return only the first samples of a large dataset."""
+    load = task.data
+
+    def data(self, split):
+        whole = load(self, split)
+        size = TRAIN_SAMPLES if split.value == "train" else OTHER_SAMPLES
+        return Subset(whole, range(size)) if isinstance(whole, Sized) and len(whole) > 2 * TRAIN_SAMPLES else whole
+
+    monkeypatch.setattr(task, "data", data)
 
 
 @pytest.mark.parametrize("example", EXAMPLES)
@@ -98,9 +130,11 @@ def test_example_passes_its_dry_run(folder, example):
 
 
 @pytest.mark.parametrize("example", EXAMPLES)
-def test_example_runs(folder, example):
+def test_example_runs(folder, example, monkeypatch):
     sys.path.insert(0, str(Path(example).parent.absolute()))
-    spec = check({**shorten(yaml.safe_load(Path(example).read_text())), "tracking": {"enabled": False}})
+    given = shorten(yaml.safe_load(Path(example).read_text()))
+    shrink_data(resolve_name(given["task"]), monkeypatch)
+    spec = check({**given, "tracking": {"enabled": False}})
 
     def run_stage(stage, run, parent):
         return start(stage, open_pool=open_inline_pool, name=run, parent=parent)

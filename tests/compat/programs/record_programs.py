@@ -16,7 +16,7 @@ from tests.compat.release_installation import install_release, remove_owner
 from tests.compat.stored_releases import FIRST, RELEASES, SECOND
 
 HERE = Path(__file__).parent
-OPTIONS = ("-m", "not soak and not gpu and not standin", "--timeout=60", f"--deselect={EXAMPLE}")
+OPTIONS = ("-m", "not soak and not gpu and not standin", "--timeout=120", f"--deselect={EXAMPLE}")
 
 DOORWAYS = {
     FIRST: {

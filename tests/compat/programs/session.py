@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.ray_environment import make_ray_home
 
 HERE = Path(__file__).parent
@@ -33,7 +35,7 @@ def run_programs(folder, names=None, *options, release=None):
     options = ["-q", "--tb=short", "--continue-on-collection-errors", f"--basetemp={folder}-tmp", *options]
     command = [python, "-m", "pytest", *options, *files]
     session = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-    assert (folder / "results.json").exists(), session.stdout + session.stderr
+    assert session.returncode in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED), session.stdout + session.stderr
     did_not_run = {"seconds": 0.0, "failure": f"did not run:\n{session.stdout[-3000:]}"}
     return dict.fromkeys(names or (), did_not_run) | json.loads((folder / "results.json").read_text())
 

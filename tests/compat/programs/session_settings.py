@@ -14,6 +14,7 @@ settings.load_profile("programs")
 
 os.environ["XDG_STATE_HOME"] = str(ROOT / "state")
 os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+os.environ["FASHION_MNIST"] = str(ROOT / "absent")  # the examples then use small built-in data
 os.environ["HF_HUB_OFFLINE"] = "1"
 os.environ["MLFLOW_DISABLE_TELEMETRY"] = "true"
 os.environ["OMP_NUM_THREADS"] = "1"
