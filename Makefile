@@ -55,8 +55,9 @@ PYTEST := $(BIN)/python -m pytest -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --m
 test: $(STAMP)   ## the quick tests, including every verb and the controller on Ray
 	$(PYTEST) -m "not slow and not soak"
 
+# CI sets SHARD, such as 3/14, to leave out the tests of .ci/rotation.txt that are not due.
 test-all: test   ## then the slow tests: contracts, integration, end-to-end, faults and the model zoo
-	$(PYTEST) -m "slow and not soak"
+	$(PYTEST) -m "slow and not soak" $(if $(SHARD),--shard $(SHARD))
 
 # Fastest first.
 SOAKED := $(addprefix tests/,compat unit zoo simulation chaos contract integration e2e)

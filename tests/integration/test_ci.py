@@ -14,6 +14,7 @@ SAMPLE = """
 import pytest
 
 def test_quick(): pass
+def test_rotating(): pass
 def test_skipped(): pytest.skip("needs a program")
 
 @pytest.mark.soak
@@ -26,9 +27,11 @@ def test_long(number): pass
     ("slow_tests", "limit_s", "results"),
     [("true", 100, {"passed"}), ("exit 1", 100, {"FAILED"}), ("exec sleep 100", 3, {"TIMED OUT", "NOT RUN"})],
 )
-def test_only_a_complete_run_succeeds(tmp_path, slow_tests, limit_s, results):
+@pytest.mark.parametrize("shard", ["1", "14"])
+def test_only_a_complete_run_succeeds(tmp_path, shard, slow_tests, limit_s, results):
     """The programs that the steps call are stubs, since the real ones would run this test again."""
-    stubs = dict.fromkeys((".ci/wheel", ".venv/bin/python", "apt-get", "micromamba"), "true")
+    stubs = dict.fromkeys((".ci/wheel", ".venv/bin/python", "apt-get", "dpkg"), "true")
+    stubs["micromamba"] = 'mkdir -p "$SCRATCH/programs/bin"'
     stubs[".ci/newcomer"] = 'exec "$@"'
     stubs[".ci/environment"] = 'cp -r .venv "$2"'
     stubs["make"] = f'touch "$RIPIENO_TEST_OUTCOMES"; case "$*" in *test-all) {slow_tests};; esac'
@@ -36,7 +39,7 @@ def test_only_a_complete_run_succeeds(tmp_path, slow_tests, limit_s, results):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / name).chmod(0o755)
-    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "LIMIT_S": str(limit_s)}
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "LIMIT_S": str(limit_s), "SHARD": shard}
     script = shutil.copy(ROOT / ".ci/run", tmp_path / ".ci")
     done = subprocess.run([script], env=environment, capture_output=True, text=True)
     assert {*re.findall(r"^(\w[\w ]+?) +\d+ s  ", done.stdout, re.MULTILINE), "passed"} == {*results, "passed"}
@@ -46,6 +49,8 @@ def test_only_a_complete_run_succeeds(tmp_path, slow_tests, limit_s, results):
 def test_the_shards_cover_every_test_and_the_count_notices_a_gap(tmp_path, capfd):
     (tmp_path / "test_sample.py").write_text(SAMPLE)
     (tmp_path / "conftest.py").write_text("pytest_plugins = ['tests.support.ci_accounting']")
+    (tmp_path / ".ci").mkdir()
+    (tmp_path / ".ci/rotation.txt").write_text("# a comment\n2/2 test_sample.py::test_rotating\n")
     outcomes = tmp_path / "outcomes"
     environment = {
         "PYTHONPATH": str(ROOT),
@@ -58,8 +63,12 @@ def test_the_shards_cover_every_test_and_the_count_notices_a_gap(tmp_path, capfd
 
     assert run("pytest", "--shard", "1/2") == 0
     assert [run("tests.support.ci_accounting", shard) for shard in ("1/2", "2/2")] == [0, 1]
-    assert "test_sample.py::test_long" in capfd.readouterr().err
+    assert set(re.findall(r"test_sample.py::(\w+)", capfd.readouterr().err)) == {"test_long", "test_rotating"}
     assert run("pytest", "--shard", "2/2", "--no-skips") == 1
     assert {line.split()[0] for line in outcomes.read_text().splitlines()} == {"passed", "skipped"}
     assert run("tests.support.ci_accounting", "1/1") == 0
     assert outcomes.read_text().count("test_long") == 20
+    assert outcomes.read_text().count("test_rotating") == 1
+    (tmp_path / ".ci/rotation.txt").write_text("1/2 test_sample.py::test_renamed\n")
+    assert run("tests.support.ci_accounting", "1/1") == 1
+    assert "test_renamed" in capfd.readouterr().err

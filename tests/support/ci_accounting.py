@@ -7,7 +7,9 @@ import os
 import sys
 from collections import Counter
 from contextlib import redirect_stdout
+from functools import cache
 from io import StringIO
+from math import gcd
 from pathlib import Path
 from zlib import crc32
 
@@ -15,6 +17,8 @@ import pytest
 
 OUTCOMES = "RIPIENO_TEST_OUTCOMES"
 """Names a file with one line for each result: the outcome, a space and the test's ID."""
+
+ROTATION = ".ci/rotation.txt"
 
 
 def parse_shard(text):
@@ -24,9 +28,31 @@ def parse_shard(text):
     return number, count
 
 
+@cache
+def read_rotation(root):
+    """Return the turn, as (I, N), of each file, test function or case that ROTATION lists."""
+    file = root / ROTATION
+    lines = file.read_text().splitlines() if file.exists() else []
+    entries = (line.split(" ", 1) for line in lines if line and not line.startswith("#"))
+    return {name: parse_shard(turn) for turn, name in entries}
+
+
+def list_names(item):
+    """Return the names by which ROTATION can list a test, the most specific one first."""
+    prefix = "soak " if item.get_closest_marker("soak") else ""
+    return [prefix + name for name in (item.nodeid, item.nodeid.partition("[")[0], item.nodeid.partition("::")[0])]
+
+
 def is_due(item, shard):
-    """Return whether a test belongs to a shard. A long test is in exactly one; all others are in every one."""
+    """Return whether a test belongs to a shard.
+
+    A test that ROTATION lists is in every Nth shard. Any other is in exactly one if it is long, and else in every one.
+    """
     number, count = shard
+    rotation = read_rotation(item.config.rootpath)
+    if listed := [rotation[name] for name in list_names(item) if name in rotation]:
+        turn, period = listed[0]
+        return (number - turn) % gcd(period, count) == 0
     return not item.get_closest_marker("soak") or crc32(item.nodeid.encode()) % count == number - 1
 
 
@@ -38,7 +64,7 @@ def read_outcomes():
 
 
 def pytest_addoption(parser):
-    parser.addoption("--shard", type=parse_shard, default=(1, 1), metavar="I/N", help="run one shard of the soak tests")
+    parser.addoption("--shard", type=parse_shard, default=(1, 1), metavar="I/N", help="run one shard of the long tests")
     parser.addoption("--no-skips", action="store_true", help="fail if a test is skipped")
     parser.addoption(
         "--not-passed", action="store_true", help=f"deselect the tests that passed according to {OUTCOMES}"
@@ -78,12 +104,15 @@ def main(shard):
     counts = Counter(found.values())
     for test in [test for test, outcome in found.items() if outcome == "missing"][:20]:
         print(f"did not run: {test}", file=sys.stderr)
+    stale = read_rotation(Path.cwd()).keys() - {name for item in items for name in list_names(item)}
+    for name in sorted(stale):
+        print(f"{ROTATION} lists {name}, which is not a test; remove or rename that line", file=sys.stderr)
     print(
         f"of {len(found):,} tests, {counts['passed']:,} passed, {counts['failed']:,} failed, "
         f"{counts['skipped']:,} were skipped, {counts['missing']:,} were due but did not run, "
         f"and {counts['later']:,} long ones are in other shards"
     )
-    return int(bool(status or counts["failed"] or counts["missing"]))
+    return int(bool(status or counts["failed"] or counts["missing"] or stale))
 
 
 if __name__ == "__main__":
