@@ -32,6 +32,7 @@ LIMITS = {
     "atlas.steps": 3,
 }
 TRAIN_SAMPLES, OTHER_SAMPLES = 2000, 300
+SUPERNET_SAMPLES = 6000  # a budget of two trainings must cover the search too
 
 
 def list_blocks(language):
@@ -53,7 +54,8 @@ def folder(tmp_path, monkeypatch):
     before = set(sys.modules)
     yield tmp_path
     for name in set(sys.modules) - before:
-        if str(vars(sys.modules[name]).get("__file__")).startswith((str(tmp_path), str(ROOT / "examples"))):
+        file = str(vars(sys.modules[name]).get("__file__"))
+        if name.partition(".")[0] == "examples" or file.startswith((str(tmp_path), str(ROOT / "examples"))):
             del sys.modules[name]
 
 
@@ -111,14 +113,14 @@ def shorten(value, path=""):
     return min([value, *limits]) if limits else value
 
 
-def shrink_data(task, monkeypatch):
+def shrink_data(task, train_samples, monkeypatch):
     """Have a task class return only the first samples of a large dataset."""
     load = task.data
 
     def data(self, split):
         whole = load(self, split)
-        size = TRAIN_SAMPLES if split.value == "train" else OTHER_SAMPLES
-        return Subset(whole, range(size)) if isinstance(whole, Sized) and len(whole) > 2 * TRAIN_SAMPLES else whole
+        size = train_samples if split.value == "train" else OTHER_SAMPLES
+        return Subset(whole, range(size)) if isinstance(whole, Sized) and len(whole) > 2 * train_samples else whole
 
     monkeypatch.setattr(task, "data", data)
 
@@ -133,7 +135,8 @@ def test_example_passes_its_dry_run(folder, example):
 def test_example_runs(folder, example, monkeypatch):
     sys.path.insert(0, str(Path(example).parent.absolute()))
     given = shorten(yaml.safe_load(Path(example).read_text()))
-    shrink_data(resolve_name(given["task"]), monkeypatch)
+    samples = SUPERNET_SAMPLES if "trainings" in str(given) else TRAIN_SAMPLES
+    shrink_data(resolve_name(given["task"]), samples, monkeypatch)
     spec = check({**given, "tracking": {"enabled": False}})
 
     def run_stage(stage, run, parent):
