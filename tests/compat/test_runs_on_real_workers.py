@@ -6,13 +6,15 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
 import torch
 from safetensors.torch import load_file
 
 from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.core.event_and_action_types import LEASE, EventBatch
-from ripieno.orchestrator.replay.stored_run_reader import read_run
+from ripieno.orchestrator.replay.stored_run_reader import Resubmission, read_run
+from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from tests.compat.stored_releases import FOURTH, list_interrupted
 from tests.compat.test_runs_replay_and_resume import check_replay, has_exact_hashes
@@ -60,6 +62,9 @@ def move_queue(state):
         paths = (str(Path(json.loads(spec)["state"]).parent), str(state.parent))
         for column in ("spec", "cwd", "folder"):
             database.execute(f"UPDATE runs SET {column} = replace({column}, ?, ?)", paths)
+        for run, cwd in database.execute("SELECT run, cwd FROM runs"):
+            if (files := RunFolder(state / run)).journal.exists():  # its first record has the old path
+                files.resubmission.write_bytes(msgspec.json.encode(Resubmission(cwd, cwd, {})))
 
 
 @pytest.mark.soak
