@@ -157,6 +157,9 @@ class PrivateDirectory:
         target = self.path / info.filename
         self._temporary.unlink(missing_ok=True)
         extract_file(archive, info, self._temporary)
+        for folder in reversed(Path(info.filename).parents[:-1]):
+            if (self.path / folder).is_symlink():  # the script has put it in place of an uploaded folder
+                (self.path / folder).unlink()
         target.parent.mkdir(parents=True, exist_ok=True)
         self._temporary.replace(target)
 

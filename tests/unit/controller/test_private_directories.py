@@ -119,6 +119,9 @@ def test_links_out_of_the_directory_are_not_outputs_and_are_not_followed(tmp_pat
     os.mkfifo(private.path / "pipe")
     private.release()
     assert [file.name for file in private.list_outputs()] == ["epoch-3.pt", "last.pt"]
+    before = read_tree(outside)
+    private.prepare(upload(tmp_path, {**FILES, "data/a.csv": "new", "token": "new"}))
+    assert (read_tree(outside), (private.path / "data/a.csv").read_text()) == (before, "new")
     private.remove()
     assert not private.root.exists()
     assert [file.stat().st_nlink for file in outside.iterdir()] == [1, 1]
