@@ -96,6 +96,7 @@ def test_a_registry_server_that_was_down_gets_the_model_later_from_another_shell
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(900)
 def test_a_shared_registry_serves_a_user_with_another_tracking_store(tmp_path, monkeypatch):
     monkeypatch.setenv(REGISTRY, "sqlite:///team.db")
     assert train("a", describe("digits")).exit_code == 0
