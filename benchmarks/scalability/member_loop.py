@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from benchmarks.scalability.stub_workers import STEP_S, invent_metrics
+from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import LEASE, TERMS, Work
 from ripieno.orchestrator.strategies.batch_assignment import Blocks
 from ripieno.orchestrator.strategies.training import Collective, SyncTrainingSettings
@@ -48,7 +49,7 @@ def measure_member_s(size: int, quorum: str = "dynamic") -> float:
         lambda work: {"gradient_bytes": 0.0},
         lambda work: invent_metrics("step", work.params) | {"slice_norm2": 1.0, "effective_learning_rate": 0.1},
     )
-    options: dict[str, Any] = {"gradient_statistics": True, "follows_plan": True, "waits_for_retries": True}
+    options: dict[str, Any] = {"gradient_statistics": True, "behavior": behaviors.BEHAVIOR, "waits_for_retries": True}
     settings, members = SyncTrainingSettings(1, 1.0, {"name": "sgd"}, size, **options), list(map(str, range(size)))
     terms = Terms(settings, Collective(quorum=quorum), State(blocks=Blocks(10**9)), members, [], STEPS, 1e9)
     loop, started_s = LeaseLoop(votes, operations), process_time()

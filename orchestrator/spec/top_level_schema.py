@@ -15,6 +15,7 @@ import msgspec
 from pydantic import BeforeValidator, Field, model_validator
 from pydantic.json_schema import SkipJsonSchema
 
+from ripieno.behaviors import BEHAVIOR as BEHAVIOR
 from ripieno.orchestrator.spec.compress_section import Compress
 from ripieno.orchestrator.spec.distributed_backend_options import Trainer, count_ranks
 from ripieno.orchestrator.spec.environment_section import Environment
@@ -35,14 +36,6 @@ VERBS = ("train", "federate", "search", "merge", "compress", "predict")
 
 SECTIONS = (*VERBS, "command")
 """Names of all verb sections. A spec has exactly one."""
-
-BEHAVIOR = 4
-"""Behavior version of new runs, and the newest one that this code can read.
-
-A stored run is read by feeding its journal to the core again, so a change to what a strategy or quorum decides must
-apply only where `Spec.behavior` is at least the version that introduced it. Version 1 is that of all runs which
-recorded none.
-"""
 
 SPARSE_EVERY_LOCAL = 5
 """Default of `sparse.every` if a round consists of local steps."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ripieno import behaviors
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.core.event_and_action_types import PREVIOUS
@@ -27,6 +28,6 @@ def build_core(spec: Spec, quorum: Quorum | None = None, *, ready: bool = False)
         workers=section.initial_worker_count,
         preparation=None if ready else verb.preparation(spec),
         independent=section.independent,
-        whole_rounds=spec.behavior >= 2,
+        whole_rounds=behaviors.measures_round_tails(spec.behavior),
         common_inputs=PREVIOUS if spec.previous else None,
     )

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from heapq import heapreplace
 from statistics import median_low
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import (
     REMOTE,
     RESIDENT,
@@ -54,9 +55,8 @@ class ReplicaGradients(SyncTraining):
 
     @property
     def _membership(self) -> Membership:
-        return Membership(
-            self._exchange, self.collective.min_workers, self._refuse, grows_probes=self.settings.follows_plan
-        )
+        grows_probes = behaviors.grows_link_probes(self.settings.behavior)
+        return Membership(self._exchange, self.collective.min_workers, self._refuse, grows_probes=grows_probes)
 
     @property
     def _active(self) -> bool:
@@ -72,7 +72,8 @@ class ReplicaGradients(SyncTraining):
     def _steps_in_place(self) -> bool:
         """The only gang overwrites its optimizer's state, which saves a copy, since its steps are never late."""
         settings = self.settings
-        return bool(settings.follows_plan and settings.trainer and settings.local and settings.workers == 1)
+        is_single_gang = bool(settings.trainer and settings.local and settings.workers == 1)
+        return is_single_gang and behaviors.steps_single_gang_in_place(settings.behavior)
 
     def may_ask(self, worker: str) -> bool:
         return super().may_ask(worker) and (not self._active or self._membership.holds_replica(worker))

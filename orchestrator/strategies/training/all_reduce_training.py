@@ -7,7 +7,7 @@ The engine sends only control work, one batch at a time, and each batch ends bef
 No member steps before all have the mean, so a failure during `reduce` costs only that attempt. Steps since the last
 snapshot are logged. When no replica is left, as after a resume, the workers recompute them.
 
-Since behavior 3, new steps are taken under leases instead; see `LeasedTraining`.
+With `behaviors.grants_leases`, new steps are taken under leases instead; see `LeasedTraining`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import (
     CONTROL,
     EXPORT,
@@ -115,7 +116,7 @@ class CollectiveTraining(ReplicaGradients):
     @property
     def excluded_until_s(self) -> Mapping[str, float]:
         """The workers that do not count toward `min_workers`."""
-        return self._exchange.members.excluded if self.settings.follows_plan else {}
+        return self._exchange.members.excluded if behaviors.discounts_excluded_workers(self.settings.behavior) else {}
 
     def list_live_refs(self) -> Iterable[Ref]:
         return {
@@ -398,7 +399,8 @@ class CollectiveTraining(ReplicaGradients):
         metrics = step_replay_log.combine_statistics(first.metrics, [answer.metrics for answer in answers])
         row = self._advance(step.name_outputs(exchange.weights), metrics)
         forward_s = sum(contribution.computed_s for contribution in step.contributions) / len(step.contributions)
-        state.signals |= step_replay_log.time_round(exchange, forward_s, decays=self.settings.follows_plan)
+        decays = behaviors.decays_timeouts(self.settings.behavior)
+        state.signals |= step_replay_log.time_round(exchange, forward_s, decays=decays)
         return [row, *self._after_step()]
 
     # -- values for the engine --------------------------------------------------------------------------------------

@@ -47,7 +47,7 @@ class Membership:
         min_workers: No slow host is excluded if fewer members would be left.
         refuse: Called with a problem and its fix. Returns False once training has begun; the faulty worker is then
             excluded instead.
-        grows_probes: False in runs before behavior version 3.
+        grows_probes: See `behaviors.grows_link_probes`.
     """
 
     def __init__(

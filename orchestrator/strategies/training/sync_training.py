@@ -12,6 +12,7 @@ from math import inf, sqrt
 
 from msgspec.structs import replace
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import (
     ANY,
     NONE,
@@ -215,7 +216,8 @@ class SyncTraining:
 
     @property
     def _deals_blocks(self) -> bool:
-        return self.settings.follows_plan and self.settings.local is None and self.settings.shared is None
+        settings = self.settings
+        return behaviors.deals_blocks_into_queues(settings.behavior) and not (settings.local or settings.shared)
 
     def _deal(self, workers: Iterable[str]) -> list[str]:
         """Fill these workers' queues, the most reliable one's first. Return them in the order of their next blocks."""
@@ -272,7 +274,7 @@ class SyncTraining:
         request = worker_requests.request_gradient(settings, state, worker, blocks)
         if self.extend_gradient is None:
             return request
-        seed = blocks[0].first if settings.follows_plan else state.next_id  # so that a retry is the same work
+        seed = blocks[0].first if behaviors.seeds_subnets_by_block(settings.behavior) else state.next_id
         return request._replace(params={**request.params, **self.extend_gradient(seed)})
 
     def _lawa_due(self, step: int) -> bool:
@@ -396,9 +398,10 @@ class SyncTraining:
         sum_norm2 = sum(gradient.norm2 for gradient in state.gradients)
         share = sum(gradient.steps for gradient in state.gradients) / settings.blocks_per_step
         by_steps = (settings.max_steps or inf) * settings.blocks_per_step <= state.last_block(settings.epochs)
-        share = 1.0 if by_steps or not settings.follows_plan else share
+        share = 1.0 if by_steps or not behaviors.schedules_by_planned_steps(settings.behavior) else share
         gain = state.batches.record_step(settings.shared, len(state.gradients), sum_norm2, metrics["norm2"], share)
-        if settings.follows_plan and settings.local is None and not (settings.shared and settings.shared.elastic):
+        is_elastic = settings.shared is not None and settings.shared.elastic
+        if behaviors.counts_steps_by_batch_size(settings.behavior) and settings.local is None and not is_elastic:
             state.batches.count_step(len(state.gradients))
         state.previous_weights = state.previous_mean = NONE
         if are_statistics_due(state, settings):

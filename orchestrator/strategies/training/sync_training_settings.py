@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from math import ceil
 from typing import Any, Literal, TypeAlias
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import Json, Late
 from ripieno.orchestrator.core.retry_policy import FIRST_TIMEOUT_FACTOR, MIN_TIMEOUT_S, TIMEOUT_FACTOR
 from ripieno.orchestrator.searching.trial_score import Mode
@@ -163,7 +164,7 @@ class SyncTrainingSettings:
         on_workers: Workers initialize and validate the model instead of the aggregator, which has no GPU.
         single_worker: The only worker initializes the model, since it may train without the aggregator.
         max_steps: The step after which training ends, unless `epochs` ends it before.
-        follows_plan: Deal blocks into queues, and advance schedules by planned steps. False before behavior 3.
+        behavior: The run's behavior version; see `ripieno.behaviors`.
         waits_for_retries: A step waits for a batch whose gradient was discarded before.
     """
 
@@ -198,7 +199,7 @@ class SyncTrainingSettings:
     on_workers: bool = False
     single_worker: bool = False
     max_steps: int | None = None
-    follows_plan: bool = False
+    behavior: int = behaviors.FIRST_BEHAVIOR
     waits_for_retries: bool = False
 
     @property

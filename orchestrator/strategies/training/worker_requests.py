@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from math import inf
 from typing import cast
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     RECEIVE,
@@ -211,7 +212,8 @@ def _build_schedule_params(settings: SyncTrainingSettings, state: State) -> Mapp
     # the previous round is still being exchanged
     exchanged = settings.local is not None and state.phase in (Phase.SENDING, Phase.AGGREGATE)
     blocks, at_once = state.last_block(settings.epochs), settings.blocks_per_step
-    done = state.batches.worth + exchanged + ROUNDING * settings.follows_plan
+    by_planned_steps = behaviors.schedules_by_planned_steps(settings.behavior)
+    done = state.batches.worth + exchanged + ROUNDING * by_planned_steps
     if settings.max_steps is not None:  # whichever limit is nearer drives the schedule
         planned = min(blocks, settings.max_steps * at_once)
         before = max(before * planned / blocks, (state.step + exchanged) * planned / settings.max_steps)
@@ -221,6 +223,6 @@ def _build_schedule_params(settings: SyncTrainingSettings, state: State) -> Mapp
     if has_percentages(schedule):
         count = int(before * steps / blocks) if rate.per == "round" else count
         schedule = resolve_percentages(schedule, steps)
-    if settings.follows_plan and not settings.continues:  # the last steps are filled with blocks beyond the plan
+    if by_planned_steps and not settings.continues:  # the last steps are filled with blocks beyond the plan
         count = min(count, steps - 1)
     return {"scheduled": {"schedule": schedule, "count": count}}

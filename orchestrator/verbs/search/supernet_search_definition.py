@@ -6,6 +6,7 @@ from dataclasses import replace
 from math import prod
 from typing import TYPE_CHECKING
 
+from ripieno import behaviors
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.spec import Search, Spec, Train
@@ -70,7 +71,7 @@ def _build_strategy(spec: Spec) -> SupernetSearch:
         steps=search.budget_steps,
         gpu_s=search.budget_gpu_s,
         gpus=spec.resources.per_worker.gpu,
-        keeps_timing=spec.behavior >= 3,
+        keeps_timing=behaviors.keeps_timing_supernet(spec.behavior),
         costs=short.costs,
     )
     return SupernetSearch(settings, training)

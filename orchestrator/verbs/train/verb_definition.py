@@ -8,6 +8,7 @@ from math import ceil, nan
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, WORKER, Json, Late, Model
 from ripieno.orchestrator.quorum import Need
@@ -65,6 +66,7 @@ def _build_strategy(spec: Spec) -> SyncTraining:
     train, settings, path = _get_section(spec), _build_settings(spec), choose_exchange(spec).path
     if path == "central":
         return (OverlappedTraining if train.overlap else SyncTraining)(settings)
+    has_backups = train.quorum.name != "full" and train.quorum.results != train.max_results
     collective = Collective(
         always=path == "collective",
         required=train.exchange == "collective" or find_collective_option(spec) is not None,
@@ -73,7 +75,7 @@ def _build_strategy(spec: Spec) -> SyncTraining:
         snapshot_s=spec.times.snapshot_s,
         min_workers=train.min_worker_count,
         in_place_parameters=IN_PLACE_PARAMETERS,
-        skips_stalled=spec.behavior >= 3 and train.quorum.name != "full" and train.quorum.results != train.max_results,
+        skips_stalled=behaviors.skips_stalled_gradients(spec.behavior) and has_backups,
         replaces_stalled=train.replaces_stalled,
         quorum=train.quorum.name,
         quorum_options=train.quorum.options.model_dump(),
@@ -81,7 +83,7 @@ def _build_strategy(spec: Spec) -> SyncTraining:
         hard_deadline_s=spec.times.hard_deadline_s,
         audit_every=train.audit_every,
     )
-    return (LeasedTraining if spec.behavior >= 3 else CollectiveTraining)(settings, collective)
+    return (LeasedTraining if behaviors.grants_leases(spec.behavior) else CollectiveTraining)(settings, collective)
 
 
 def _build_settings(spec: Spec) -> SyncTrainingSettings:
@@ -94,6 +96,12 @@ def _build_settings(spec: Spec) -> SyncTrainingSettings:
     best = stopping or checkpoints.best
     average = train.average
     step, options = encode_options(train, StepOptions), encode_options(train, TrainOptions)
+    statistics_every = 1
+    if behaviors.spaces_gradient_statistics(spec.behavior):
+        statistics_every = getattr(train.quorum.policy(), "statistics_every", 1)
+    waits_for_retries = bool(train.wait_for_retries)
+    if behaviors.waits_for_retries(spec.behavior):
+        waits_for_retries = train.waits_for_retries
     return SyncTrainingSettings(
         batch_size=train.batch_size,
         drop_last=train.drop_last,
@@ -105,10 +113,10 @@ def _build_settings(spec: Spec) -> SyncTrainingSettings:
         model=train.build_arguments,
         evaluate_every=train.evaluate_every.model_dump(),
         gradient_statistics=Need.GRADIENTS in train.quorum.needs and not train.replaces_stalled,
-        statistics_every=getattr(train.quorum.policy(), "statistics_every", 1) if spec.behavior >= 2 else 1,
-        rough_norms=spec.behavior >= 2 and not train.fixed_gradients,
-        seed_by_block=spec.behavior >= 2,
-        send_progress=spec.behavior >= 2,
+        statistics_every=statistics_every,
+        rough_norms=behaviors.allows_rough_norms(spec.behavior) and not train.fixed_gradients,
+        seed_by_block=behaviors.seeds_gradients_by_block(spec.behavior),
+        send_progress=behaviors.calls_step_hooks(spec.behavior),
         prefetch=spec.compute.loader.depth,
         backward={name: value for name, value in options.items() if name not in (*step, "batch_size", "drop_last")},
         late=Late(train.late),
@@ -131,8 +139,8 @@ def _build_settings(spec: Spec) -> SyncTrainingSettings:
         on_workers=spec.builds_on_workers,
         single_worker=has_single_worker(spec),
         max_steps=train.max_steps,
-        follows_plan=spec.behavior >= 3,
-        waits_for_retries=train.waits_for_retries if spec.behavior >= 3 else bool(train.wait_for_retries),
+        behavior=spec.behavior,
+        waits_for_retries=waits_for_retries,
     )
 
 
