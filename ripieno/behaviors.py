@@ -16,6 +16,9 @@ BEHAVIOR: Final = 4
 FIRST_BEHAVIOR: Final = 1
 """The version of all runs that recorded none. It has none of the changes."""
 
+UNSENT_BEHAVIOR: Final = 2
+"""The version of a federated server that sends none to its sites."""
+
 Change: TypeAlias = Callable[[int], bool]
 """Return whether runs of a behavior version have the change."""
 
@@ -24,10 +27,34 @@ def _since(version: int) -> Change:
     return lambda behavior: behavior >= version
 
 
-# -- Version 2: train -------------------------------------------------------------------------------------------------
+def _only(version: int) -> Change:
+    return lambda behavior: behavior == version
+
+
+# -- Version 2: all verbs ----------------------------------------------------------------------------------------------
 
 measures_round_tails = _since(2)
 """Quorums get the time from meeting the quorum until the next round opens; see `Evidence.tails_s`."""
+
+calls_step_hooks = _since(2)
+"""The task's step hooks are checked and called, and work items carry the progress that hooks see."""
+
+seeds_each_batch = _since(2)
+"""Each batch has its own seed for random transforms, instead of drawing from the step's RNGs."""
+
+runs_passes_on_workers = _since(2)
+"""If only the workers have GPUs, the aggregator runs no forward or backward pass."""
+
+labels_worker_devices = _since(2)
+"""A GPU worker names its device when it joins, so one that names none computes on a CPU."""
+
+omits_peft_base = _since(2)
+"""The final model of a peft run refers to its base checkpoint instead of containing it."""
+
+# -- Version 2: train --------------------------------------------------------------------------------------------------
+
+exchanges_by_all_reduce = _since(2)
+"""Workers can exchange gradients by an all-reduce, instead of only through the aggregator."""
 
 spaces_gradient_statistics = _since(2)
 """The costly gradient statistics are computed at the quorum's `statistics_every`, instead of in every step."""
@@ -38,10 +65,67 @@ allows_rough_norms = _since(2)
 seeds_gradients_by_block = _since(2)
 """A gradient's RNGs are seeded by its block of data instead of its work id."""
 
-calls_step_hooks = _since(2)
-"""The task's step hooks are checked and called, and work items carry the progress that hooks see."""
+rejects_unsupported_deepspeed_keys = _since(2)
+"""Validation rejects the keys of a DeepSpeed configuration that Ripieno does not support."""
 
-# -- Version 3: train -------------------------------------------------------------------------------------------------
+checks_deepspeed_adam_mode = _since(2)
+"""Validation rejects a DeepSpeed Adam that applies weight decay differently than `train.optimizer`."""
+
+# -- Version 2: federate -----------------------------------------------------------------------------------------------
+
+averages_clients_on_workers = _since(2)
+"""Workers on other hosts upload only the mean of their simulated clients, if the rule needs no more."""
+
+splits_server_state = _since(2)
+"""The state of the server's optimizer and hooks is stored apart from the rule's, which clients receive."""
+
+# -- Version 2: search -------------------------------------------------------------------------------------------------
+
+enforces_partly_inactive_constraints = _since(2)
+"""A constraint that names an inactive parameter still applies to its active ones, instead of counting as satisfied."""
+
+keeps_parameter_groups = _since(2)
+"""The spec's parameter groups also apply to a trial with another optimizer."""
+
+defaults_to_supernet = _since(2)
+"""AutoHAS at its defaults trains a supernet wherever the space allows one."""
+
+widens_autohas_validation = _since(2)
+"""If an AutoHAS update's validation samples do not yield the metric, it is repeated with twice as many."""
+
+# -- Version 3: all verbs ----------------------------------------------------------------------------------------------
+
+shuffles_by_key = _since(3)
+"""The order of a large dataset is computed per index, instead of being stored whole."""
+
+keeps_loss_scale = _since(3)
+"""Local steps keep their float16 loss scale and halve it on overflow, instead of starting anew in each step."""
+
+repeats_only_overflowed_pass = _since(3)
+"""After a float16 overflow, only the batch's pass is repeated, instead of the whole work item."""
+
+loads_batches_without_autocast = _since(3)
+"""Batches are loaded and collated outside autocast."""
+
+takes_float64_batches_whole = _since(3)
+"""In `train`, a float64 batch without micro-batches is not rounded like an accumulated one."""
+
+bypasses_backend_loss_scaler = _since(3)
+"""In float16, a gang's backend is configured for float32, so that DeepSpeed adds no loss scaler of its own."""
+
+recasts_fsdp_weights = _since(3)
+"""Under FSDP with mixed precision, backward casts the weights again instead of keeping the casts of forward."""
+
+records_model_interface = _since(3)
+"""A model's description has the classes and columns of its data, which predictions and federated sites follow."""
+
+aligns_head_classes = _since(3)
+"""A Hugging Face model's classes are inferred for every kind of input, and its head is reordered to match them."""
+
+evaluates_audio_unpadded = _since(3)
+"""A Hugging Face model is evaluated on audio clips one by one, as in serving, instead of in padded batches."""
+
+# -- Version 3: train --------------------------------------------------------------------------------------------------
 
 grants_leases = _since(3)
 """The members of an all-reduce take many steps under one lease, instead of one step per request."""
@@ -73,10 +157,94 @@ discounts_excluded_workers = _since(3)
 steps_single_gang_in_place = _since(3)
 """The only multi-process worker overwrites its optimizer's state instead of copying it."""
 
-# -- Version 3: search ------------------------------------------------------------------------------------------------
+# -- Version 3: federate -----------------------------------------------------------------------------------------------
+
+seeds_clients_by_round = _since(3)
+"""A client's batches and dropout are seeded by its name and the round, instead of its work id."""
+
+sends_progress_to_client_groups = _since(3)
+"""A work item that trains a group of clients carries the training's progress too, as that of one client does."""
+
+corrects_partial_participation = _since(3)
+"""Clients are sampled with known inclusion probabilities, and weighted so that a round's mean is unbiased."""
+
+keeps_personal_buffers = _since(3)
+"""The buffers of personal layers stay with each client, instead of being shared."""
+
+evaluates_personal_models = _since(3)
+"""A run with personal parameters and without privacy evaluates its clients by default."""
+
+matches_proxy_to_split = _since(3)
+"""The proxy set follows its split's class distribution unless it is `balanced`, and missing classes are reported."""
+
+detects_fitted_proxy = _since(3)
+"""FedLAW does not calibrate γ on a proxy set that the model fits too well."""
+
+vectorizes_only_float32 = _since(3)
+"""Clients that train in reduced precision are not vectorized, since that pass would ignore the precision."""
+
+# -- Version 3: search -------------------------------------------------------------------------------------------------
 
 seeds_subnets_by_block = _since(3)
 """A gradient's subnet is sampled by its block of data instead of its work id, so that a retry is the same work."""
 
 keeps_timing_supernet = _since(3)
 """A supernet's training is fitted to the GPU-seconds that remain, instead of to the times of its first gradients."""
+
+keeps_autohas_warm_up = _since(3)
+"""AutoHAS does not reset "young" weights before its first update."""
+
+times_first_epoch_before_timeout = _since(3)
+"""A Task's trial has no timeout until one of its own epochs has been timed."""
+
+lifts_default_trial_limit = _since(3)
+"""Without `trials`, a grid is searched in full and a budget is spent, instead of stopping at the default number."""
+
+leaves_trials_unlimited = _since(3)
+"""A function's or command's trial has no time limit but the spec's, instead of one derived from the longest trial."""
+
+ranks_stopped_trials_with_finished = _since(3)
+"""A stopped trial of a function or command ranks before a finished one that it beats, instead of after them all."""
+
+awaits_stopping_trials = _since(3)
+"""Without a pruner, no trial is placed by `trial_resources` while one that could be continued is stopping."""
+
+updates_continued_config = _since(3)
+"""A continued trial takes the configuration of its new segment."""
+
+passes_last_report = _since(3)
+"""A trial that continues without a checkpoint receives its last report."""
+
+resets_losses_on_progress = _since(3)
+"""A trial's count of lost workers starts again once the trial has made progress."""
+
+explains_interrupted_trials = _since(3)
+"""A trial that the end of the search interrupts records that as its cause."""
+
+charges_stepless_trials = _since(3)
+"""A trial that reported no step costs one, so that a budget of steps is spent eventually."""
+
+formats_command_arguments = _since(3)
+"""A command's values are formatted by `argument_style` and quoted for shell scripts, instead of passed verbatim."""
+
+journals_search_configs = _since(3)
+"""Sampled configurations are journaled, instead of being kept only in snapshots."""
+
+requires_trial_majority = _only(3)
+"""Without `max_failed_trials`, a search fails if most of its trials fail. Later versions need `fail_early` for that."""
+
+# -- Version 3: merge and predict --------------------------------------------------------------------------------------
+
+aligns_merge_sources = _since(3)
+"""A merge of files gives all models the tensor names and the class order of its first source."""
+
+copies_kept_columns_verbatim = _since(3)
+"""The input columns that a prediction keeps are copied as they are written, instead of with inferred types."""
+
+predicts_from_row_texts = _since(3)
+"""A Hugging Face prediction reads each row's texts: it quotes answers from them, and continues prompts from files."""
+
+# -- Version 4 ---------------------------------------------------------------------------------------------------------
+
+honors_message_weights = _since(4)
+"""An assistant's chat message with the weight 0 is context only, and is not learned."""

@@ -6,6 +6,8 @@ from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Meta, Struct
 
+from ripieno import behaviors
+
 Precision: TypeAlias = Literal["float32", "bfloat16", "float16"]
 
 _PATTERNS = "as name patterns such as `*.weight`. Default: all trainable parameters with 2 or more dimensions"
@@ -161,7 +163,7 @@ class HookOptions(Struct, frozen=True, kw_only=True):
     """The hooks of a run.
 
     Attributes:
-        enabled: Call the task's hooks. Runs of behavior version 1 did not.
+        enabled: Call the task's hooks. See `behaviors.calls_step_hooks`.
         batch_size: The size of the batches of `Task.initialise`.
     """
 
@@ -184,7 +186,7 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
         interface: That model's `ModelInterface` as JSON.
         predicts: The run is a prediction, which passes its model on unchanged.
         shards_weights: The run trains with FSDP or ZeRO-3, so the model may not fit in one process.
-        keyed_shuffle: Compute the order of a large dataset per index. Runs before behavior version 3 stored it whole.
+        keyed_shuffle: Compute the order of a large dataset per index. See `behaviors.shuffles_by_key`.
         behavior: The run's behavior version.
     """
 
@@ -201,4 +203,4 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
     hooks: HookOptions = HookOptions()
     shards_weights: bool = False
     keyed_shuffle: bool = False
-    behavior: int = 4
+    behavior: int = behaviors.BEHAVIOR

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import grpc
 import msgspec
 
+from ripieno.behaviors import BEHAVIOR
 from ripieno.cluster.certificates.public_key_pinning import issue_pinned_server
 from ripieno.cluster.gpu_count_and_ip import get_host_address
 from ripieno.cluster.launchers.cluster_state import NodeState
@@ -50,7 +51,6 @@ from ripieno.orchestrator.environment.secrets import read_secrets
 from ripieno.orchestrator.progress import Frame
 from ripieno.orchestrator.scheduling.speedup_model import predict_speeds
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR
 from ripieno.orchestrator.storage.uris import redact_spec
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.text_formatting import format_task

@@ -10,14 +10,20 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
+from ripieno import behaviors
+
 VERSION = "0.3.0"
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(behaviors.__file__).parent  # has the same layout in a checkout and in an installation
 DECISION_SOURCES = (
+    "behaviors.py",
     *(f"orchestrator/{package}/**/*.py" for package in ("core", "quorum", "searching", "spec", "strategies")),
     *(f"orchestrator/verbs/{files}" for files in ("*.py", "*/*.py", "*/strategy/*.py")),
 )
-COMPUTE_SOURCES = ("trainers/**/*.py",)
+COMPUTE_SOURCES = (
+    "behaviors.py",
+    "trainers/**/*.py",
+)
 SHOWN_DIGITS = 12  # hash digits displayed
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 
+from ripieno import behaviors
 from ripieno.orchestrator.models.merge_input_validation import find_merge_inputs, get_common_arguments
 from ripieno.orchestrator.spec.gradient_exchange_selection import choose_exchange
 from ripieno.orchestrator.spec.top_level_schema import Spec, Stage
@@ -22,7 +23,8 @@ DENSE = 0.99
 
 def check_hook_support(stage: Spec, task: Task, prefix: Keys, task_keys: Keys) -> Iterator[Violation]:
     """Reject options under which a hook would not be called. Warn of a mere namesake, and of waits for stragglers."""
-    for name, arguments in HOOK_ARGUMENTS.items() if stage.behavior >= 2 else ():
+    hooks = HOOK_ARGUMENTS if behaviors.calls_step_hooks(stage.behavior) else {}
+    for name, arguments in hooks.items():
         method = f"{type(task).__name__}.{name}()"
         if not has_hook(task, name):
             if overrides(task, name) and task_keys[:-1] == prefix:  # once, at the stage that names the task

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from ripieno import behaviors
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.engine_interfaces import Journal, Observer, Values
 from ripieno.orchestrator.core.event_and_action_types import (
@@ -33,14 +34,14 @@ from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 def build_replay_core(spec: Spec, files: RunFolder) -> Core:
     """Build a core for a stored run's journal. Release 0.1.0 kept a search's configurations only in its snapshots."""
-    if spec.search is None or spec.behavior >= 3 or not files.snapshots.is_dir():
+    if spec.search is None or behaviors.journals_search_configs(spec.behavior) or not files.snapshots.is_dir():
         return build_core(spec)
     return _build_core_with(spec, next(Snapshots(files.snapshots).points(JournalReader(files.journal, files.run))))
 
 
 def _build_core_with(spec: Spec, newest: RestorePoint) -> Core:
     core = build_core(spec)
-    if spec.search is not None and spec.behavior < 3:
+    if spec.search is not None and not behaviors.journals_search_configs(spec.behavior):
         match newest.state:
             case [_, [_, {"configs": list(configs)}, *_]]:  # the core's state, then the strategy's and its searcher's
                 core.choices.stored_configs = configs

@@ -13,6 +13,7 @@ from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from ripieno import behaviors
 from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.engine_interfaces import Values
@@ -192,7 +193,7 @@ class DeviceLog:
     def __init__(self, spec: Spec) -> None:
         self.names: set[str] = set()
         self._sites = spec.section.has_real_sites  # sites' results are stored, not recomputed
-        self._unlabeled = GPU if spec.behavior < 2 and spec.started_on_gpus else "cpu"
+        self._unlabeled = GPU if not behaviors.labels_worker_devices(spec.behavior) and spec.started_on_gpus else "cpu"
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         for event in () if self._sites else batch.events:

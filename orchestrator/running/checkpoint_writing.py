@@ -12,6 +12,7 @@ from typing import Any
 
 import structlog
 
+from ripieno import behaviors
 from ripieno.cluster.mmap_cache import drop_pages, iter_pieces
 from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
@@ -55,7 +56,8 @@ class ModelWriter:
 
     def save_model(self, weights: Tensors, arguments: Mapping[str, Any], file: Path, *, final: bool = False) -> None:
         """Write a model file atomically. The `final` model of a peft run only refers to its base checkpoint."""
-        write_durably(file, self.encode_model(weights, arguments, final and self._executor.spec.behavior >= 2))
+        omit_base = final and behaviors.omits_peft_base(self._executor.spec.behavior)
+        write_durably(file, self.encode_model(weights, arguments, omit_base))
 
     def encode_model(
         self, weights: Tensors, arguments: Mapping[str, Any], omit_base: bool = False

@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from shutil import rmtree
 
+from ripieno import behaviors
 from ripieno.cluster.shared_memory import SharedMemoryFull
 from ripieno.orchestrator.errors import BadInput, JournalDamaged, ValueStoreFull, describe_recovery
 from ripieno.orchestrator.journal.lock import JournalLock
@@ -83,7 +84,8 @@ def find_existing_run(spec: Spec, name: str) -> Path | None:
         return None
     stored, requested = (resolve_last(item, before=name) for item in (read_run(files.path).spec, spec))
     if (old := stored.search) and (new := requested.search):
-        had_other_default = stored.behavior < 3 and (old.trials, new.trials) == (DEFAULT_TRIALS, MAX_TRIALS)
+        are_defaults = (old.trials, new.trials) == (DEFAULT_TRIALS, MAX_TRIALS)
+        had_other_default = are_defaults and not behaviors.lifts_default_trial_limit(stored.behavior)
         trials = old.trials if had_other_default else new.trials
         extends = old.extends if new.extends == "last" else new.extends
         requested = requested.model_copy(

@@ -14,6 +14,7 @@ import structlog
 import torch
 from safetensors.torch import save_model
 
+from ripieno.behaviors import BEHAVIOR
 from ripieno.orchestrator.core.event_and_action_types import Ref
 from ripieno.orchestrator.errors import UnsupportedRelease, ValueMissing
 from ripieno.orchestrator.journal.snapshots import Snapshots
@@ -21,7 +22,6 @@ from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_run
 from ripieno.orchestrator.running.existing_run_detection import has_started
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names, resolve_stage
-from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR
 from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.storage.safe_file_writes import private_files

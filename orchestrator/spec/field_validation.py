@@ -12,6 +12,7 @@ from typing import Any
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
+from ripieno.behaviors import BEHAVIOR
 from ripieno.orchestrator.spec.federated_search import SHARED_KEYS
 from ripieno.orchestrator.spec.json_schema_lookup import (
     describe_allowed,
@@ -20,7 +21,7 @@ from ripieno.orchestrator.spec.json_schema_lookup import (
     list_enum_values,
     suggest_key,
 )
-from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR, VERBS, Spec
+from ripieno.orchestrator.spec.top_level_schema import VERBS, Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Problem, SpecInvalid, format_keys, format_value
 from ripieno.orchestrator.spec.yaml_loading import MAX_DEPTH, Source
 from ripieno.orchestrator.text_formatting import did_you_mean, format_suggestion

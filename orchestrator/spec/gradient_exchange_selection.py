@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
+from ripieno import behaviors
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, format_keys
 
@@ -54,7 +55,7 @@ def has_single_worker(spec: Spec) -> bool:
 def choose_exchange(spec: Spec) -> Choice:
     """Return the exchange of a spec with a `train` section."""
     assert spec.train is not None
-    if spec.behavior < 2:
+    if not behaviors.exchanges_by_all_reduce(spec.behavior):
         return Choice(
             "central", "the run was started by an older Ripieno release, which had no all-reduce between workers"
         )

@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from ripieno.behaviors import BEHAVIOR, FIRST_BEHAVIOR
 from ripieno.orchestrator.spec.field_validation import validate_fields
-from ripieno.orchestrator.spec.top_level_schema import BEHAVIOR, Spec
+from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import SpecInvalid
 from ripieno.orchestrator.spec.yaml_loading import read_file
 
@@ -25,7 +26,7 @@ class NewerBehavior(ValueError):
 
 def upgrade(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return a stored spec as plain data, with the behavior version that earlier releases left unrecorded."""
-    return {"behavior": 1, **stored}
+    return {"behavior": FIRST_BEHAVIOR, **stored}
 
 
 def parse_stored(stored: object) -> Spec:

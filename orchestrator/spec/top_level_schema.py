@@ -15,6 +15,7 @@ import msgspec
 from pydantic import BeforeValidator, Field, model_validator
 from pydantic.json_schema import SkipJsonSchema
 
+from ripieno import behaviors
 from ripieno.behaviors import BEHAVIOR as BEHAVIOR
 from ripieno.orchestrator.spec.compress_section import Compress
 from ripieno.orchestrator.spec.distributed_backend_options import Trainer, count_ranks
@@ -261,7 +262,9 @@ class Spec(OneVerb):
     @property
     def passes_on_workers(self) -> bool:
         """True if the aggregator runs no forward or backward pass, because only the workers have GPUs."""
-        return self.behavior >= 2 and self.started_on_gpus and not self.section.has_real_sites
+        if not behaviors.runs_passes_on_workers(self.behavior):
+            return False
+        return self.started_on_gpus and not self.section.has_real_sites
 
     @property
     def builds_on_workers(self) -> bool:
@@ -278,8 +281,9 @@ class Spec(OneVerb):
         """The options of every process that runs the task."""
         loop = (self.federate and self.federate.local) or self.search or (self.merge and self.merge.parents)
         options = self.model_dump(include={"loader", "compile", "tf32", "activation_checkpointing", "profile"})
-        options |= {"precision": loop.precision if loop else "float32", "seed_batches": self.behavior >= 2}
-        options |= {"keyed_shuffle": self.behavior >= 3, "behavior": self.behavior}
+        options |= {"precision": loop.precision if loop else "float32", "behavior": self.behavior}
+        options["seed_batches"] = behaviors.seeds_each_batch(self.behavior)
+        options["keyed_shuffle"] = behaviors.shuffles_by_key(self.behavior)
         if self.predict:
             options |= {"labels": self.predict.labels, "interface": self.predict.interface, "predicts": True}
         options["shards_weights"] = bool(self.train and self.train.trainer and self.train.trainer.shards_weights)
@@ -295,7 +299,7 @@ class Spec(OneVerb):
             self.train or (self.federate and self.federate.local) or self.search or (self.merge and self.merge.parents)
         )
         sizes = {"batch_size": loop.micro_batch_size or loop.batch_size} if loop else {}
-        return {**hooks, **sizes, "enabled": self.behavior >= 2}
+        return {**hooks, **sizes, "enabled": behaviors.calls_step_hooks(self.behavior)}
 
     @property
     def of_files(self) -> bool:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from ripieno import behaviors
 from ripieno.cluster.certificates import CertificateInvalid, load_server
 from ripieno.cluster.worker_connections import Address, AddressInvalid
 from ripieno.cluster.worker_connections.federated_site_authentication import Sites
@@ -45,7 +46,7 @@ def _describe_server_model(spec: Spec, paths: Sequence[str]) -> ComputeOptions:
     """Return the options with the classes and columns of the server's data, which every site must follow."""
     from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 
-    if spec.behavior < 3:
+    if not behaviors.records_model_interface(spec.behavior):
         return spec.compute
     description = LocalTask(spec, paths).describe_data()
     labels = json.dumps(description.labels) if description.labels and description.interface.classes else ""

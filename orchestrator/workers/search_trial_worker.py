@@ -23,6 +23,7 @@ import msgspec
 import numpy as np
 from safetensors.numpy import load, save
 
+from ripieno import behaviors
 from ripieno.cluster.peer_host_connections import accept_peers
 from ripieno.cluster.worker_connections import SessionCredentials, WorkerSession
 from ripieno.orchestrator.core.engine_interfaces import Values
@@ -92,7 +93,7 @@ def _build_command_settings(
         rank_variables=is_distributed,
         parameters=[parameter.name for _, parameter in walk_parameters(read_space(search.space)[0])],
         argument_style=search.argument_style
-        if spec.behavior >= 3 or search.argument_style != "options"
+        if behaviors.formats_command_arguments(spec.behavior) or search.argument_style != "options"
         else "verbatim",
     )
 

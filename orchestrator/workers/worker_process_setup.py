@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 import msgspec
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import WORKER
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.workers.output_capture import attach_to_run
@@ -64,7 +65,8 @@ class TaskSettings:
         try:
             values = json.loads(encoded)
             settings = cls(str(values["task"]), int(values["seed"]), int(values["threads"]))
-            compute = msgspec.convert({"behavior": 2, **values.get("compute", {}), "profile": None}, ComputeOptions)
+            options = {"behavior": behaviors.UNSENT_BEHAVIOR, **values.get("compute", {}), "profile": None}
+            compute = msgspec.convert(options, ComputeOptions)
             return replace(settings, deterministic=values["deterministic"], compute=compute)
         except (KeyError, TypeError) as error:
             raise ValueError(

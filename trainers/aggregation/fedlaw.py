@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, TypeAlias
 
 from msgspec import Meta, structs
 
+from ripieno import behaviors
 from ripieno.trainers.aggregation.aggregation_rule_interface import (
     AggregationResult,
     Cohort,
@@ -164,10 +165,10 @@ def _has_accuracy_dropped(now: ProxyScore, before: ProxyScore, scale: float) -> 
 
 
 def _has_too_few_errors(score: ProxyScore, proxy: ProxyData) -> bool:
-    """Return whether the proxy set is fitted too well to calibrate γ. Runs before behavior version 3 do not check."""
+    """Return whether the proxy set is fitted too well to calibrate γ."""
     from ripieno.trainers.training.federated_server_data import Proxy
 
-    if isinstance(proxy, Proxy) and proxy.context.task._compute.behavior < 3:
+    if isinstance(proxy, Proxy) and not behaviors.detects_fitted_proxy(proxy.context.task._compute.behavior):
         return False
     accuracy = score.accuracy / 100 if score.accuracy > 1 else score.accuracy  # a custom one may be a percentage
     return round((1 - accuracy) * score.samples, 3) < MIN_ERRORS

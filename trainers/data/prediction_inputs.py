@@ -11,6 +11,7 @@ from typing import Any
 import pyarrow as pa
 from torch.utils.data import Subset
 
+from ripieno import behaviors
 from ripieno.trainers.data.arrow.dataset import CACHE, ArrowData
 from ripieno.trainers.data.arrow.memory_mapped_file import map_data_file
 from ripieno.trainers.data.dataset_interface import conform_dataset
@@ -62,7 +63,7 @@ def load_new_files(
     if isinstance(dataset, ArrowData):
         unread, strings = dataset.list_unread_columns(), dataset._strings
     names = unread if keep is None else keep
-    if task._compute.behavior < 3 and names:
+    if not behaviors.copies_kept_columns_verbatim(task._compute.behavior) and names:
         return dataset, _map_columns(files, names, strings)
     if output_format != "parquet":
         return dataset, pa.table({name: _copy_for_text(files, name, strings, names, output_format) for name in names})

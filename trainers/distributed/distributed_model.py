@@ -15,6 +15,7 @@ from msgspec import structs
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
+from ripieno import behaviors
 from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.backend_interface import Backend
 from ripieno.trainers.distributed.ddp_and_fsdp import build_ddp_backend, build_fsdp_backend
@@ -146,7 +147,7 @@ class Gang:
         Cost: 0.5 s per GB of frozen parameters that differ from those of Task.model.
         """
         frozen = {name.partition(".")[2]: tensor for name, tensor in select_frozen_overrides(weights).items()}
-        if training.precision == "float16" and context.task._compute.behavior >= 3:
+        if training.precision == "float16" and behaviors.bypasses_backend_loss_scaler(context.task._compute.behavior):
             training = structs.replace(training, precision="float32")  # or DeepSpeed would add its own loss scaler
 
         def build_whole(task: Task) -> nn.Module:

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
+from ripieno import behaviors
 from ripieno.trainers.distributed import TRAINER
 from ripieno.trainers.distributed.backend_config import TrainerSettings
 from ripieno.trainers.distributed.ddp_and_fsdp import FsdpBackend
@@ -64,7 +65,8 @@ def compute_gang_norm2(value: Tensors, ranks: Ranks) -> float:
 def _free_casts(model: GangModel, precision: str, context: Context) -> AbstractContextManager[None]:
     """Return `recast_weights` where it is needed. It changes the rounding of a weight that is used twice."""
     is_needed = precision != "float32" and isinstance(model.engine, FsdpBackend)
-    return recast_weights() if is_needed and context.task._compute.behavior >= 3 else nullcontext()
+    recasts = is_needed and behaviors.recasts_fsdp_weights(context.task._compute.behavior)
+    return recast_weights() if recasts else nullcontext()
 
 
 class GangStep(TrainingStep):

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
+from ripieno import behaviors
 from ripieno.trainers.errors import NonFinite
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.operations.search.autohas_subnet_rewards import Subnet, select_subnet
@@ -84,10 +85,10 @@ def make_metrics(step: TrainingStep, result: BatchResult, norm2: float) -> dict[
 
 
 def with_whole_retries(kind: Callable[..., Outputs]) -> Callable[..., Outputs]:
-    """Wrap an operation so that runs before behavior version 3 repeat all of it after a float16 overflow."""
+    """Wrap an operation so that old runs repeat all of it after a float16 overflow."""
 
     def run(inputs: Mapping[str, Tensors], params: Mapping[str, Any], context: Context, *others: object) -> Outputs:
-        params = {**params, "fixed_scale": context.task._compute.behavior < 3}
+        params = {**params, "fixed_scale": not behaviors.repeats_only_overflowed_pass(context.task._compute.behavior)}
         while params["fixed_scale"] and params.get("loss_scale", 1) > 1:
             with suppress(NonFinite):
                 return kind(inputs, params, context, *others)

@@ -14,6 +14,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
+from ripieno import behaviors
 from ripieno.trainers.model_interface import ModelInterface, find_order, list_label_names
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.standalone_predictor import load_processor
@@ -273,7 +274,8 @@ class HuggingFaceTask(Task):
         batch = collate_rows(self, samples)
         is_default = not (self._overrides("predict") or self._overrides("collate"))
         predicts = self._predicted_targets is not None and is_default
-        if predicts and self._objective in ("causal", "answering") and self._compute.behavior >= 3:
+        reads_texts = self._objective in ("causal", "answering")
+        if predicts and reads_texts and behaviors.predicts_from_row_texts(self._compute.behavior):
             batch[ROWS] = [read_row(self, sample) for sample in samples]
         return batch
 
@@ -344,7 +346,7 @@ class HuggingFaceTask(Task):
 
     @property
     def _aligns_classes(self) -> bool:
-        return self._compute.behavior >= 3 and not self._has_earlier_model
+        return behaviors.aligns_head_classes(self._compute.behavior) and not self._has_earlier_model
 
     @property
     def _checkpoint_classes(self) -> list[str]:
@@ -441,7 +443,8 @@ class HuggingFaceTask(Task):
     def _call_model(self, model: nn.Module, inputs: Mapping[str, Any]) -> Any:
         """Call the model. Audio clips are evaluated one by one, as in serving, since padding changes results."""
         is_padded = self._media_kind == "audio" and "input_values" in inputs and "attention_mask" in inputs
-        if not is_padded or self._compute.shards_weights or self._compute.behavior < 3:
+        splits_batch = is_padded and behaviors.evaluates_audio_unpadded(self._compute.behavior)
+        if not splits_batch or self._compute.shards_weights:
             return model(**inputs)
         parts = [
             model(**{name: x[row, None] if name == LABELS else x[row, None, :length] for name, x in inputs.items()})

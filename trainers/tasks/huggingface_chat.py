@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from jinja2 import TemplateError
 
+from ripieno import behaviors
 from ripieno.trainers.model_interface import count_common
 from ripieno.trainers.standalone_predictor import (
     CHAT_COLUMNS,
@@ -85,7 +86,7 @@ def _split_answers(task: HuggingFaceTask, messages: list[Any]) -> tuple[list[int
     learned: list[int] = []
     skipped: list[int] = []
     for number, message in enumerate(messages):
-        weight = message.get("weight") if task._compute.behavior >= 4 else None  # earlier runs replay as they ran
+        weight = message.get("weight") if behaviors.honors_message_weights(task._compute.behavior) else None
         if weight not in (None, 0, 1):
             raise ValueError(
                 f"message {number + 1} has the weight {weight!r:.60}, but a weight must be 0 (context only) or 1"

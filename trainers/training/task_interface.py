@@ -8,6 +8,7 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
+from ripieno import behaviors
 from ripieno.run_logging import mute_logging
 from ripieno.trainers.data.arrow.transform_recording import get_rng_states
 from ripieno.trainers.data.batch_collation import load_batch
@@ -28,7 +29,7 @@ def describe_task(context: Context, module: nn.Module | None) -> ModelDescriptio
     """Return the part of a model's description that needs its task and data."""
     task = context.task
     labels = task.label_config if isinstance(task, HuggingFaceTask) else None
-    if task._compute.behavior < 3 or task._compute.predicts:
+    if not behaviors.records_model_interface(task._compute.behavior) or task._compute.predicts:
         return ModelDescription(labels=labels, interface=task._trained)
     return ModelDescription(labels=labels, interface=describe_interface(context, module))
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import torch
 from torch import Tensor, nn, optim
 
+from ripieno import behaviors
 from ripieno.loss_scale import INITIAL_SCALE, LossScale
 from ripieno.trainers.errors import Interrupted
 from ripieno.trainers.mixed_precision import autocast
@@ -131,10 +132,11 @@ class TrainingStep:
         self.scale = given.loss_scale if given else INITIAL_SCALE if self.precision == "float16" else 1.0
         self._scaler = LossScale(self.scale)
         self._retries = self.precision == "float16" and not (given and given.fixed_scale)
-        # Runs before behavior version 3 replay only with their own scales and rounding.
-        self._loading_precision = options.precision if compute.behavior < 3 else "float32"
-        self._forgets_scale = compute.behavior < 3 and not given
-        self._always_accumulates = compute.behavior < 3 and bool(given) and self.parameters[0].dtype is torch.float64
+        loads_without_autocast = behaviors.loads_batches_without_autocast(compute.behavior)
+        self._loading_precision = "float32" if loads_without_autocast else options.precision
+        self._forgets_scale = not behaviors.keeps_loss_scale(compute.behavior) and not given
+        may_accumulate = bool(given) and not behaviors.takes_float64_batches_whole(compute.behavior)
+        self._always_accumulates = may_accumulate and self.parameters[0].dtype is torch.float64
 
     def run(self, batches: Iterable[Batch]) -> Iterator[BatchResult]:
         """Take one step per batch and yield its result. A non-finite loss ends the training without a step."""

@@ -12,6 +12,7 @@ from torch.func import functional_call, vmap
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import default_collate
 
+from ripieno import behaviors
 from ripieno.trainers.data.batch_collation import CPU, map_batch
 from ripieno.trainers.errors import NotVectorizable
 from ripieno.trainers.model_execution_options import ComputeOptions
@@ -109,9 +110,10 @@ class _LossModule(nn.Module):
 
 
 def can_vmap(options: ComputeOptions) -> bool:
-    """Return whether the vectorized pass honors these options. Runs before behavior version 3 ignored bfloat16."""
+    """Return whether the vectorized pass honors these options."""
     needs_loop = options.compile or options.activation_checkpointing or options.profile or options.loader.num_workers
-    return not needs_loop and (options.precision == "float32" or options.behavior < 3)
+    allows_precision = options.precision == "float32" or not behaviors.vectorizes_only_float32(options.behavior)
+    return not needs_loop and allows_precision
 
 
 def should_vmap(model: FlatModel, context: Context) -> bool:

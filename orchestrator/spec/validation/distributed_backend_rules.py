@@ -9,6 +9,7 @@ from typing import Any
 
 from pydantic import JsonValue
 
+from ripieno import behaviors
 from ripieno.orchestrator.searching.search_space import Choice
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.spec.distributed_backend_options import DeepspeedOptions, count_ranks
@@ -143,7 +144,7 @@ def _validate_deepspeed_config(spec: Spec, train: Train, options: DeepspeedOptio
     for key in sorted(_list_active_keys(options.config) - known):  # DeepSpeed ignores unknown keys
         if matches := get_close_matches(key, known, 1, TYPO_SIMILARITY):
             yield reject((*keys, key), f"is not a DeepSpeed key; did you mean {matches[0]!r}?", TRAINER)
-        elif spec.behavior >= 2:
+        elif behaviors.rejects_unsupported_deepspeed_keys(spec.behavior):
             why = "is not supported: Ripieno uses DeepSpeed for ZeRO data parallelism only. Remove the key."
             yield reject((*keys, key), why, TRAINER)
     if not _defers_schedule(options.config.get("scheduler"), train):
@@ -177,7 +178,8 @@ def _validate_adam_mode(spec: Spec, train: Train, config: dict[str, JsonValue]) 
     in_groups = any((group.model_extra or {}).get("weight_decay") for group in optimizer.groups)
     decays = in_groups or optimizer.options.get("weight_decay", is_adamw)
     decoupled = is_adamw or bool(optimizer.options.get("decoupled_weight_decay"))
-    if spec.behavior >= 2 and decays and mode != AUTO and (mode is None or bool(mode)) != decoupled:
+    differs = mode != AUTO and (mode is None or bool(mode)) != decoupled
+    if behaviors.checks_deepspeed_adam_mode(spec.behavior) and decays and differs:
         why = (
             f"is Adam with adam_w_mode {str(not decoupled).lower()}, which applies weight decay differently than "
             f"train.optimizer {optimizer.name}. Set optimizer.params.adam_w_mode to {str(decoupled).lower()}, or "

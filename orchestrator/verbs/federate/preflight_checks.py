@@ -8,6 +8,7 @@ from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Any
 
+from ripieno import behaviors
 from ripieno.orchestrator.spec.federate_section import Federate, GaussianMechanism, SamplePrivacy
 from ripieno.orchestrator.spec.shared_sections import Optimizer
 from ripieno.orchestrator.spec.top_level_schema import Spec
@@ -36,7 +37,7 @@ def check_federate(spec: Spec, context: Context | None) -> Iterator[Violation]:
         yield from check_optimizer_section(("federate", "server_optimizer"), federate.server_optimizer)
     if context is not None:
         yield from _check_data(context, federate)
-        if spec.behavior >= 3 and federate.aggregation.rule.uses_proxy:
+        if behaviors.matches_proxy_to_split(spec.behavior) and federate.aggregation.rule.uses_proxy:
             _warn_of_missing_classes(context, federate)
         yield from _check_personal(context, federate)
         yield from _check_dp_sgd_model(context, federate)

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, WORKER, Json
 from ripieno.orchestrator.quorum import Deadline, First, MinimumResults, Static
@@ -55,6 +56,8 @@ def _get_section(spec: Spec) -> Federate:
 def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFederation:
     federate = _get_section(spec)
     aggregation, local, schedule = federate.aggregation, federate.local, federate.local.learning_rate_schedule
+    is_corrected = behaviors.corrects_partial_participation(spec.behavior)
+    averages_on_workers = behaviors.averages_clients_on_workers(spec.behavior) and _needs_only_mean(federate)
     settings = FederationSettings(
         seed=spec.seed,
         rounds=Rounds(
@@ -77,7 +80,8 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
         proxy=_encode_proxy(spec, federate),
         decay=local.decay,
         schedule=resolve_percentages(schedule.settings, federate.rounds) if schedule else None,
-        seeds_by_round=spec.behavior >= 3,
+        seeds_by_round=behaviors.seeds_clients_by_round(spec.behavior),
+        send_group_progress=behaviors.sends_progress_to_client_groups(spec.behavior),
         control=aggregation.rule.control,
         privacy=federate.privacy.model_dump(exclude={"delta", "epsilon"}) if federate.privacy else None,
         server_optimizer=federate.server_optimizer.settings if federate.server_optimizer else None,
@@ -88,14 +92,14 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
         draw=_build_client_sampling(spec, federate),
         personal=federate.personal,
         client_state=federate.client_state,
-        equal_weights=federate.weighting == "equal" or (federate.draw.by == "samples" and spec.behavior < 3),
-        unbiased=spec.behavior >= 3 and _needs_correction(federate),
+        equal_weights=federate.weighting == "equal" or (federate.draw.by == "samples" and not is_corrected),
+        unbiased=is_corrected and _needs_correction(federate),
         group_size=federate.together,
         summed=federate.together > 1 and aggregation.rule.of_mean and federate.privacy is None,
-        remote_groups=federate.max_worker_count if spec.behavior >= 2 and _needs_only_mean(federate) else 0,
-        send_progress=spec.behavior >= 2,
-        waits_for_retries=spec.behavior >= 3 and federate.wait_for_retries,
-        split_state=spec.behavior >= 2 and bool(aggregation.rule.control),
+        remote_groups=federate.max_worker_count if averages_on_workers else 0,
+        send_progress=behaviors.calls_step_hooks(spec.behavior),
+        waits_for_retries=behaviors.waits_for_retries(spec.behavior) and federate.wait_for_retries,
+        split_state=behaviors.splits_server_state(spec.behavior) and bool(aggregation.rule.control),
         on_workers=spec.passes_on_workers,
         combines_on_workers=spec.passes_on_workers and aggregation.rule.uses_proxy,
         client_evaluation=_build_client_evaluation(spec, federate),
@@ -107,7 +111,8 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
 
 def _build_client_evaluation(spec: Spec, federate: Federate) -> ClientEvaluationSettings | None:
     is_private = federate.privacy or federate.local.privacy
-    default = EvaluateClients() if federate.personal and spec.behavior >= 3 and not is_private else None
+    is_default = federate.personal and behaviors.evaluates_personal_models(spec.behavior) and not is_private
+    default = EvaluateClients() if is_default else None
     if (options := federate.evaluate_clients or default) is None:
         return None
     return ClientEvaluationSettings(
@@ -129,7 +134,7 @@ def _needs_correction(federate: Federate) -> bool:
 
 
 def _encode_proxy(spec: Spec, federate: Federate) -> Mapping[str, Json]:
-    if spec.behavior < 3:
+    if not behaviors.matches_proxy_to_split(spec.behavior):
         return federate.proxy.model_dump(exclude={"balanced"})
     return {**federate.proxy.model_dump(), "simulated": not federate.has_real_sites}
 
@@ -150,7 +155,7 @@ def _build_client_sampling(spec: Spec, federate: Federate) -> ClientSampling:
         options.trace,
         options.dropout,
         options.speeds,
-        spec.behavior >= 3,
+        behaviors.corrects_partial_participation(spec.behavior),
     )
 
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ripieno import behaviors
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.quorum import First
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
@@ -63,7 +64,7 @@ def _resolve(spec: Spec) -> Spec:
     recorded = {
         "model": {**(model.arguments or {}), **predict.model},
         "labels": "" if labels is None else json.dumps(labels),
-        "interface": interface if spec.behavior >= 3 else "",
+        "interface": interface if behaviors.records_model_interface(spec.behavior) else "",
     }
     return spec.model_copy(update={"predict": predict.model_copy(update=recorded), "keep_journal": "all"})
 

@@ -6,6 +6,7 @@ import json
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.autohas_policy import PolicySettings
@@ -92,11 +93,11 @@ def build_settings(spec: Spec) -> AutohasSettings:
         share_steps=options.share_steps,
         group_by=tuple(options.group_by),
         warm_up=_count_warm_up_rounds(search),
-        keeps_warm_up=spec.behavior >= 3,
+        keeps_warm_up=behaviors.keeps_autohas_warm_up(spec.behavior),
         confident=options.confident,
         late=options.late,
         costs=ModelCosts(cost.targets, cost.weight, cost.limit) if (cost := options.cost) else ModelCosts(),
-        widen=spec.behavior >= 2,
+        widen=behaviors.widens_autohas_validation(spec.behavior),
         on_workers=spec.passes_on_workers,
     )
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from random import Random
 
+from ripieno import behaviors
 from ripieno.orchestrator.searching.search_space import Choice, Config, Space
 from ripieno.orchestrator.searching.search_space_constraints import (
     ConstraintInvalid,
@@ -25,7 +26,8 @@ UNSUPPORTED_METHODS = ("pbt", "autohas")  # these methods mutate configurations 
 def add_constraints(spec: Spec, space: Space) -> Space:
     """Return the space with the constraints of the spec's search."""
     assert spec.search is not None
-    return replace(space, constraints=tuple(spec.search.constraints), legacy_constraints=spec.behavior < 2)
+    legacy = not behaviors.enforces_partly_inactive_constraints(spec.behavior)
+    return replace(space, constraints=tuple(spec.search.constraints), legacy_constraints=legacy)
 
 
 def validate_constraints(spec: Spec, space: Space) -> Iterator[Violation]:

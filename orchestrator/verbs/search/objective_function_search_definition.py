@@ -64,7 +64,7 @@ def _build_strategy(spec: Spec) -> ObjectiveTrials:
         timeout_s=spec.times.hard_deadline_s,
         keep=search.keep,
         needs_checkpoints=search.method.name == "pbt",
-        legacy=spec.behavior < 3,
+        behavior=spec.behavior,
         **build_limits(spec),
     )
     pruner, first = _build_pruner(search), len(settings.earlier)

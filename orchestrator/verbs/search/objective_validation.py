@@ -11,6 +11,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from ripieno import behaviors
 from ripieno.cluster.runtime_environment import build_search_path
 from ripieno.orchestrator.external_programs.arguments import READS_ARGUMENTS
 from ripieno.orchestrator.external_programs.placeholders import BUILT_IN, PLACEHOLDER, find_script, list_placed_names
@@ -122,7 +123,7 @@ def _validate_target(search: Search, space: Space) -> Iterator[Violation]:
 def _validate_launch(spec: Spec, search: Search, space: Space) -> Iterator[Violation]:
     command, hosts = search.command or [], ("resources", "per_worker", "hosts")
     unplaced = sorted({parameter.name for _, parameter in walk_parameters(space)} - list_placed_names(command))
-    script = find_script(command) if spec.behavior >= 3 else None
+    script = find_script(command) if behaviors.formats_command_arguments(spec.behavior) else None
     if script is not None and unplaced and not READS_ARGUMENTS.search(command[script]):
         why = (
             f"is a shell script that would never receive {', '.join(unplaced)}. Write {{{unplaced[0]}}} where its "
@@ -202,7 +203,7 @@ def check_objective_search(spec: Spec) -> Iterator[Violation]:
     if not faults:
         space = apply_constraints(spec, space)
         warn_of_unknown_choices(space)
-    if not faults and search.command and spec.behavior >= 3:
+    if not faults and search.command and behaviors.formats_command_arguments(spec.behavior):
         warn_of_changed_placeholders(search.command, space)
     yield from check_earlier_search(spec, search)
     if any(_validate_target(search, space)) or spec.environment.image:  # this process is outside the image

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from math import ceil
 
+from ripieno import behaviors
 from ripieno.orchestrator.quorum import Need
 from ripieno.orchestrator.searching.architecture_parameters import MODEL
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
@@ -335,7 +336,8 @@ def uses_supernet(spec: Spec) -> bool:
     search = spec.search
     if search is None or (options := search.autohas) is None:
         return False
-    if search.has_supernet or spec.behavior < 2 or options.model_dump(exclude_defaults=True, exclude={"cost"}):
+    has_options = bool(options.model_dump(exclude_defaults=True, exclude={"cost"}))
+    if search.has_supernet or has_options or not behaviors.defaults_to_supernet(spec.behavior):
         return search.has_supernet
     return not any(_validate_supernet(search, options, discretize(read_space(search.space)[0], options.values)))
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.search_space import Config
@@ -64,7 +65,7 @@ def build_trial_settings(spec: Spec) -> TrialPlan:
     return TrialPlan(
         replace(
             build_federated_settings(spec) if spec.federate else get_trial_defaults(search),
-            keep_groups=spec.behavior >= 2,
+            keep_groups=behaviors.keeps_parameter_groups(spec.behavior),
         ),
         search.metric,
         search.direction,
@@ -74,8 +75,8 @@ def build_trial_settings(spec: Spec) -> TrialPlan:
         epochs=search.epochs,
         deadline=adaptive_timeout,
         folds=search.folds or 0,
-        send_epochs=spec.behavior >= 2,
-        patient=spec.behavior >= 3,
+        send_epochs=behaviors.calls_step_hooks(spec.behavior),
+        patient=behaviors.times_first_epoch_before_timeout(spec.behavior),
     )
 
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 from math import inf, prod
 from typing import TYPE_CHECKING, Any
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import WORKER, Json
 from ripieno.orchestrator.quorum import First
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
@@ -57,6 +58,7 @@ if TYPE_CHECKING:
 def build_limits(spec: Spec) -> dict[str, Any]:
     """Return the fields of `SearchLimits`."""
     search = get_search_section(spec)
+    needs_majority_by_default = behaviors.requires_trial_majority(spec.behavior) and search.max_failed_trials is None
     return {
         "budget_s": search.budget_s or inf,
         "budget_steps": search.budget_steps or inf,
@@ -64,7 +66,7 @@ def build_limits(spec: Spec) -> dict[str, Any]:
         "gpus": spec.resources.per_worker.gpu,
         "patience": search.patience or 0,
         "may_fail": inf if search.max_failed_trials is None else search.max_failed_trials,
-        "needs_majority": search.fail_early or (spec.behavior == 3 and search.max_failed_trials is None),
+        "needs_majority": search.fail_early or needs_majority_by_default,
         "earlier": list_extended_trials(search),
     }
 

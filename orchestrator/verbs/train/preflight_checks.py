@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ripieno import behaviors
 from ripieno.orchestrator.spec.shared_sections import ByMetric, Optimizer
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.train_section import Schedule, Train
@@ -30,7 +31,7 @@ def check_train(spec: Spec, context: Context | None) -> Iterator[Violation]:
     assert spec.train is not None
     train = spec.train
     if (
-        spec.behavior >= 3
+        behaviors.waits_for_retries(spec.behavior)
         and train.quorum.name == "dynamic"
         and train.waits_for_retries
         and train.quorum.options.model_dump()["loss_floor"]

@@ -7,6 +7,7 @@ from math import isfinite, sqrt
 
 import msgspec
 
+from ripieno import behaviors
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.evaluate import collect_metrics
 from ripieno.trainers.operations.federate.client_state import OWN, enter_client
@@ -31,7 +32,7 @@ def with_personal_parameters(kind: Kind) -> Kind:
 
     The client's own values of them are in the input and output "own"; without the input, it starts from the global
     ones. The metrics own_<name> evaluate the personal model on the client's held-out tenth, if it has at least ten
-    samples. Runs before behavior version 3 share all buffers.
+    samples.
 
     Source: Arivazhagan et al. 2019, FedPer, arXiv:1912.00818; Li et al. 2021, FedBN, arXiv:2102.07623.
     """
@@ -43,7 +44,8 @@ def with_personal_parameters(kind: Kind) -> Kind:
         model, weights = context.model(request.model), inputs["weights"]
         layout, patterns = model.layout, request.personal
         spans = find_personal_spans(layout, patterns)
-        buffers = find_personal_buffers(layout, patterns) if context.task._compute.behavior >= 3 else []
+        keeps_buffers = behaviors.keeps_personal_buffers(context.task._compute.behavior)
+        buffers = find_personal_buffers(layout, patterns) if keeps_buffers else []
 
         def select(value: Tensors) -> Tensors:
             parameters = {PARAMETERS: gather_spans(value[PARAMETERS], spans)} if spans else {}

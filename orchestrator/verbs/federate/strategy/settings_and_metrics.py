@@ -104,6 +104,7 @@ class FederationSettings:
         equal_weights: Each client has the weight 1, whatever its size.
         unbiased: Correct the mean for partial participation; see `client_weighting`.
         seeds_by_round: A client's batches and dropout depend on its name and the round, and not on its work id.
+        send_group_progress: `send_progress` also applies to a work item that trains a group of clients.
     """
 
     seed: int
@@ -138,6 +139,7 @@ class FederationSettings:
     equal_weights: bool = False
     unbiased: bool = False
     seeds_by_round: bool = False
+    send_group_progress: bool = False
 
     def encode_progress(self, version: int) -> Mapping[str, Json]:
         """Return the work parameters with the fraction of the training that is done at `version` + 1."""
@@ -247,7 +249,7 @@ def build_group_params(settings: FederationSettings, clients: Sequence[str], ver
         "partition": settings.partition,
         "optimizer": _decay_optimizer(settings, version),
         "summed": ("equal" if settings.equal_weights else "weighted") if settings.summed else "",
-        **(settings.encode_progress(version) if settings.seeds_by_round else {}),
+        **(settings.encode_progress(version) if settings.send_group_progress else {}),
         **_encode_round(settings, version),
     }
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import (
     CHECKPOINT,
     NO_TIMEOUT_S,
@@ -176,8 +177,8 @@ class ObjectiveTrials:
     def list_best(self, count: int, among: Iterable[int] | None = None) -> list[int]:
         """Return the numbers of the best trials that have ended, best first. Cost: O(trials)."""
         trials = self._state.trials if among is None else {number: self._state.trials[number] for number in among}
-        # An Optuna objective may report another metric than it returns.
-        finished_first = self.settings.legacy or isinstance(self.searcher, OptunaStudy)
+        is_optuna = isinstance(self.searcher, OptunaStudy)  # its objective may report another metric than it returns
+        finished_first = is_optuna or not behaviors.ranks_stopped_trials_with_finished(self.settings.behavior)
         return rank_trials(trials, count, self.settings.mode, finished_first=finished_first)
 
     def _rank(self, number: int) -> tuple[float, float, int]:
@@ -202,7 +203,8 @@ class ObjectiveTrials:
         placed = state.placed.setdefault(worker, [])
         if len(placed) >= self.settings.per_worker:
             return False
-        if resources and not (self._pruner or self.settings.legacy) and (state.stopping or state.to_stop):
+        awaits_stopping = not self._pruner and behaviors.awaits_stopping_trials(self.settings.behavior)
+        if resources and awaits_stopping and (state.stopping or state.to_stop):
             return False  # the searcher could continue a trial that still holds its resources
         while not state.queued:
             if state.ended_by or (segment := self.searcher.next()) is None:
@@ -234,7 +236,8 @@ class ObjectiveTrials:
             return
         else:
             self._reopen(trial)
-            trial.config = trial.config if self.settings.legacy else dict(segment.config)
+            if behaviors.updates_continued_config(self.settings.behavior):
+                trial.config = dict(segment.config)
             if source and not continues:
                 trial.points = list(state.trials[source.trial].points)
         end = segment.end * (1 - BUDGET_TOLERANCE) if segment.end < self.settings.max_step < inf else None
@@ -265,7 +268,8 @@ class ObjectiveTrials:
             until = min(active.end or inf, self._find_next_comparison(active))
             # a worker with a queue would start its next trial as soon as this work item ends
             queues = settings.resources is None and settings.per_worker > 1
-            learned = settings.legacy and (state.longest_s is not None or queues)
+            is_limited = not behaviors.leaves_trials_unlimited(settings.behavior)
+            learned = is_limited and (state.longest_s is not None or queues)
             timeout_s = settings.timeout_s or (
                 max(MIN_TIMEOUT_S, PATIENCE * (state.longest_s or 0.0)) if learned else 0.0
             )
@@ -278,7 +282,7 @@ class ObjectiveTrials:
                 if saved := active.checkpoint:
                     inputs[CHECKPOINT] = saved.ref
                     params["resume"] = [saved.step, saved.metrics, settings.needs_checkpoints]
-                elif (trial := state.trials[number]).score > WORST and not settings.legacy:
+                elif (trial := state.trials[number]).score > WORST and behaviors.passes_last_report(settings.behavior):
                     params["reported"] = [{**trial.others, settings.metric: self.to_value(trial.score)}, trial.epochs]
                 if isinstance(self.searcher, OptunaStudy):
                     params["study"] = self.searcher.describe(number, state.trials, state.front)
@@ -309,7 +313,7 @@ class ObjectiveTrials:
         trial, active = state.trials[number], state.active[number]
         value = self._record_metrics(trial, active, result)
         if failure is not None and failure.cause not in (Cause.USER_ERROR, Cause.UNFIT):
-            if trial.epochs > active.lost_at and not self.settings.legacy:
+            if trial.epochs > active.lost_at and behaviors.resets_losses_on_progress(self.settings.behavior):
                 active.losses, active.lost_at = 0, trial.epochs
             active.losses += failure.cause is not Cause.PREEMPTED
             if active.losses < MAX_LOSSES:
@@ -392,7 +396,7 @@ class ObjectiveTrials:
             ]
 
     def _mark_interrupted(self, trial: Trial) -> None:
-        if self._state.ended_by and not self.settings.legacy:
+        if self._state.ended_by and behaviors.explains_interrupted_trials(self.settings.behavior):
             trial.cause = f"the search was ended by {self._state.ended_by}"
 
     def _release(self, number: int) -> None:
@@ -404,7 +408,8 @@ class ObjectiveTrials:
         """Record the end of a trial and tell the searcher. Raises RunFailed."""
         state, settings, trial = self._state, self.settings, self._state.trials[number]
         state.ended += 1
-        state.steps += not (trial.epochs or settings.legacy)  # or a budget of steps would never be spent
+        if not trial.epochs and behaviors.charges_stepless_trials(settings.behavior):
+            state.steps += 1
         if active.checkpoint and not (active.progressed_s or failure or trial.distributions):  # it had no steps left
             trial.config = active.checkpoint.config
         trial.config = {name: trial.config[name] for name in trial.distributions} or trial.config

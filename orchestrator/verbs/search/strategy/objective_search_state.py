@@ -8,6 +8,7 @@ from math import inf
 
 from msgspec import Struct
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import (
     ANY,
     Json,
@@ -32,7 +33,7 @@ class ObjectiveSearchSettings(SearchLimits):
         timeout_s: The time limit of a trial.
         keep: The number of best trials whose last checkpoints are kept.
         needs_checkpoints: Trials continue from each other's checkpoints, so each pauses only at one.
-        legacy: As in behavior 2, a trial's time limit derives from the longest trial, and finished trials rank first.
+        behavior: The run's behavior version; see `ripieno.behaviors`.
     """
 
     metric: str
@@ -45,7 +46,7 @@ class ObjectiveSearchSettings(SearchLimits):
     timeout_s: float | None = None
     keep: int = 8
     needs_checkpoints: bool = False
-    legacy: bool = False
+    behavior: int = behaviors.BEHAVIOR
 
 
 class SavedCheckpoint(Struct):
