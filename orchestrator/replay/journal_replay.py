@@ -6,7 +6,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from ripieno import behaviors
+from ripieno.orchestrator.compat.unjournaled_choices import (
+    adopt_recorded_hash,
+    has_unjournaled_configs,
+    load_stored_configs,
+    record_missing_choices,
+)
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.engine_interfaces import Journal, Observer, Values
 from ripieno.orchestrator.core.event_and_action_types import (
@@ -15,10 +20,8 @@ from ripieno.orchestrator.core.event_and_action_types import (
     ClosedRound,
     DecisionRecord,
     EventBatch,
-    Result,
     Row,
 )
-from ripieno.orchestrator.core.journaled_choices import CONFIG, POLICY
 from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed
 from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.journal.reader import JournalReader
@@ -33,47 +36,23 @@ from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
 
 def build_replay_core(spec: Spec, files: RunFolder) -> Core:
-    """Build a core for a stored run's journal. Release 0.1.0 kept a search's configurations only in its snapshots."""
-    if spec.search is None or behaviors.journals_search_configs(spec.behavior) or not files.snapshots.is_dir():
-        return build_core(spec)
-    return _build_core_with(spec, next(Snapshots(files.snapshots).points(JournalReader(files.journal, files.run))))
-
-
-def _build_core_with(spec: Spec, newest: RestorePoint) -> Core:
+    """Build a core for a stored run's journal."""
     core = build_core(spec)
-    if spec.search is not None and not behaviors.journals_search_configs(spec.behavior):
-        match newest.state:
-            case [_, [_, {"configs": list(configs)}, *_]]:  # the core's state, then the strategy's and its searcher's
-                core.choices.stored_configs = configs
+    if has_unjournaled_configs(spec) and files.snapshots.is_dir():
+        points = Snapshots(files.snapshots).points(JournalReader(files.journal, files.run))
+        load_stored_configs(core, next(points))
     return core
 
 
 def _handle_journaled(core: Core, batch: EventBatch) -> Actions:
     actions = core.handle(batch)
-    core.choices.is_inexact |= not batch.choices and (CONFIG in core.choices.made or POLICY in core.choices.made)
+    record_missing_choices(core, batch)
     return actions
 
 
 def _follow_decisions(core: Core, record: EventBatch | Ended) -> bool:
-    """Return True if the core's decisions so far are those that the record's hash covers.
-
-    If configurations had to be sampled again, their values may differ. The same work on the same workers then suffices,
-    and the core adopts the recorded hash.
-    """
-    if record.decisions in ("", core.state.decisions):
-        return True
-    if not core.choices.is_inexact:
-        return False
-    if isinstance(record, Ended) and record.outcome == "done" and not core.finished:
-        return False
-    for event in record.events if isinstance(record, EventBatch) else ():
-        if isinstance(event, Result):
-            attempt = core.state.placement.attempts.get(event.work_id)
-            if attempt is not None and attempt.number == event.attempt and attempt.worker != event.worker:
-                return False
-    core.state.decisions = record.decisions
-    core.choices.unverified |= core.choices.sampled
-    return True
+    """Return True if the core's decisions so far are those that the record's hash covers."""
+    return record.decisions in ("", core.state.decisions) or adopt_recorded_hash(core, record)
 
 
 def drop_retried_failures(records: Iterable[Record], *, continuing: bool = False) -> Iterator[Record]:
@@ -182,7 +161,10 @@ def replay_metric_rows(
 
     Cost: one replay of the decisions.
     """
-    earliest, core = points[-1], _build_core_with(spec, points[0])
+    earliest = points[-1]
+    core = build_core(spec)
+    if has_unjournaled_configs(spec):
+        load_stored_configs(core, points[0])
     if earliest.state is not None:
         load_snapshot(core, earliest)
     try:

@@ -8,8 +8,9 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from ripieno.orchestrator.compat.first_release_journal import read_losses
 from ripieno.orchestrator.core.engine_interfaces import Observer
-from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch, Result, Row
+from ripieno.orchestrator.core.event_and_action_types import EventBatch
 from ripieno.orchestrator.errors import DecisionMismatch, RunFailed
 from ripieno.orchestrator.journal.records import Ended, Record, Resumed
 from ripieno.orchestrator.journal.snapshots import Snapshots
@@ -103,12 +104,5 @@ class JournalFollower(Generic[T]):
 
     def _consume_batch(self, batch: EventBatch) -> None:
         with suppress(RunFailed):  # the run failed here too; a resume discards this batch
-            actions = replay_batch(self._core, batch, self._code) if self._replays else _read_losses(batch)
+            actions = replay_batch(self._core, batch, self._code) if self._replays else read_losses(batch)
             self.observer.observe(batch, actions)
-
-
-def _read_losses(batch: EventBatch) -> Actions:
-    """Return a row for the loss of each gradient or client update that arrived, whether or not it was counted."""
-    results = (event for event in batch.events if isinstance(event, Result))
-    trained = (result for result in results if not {"gradient", "update"}.isdisjoint(result.outputs))
-    return Actions(rows=[Row(0, {"loss": result.metrics["loss"]}) for result in trained])

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 
+from ripieno.orchestrator.compat.first_release_journal import complete_start_record
 from ripieno.orchestrator.errors import JournalDamaged, UnsupportedRelease
 from ripieno.orchestrator.journal.reader import JournalReader, list_segments
 from ripieno.orchestrator.journal.records import Started
@@ -19,8 +19,6 @@ from ripieno.orchestrator.spec.environment_section import Environment
 from ripieno.orchestrator.spec.multi_stage_specs import find_model_stage, list_stage_names
 from ripieno.orchestrator.spec.stored_spec_loading import NewerBehavior, parse_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
-
-LIBRARIES = re.compile(r"/lib(64)?/python3[.\d]*(\.zip|/lib-dynload)?$|/(site|dist)-packages(/|$)")
 
 
 class RecordedRun(NamedTuple):
@@ -68,9 +66,8 @@ def read_run(folder: Path) -> RecordedRun:
     except ValueError as error:
         reason = " ".join(str(error).split())
         raise JournalDamaged(str(files.journal), 0, f"this version cannot read the run's spec: {reason}") from None
-    if journal.is_first_release():  # that release recorded its whole sys.path and no working directory
-        user_paths = tuple(path for path in started.paths if not LIBRARIES.search(path))
-        started = started._replace(folder=str(Path.cwd()), paths=user_paths)
+    if journal.is_first_release():
+        started = complete_start_record(started)
     start_folder, *paths = (str(files.path / path) for path in (started.folder, *started.paths))
     return _apply_resubmission(
         RecordedRun(files, journal, started._replace(folder=start_folder, paths=tuple(paths)), spec)

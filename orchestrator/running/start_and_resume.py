@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeAlias
 
+from ripieno.orchestrator.compat.first_release_resume import name_successor, plan_remainder
 from ripieno.orchestrator.core.engine_interfaces import Observer
 from ripieno.orchestrator.environment.environment_activation import activate_environment
 from ripieno.orchestrator.preflight import check
@@ -18,7 +19,6 @@ from ripieno.orchestrator.running import run_lifecycle
 from ripieno.orchestrator.running.controller_heartbeat import send_heartbeats
 from ripieno.orchestrator.running.existing_run_detection import has_started
 from ripieno.orchestrator.running.external_program_launch import describe_command_members
-from ripieno.orchestrator.running.legacy_run_resume import name_successor, plan_remainder
 from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
 from ripieno.orchestrator.running.stop_signal import NeverStop, Stop, StopBeforeRestart
 from ripieno.orchestrator.spec import Spec
@@ -94,18 +94,21 @@ def resume_run(run: RecordedRun, prestart: Prestart, *, watch: RunWrapper = run_
     return engine.resume(run.spec, folder)
 
 
+def _read_started(files: RunFolder) -> RecordedRun | None:
+    return read_run(files.path) if has_started(files) else None
+
+
 def _continue_first_release(run: RecordedRun, prestart: Prestart, watch: RunWrapper) -> Outcome:
     """Finish a run of release 06598dc as a new run, or resume that new run if it exists."""
     outcome = load_outcome(run.files.path)
     if outcome is not None and outcome.outcome == "done":
         return watch(run.spec, lambda observers, stop: outcome)
     successor = RunFolder(run.files.path.with_name(name_successor(run.files.run)))
-    if has_started(successor):
-        continued = read_run(successor.path)
+    if (continued := _read_started(successor)) is not None:
         spec = continued.spec.model_copy(update={"resources": run.spec.resources})
         return resume_run(continued._replace(spec=spec), prestart, watch=watch)
     return launch_run(
-        check(plan_remainder(run), (), make_capacity_check(prestart), cluster=prestart),
+        check(plan_remainder(run, _read_started), (), make_capacity_check(prestart), cluster=prestart),
         prestart,
         name=successor.run,
         watch=watch,

@@ -1,7 +1,7 @@
 """Runs and queues of the releases since f0f68e89 explain themselves, replay and resume.
 
 If one of these tests fails, a change altered what a strategy or quorum decides for stored runs. Apply the change only
-where `spec.behavior` is at least the current version.
+to new runs, through an entry in `ripieno/behaviors.py`.
 """
 
 from __future__ import annotations

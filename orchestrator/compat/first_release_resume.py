@@ -7,8 +7,8 @@ its completed stages.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
 
 import structlog
 import torch
@@ -18,8 +18,6 @@ from ripieno.behaviors import BEHAVIOR
 from ripieno.orchestrator.core.event_and_action_types import Ref
 from ripieno.orchestrator.errors import UnsupportedRelease, ValueMissing
 from ripieno.orchestrator.journal.snapshots import Snapshots
-from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_run
-from ripieno.orchestrator.running.existing_run_detection import has_started
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names, resolve_stage
 from ripieno.orchestrator.storage.file_store import Storage
@@ -30,6 +28,9 @@ from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.trainers import Tensors, build_model, decode, load_task
 from ripieno.trainers.weights.model_description import ModelDescription, read_model_arguments
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.replay.stored_run_reader import RecordedRun
 
 WEIGHTS = "last-snapshot.safetensors"
 """The new run's `start`: the only file that is added to the old run's folder."""
@@ -42,24 +43,28 @@ def name_successor(run: str) -> str:
     return f"{run}-continued"
 
 
-def plan_remainder(run: RecordedRun) -> Spec:
+def plan_remainder(run: RecordedRun, read_started: Callable[[RunFolder], RecordedRun | None]) -> Spec:
     """Return a spec for the remaining work of an interrupted run or chain.
+
+    Args:
+        run: The run or chain.
+        read_started: Opens a stage of the chain, or returns None if the stage has not been started.
 
     Raises:
         UnsupportedRelease: The run has snapshots, but none with readable weights that fit the task's model.
     """
     add_import_paths(*run.started.paths)
-    spec = _plan_chain(run) if run.spec.then else _plan_run(run)
+    spec = _plan_chain(run, read_started) if run.spec.then else _plan_run(run)
     return spec.model_copy(
         update={"state": str(run.files.state), "resources": run.spec.resources, "behavior": BEHAVIOR}
     )
 
 
-def _plan_chain(run: RecordedRun) -> Spec:
+def _plan_chain(run: RecordedRun, read_started: Callable[[RunFolder], RecordedRun | None]) -> Spec:
     stages = [RunFolder(run.files.state / name) for name in list_stage_names(run.spec, run.files.run)]
     number = next((number for number, stage in enumerate(stages) if not _is_done(stage)), len(stages) - 1)
-    if has_started(stages[number]):
-        spec = _plan_run(read_run(stages[number].path))
+    if (interrupted := read_started(stages[number])) is not None:
+        spec = _plan_run(interrupted)
     elif number:
         before = stages[number - 1]
         spec = resolve_stage(run.spec, number, before.run, read_model_arguments(before.model))
