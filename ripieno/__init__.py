@@ -38,6 +38,43 @@ if not Path(__path__[0], "orchestrator").is_dir():
     __path__.append(str(Path(__path__[0]).parent))
 sys.meta_path.insert(0, AliasFinder)
 
+_EXPORTS = {
+    "Client": "ripieno.orchestrator.client.controller_client",
+    "Trial": "ripieno.orchestrator.search_objectives.trial_api",
+    "TrialStopped": "ripieno.orchestrator.search_objectives.trial_api",
+    "get_checkpoint": "ripieno.orchestrator.search_objectives.trial_api",
+    "get_trial": "ripieno.orchestrator.search_objectives.trial_api",
+    "report": "ripieno.orchestrator.search_objectives.trial_api",
+    "Choice": "ripieno.orchestrator.searching",
+    "Float": "ripieno.orchestrator.searching",
+    "Int": "ripieno.orchestrator.searching",
+    "Option": "ripieno.orchestrator.searching",
+    "Spec": "ripieno.orchestrator.spec",
+    "Callback": "ripieno.orchestrator.user_code.callback_api",
+    "RunHandle": "ripieno.orchestrator.user_code.callback_api",
+    "load": "ripieno.run_functions",
+    "replay": "ripieno.run_functions",
+    "resume": "ripieno.run_functions",
+    "run": "ripieno.run_functions",
+    "runs": "ripieno.run_functions",
+    "simulate": "ripieno.run_functions",
+    "log_file": "ripieno.run_logging",
+    "log_image": "ripieno.run_logging",
+    "log_metrics": "ripieno.run_logging",
+    "log_params": "ripieno.run_logging",
+    "log_text": "ripieno.run_logging",
+    "SearchResult": "ripieno.searching",
+    "search": "ripieno.searching",
+    "Each": "ripieno.trainers",
+    "Split": "ripieno.trainers",
+    "Step": "ripieno.trainers",
+    "Task": "ripieno.trainers",
+    "Total": "ripieno.trainers",
+    "Weighted": "ripieno.trainers",
+    "FederatedClient": "ripieno.trainers.tasks.federated_client",
+    "get_federated_client": "ripieno.trainers.tasks.federated_client",
+}
+
 __all__ = [
     "Callback",
     "Choice",
@@ -90,7 +127,7 @@ _SUBMODULES = (
 
 
 def __getattr__(name: str) -> Any:
-    return import_module(f"ripieno.{name}") if name in _SUBMODULES else import_export(globals(), name)
+    return import_module(f"ripieno.{name}") if name in _SUBMODULES else import_export(__name__, _EXPORTS, name)
 
 
 def __dir__() -> list[str]:

@@ -38,6 +38,42 @@ if TYPE_CHECKING:
     )
     from ripieno.trainers.model_compression.method_interface import CompressionInvalid
 
+_EXPORTS = {
+    "TransferFailed": "ripieno.orchestrator.client.controller_client",
+    "AccessFileInvalid": "ripieno.orchestrator.client.credentials_file",
+    "ControllerUnreachable": "ripieno.orchestrator.client.credentials_file",
+    "NotSubmitted": "ripieno.orchestrator.client.errors",
+    "Refused": "ripieno.orchestrator.client.errors",
+    "TooManyRequests": "ripieno.orchestrator.client.errors",
+    "BadInput": "ripieno.orchestrator.errors",
+    "JournalDamaged": "ripieno.orchestrator.errors",
+    "JournalHeld": "ripieno.orchestrator.errors",
+    "LoopError": "ripieno.orchestrator.errors",
+    "NoPlace": "ripieno.orchestrator.errors",
+    "NotGuarded": "ripieno.orchestrator.errors",
+    "RipienoError": "ripieno.orchestrator.errors",
+    "RunFailed": "ripieno.orchestrator.errors",
+    "SourceMissing": "ripieno.orchestrator.models.model_reference_resolution",
+    "CannotSimulate": "ripieno.orchestrator.simulation.cluster_assumptions",
+    "SpecInvalid": "ripieno.orchestrator.spec.validation_errors",
+    "NoSuchRun": "ripieno.orchestrator.storage.run_lookup",
+    "DataInvalid": "ripieno.trainers.errors",
+    "LabelsMissing": "ripieno.trainers.errors",
+    "ModelUnsupported": "ripieno.trainers.errors",
+    "TrainersError": "ripieno.trainers.errors",
+    "WeightsMismatch": "ripieno.trainers.errors",
+    "DiskTooSmall": "ripieno.trainers.merging.errors",
+    "MergeError": "ripieno.trainers.merging.errors",
+    "MethodNeeds": "ripieno.trainers.merging.errors",
+    "MethodUnknown": "ripieno.trainers.merging.errors",
+    "OptionInvalid": "ripieno.trainers.merging.errors",
+    "ResultNonFinite": "ripieno.trainers.merging.errors",
+    "SourceInvalid": "ripieno.trainers.merging.errors",
+    "SourceNonFinite": "ripieno.trainers.merging.errors",
+    "SourcesDiffer": "ripieno.trainers.merging.errors",
+    "CompressionInvalid": "ripieno.trainers.model_compression.method_interface",
+}
+
 __all__ = [
     "AccessFileInvalid",
     "BadInput",
@@ -76,7 +112,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    return import_export(globals(), name)
+    return import_export(__name__, _EXPORTS, name)
 
 
 def __dir__() -> list[str]:

@@ -43,6 +43,48 @@ if TYPE_CHECKING:
     from ripieno.trainers.training.local_training_results import TrainingPlan
     from ripieno.trainers.weights.factorized_tensor import Factor, FactoredTensor
 
+_EXPORTS = {
+    "Quorum": "ripieno.orchestrator.core.engine_interfaces",
+    "Arrivals": "ripieno.orchestrator.core.event_and_action_types",
+    "Decision": "ripieno.orchestrator.core.event_and_action_types",
+    "Evidence": "ripieno.orchestrator.core.event_and_action_types",
+    "Retry": "ripieno.orchestrator.core.event_and_action_types",
+    "RoundTrip": "ripieno.orchestrator.core.event_and_action_types",
+    "Need": "ripieno.orchestrator.quorum",
+    "Gpus": "ripieno.orchestrator.scheduling",
+    "Job": "ripieno.orchestrator.scheduling",
+    "Policy": "ripieno.orchestrator.scheduling",
+    "State": "ripieno.orchestrator.scheduling",
+    "Space": "ripieno.orchestrator.searching.search_space",
+    "Checkpoint": "ripieno.orchestrator.searching.searcher_interface",
+    "Scope": "ripieno.orchestrator.searching.searcher_interface",
+    "Searcher": "ripieno.orchestrator.searching.searcher_interface",
+    "Segment": "ripieno.orchestrator.searching.searcher_interface",
+    "TrialRecord": "ripieno.orchestrator.searching.searcher_interface",
+    "RandomSearch": "ripieno.orchestrator.searching.searchers.random",
+    "AggregationResult": "ripieno.trainers.aggregation.aggregation_rule_interface",
+    "ClientRound": "ripieno.trainers.aggregation.aggregation_rule_interface",
+    "Cohort": "ripieno.trainers.aggregation.aggregation_rule_interface",
+    "Combined": "ripieno.trainers.aggregation.aggregation_rule_interface",
+    "Control": "ripieno.trainers.aggregation.aggregation_rule_interface",
+    "ProxyData": "ripieno.trainers.aggregation.aggregation_rule_interface",
+    "Rule": "ripieno.trainers.aggregation.aggregation_rule_interface",
+    "Served": "ripieno.trainers.aggregation.aggregation_rule_interface",
+    "Update": "ripieno.trainers.aggregation.aggregation_rule_interface",
+    "Codec": "ripieno.trainers.gradient_compression.codec_interface",
+    "Shapes": "ripieno.trainers.gradient_compression.codec_interface",
+    "merge_method": "ripieno.trainers.merging.method_interface",
+    "CompressionMethod": "ripieno.trainers.model_compression.method_interface",
+    "Phase": "ripieno.trainers.model_compression.method_interface",
+    "ShapeCheck": "ripieno.trainers.model_compression.method_interface",
+    "compression_method": "ripieno.trainers.model_compression.method_interface",
+    "CompressibleModel": "ripieno.trainers.model_compression.model_calibration_wrapper",
+    "ProxyScore": "ripieno.trainers.training.federated_server_data",
+    "TrainingPlan": "ripieno.trainers.training.local_training_results",
+    "Factor": "ripieno.trainers.weights.factorized_tensor",
+    "FactoredTensor": "ripieno.trainers.weights.factorized_tensor",
+}
+
 __all__ = [
     "AggregationResult",
     "Arrivals",
@@ -87,7 +129,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    return import_export(globals(), name)
+    return import_export(__name__, _EXPORTS, name)
 
 
 def __dir__() -> list[str]:

@@ -10,8 +10,13 @@ from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 if TYPE_CHECKING:
     from ripieno.orchestrator.own_loop.transformers_trainer import BackupWorkersArguments, BackupWorkersTrainer
 
+_EXPORTS = {
+    "BackupWorkersArguments": "ripieno.orchestrator.own_loop.transformers_trainer",
+    "BackupWorkersTrainer": "ripieno.orchestrator.own_loop.transformers_trainer",
+}
+
 __all__ = ["BackupWorkersArguments", "BackupWorkersTrainer", "HuggingFaceTask"]
 
 
 def __getattr__(name: str) -> Any:
-    return import_export(globals(), name)
+    return import_export(__name__, _EXPORTS, name)

@@ -1,24 +1,18 @@
-"""Lazy exports for the public modules, which import their names under `if TYPE_CHECKING:` only."""
+"""Lazy exports for the public modules.
+
+Each has a table `_EXPORTS` from a public name to the module that provides it. Type checkers and the API pages cannot
+evaluate a table, so they read the same names from imports under `if TYPE_CHECKING:` and from a literal `__all__`.
+"""
 
 from __future__ import annotations
 
-from functools import cache
+from collections.abc import Mapping
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 
-def import_export(namespace: dict[str, Any], name: str) -> Any:
-    """Import a name in `__all__` of the module with these globals, as its `TYPE_CHECKING` block declares it."""
-    if name not in namespace["__all__"]:
-        raise AttributeError(f"module {namespace['__name__']!r} has no attribute {name!r}")
-    return getattr(import_module(_read_imports(namespace["__file__"])[name]), name)
-
-
-@cache
-def _read_imports(file: str) -> dict[str, str]:
-    """Return the module that each name is imported from."""
-    import ast
-
-    nodes = ast.walk(ast.parse(Path(file).read_bytes()))
-    return {alias.name: node.module or "" for node in nodes if isinstance(node, ast.ImportFrom) for alias in node.names}
+def import_export(module: str, exports: Mapping[str, str], name: str) -> Any:
+    """Import an attribute of a public module from the module that its table `exports` gives. Raises AttributeError."""
+    if name not in exports:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    return getattr(import_module(exports[name]), name)

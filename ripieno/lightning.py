@@ -10,8 +10,12 @@ from ripieno.trainers.tasks.lightning import LightningTask
 if TYPE_CHECKING:
     from ripieno.orchestrator.own_loop.lightning_strategy import BackupWorkersStrategy
 
+_EXPORTS = {
+    "BackupWorkersStrategy": "ripieno.orchestrator.own_loop.lightning_strategy",
+}
+
 __all__ = ["BackupWorkersStrategy", "LightningTask"]
 
 
 def __getattr__(name: str) -> Any:
-    return import_export(globals(), name)
+    return import_export(__name__, _EXPORTS, name)

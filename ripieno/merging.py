@@ -39,6 +39,41 @@ if TYPE_CHECKING:
     from ripieno.trainers.merging.streaming_merge import MergedTensor, Sink
     from ripieno.trainers.weights.flat_parameter_layout import Layout
 
+_EXPORTS = {
+    "METHODS": "ripieno.trainers.merging",
+    "InMemory": "ripieno.trainers.merging",
+    "MergeError": "ripieno.trainers.merging",
+    "MergeMethod": "ripieno.trainers.merging",
+    "Plan": "ripieno.trainers.merging",
+    "Source": "ripieno.trainers.merging",
+    "align_plan": "ripieno.trainers.merging",
+    "describe_bytes": "ripieno.trainers.merging",
+    "differences": "ripieno.trainers.merging",
+    "find_incompatibilities": "ripieno.trainers.merging",
+    "find_mismatches": "ripieno.trainers.merging",
+    "find_unusable_values": "ripieno.trainers.merging",
+    "get_method": "ripieno.trainers.merging",
+    "incompatible": "ripieno.trainers.merging",
+    "merge": "ripieno.trainers.merging",
+    "merge_method": "ripieno.trainers.merging",
+    "merge_to_folder": "ripieno.trainers.merging",
+    "method_of": "ripieno.trainers.merging",
+    "of_model": "ripieno.trainers.merging",
+    "open_source": "ripieno.trainers.merging",
+    "unusable": "ripieno.trainers.merging",
+    "wrap_weights": "ripieno.trainers.merging",
+    "Interrupted": "ripieno.trainers.merging.io.shard_writer",
+    "ProgressCallback": "ripieno.trainers.merging.io.shard_writer",
+    "Function": "ripieno.trainers.merging.method_interface",
+    "Option": "ripieno.trainers.merging.method_interface",
+    "Options": "ripieno.trainers.merging.method_interface",
+    "TensorOrigin": "ripieno.trainers.merging.single_tensor_merge",
+    "Header": "ripieno.trainers.merging.source_model_interface",
+    "MergedTensor": "ripieno.trainers.merging.streaming_merge",
+    "Sink": "ripieno.trainers.merging.streaming_merge",
+    "Layout": "ripieno.trainers.weights.flat_parameter_layout",
+}
+
 __all__ = [
     "METHODS",
     "Function",
@@ -76,7 +111,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    return import_export(globals(), name)
+    return import_export(__name__, _EXPORTS, name)
 
 
 def __dir__() -> list[str]:

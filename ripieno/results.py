@@ -18,6 +18,29 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.simulation.simulated_training_run import Point
     from ripieno.orchestrator.summary.run_outcome_types import Faults, Outcome, ReplayResult, TimeSaved, WorkerStats
 
+_EXPORTS = {
+    "AuditEntry": "ripieno.orchestrator.client.admin_calls",
+    "Usage": "ripieno.orchestrator.client.admin_calls",
+    "User": "ripieno.orchestrator.client.admin_calls",
+    "Access": "ripieno.orchestrator.client.credentials_file",
+    "Cluster": "ripieno.orchestrator.client.response_types",
+    "Holder": "ripieno.orchestrator.client.response_types",
+    "SubmittedRun": "ripieno.orchestrator.client.response_types",
+    "Status": "ripieno.orchestrator.client.run_status",
+    "LockHolder": "ripieno.orchestrator.journal.lock",
+    "Frame": "ripieno.orchestrator.progress.progress_statistics",
+    "WorkerStatus": "ripieno.orchestrator.progress.progress_statistics",
+    "Run": "ripieno.orchestrator.replay.run_status",
+    "Row": "ripieno.orchestrator.simulation.per_quorum_results",
+    "SimulationResult": "ripieno.orchestrator.simulation.per_quorum_results",
+    "Point": "ripieno.orchestrator.simulation.simulated_training_run",
+    "Faults": "ripieno.orchestrator.summary.run_outcome_types",
+    "Outcome": "ripieno.orchestrator.summary.run_outcome_types",
+    "ReplayResult": "ripieno.orchestrator.summary.run_outcome_types",
+    "TimeSaved": "ripieno.orchestrator.summary.run_outcome_types",
+    "WorkerStats": "ripieno.orchestrator.summary.run_outcome_types",
+}
+
 __all__ = [
     "Access",
     "AuditEntry",
@@ -43,7 +66,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    return import_export(globals(), name)
+    return import_export(__name__, _EXPORTS, name)
 
 
 def __dir__() -> list[str]:

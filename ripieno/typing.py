@@ -18,6 +18,22 @@ if TYPE_CHECKING:
     from ripieno.trainers.tasks.previous_stage_outputs import Previous
     from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
+_EXPORTS = {
+    "Json": "ripieno.orchestrator.core.event_and_action_types",
+    "Metrics": "ripieno.orchestrator.search_objectives.trial_api",
+    "Config": "ripieno.orchestrator.searching.search_space",
+    "Domain": "ripieno.orchestrator.searching.search_space",
+    "Parameter": "ripieno.orchestrator.searching.search_space",
+    "Assumptions": "ripieno.orchestrator.simulation.cluster_assumptions",
+    "Keys": "ripieno.orchestrator.spec.validation_errors",
+    "Problem": "ripieno.orchestrator.spec.validation_errors",
+    "Nulls": "ripieno.trainers.data.arrow.column_selection",
+    "Paths": "ripieno.trainers.tabular_files.path_resolution",
+    "MetricValue": "ripieno.trainers.tasks.metrics",
+    "Previous": "ripieno.trainers.tasks.previous_stage_outputs",
+    "Tensors": "ripieno.trainers.tensors.safetensors_encoding",
+}
+
 __all__ = [
     "Assumptions",
     "Config",
@@ -36,7 +52,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    return import_export(globals(), name)
+    return import_export(__name__, _EXPORTS, name)
 
 
 def __dir__() -> list[str]:
