@@ -18,9 +18,9 @@ from torch import Tensor
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import MeanGradient, average
 from ripieno.trainers.gradient_exchange.process_group import Group
-from ripieno.trainers.hooks.step_hooks import FlatStep, step_with_hooks
+from ripieno.trainers.operations.flat_weight_update import update_flat_weights
 from ripieno.trainers.operations.operation_interface import Json, Outputs
-from ripieno.trainers.operations.optimizer_step import AggregateParams, average_weights, get_step_options
+from ripieno.trainers.operations.optimizer_step import AggregateParams, average_weights
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.tensors.checksums import sum_bits
 from ripieno.trainers.tensors.deterministic_sums import CHUNK, DEVICE_CHUNK, squared_norm
@@ -161,7 +161,7 @@ class Replica:
         Cost: One wait for the device, or none if `mean.measured` has the values of `measure`.
         Exact: The same update as the kind "aggregate" takes along the same mean.
         """
-        flat, clip_norm = self.weights[PARAMETERS], request.clip_norm
+        flat = self.weights[PARAMETERS]
         shard = slice(len(flat) * request.rank // request.size, len(flat) * (request.rank + 1) // request.size)
         has_previous = request.keep_mean and shard == self._previous_slice
         self._previous = self._previous if has_previous else {}
@@ -170,24 +170,21 @@ class Replica:
         self._previous, self._previous_slice = {}, shard
         if request.keep_mean:
             self._previous = {"mean": mean.gradient[shard].clone(), "update": flat[shard].clone()}
-        options, state = get_step_options(request, stepper, context), self.parts["optimizer"]
-        in_place = {name: tensor if tensor.dim() else tensor.clone() for name, tensor in state.items()}
-        request.transform_gradient(mean.gradient)
-        if clip_norm is not None and request.mean_norm2 is not None:
-            mean.gradient.mul_(min(1.0, clip_norm / (request.mean_norm2**0.5 + 1e-6)))  # as clip_grad_norm_ does
-            clip_norm = None
         buffers = {name: pin_for(buffer, flat.device) for name, buffer in mean.buffers.items()}
         weights = {
             **self.weights,
             **{n: tensor.to(flat.device, non_blocking=not flat.is_cpu) for n, tensor in buffers.items()},
         }
-        lr = float(options["lr"])
-        state, logged = step_with_hooks(
-            FlatStep(request.model, request.optimizer, weights, mean.gradient, request.progress, lr, mean.unused, True),
-            lambda state, out: stepper.step(flat, mean.gradient, state, clip_norm, options, out, mean.unused),
-            state,
-            in_place,
+        state, options, hook_metrics = update_flat_weights(
+            weights,
+            mean.gradient,
+            self.parts["optimizer"],
+            request,
+            stepper,
             context,
+            unused=mean.unused,
+            resident=True,
+            whole_norm2=request.mean_norm2,
         )
         trained = strip_frozen(weights)
         self.parts |= {"weights": weights, **average_weights(request, self.parts, trained, state, context)}
@@ -206,7 +203,7 @@ class Replica:
             metrics |= {**self._postpone(rates, mean.measured, float(options["lr"])), "unverified": 1.0}
         else:
             metrics |= {**rates, "checksum": self.checksum()}
-        return read_scalars(metrics) | logged
+        return read_scalars(metrics) | hook_metrics
 
     def _postpone(self, rates: Mapping[str, Scalar], measured: Mapping[str, float], lr: float) -> dict[str, float]:
         """Leave this step's rates for `measure`. Return the last step's effective rate, scaled to `lr`."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 import msgspec
 import torch
@@ -11,10 +10,8 @@ from torch import Tensor
 
 from ripieno.trainers.aggregation.model_averaging import average_buffer
 from ripieno.trainers.hooks.sparsity_masks import mask_average, strip_unmasked_average, update_masked_ema
-from ripieno.trainers.hooks.step_hooks import FlatStep, step_with_hooks
+from ripieno.trainers.operations.flat_weight_update import UpdateParams, update_flat_weights
 from ripieno.trainers.operations.operation_interface import Json, Outputs
-from ripieno.trainers.optimizing.functional_optimizer import Stepper
-from ripieno.trainers.optimizing.lr_schedules import Scheduled
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 from ripieno.trainers.tensors.deterministic_sums import (
     copy_flat,
@@ -24,13 +21,12 @@ from ripieno.trainers.tensors.deterministic_sums import (
     weighted_mean,
 )
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.training.training_loop_options import StepOptions
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS, UNUSED, select_frozen
 from ripieno.trainers.weights.moving_averages import average_versions
 
 
-class AggregateParams(StepOptions, frozen=True, kw_only=True):
+class AggregateParams(UpdateParams, frozen=True, kw_only=True):
     """Parameters of the "aggregate" operation.
 
     Attributes:
@@ -39,26 +35,19 @@ class AggregateParams(StepOptions, frozen=True, kw_only=True):
         keep_mean: Also output the mean gradient.
         measure_rate: Report the effective learning rate, even without `keep_mean`.
         weights: Each gradient's loss weight. None uses the sample counts.
-        lr_factor: Multiplier of the scheduled learning rate.
         ema: Decay of the weights' exponential moving average, or None.
         lawa: Names of the inputs to average with the new weights, or None.
         coast: Also output "coasted".
-        progress: The fraction of the training that is done after this step.
     """
 
     gradients: list[int]
     samples: list[float]
-    optimizer: dict[str, Any]
     keep_mean: bool
-    model: dict[str, Any]
     measure_rate: bool = False
     weights: list[float] | None = None
-    scheduled: Scheduled | None = None
-    lr_factor: float = 1.0
     ema: float | None = None
     lawa: list[str] | None = None
     coast: bool = False
-    progress: float = 1.0
 
     @property
     def loss_weights(self) -> list[float]:
@@ -100,23 +89,15 @@ def aggregate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context
     if inputs["optimizer"] and not stepper.has_had_state:  # only the first state was in private memory
         stepper.has_had_state = True
         release_freed_memory()
-    options = get_step_options(request, stepper, context)
     stepped = gradient.clone() if kept and request.changes_gradient else gradient
-    request.transform_gradient(stepped)
-    state, logged = step_with_hooks(
-        FlatStep(request.model, request.optimizer, new, stepped, request.progress, float(options["lr"]), unused),
-        lambda state, into: stepper.step(new[PARAMETERS], stepped, state, request.clip_norm, options, into, unused),
-        inputs["optimizer"],
-        context.room(inputs["optimizer"]),
-        context,
-    )
-    metrics |= {"learning_rate": float(options["lr"]), **logged}
+    update = update_flat_weights(new, stepped, inputs["optimizer"], request, stepper, context, unused=unused)
+    metrics |= {"learning_rate": float(update.options["lr"]), **update.hook_metrics}
     if request.keep_mean or request.measure_rate:
-        metrics["effective_learning_rate"] = float(stepper.effective_learning_rate(gradient, state))
+        metrics["effective_learning_rate"] = float(stepper.effective_learning_rate(gradient, update.state))
     if request.coast:
         kept["coasted"] = {**new, PARAMETERS: new[PARAMETERS].clone()}
-        stepper.step(kept["coasted"][PARAMETERS], torch.zeros_like(gradient), state, None, options)
-    return {"weights": new, **average_weights(request, inputs, new, state, context), **kept}, metrics
+        stepper.step(kept["coasted"][PARAMETERS], torch.zeros_like(gradient), update.state, None, update.options)
+    return {"weights": new, **average_weights(request, inputs, new, update.state, context), **kept}, metrics
 
 
 def _average_gradients(
@@ -142,16 +123,6 @@ def _average_gradients(
         average_buffer(name, [value[name] for value in gradients], samples, new[name])
     unused = frozenset.intersection(*(frozenset(g[UNUSED].tolist() if UNUSED in g else ()) for g in gradients))
     return output or {PARAMETERS: mean}, new, unused
-
-
-def get_step_options(request: AggregateParams, stepper: Stepper, context: Context) -> Mapping[str, Any]:
-    """Return the optimizer's options for this step, after the schedule and `lr_factor`."""
-    options = dict(stepper.options)
-    if request.scheduled is not None:
-        options.update(context.scheduled(request.scheduled, request.optimizer))
-    if request.lr_factor != 1:
-        options["lr"] *= request.lr_factor
-    return options
 
 
 def average_weights(

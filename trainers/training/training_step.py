@@ -1,7 +1,10 @@
 """The training step of every verb.
 
-It has two halves, so that an all-reduce fits between them: `compute_gradient` and `apply_gradient`. `run` repeats both
-over the batches that the caller supplies. Multi-process workers and DP-SGD override only how a gradient is obtained.
+It has two halves: `compute_gradient` and `apply_gradient`. `run` repeats both over the batches that the caller
+supplies. Multi-process workers and DP-SGD override only how a gradient is obtained.
+
+Where workers average their gradients, centrally or by all-reduce, `update_flat_weights` in
+`trainers/operations/flat_weight_update.py` takes the place of `apply_gradient`.
 """
 
 from __future__ import annotations
