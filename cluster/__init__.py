@@ -5,9 +5,3 @@ import os
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 # gRPC is never used on both sides of a fork here. With fork support on, it logs warnings whenever a library forks (as
 # Ray does) while streams are open. gRPC reads the variable once, on import.
-
-
-if __name__ == "cluster":  # imported from a checkout by its top-level name
-    from ripieno.aliases import redirect
-
-    redirect(__name__)

@@ -1,7 +1,11 @@
-"""The top-level import names of earlier releases, such as `trainers`, as aliases of Ripieno's subpackages.
+"""The top-level import names that release 0.1.0 documented, `orchestrator` and `trainers`, as aliases of subpackages.
 
 An alias applies only where the user has no module of that name. The wheel's `ripieno.pth` imports this module when
 no other finder has found one of the names.
+
+That hook has to be in every Python process, because `from trainers import Task` or `python -m orchestrator` can run
+before anything has imported Ripieno. Installed packages of these names would need no hook. But Python prefers them to a
+user's `trainers/` folder without `__init__.py`, and they would overwrite other distributions' files.
 """
 
 from __future__ import annotations
@@ -14,7 +18,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 
-ALIASES = ("cluster", "orchestrator", "protos", "trainers")
+ALIASES = ("orchestrator", "trainers")
 
 
 class AliasFinder:
@@ -59,5 +63,7 @@ def _is_taken(name: str) -> bool:
         return False
     if spec.submodule_search_locations is None:
         return True
-    folders = map(Path, spec.submodule_search_locations)
-    return any(not is_ripieno_checkout(folder.parent) and any(folder.rglob("*.py")) for folder in folders)
+    locations = map(Path, spec.submodule_search_locations)
+    folders = (folder for folder in locations if not is_ripieno_checkout(folder.parent))
+    has_init = spec.origin is not None  # which may be compiled
+    return any(has_init or any(folder.rglob("*.py")) for folder in folders)

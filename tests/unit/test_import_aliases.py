@@ -1,13 +1,12 @@
-"""Ripieno installs one top-level name. The old names are aliases, unless the user has a module of that name."""
+"""Ripieno installs one top-level name. Documented old names are aliases, unless the user has such a module."""
 
 import os
+import py_compile
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-
-from ripieno.aliases import ALIASES
 
 ROOT = Path(__file__).parents[2]
 
@@ -22,7 +21,7 @@ def run_python(folder, *arguments, path=""):
 @pytest.mark.parametrize("in_checkout", [False, True])
 @pytest.mark.parametrize("first", ["", "import ripieno; "])
 def test_old_names_give_the_same_modules(tmp_path, in_checkout, first):
-    names = [*ALIASES, "trainers.errors", "orchestrator.spec"]
+    names = ["orchestrator", "trainers", "trainers.errors", "orchestrator.spec"]
     program = (
         f"{first}from importlib import import_module as load; "
         f"print(all(load(name) is load('ripieno.' + name) for name in {names}))"
@@ -38,12 +37,24 @@ def test_the_old_command_runs(tmp_path, in_checkout):
 
 
 @pytest.mark.parametrize("first", ["", "import ripieno.trainers.errors, ripieno.cluster; "])
-@pytest.mark.parametrize("file", ["trainers/__init__.py", "trainers/errors.py", "cluster.py"])
+@pytest.mark.parametrize("file", ["trainers/__init__.py", "trainers/errors.py", "orchestrator.py", "cluster.py"])
 def test_a_users_module_takes_precedence_over_an_alias(tmp_path, file, first):
     (tmp_path / file).parent.mkdir(exist_ok=True)
     (tmp_path / file).write_text("OWNER = 'user'")
     module = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
     assert run_python(tmp_path, "-c", f"{first}from {module} import OWNER; print(OWNER)") == "user"
+
+
+def test_a_users_compiled_package_takes_precedence_over_an_alias(tmp_path):
+    (tmp_path / "source.py").write_text("OWNER = 'user'")
+    py_compile.compile(tmp_path / "source.py", tmp_path / "trainers" / "__init__.pyc", doraise=True)
+    assert run_python(tmp_path, "-c", "import ripieno; from trainers import OWNER; print(OWNER)") == "user"
+
+
+@pytest.mark.parametrize("first", ["", "import ripieno.cluster, ripieno.protos; "])
+def test_names_that_no_release_documented_are_not_aliases(tmp_path, first):
+    program = f"{first}from importlib.util import find_spec; print(find_spec('cluster'), find_spec('protos'))"
+    assert run_python(tmp_path, "-c", program) == "None None"
 
 
 def test_a_folder_without_code_does_not_hide_an_alias(tmp_path):
