@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import msgspec
 
+from ripieno.ballots import Gradient
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.cluster.worker_connections.grpc_settings import PROTOCOL, SERVER_NAME, read_host_token
 from ripieno.orchestrator.core.event_and_action_types import (
@@ -20,16 +21,12 @@ from ripieno.orchestrator.core.event_and_action_types import (
     LEASE,
     STEPS,
     TERMS,
-    ClosedRound,
-    Decision,
-    DecisionRecord,
 )
+from ripieno.orchestrator.simulation.virtual_votes import VirtualVotes
 from ripieno.orchestrator.strategies.training.lease_messages import decode_terms, encode_message
-from ripieno.orchestrator.strategies.training.lease_steps import LeaseSteps
-from ripieno.orchestrator.workers.lease_timings import TimesLog
+from ripieno.orchestrator.strategies.training.lease_steps import GroupHistory, LeaseSteps
 from ripieno.protos import ripieno_pb2 as pb
 from ripieno.protos.ripieno_pb2_grpc import SessionsStub
-from ripieno.trainers.gradient_exchange.quorum_all_reduce import Gradient
 
 OUTPUTS = {"init": ("weights", "optimizer"), "export": ("shard",)}
 
@@ -54,21 +51,25 @@ class Leases:
         self.steps = 0
 
     def report(self, encoded: bytes) -> bytes:
-        plan = LeaseSteps(terms := decode_terms(encoded))
-        size, report, draw = len(terms.members), plan.report, Random(terms.state.step)
-        times, metrics = TimesLog(terms.members, size), invent_metrics("gradient", {})
-        while not report.steps or not (plan.needs_engine or len(report.steps) * STEP_S >= terms.seconds):
-            opened_s, number = len(report.steps) * STEP_S, plan.state.step + 1
-            plan.open_step(())
-            plan.finish_step(plan.commit(((block, metrics) for block in plan.jobs), ()), invent_metrics("step", {}))
-            for rank, block in enumerate(plan.jobs):
-                ready_s = draw.uniform(0.4, 0.5) * STEP_S
-                times.add(rank, Gradient(block, number, 0.0, ready_s, metrics), opened_s + ready_s, is_late=False)
-            report.decided.append(DecisionRecord(number, size, size, size, Decision(size, f"all {size} present")))
-            report.closed.append(ClosedRound(number, opened_s, opened_s + STEP_S / 2, opened_s + STEP_S, *[size] * 4))
-            report.reduce_s.append(STEP_S / 2)
-        report.times, self.steps = times.finish(plan.state.step, 0.0, {}), len(report.steps)
-        return encode_message(plan.close())
+        terms = decode_terms(encoded)
+        plan = LeaseSteps(terms, GroupHistory(), 0.0)
+        votes = VirtualVotes(())  # only its clock is used
+        draw = Random(terms.state.step)
+        metrics = invent_metrics("gradient", {})
+        while not plan.report.steps or not (plan.needs_engine or votes.now_s >= terms.seconds):
+            votes.opened_s = votes.now_s
+            votes.met_s = votes.voted_s = votes.opened_s + STEP_S / 2
+            votes.now_s += STEP_S
+            step = plan.state.step + 1
+            counted = [
+                (plan.jobs[block].rank, Gradient(block, step, 0.0, draw.uniform(0.4, 0.5) * STEP_S, metrics))
+                for block in plan.open_step()
+            ]
+            plan.choose_rule(votes)
+            plan.commit(votes, counted, {"gradient_bytes": 0.0})
+            plan.finish_step(votes, counted, invent_metrics("step", {}), confirms=False)
+        self.steps = len(plan.report.steps)
+        return encode_message(plan.make_report(votes.now_s))
 
 
 async def _answer(engine: SessionCredentials, name: str, leases: Leases, ended: asyncio.Barrier) -> None:

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from ripieno.orchestrator.strategies.batch_assignment import Blocks
-from ripieno.orchestrator.strategies.training.sync_training import LATENESS_WEIGHT
+from ripieno.orchestrator.strategies.batch_assignment import Blocks, update_lateness
 
 
 @dataclass
@@ -84,16 +83,17 @@ class Dealer:
 
     def commit(self, ranks: Sequence[int], counted: Collection[int], begun: Collection[int]) -> None:
         """Use the batches of the counted ranks. Those of the others are dealt again."""
-        blocks, drawn = self.blocks, [item for iteration in self.drawn for item in iteration.items()]
+        blocks = self.blocks
+        drawn = [item for iteration in self.drawn for item in iteration.items()]
         for rank, (number, block) in reversed(drawn):
             if rank not in begun:
                 blocks.release(number, "" if block in blocks.discarded else str(rank))
             elif rank not in counted:
-                blocks.discarded[block] = number
+                blocks.discard(number)
         blocks.use({number: 1 for rank, (number, _) in drawn if rank in counted})
         blocks.release_queues([str(rank) for rank in self.ranks if rank not in ranks])
-        for rank in dict(drawn):
-            before = self.lateness.get(rank, 0.0)
-            self.lateness[rank] = before + LATENESS_WEIGHT * ((rank not in counted) - before)
+        update_lateness(self.lateness, dict(drawn), counted)
         self.accumulation = max(self.accumulation, len(self.drawn))
-        self.ranks, self.in_time, self.drawn = list(ranks), set(map(str, counted)), []
+        self.ranks = list(ranks)
+        self.in_time = set(map(str, counted))
+        self.drawn = []

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ripieno.ballots import Checksum
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backward_hooks import BackwardHooks
@@ -22,7 +23,7 @@ from ripieno.orchestrator.own_loop.rank_connections import Rank
 from ripieno.orchestrator.own_loop.registered_state import RegisteredState
 from ripieno.orchestrator.own_loop.repeated_outputs import RepeatedOutputs
 from ripieno.orchestrator.own_loop.step_exchange import LOGGED, ExchangedModel, average_logged
-from ripieno.orchestrator.strategies.training.all_reduce_pending_gradients import OVERLAP_BYTES
+from ripieno.orchestrator.strategies.training.step_driver import OVERLAP_BYTES
 from ripieno.trainers.devices import Stopwatch, wait_for_event
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.quorum_all_reduce import Pass
@@ -31,10 +32,15 @@ CHECK_EVERY = 10
 
 
 class LoopReplica(BackwardHooks):
-    """A model that trains with other ranks. Construction waits for them, or for a peer's state. Raises LoopError."""
+    """A model that trains with other ranks. Construction waits for them, or for a peer's state. Raises LoopError.
+
+    The script's thread owns all fields. Autograd may run the hooks on another thread, but only while that one waits.
+    """
 
     def __init__(self, rank: Rank, module: nn.Module, quorum: Quorum, max_lag: int) -> None:
-        self.rank, self.state, self.tensors = rank, rank.state, ModelTensors(module)
+        self.rank = rank
+        self.state = rank.state
+        self.tensors = ModelTensors(module)
         super().__init__(module)
         self.registered = RegisteredState(self.tensors.device)
         self.outputs = RepeatedOutputs(self.tensors.device, partial(self._on_gradient, -1))
@@ -44,7 +50,10 @@ class LoopReplica(BackwardHooks):
         self._gradient = LocalGradient(0)
         self._has_batch: bool | None = None  # None unless a shared loader has just given this iteration's
         self._is_open = self._overlaps = self._has_repeated_hooks = False
-        self._is_updated, self._pause, self._check_at, self._samples = True, 0, 0, 0
+        self._is_updated = True
+        self._pause = 0
+        self._check_at = 0
+        self._samples = 0
         model = ExchangedModel(self.tensors.layout, self.tensors.device, quorum, max_lag)
         if self.state.is_joining:
             self._join(model)
@@ -67,8 +76,8 @@ class LoopReplica(BackwardHooks):
 
     def prepare_step(self) -> None:
         """Do what needs the state between an optimizer step and the next batch: copy it, and compare it."""
-        state, steps = self.state, self.rank.steps
-        if self._number != steps.models:
+        state = self.state
+        if self._number != self.rank.steps.models:
             raise LoopError("only the latest BackupWorkers can train. Put models that train together into one module.")
         if self._is_open or not self._is_updated:
             return
@@ -79,7 +88,9 @@ class LoopReplica(BackwardHooks):
         self.tensors.require_averaged(optimizers)
         if state.is_joining:
             self.registered.load_again()
-        state.is_joining, state.is_training, self._is_updated = False, True, False
+        state.is_joining = False
+        state.is_training = True
+        self._is_updated = False
         if self._pause > self.rank.admissions:
             self._wait_for_device()
             position = self._describe(), self.step, self.epoch, self.dealer, self.metrics, self._check_at
@@ -88,35 +99,43 @@ class LoopReplica(BackwardHooks):
             self._check_at = self.step + min(max(self.step, 1), CHECK_EVERY)
             checksum = self.tensors.compute_checksum() + self.dealer.iterations + self.dealer.blocks.per_epoch
             if self.step or self._number == 1:  # the previous model may have used this step's number
-                state.note.update(checked=state.note["applied"], checksum=checksum)
+                state.position.checksum = Checksum(state.position.applied, checksum)
 
     def begin_batch(self, block: int | None, samples: int) -> bool:
         """Begin an iteration of a shared loader. Return whether its batch has to be loaded."""
         blocks = self.dealer.blocks
         self._open(None if block is None else self.dealer.passes * blocks.per_epoch + block, block in blocks.discarded)
-        self._has_batch, self._samples = block is not None, self._samples + samples
+        self._has_batch = block is not None
+        self._samples += samples
         self.outputs.rewind()
         return not self.is_repeating
 
     def finish_step(self) -> None:
         """Offer this rank's gradient, if it has one, and replace it by the mean."""
-        steps, own, self._pass = self.rank.steps, self._pass, None
+        steps = self.rank.steps
+        own = self._pass
+        self._pass = None
         if own is not None:
             if own.streamed:
                 self._stopwatch.stop()
             gradients = [parameter.grad for parameter in self.tensors.parameters]
-            own.metrics = own.metrics or self._describe_pass(own)
+            own.metrics = own.metrics or self._describe_pass()
             self._wait_for_device()
             self._gradient.metrics = {"backward_s": self._stopwatch.read_s()} if own.streamed else {}
             self._gradient.finish(gradients, self.tensors.get_buffers())
             steps.votes.end(own)
             self._overlaps = self.tensors.size_bytes >= OVERLAP_BYTES and not self._has_repeated_hooks
-        result, self._gradient = steps.take_result(), LocalGradient(0)
+        result = steps.take_result()
+        self._gradient = LocalGradient(0)
         self.tensors.apply(result, is_counted=self.state.rank in result.counted)
         self.dealer.commit(result.ranks, result.counted, result.begun)
-        self.step, self._pause, self._is_open, self._is_updated = self.step + 1, result.pause, False, False
+        self.step += 1
+        self._pause = result.pause
+        self._is_open = False
+        self._is_updated = False
         self.metrics = self.metrics | average_logged(list(result.counted.values()))
-        self.logged, self._samples = {}, 0
+        self.logged = {}
+        self._samples = 0
 
     def _describe(self) -> list[str]:
         return [self._settings, *(f"{piece.name} of size {piece.size}" for piece in self.tensors.layout.pieces)]
@@ -126,7 +145,8 @@ class LoopReplica(BackwardHooks):
         rank.steps.attach(model, None)
         self.state.wait(lambda: rank.received is not None, lambda: "")  # the others may be in a long evaluation
         assert rank.received is not None
-        position, rank.received = self.registered.receive(rank.received), None
+        position = self.registered.receive(rank.received)
+        rank.received = None
         description, self.step, self.epoch, self.dealer, self.metrics, self._check_at = position
         require_equal("its peer", description, f"the new rank {self.state.rank}", self._describe())
         self.registered.add(self.tensors.module)
@@ -146,12 +166,13 @@ class LoopReplica(BackwardHooks):
     def _open(self, batch: int | None, is_retry: bool = False) -> None:
         if not self._is_open:
             self.prepare_step()
-            self._is_open, self._gradient = True, LocalGradient(len(self.tensors.parameters))
+            self._is_open = True
+            self._gradient = LocalGradient(len(self.tensors.parameters))
             self._pass = self.rank.steps.begin(self._gradient, batch, is_retry)
 
-    def _describe_pass(self, own: Pass) -> dict[str, float]:
+    def _describe_pass(self) -> dict[str, float]:
         metrics = {LOGGED + name: value for name, value in self._read_logged().items()}
-        metrics |= {"weight": self.weight, "samples": self._samples, "is_retry": float(own.is_retry)}
+        metrics |= {"weight": self.weight, "samples": self._samples}
         return metrics | {"passes": self.dealer.passes, "iterations": self.dealer.iterations}
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -181,7 +202,8 @@ class LoopReplica(BackwardHooks):
             return
         super()._on_gradient(number, parameter)
         self._open(self.state.rank)
-        own, gradient = self._pass, parameter.grad
+        own = self._pass
+        gradient = parameter.grad
         if number < 0 or own is None or gradient is None:
             return
         if gradient.is_sparse:
@@ -196,7 +218,7 @@ class LoopReplica(BackwardHooks):
             if own.streamed is None:
                 self._wait_for_device()  # a rank is late if its kernels are, whenever they were launched
                 self._stopwatch = Stopwatch(self.tensors.device)
-                self.rank.steps.votes.announce(own, self._describe_pass(own), self._gradient)
+                self.rank.steps.votes.announce(own, self._describe_pass(), self._gradient)
             self._gradient.publish(number, gradient)
 
     def _on_end(self) -> None:

@@ -29,7 +29,8 @@ from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.gradient_exchange.rendezvous import find_own_address
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
-LINGER_S, CLOSE_S = 0.3, 2.0
+LINGER_S = 0.3
+CLOSE_S = 2.0
 NO_TIMEOUT = timedelta(days=7)  # the script's thread enforces its own
 _groups = count()
 
@@ -51,7 +52,7 @@ class Generation(NamedTuple):
     on_failure: Callable[[str], None] | None = None
 
 
-class _Position(NamedTuple):
+class _Progress(NamedTuple):
     steps: int
     collectives: int
     is_paused: bool
@@ -61,15 +62,20 @@ class _Position(NamedTuple):
 class Rank:
     """This process as a member.
 
+    `RankState.changed` guards its fields. The control thread starts each generation, whose exchange thread forms the
+    groups and takes a new rank's state. The script's thread pauses and leaves.
+
     Attributes:
         received: The serialized state from a peer, until the script's thread takes it.
         serialize: Returns that of this rank. It is set only while the script's thread pauses.
     """
 
     def __init__(self, state: RankState) -> None:
-        self.state, self.steps = state, StepExchange(state)
+        self.state = state
+        self.steps = StepExchange(state)
         self.collectives = Collectives(state, self.steps.list_skipping)
-        self.admissions, self.lacks_state = 0, False
+        self.admissions = 0
+        self.lacks_state = False
         self.received: Tensors | None = None
         self.serialize: Callable[[], Tensors] | None = None
         self.on_leave: Callable[[bool], None] = lambda failed: None
@@ -86,7 +92,8 @@ class Rank:
     def connect(self, generation: Generation | None) -> None:
         """Abandon the current groups, and start to form the next."""
         with self.state.changed:
-            self._generation, self.collectives.connection = generation, None
+            self._generation = generation
+            self.collectives.connection = None
             self.steps.disconnect()
             while self._groups:
                 self._groups.pop().close()
@@ -113,7 +120,8 @@ class Rank:
             thread.join(max(0.0, ends_s - monotonic()))
 
     def _serve(self, generation: Generation) -> None:
-        state, steps = self.state, self.steps
+        state = self.state
+        steps = self.steps
         try:
             host = self._form_group(generation, "script", torch.device("cpu"))
             self._reconcile(generation, host)
@@ -141,15 +149,18 @@ class Rank:
         with self.state.changed:
             self._require_current(generation)
             self._groups.append(group := Group(device, NO_TIMEOUT))
-        ranks, store = generation.ranks, dist.PrefixStore(name, generation.store)
+        ranks = generation.ranks
+        store = dist.PrefixStore(name, generation.store)
         group.connect(store, ranks.index(self.state.rank), len(ranks), generation.address, generation.nccl_store)
         return group
 
     def _reconcile(self, generation: Generation, group: Group) -> None:
         """Bring all members to the same step and collective."""
-        state, serialize, received = self.state, self.serialize, None
-        own = _Position(self.steps.committed, self.collectives.done, serialize is not None, self.lacks_state)
-        positions = [msgspec.msgpack.decode(data, type=_Position) for data in group.gather(msgspec.msgpack.encode(own))]
+        state = self.state
+        serialize = self.serialize
+        received = None
+        own = _Progress(self.steps.committed, self.collectives.done, serialize is not None, self.lacks_state)
+        positions = [msgspec.msgpack.decode(data, type=_Progress) for data in group.gather(msgspec.msgpack.encode(own))]
         new = [member for member, position in enumerate(positions) if position.lacks_state]
         donors = [member for member, position in enumerate(positions) if position.is_paused]
         if new and not donors:
@@ -164,12 +175,15 @@ class Rank:
             self.collectives.done = max(position.collectives for position in positions)
             self.steps.advance_to(max(position.steps for position in positions), is_new=self.lacks_state)
             if self.lacks_state:
-                self.received, self.lacks_state, state.note["collectives"] = received, False, self.collectives.done
+                self.received = received
+                self.lacks_state = False
+                state.position.collectives = self.collectives.done
                 self.admissions = generation.admissions
         group.gather(b"")
         with state.changed:
             self._require_current(generation)
             self.collectives.connection = Connection(group, generation.ranks, generation.on_failure or state.fail)
             if generation.admissions > self.admissions:
-                self.admissions, self.serialize = generation.admissions, None
+                self.admissions = generation.admissions
+                self.serialize = None
             state.changed.notify_all()

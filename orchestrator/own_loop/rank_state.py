@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from threading import Condition, Thread
 from time import monotonic
 
+from ripieno.ballots import Position
 from ripieno.orchestrator.errors import LoopError
 
 CHECK_S = 0.5
@@ -15,18 +16,25 @@ CHECK_S = 0.5
 class RankState:
     """A rank's identity, lock and fatal error.
 
+    A rank has the script's thread, the control thread of `EngineLink`, an exchange thread for each process group, and
+    one for each of the script's own collectives. The script's thread writes the flags below.
+
     Attributes:
         changed: The lock of all shared state. Notified when anything changes that a thread may wait for.
-        note: The numbers that this rank's ballots carry to the others.
+        position: Goes into this rank's ballots. The script's thread writes it, except `pause`, which the control
+            thread writes, and the start of a new rank.
         is_joining: The process joins a run in progress, and its loop has not reached its first step.
         is_training: Its loop has reached its first step.
         is_main: The script's latest answer from `BackupWorkers.is_main`; None if it has never asked.
     """
 
     def __init__(self, rank: int, world_size: int, timeout_s: float) -> None:
-        self.rank, self.world_size, self.timeout_s = rank, world_size, timeout_s
-        self.changed, self.error = Condition(), ""
-        self.note = dict.fromkeys(("begun", "submitted", "applied", "collectives", "pause", "gap_s"), 0.0)
+        self.rank = rank
+        self.world_size = world_size
+        self.timeout_s = timeout_s
+        self.changed = Condition()
+        self.error = ""
+        self.position = Position()
         self.is_joining = self.is_training = False
         self.is_main: bool | None = None
         self.threads: list[Thread] = []

@@ -33,6 +33,9 @@ class Connection(NamedTuple):
 class Collectives:
     """Runs one collective at a time.
 
+    `RankState.changed` guards `connection`, `done` and the result, which the thread of a collective or the exchange
+    thread writes. The script's thread owns the rest, except that a new rank's session sets `start_up` before it starts.
+
     Args:
         list_skipping: Returns the ranks that have gone on to the next step without the current collective.
 
@@ -42,9 +45,11 @@ class Collectives:
     """
 
     def __init__(self, state: RankState, list_skipping: Callable[[], Sequence[int]]) -> None:
-        self._state, self._list_skipping = state, list_skipping
+        self._state = state
+        self._list_skipping = list_skipping
         self.connection: Connection | None = None
-        self.done, self._recorded_bytes = 0, 0
+        self.done = 0
+        self._recorded_bytes = 0
         self.start_up: list[tuple[str, dict[int, bytes]]] = []
         self._replayed = Counter[str]()
         self._result: Any = None
@@ -65,7 +70,9 @@ class Collectives:
 
     def run(self, name: str, operation: Callable[[Group, Sequence[int]], T]) -> T:
         """Call `operation` on all present ranks, and again if one of them is lost meanwhile. Raises LoopError."""
-        state, number, tried = self._state, self.done + 1, list[Connection | None]([None])
+        state = self._state
+        number = self.done + 1
+        tried: list[Connection | None] = [None]
 
         def describe() -> str:
             if skipping := self._list_skipping():
@@ -73,18 +80,20 @@ class Collectives:
             return f"the other ranks to call {name}"
 
         with state.changed:
-            state.note["collectives"] = number
+            state.position.collectives = number
             while True:
                 state.wait(lambda: self.done == number or self.connection not in tried, describe)
                 if self.done == number:
-                    result, self._result = self._result, None
+                    result = self._result
+                    self._result = None
                     return cast(T, result)
                 assert self.connection is not None
                 tried.append(self.connection)
                 state.start_thread(partial(self._attempt, self.connection, name, operation))
 
     def _attempt(self, connection: Connection, name: str, operation: Callable[[Group, Sequence[int]], object]) -> None:
-        state, (group, ranks, on_failure) = self._state, connection
+        state = self._state
+        group, ranks, on_failure = connection
         try:
             for rank, other in zip(ranks, group.gather(name.encode()), strict=True):
                 if other != name.encode():

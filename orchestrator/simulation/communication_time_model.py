@@ -8,7 +8,7 @@ from math import ceil
 from ripieno.orchestrator.simulation.cluster_assumptions import Assumptions, CannotSimulate
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.gradient_exchange_selection import choose_exchange
-from ripieno.orchestrator.strategies.training.leased_training import choose_lease_s
+from ripieno.orchestrator.strategies.training.lease_messages import choose_lease_s
 from ripieno.orchestrator.text_formatting import format_count, format_seconds
 from ripieno.trainers.gradient_exchange.gradient_buckets import BUCKETS, LARGEST, SMALLEST
 

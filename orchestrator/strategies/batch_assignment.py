@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from heapq import heappop, heappush
 from math import ceil
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from msgspec import Struct, field
 
@@ -14,6 +14,9 @@ CLOSE = 1e-9  # relative tolerance for rounding errors in epoch counts
 UNBOUNDED = 1 << 62
 PATIENCE = 3  # in rounds
 QUEUE_WINDOWS = 4  # a worker loses its queue once the others have gone through theirs this often
+LATENESS_WEIGHT = 0.1  # of the newest step in `update_lateness`
+
+Worker = TypeVar("Worker", int, str)
 
 
 def count_blocks_per_epoch(samples: int, batch_size: int, drop_last: bool = False) -> int:
@@ -24,6 +27,13 @@ def count_blocks_per_epoch(samples: int, batch_size: int, drop_last: bool = Fals
     """
     kept = samples // batch_size * batch_size or samples if drop_last else samples
     return max(1, ceil((kept - 1) / batch_size)) if batch_size > 1 else kept
+
+
+def update_lateness(lateness: dict[Worker, float], asked: Iterable[Worker], in_time: Container[Worker]) -> None:
+    """Add a step to each asked worker's moving average of the share of its gradients that were discarded."""
+    for worker in asked:
+        before = lateness.get(worker, 0.0)
+        lateness[worker] = before + LATENESS_WEIGHT * ((worker not in in_time) - before)
 
 
 class Span(NamedTuple):
@@ -129,6 +139,10 @@ class Blocks(Struct, rename={"in_flight": "out", "steps_skipped": "passed_by"}):
             del self.queues[worker]
         self.in_flight[work_id] = [Span(block, block + 1)]
         return self.in_flight[work_id]
+
+    def discard(self, work_id: int) -> None:
+        """Note that a work item's gradient has missed its quorum. Its block stays assigned until it is released."""
+        self.discarded[self.in_flight[work_id][0].first] = work_id
 
     def find_discarded(self, spans: Iterable[tuple[int, int]]) -> list[int]:
         """Return the discarded blocks among these."""

@@ -60,12 +60,11 @@ from ripieno.trainers.gradient_exchange.gradient_averaging import MeanGradient, 
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.gradient_exchange.quorum_all_reduce import Pass, QuorumAllReduce
 from ripieno.trainers.gradient_exchange.rendezvous import (
-    GatheredStore,
     Mailbox,
-    RelayedStore,
     describe_machine,
     find_own_address,
     find_unreachable,
+    open_stores,
 )
 from ripieno.trainers.hooks.task_hooks import has_hook
 from ripieno.trainers.models.flat_parameters import FlatModel
@@ -472,9 +471,7 @@ class Member:
         self._group.close()
         self._group, self._mean = Group(self._context.device), None
         rank, size = members.index(self._session.worker), len(members)
-        to_all, to_first = partial(self._session.relay, members), partial(self._session.relay, members[:1])
-        gathered = GatheredStore(self._mailbox, self._generation, to_all, to_first, rank, size)
-        relayed = RelayedStore(self._mailbox, self._generation, to_all)
+        gathered, relayed = open_stores(self._mailbox, self._generation, self._session.relay, members, rank)
         self._leases = self._make_lease_loop(self._group)
         if self._context.device.type != "cpu":
             self._switch_stream(self._exchange_stream if size > 1 else None)

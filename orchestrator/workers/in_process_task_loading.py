@@ -12,7 +12,7 @@ from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.user_code.working_directory import isolate_user_code
 from ripieno.orchestrator.worker_pools.executor_interface import Execute
-from ripieno.orchestrator.workers.lease_execution import repeat_lease
+from ripieno.orchestrator.workers.lease_replay import repeat_lease
 from ripieno.orchestrator.workers.model_loading import open_previous
 from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor, route_to_gang
 from ripieno.orchestrator.workers.work_item_execution import make_executor
@@ -53,7 +53,7 @@ class LocalTask:
             return (on_cpu if work.place.role == AGGREGATOR else on_device)(work)
 
         if self._spec.trainer is None:
-            return isolate_user_code()(_with_resident_outputs(execute_by_role, values))
+            return isolate_user_code()(with_resident_outputs(execute_by_role, values))
         spec = self._spec
         training = TaskSettings(
             spec.task,
@@ -69,7 +69,7 @@ class LocalTask:
             compute=spec.compute,
         )
         return isolate_user_code()(
-            _with_resident_outputs(route_to_gang(execute_by_role, make_gang_executor(training, values)), values)
+            with_resident_outputs(route_to_gang(execute_by_role, make_gang_executor(training, values)), values)
         )
 
     @isolate_user_code()
@@ -94,7 +94,7 @@ class LocalTask:
         return self._context.outline(self._spec.section.pick_example_model()).layout.parameters
 
 
-def _with_resident_outputs(execute: Execute, values: Values) -> Execute:
+def with_resident_outputs(execute: Execute, values: Values) -> Execute:
     """Wrap an executor to store worker-resident outputs under the references that the strategy uses."""
 
     def execute_and_rename(work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 
 from ripieno import Callback
 from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.strategies.training import leased_training
+from ripieno.orchestrator.strategies.training import lease_messages
 from ripieno.orchestrator.strategies.training.lease_messages import decode_report
 from ripieno.orchestrator.worker_pools.export_storage import ExportStorage
 from ripieno.orchestrator.workers.all_reduce_participant import Member
@@ -200,7 +200,7 @@ def test_a_request_to_stop_ends_the_lease_in_progress(tmp_path, monkeypatch):
         def on_evaluation(self, run, metrics):
             run.stop()
 
-    monkeypatch.setattr(leased_training, "LEASE_S", 30.0)
+    monkeypatch.setattr(lease_messages, "LEASE_S", 30.0)
     workers = Workers({"FAULTS": json.dumps({"worker-0": ("_compute_gradient", "pause")}), "MARKERS": str(tmp_path)})
     spec = make_spec(tmp_path, f"{__name__}:Faulty", batch_size=2, optimizer=GENTLE, evaluate_every={"rounds": 80})
     outcome = start(spec, open_pool=workers.open_pool, callbacks=[StopAtEvaluation()])

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from threading import Condition
 from zlib import compress, crc32, decompress
 
@@ -118,6 +119,25 @@ class GatheredStore(RelayedStore):
             super().set(table, packed)
         for name, data in msgspec.msgpack.decode(decompress(self.get(table))):
             self._mailbox.deliver(f"{self._generation}/{name}", data)
+
+
+def open_stores(
+    mailbox: Mailbox,
+    generation: int,
+    relay: Callable[[Sequence[str], str, bytes], None],
+    members: Sequence[str],
+    rank: int,
+) -> tuple[GatheredStore, RelayedStore]:
+    """Return one member's stores for a new process group: that of gloo, and that of NCCL.
+
+    Args:
+        relay: Sends a key and its value to the mailboxes of the named members.
+        members: In order of rank.
+    """
+    to_all = partial(relay, members)
+    to_first = partial(relay, members[:1])
+    gathered = GatheredStore(mailbox, generation, to_all, to_first, rank, len(members))
+    return gathered, RelayedStore(mailbox, generation, to_all)
 
 
 def describe_machine(device: torch.device) -> dict[str, float]:

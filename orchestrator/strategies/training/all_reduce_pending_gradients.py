@@ -30,6 +30,7 @@ from ripieno.orchestrator.strategies.training.all_reduce_state import (
     Snapshot,
 )
 from ripieno.orchestrator.strategies.training.process_group_membership import ABSENT, Membership
+from ripieno.orchestrator.strategies.training.step_driver import OVERLAP_BYTES
 from ripieno.orchestrator.strategies.training.sync_training import SyncTraining
 from ripieno.orchestrator.strategies.training.sync_training_settings import (
     Collective,
@@ -38,8 +39,6 @@ from ripieno.orchestrator.strategies.training.sync_training_settings import (
 )
 from ripieno.orchestrator.strategies.training.training_state import Phase
 from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
-
-OVERLAP_BYTES = 1 << 21  # smaller gradients fill only one or two buckets, too few to overlap
 
 
 class ReplicaGradients(SyncTraining):
@@ -108,7 +107,7 @@ class ReplicaGradients(SyncTraining):
             "gradients are averaged in one central process, which is slower between hosts than an all-reduce, "
             f"because {problem}. {fix}."
         )
-        self.state.exchange = Exchange("central", warnings=exchange.warnings)
+        self.state.exchange = Exchange(path="central", warnings=exchange.warnings)
         self._publish()
         return True
 

@@ -8,6 +8,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from ripieno.orchestrator.core.event_and_action_types import NONE, Ref, Result, make_resident_ref
+from ripieno.orchestrator.strategies.training.step_times import StepTimes
 
 UNKNOWN_CHECKSUM = -1.0
 """Stands for the checksum of a finished step that the members have not compared."""
@@ -135,7 +136,7 @@ class Snapshot(Struct, rename={"in_flight": "out"}):
     started_s: float = 0.0
 
 
-class Exchange(Struct, rename={"requested": "asked"}):
+class Exchange(StepTimes, Struct, rename={"requested": "asked"}):
     """The current replica is `snapshot` plus the first `applied` steps of `log`."""
 
     path: str = ""  # "collective", "central" after a fallback, or "" while `auto` has had no reason to switch
@@ -157,17 +158,12 @@ class Exchange(Struct, rename={"requested": "asked"}):
     lost: list[Contribution] = []  # gradients of the open fixed-batch round whose workers were lost
     failures: int = 0  # failed batches since the last step, not counting lost workers
     now_s: float = 0.0
-    longest_s: float = 0.0  # longest duration of any batch or gradient
     gradient_s: dict[str, float] = {}  # member -> duration of its latest gradient
     gradient_bytes: float = 0.0
     reduce_s: list[float] = []  # all-reduce durations of the latest steps
     round_started_s: float = 0.0
     quorum_met_s: float = 0.0
-    round_s: float = 0.0
-    exchange_s: float = 0.0  # from the quorum to the new weights, when no backward pass holds it up
-    overlaps: list[tuple[float, float]] = []  # exchange_s and the ratio of backward to forward time, of recent steps
     backward_s: list[float] = []  # backward time of this step's counted workers after they reported
-    slowest_backward_s: float = 0.0  # decaying maximum of those times
     stalled: list[str] = []  # members that get no more work in this step of a fixed global batch
     warnings: list[str] = []
     lease: Lease = field(default_factory=Lease)
@@ -182,6 +178,8 @@ class Exchange(Struct, rename={"requested": "asked"}):
         yield from (self.weights, self.rest, *(inner.ref for inner in self.inner.values()))
         for answer in self.batch.answers if self.batch and self.batch.kind == "step" else ():
             yield from (make_resident_ref(answer.work_id, "weights"), make_resident_ref(answer.work_id, "state"))
+        if self.lease.report:
+            yield from (make_resident_ref(self.lease.reported_by, part) for part in ("weights", "state"))
         for snapshot in filter(None, (self.snapshot, self.next_snapshot)):
             yield from (*snapshot.inputs.values(), *snapshot.inner.values())
         for contribution in self.log[self.applied].contributions if self.applied < len(self.log) else ():

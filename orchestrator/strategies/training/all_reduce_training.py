@@ -46,7 +46,7 @@ from ripieno.orchestrator.strategies.training.all_reduce_state import (
     Contribution,
     LoggedStep,
 )
-from ripieno.orchestrator.strategies.training.process_group_membership import ABSENT, Requests
+from ripieno.orchestrator.strategies.training.process_group_membership import ABSENT, FAILURES, Requests
 from ripieno.orchestrator.strategies.training.training_state import Phase
 from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
 
@@ -59,9 +59,6 @@ BACKWARD_FAILURES = (Cause.USER_ERROR, Cause.NON_FINITE, Cause.OUT_OF_MEMORY, Ca
 
 STEP_ERRORS = 3
 """Exceptions from the user's code in one step, after which the run ends."""
-
-FAILURES = 6
-"""Failed batches without a step between them, after which the run ends."""
 
 FIRST_TIMEOUT_S, MIN_TIMEOUT_S, TIMEOUT_FACTOR = 600.0, 20.0, 10.0
 
@@ -400,7 +397,13 @@ class CollectiveTraining(ReplicaGradients):
         row = self._advance(step.name_outputs(exchange.weights), metrics)
         forward_s = sum(contribution.computed_s for contribution in step.contributions) / len(step.contributions)
         decays = behaviors.decays_timeouts(self.settings.behavior)
-        state.signals |= step_replay_log.time_round(exchange, forward_s, decays=decays)
+        state.signals |= exchange.record_step(
+            exchange.now_s - exchange.round_started_s,
+            exchange.now_s - exchange.quorum_met_s,
+            forward_s,
+            exchange.backward_s,
+            decays=decays,
+        )
         return [row, *self._after_step()]
 
     # -- values for the engine --------------------------------------------------------------------------------------

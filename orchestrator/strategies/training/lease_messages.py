@@ -12,6 +12,15 @@ from ripieno.orchestrator.strategies.training.all_reduce_state import LoggedStep
 from ripieno.orchestrator.strategies.training.sync_training_settings import Collective, SyncTrainingSettings
 from ripieno.orchestrator.strategies.training.training_state import State
 
+LEASE_S = 2.0
+LEASE_S_PER_MEMBER = 0.04
+MAX_LEASE_S = 30.0
+"""The duration of a lease. It grows with the members, because the engine needs time for each of them between leases."""
+
+MAX_STEPS = 1000
+MAX_GRADIENTS = 1 << 17
+"""Limits of a lease that keep its report within one message."""
+
 ID_BITS = 32
 """The work inside lease n has the ids from (n + 1) << 32 on, which no other work has."""
 
@@ -69,9 +78,9 @@ class RankReport(Struct):
     times: list[GradientTimes] = []
 
 
-def parse_rank(worker: str) -> int:
-    """Return the number in a name such as "rank-3"."""
-    return int(worker.rpartition("-")[2])
+def choose_lease_s(members: int) -> float:
+    """Return the duration of a lease."""
+    return min(max(LEASE_S, LEASE_S_PER_MEMBER * members), MAX_LEASE_S)
 
 
 def add_rounds(actions: Actions, report: Report | RankReport, zero_s: float, now_s: float, first: int = 0) -> None:

@@ -1,118 +1,296 @@
-"""The steps of a lease. Every member runs a copy of this strategy on the same votes, so all copies stay equal."""
+"""The steps of a lease: the batches that each member computes, the work that it runs, and the report.
+
+Every member runs a copy on the same votes, so all copies stay equal.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field
 from itertools import cycle
+from math import inf
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from ripieno.ballots import Ballot, Counted, Rule, Votes
 from ripieno.orchestrator.core.event_and_action_types import (
+    FASTEST,
+    GRADIENTS_DONE,
     NONE,
     RETRY,
+    STEPS,
+    GradientTimes,
     Json,
+    Work,
     make_resident_ref,
 )
-from ripieno.orchestrator.strategies.training import worker_requests
+from ripieno.orchestrator.quorum import make_quorum
+from ripieno.orchestrator.quorum.fixed_batch_deadline import FixedBatchDeadline
+from ripieno.orchestrator.strategies.training import step_replay_log, worker_requests
 from ripieno.orchestrator.strategies.training.all_reduce_pending_gradients import ReplicaGradients
 from ripieno.orchestrator.strategies.training.all_reduce_state import UNKNOWN_CHECKSUM, LoggedStep
+from ripieno.orchestrator.strategies.training.gradient_statistics import compute_signals
 from ripieno.orchestrator.strategies.training.lease_messages import ID_BITS, Report, Terms
+from ripieno.orchestrator.strategies.training.step_driver import StepClock, StepDriver, StepRecord
+from ripieno.orchestrator.strategies.training.step_reporting import StepReporter
 from ripieno.orchestrator.strategies.training.training_state import Gradient
 
 PER_GRADIENT = ("epoch", "block", "chance", "upcoming", RETRY)
+
+SLICED = ("slice_norm2", "effective_learning_rate", *step_replay_log.SUMMED)
+"""Metrics of a step that each member computes on its own slice of the weights. Its ballots carry them."""
 
 
 class Job(NamedTuple):
     """A gradient to compute. It may overlap with the all-reduce if it is its worker's last one."""
 
     id: int
-    worker: str
+    rank: int
     is_last: bool = True
     upcoming: Sequence[int] = ()
 
 
-class LeaseSteps(ReplicaGradients):
-    """Deals the batches of each step and accounts for those that were counted.
+@dataclass
+class GroupHistory:
+    """The facts that pass from one lease of a process group to the next.
+
+    Attributes:
+        gradients, metrics: Those of the latest step.
+        lr_ratio: The effective over the nominal learning rate, as last measured.
+        running_s: The age of each rank's dropped gradient at the end of that step.
+    """
+
+    driver: StepDriver | None = None
+    gradients: list[Gradient] = field(default_factory=list)
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    lr_ratio: float = 0.0
+    running_s: dict[int, float] = field(default_factory=dict)
+
+
+class LeaseSteps:
+    """Deals the batches of each step, and accounts for those that were counted.
+
+    A step calls `open_step`, `choose_rule`, `describe_sums`, `commit`, `describe_step` and `finish_step`.
+
+    Args:
+        history: Modified in place.
+        started_s: When the lease began, on the clock of the votes.
 
     Attributes:
         jobs: The gradients of the open step, by block.
         report: The steps so far.
     """
 
-    def __init__(self, terms: Terms) -> None:
-        super().__init__(terms.settings, terms.collective)
-        self.terms, self.state, self.report = terms, terms.state, Report(terms.state)
+    def __init__(self, terms: Terms, history: GroupHistory, started_s: float) -> None:
+        self.terms = terms
+        self.state = terms.state
+        self.report = Report(terms.state)
         self.jobs: dict[int, Job] = {}
+        self._progress = ReplicaGradients(terms.settings, terms.collective)
+        self._progress.state = terms.state
+        self._history = history
+        self._started_s = started_s
+        self._ranks = {worker: rank for rank, worker in enumerate(terms.members)}
+        self._busy = set(terms.busy)
+        self._driver = history.driver = history.driver or _make_driver(terms)
+        self._driver.times = terms.state.exchange
+        gradients = max(len(terms.members), terms.settings.workers if terms.settings.shared else 0)
+        self._reporter = StepReporter(self.report, started_s, gradients)
+        self._done = [0] * len(terms.members)  # finished gradients, by rank
+        self._fastest_s = [inf] * len(terms.members)
+        self._committed = LoggedStep([])
         self._weights = make_resident_ref(self.state.next_id, "weights")
         self.state.next_id = (self.state.next_id + 1) << ID_BITS
 
-    def open_step(self, busy: Collection[str]) -> None:
-        """Assign the next step's blocks. `busy` members are still computing a dropped gradient."""
-        state, members = self.state, self.terms.members
+    # -- the gradients ----------------------------------------------------------------------------------------------
+
+    def open_step(self) -> list[int]:
+        """Assign the next step's blocks, and return them."""
+        state = self.state
+        members = self.terms.members
+        shared = self.terms.settings.shared
         self.jobs = {}
-        if self.settings.shared is not None:
-            free = [worker for worker in members if worker not in busy] or members
-            for worker, is_last, upcoming in self._divide_global_batch(self.settings.shared, free):
+        if shared is not None:
+            free = [worker for worker in members if worker not in self._busy] or members
+            for worker, is_last, upcoming in self._progress._divide_global_batch(shared, free):
                 self._add(state.blocks.take(state.next_id)[0].first, worker, is_last, upcoming)
-            return
-        for worker in self._deal(sorted(members, key=lambda name: name not in state.in_time)):
-            if self._needs_blocks:
+            return list(self.jobs)
+        for worker in self._progress._deal(sorted(members, key=lambda name: name not in state.in_time)):
+            if self._progress._needs_blocks:
                 self._add(state.blocks.take_queued(state.next_id, worker)[0].first, worker)
             else:
                 state.blocks.release_queues([worker])
+        return list(self.jobs)
 
-    def reassign(self, ready: Collection[int], stalled: Collection[str], others: Sequence[str]) -> list[int]:
-        """Give the blocks that the stalled members have not finished to the others, and return those blocks."""
+    def reassign(self, ballots: Sequence[Ballot]) -> list[int]:
+        """Give the blocks of a fixed global batch that are not ready to other members, and return those blocks."""
+        members = self.terms.members
         in_flight = self.state.blocks.in_flight
-        blocks = [block for block, job in self.jobs.items() if job.worker in stalled and block not in ready]
-        for block, worker in zip(blocks, cycle(others)):
+        ready = {gradient.batch for ballot in ballots for gradient in ballot.ready}
+        blocks = [block for block, job in self.jobs.items() if ballots[job.rank].pending and block not in ready]
+        others = [members[rank] for rank, ballot in enumerate(ballots) if not (ballot.pending or ballot.behind)]
+        for block, worker in zip(blocks, cycle(others or members)):
             in_flight[self.state.next_id] = in_flight.pop(self.jobs[block].id)
             self._add(block, worker, is_last=False)
         return blocks
 
     def _add(self, block: int, worker: str, is_last: bool = True, upcoming: Sequence[int] = ()) -> None:
-        self.jobs[block] = Job(self.state.next_id, worker, is_last, upcoming)
+        self.jobs[block] = Job(self.state.next_id, self._ranks[worker], is_last, upcoming)
         self.state.next_id += 1
 
-    def describe_gradient(self, block: int) -> dict[str, Json]:
-        """Return the parameters of the work that computes a block of the open step."""
-        state, job = self.state, self.jobs[block]
-        overlap = job.is_last and self._may_overlap(job.worker, len(self.terms.members))
-        params = self._describe_gradient(job.worker, state.blocks.in_flight[job.id], overlap)
-        return params | (
-            {"upcoming": [divmod(b, state.blocks.per_epoch) for b in job.upcoming]} if job.upcoming else {}
-        )
+    def describe_gradient(self, lease: Work, block: int) -> Work:
+        """Return the work that computes a block of the open step, for the member that runs this `lease`."""
+        params = self._list_gradient_params(block)
+        late = self.terms.settings.late
+        return Work(self.jobs[block].id, self.state.step + 1, "gradient", lease.inputs, params, lease.place, late=late)
 
-    def commit(self, counted: Iterable[tuple[int, Mapping[str, float]]], missed: Collection[str]) -> LoggedStep:
-        """Use the counted blocks, given with their metrics, and return the step. `missed` members were too late."""
-        state, jobs, by_block = self.state, self.jobs, dict(counted)
-        template = self.describe_gradient(next(iter(by_block)))
+    def _list_gradient_params(self, block: int) -> dict[str, Json]:
+        job = self.jobs[block]
+        blocks = self.state.blocks
+        worker = self.terms.members[job.rank]
+        overlap = job.is_last and self._progress._may_overlap(worker, len(self.terms.members))
+        params = self._progress._describe_gradient(worker, blocks.in_flight[job.id], overlap)
+        if job.upcoming:
+            params["upcoming"] = [divmod(upcoming, blocks.per_epoch) for upcoming in job.upcoming]
+        return params
+
+    @property
+    def active(self) -> int:
+        """The number of members that have a block of the open step."""
+        return len({job.rank for job in self.jobs.values()})
+
+    @property
+    def hang_s(self) -> float:
+        """The time after which a gradient counts as hung."""
+        return self.terms.collective.get_hang_s(self._driver.times.longest_s)
+
+    def is_out_of_time(self, opened_s: float) -> bool:
+        """Return whether a step that begins at this time is expected to outlast the lease."""
+        return opened_s + self._driver.times.round_s - self._started_s >= self.terms.seconds
+
+    # -- the rule and the sum ---------------------------------------------------------------------------------------
+
+    def choose_rule(self, votes: Votes) -> Rule:
+        """Return the rule of the open step. It may take a vote, and it does not change the report."""
+        driver = self._driver
+        step = self.state.step + 1
+        active = self.active
+        if (rule := driver.recall(step, active, votes.ballots)) is not None:
+            return rule
+        votes.poll(driver.needed_results)
+        signals = {} if driver.note.timing is None else self._compute_signals(votes.ballots)
+        rule = driver.decide(step, active, votes.ballots, votes.take_late(), signals)
+        votes.note = driver.note
+        return rule
+
+    def _compute_signals(self, ballots: Sequence[Ballot]) -> dict[str, float]:
+        history = self._history
+        slices = [ballot.statistics for ballot in ballots]
+        metrics = step_replay_log.combine_statistics({**history.metrics, **slices[0]}, slices)
+        if "effective_learning_rate" in metrics and metrics["learning_rate"]:
+            history.lr_ratio = metrics["effective_learning_rate"] / metrics["learning_rate"]
+        state = replace(self.state, gradients=history.gradients, lr_ratio=history.lr_ratio)
+        return compute_signals(state, self.terms.settings, metrics)
+
+    def describe_sums(self, leases: Mapping[int, Work], counted: Counted) -> dict[int, Work]:
+        """Return the work that averages the counted gradients, for each rank that runs one of these leases."""
+        samples = [gradient.metrics["samples"] for _, gradient in counted]
+        weights = [gradient.metrics.get("weight", gradient.metrics["samples"]) for _, gradient in counted]
+        dtype = self.terms.collective.dtype
+        common: dict[str, Json] = {"samples": samples, "weights": weights if any(weights) else samples, "dtype": dtype}
+        own: dict[int, list[Json]] = {rank: [] for rank in leases}
+        params = {rank: {**common, "own": own[rank]} for rank in leases}
+        for position, (rank, gradient) in enumerate(counted):
+            if rank in leases:
+                own[rank].append([position, self.jobs[gradient.batch].id])
+                if (stall_s := self._driver.choose_stall_s(gradient, counted)) is not None:
+                    params[rank]["stall_s"] = stall_s
+        return {rank: self._make_work(lease, "reduce", params[rank]) for rank, lease in leases.items()}
+
+    # -- the optimizer step -----------------------------------------------------------------------------------------
+
+    def commit(self, votes: Votes, counted: Counted, reduced: Mapping[str, float]) -> None:
+        """Use the blocks of the counted gradients, once all members have their mean. `reduced` are its metrics."""
+        state = self.state
+        members = self.terms.members
+        self.report.reduce_s.append(votes.read_clock_s() - votes.met_s)
+        blocks = [gradient.batch for _, gradient in counted]
+        template = self._list_gradient_params(blocks[0])
         state.gradients = [
-            Gradient.from_metrics(jobs[block].id, jobs[block].worker, NONE, metrics, state.scale.scale)
-            for block, metrics in by_block.items()
+            Gradient.from_metrics(self.jobs[item.batch].id, members[rank], NONE, item.metrics, state.scale.scale)
+            for rank, item in counted
         ]
         state.in_time = dict.fromkeys(gradient.worker for gradient in state.gradients)
         state.suspects = {worker: None for worker in state.suspects if worker not in state.in_time}
-        state.requested = dict.fromkeys(job.worker for job in jobs.values())
-        for block, job in jobs.items():
-            if block not in by_block and job.worker not in missed:  # it was not begun, or it failed
+        state.requested = dict.fromkeys(members[job.rank] for job in self.jobs.values())
+        used = set(blocks)
+        for block, job in self.jobs.items():
+            if block not in used and job.rank not in votes.missed:  # it was not begun, or it failed
                 state.blocks.release(job.id)
-        self._use_blocks()
-        lawa = self._lawa_due(step=state.step + 1)
-        params = {**worker_requests.describe_replica_step(self.settings, state, lawa), "gradients": []}
+        self._progress._use_blocks()
+        lawa = self._progress._lawa_due(step=state.step + 1)
+        params = worker_requests.describe_replica_step(self.terms.settings, state, lawa)
+        params |= {"gradients": [], "mean_norm2": reduced.get("mean_norm2")}
         shared = {name: value for name, value in template.items() if name not in PER_GRADIENT}
-        return LoggedStep([], params, UNKNOWN_CHECKSUM, blocks=list(by_block), gradient=shared)
+        self._committed = LoggedStep([], params, UNKNOWN_CHECKSUM, blocks=blocks, gradient=shared)
+        state.exchange.gradient_bytes = reduced["gradient_bytes"]
+        for rank in sorted(votes.stalled):
+            self._note_stall(members[rank])
 
-    def record_stall(self, worker: str) -> None:
-        """Note that the committed step has left out a gradient whose backward pass stalled."""
-        self._membership.warn(f"{worker} is skipped in step {self.state.step + 1}: its backward pass has stalled")
-        if not self.settings.waits_for_retries:  # in case the batch is the cause, count only whole passes for a step
+    def _note_stall(self, worker: str) -> None:
+        self._progress._membership.warn(
+            f"{worker} is skipped in step {self.state.step + 1}: its backward pass has stalled"
+        )
+        if not self.terms.settings.waits_for_retries:  # in case the batch is the cause, count only whole passes once
             self.state.suspects |= dict.fromkeys(self.terms.members)
 
-    def finish_step(self, step: LoggedStep, metrics: Mapping[str, float]) -> None:
-        """Record that the optimizer has taken a committed step."""
+    def describe_step(self, lease: Work, rank: int) -> Work:
+        """Return the work that takes the committed step, for the member that runs this `lease`."""
+        params = self._committed.params or {}
+        return self._make_work(lease, "step", {**params, "rank": rank, "size": len(self.terms.members), "inner": []})
+
+    def finish_step(self, votes: Votes, counted: Counted, metrics: Mapping[str, float], *, confirms: bool) -> None:
+        """Record that the optimizer has taken the committed step, with these metrics.
+
+        Args:
+            confirms: The checksum in the metrics is that of the weights before the step, which a vote has confirmed.
+        """
+        step = self._committed
+        history = self._history
+        if confirms:
+            step.checksum = metrics["checksum"]
+        elif self.report.steps:  # this step's votes have confirmed the previous one
+            self.report.steps[-1].checksum = history.metrics["checksum"]
+        history.gradients = self.state.gradients
+        history.metrics = {name: value for name, value in metrics.items() if name not in SLICED}
         self.report.steps.append(step)
-        self.report.rows.append(self._advance(step.name_outputs(self._weights), metrics))
-        self._publish()
+        self.report.rows.append(self._progress._advance(step.name_outputs(self._weights), history.metrics))
+        self._progress._publish()
+        clock = StepClock(votes.opened_s, votes.met_s, votes.voted_s, votes.read_clock_s())
+        self._report_step(self._driver.record(clock, len(self.jobs), counted, votes.take_late()))
+        votes.note = self._driver.note
+        ballots = enumerate(votes.ballots)
+        history.running_s = {rank: ballot.busy_s for rank, ballot in ballots if ballot.behind or ballot.pending}
+        self._busy = {self.terms.members[rank] for rank in history.running_s}
+
+    def _report_step(self, record: StepRecord) -> None:
+        self._reporter.add(record)
+        for rank, gradient in (*record.counted, *record.late):
+            if gradient.metrics:
+                self._done[rank] += 1
+                self._fastest_s[rank] = min(self._fastest_s[rank], gradient.duration_s)
+        if self.terms.settings.shared:
+            for rank, gradient in record.counted:
+                self.state.exchange.gradient_s[self.terms.members[rank]] = gradient.duration_s
+
+    def _make_work(self, lease: Work, kind: str, params: Mapping[str, Json]) -> Work:
+        common = {name: lease.params[name] for name in ("model", "timeout_s")}
+        params = {**common, **params, "version": self.state.step}
+        return Work(lease.id, self.state.step + 1, kind, {}, params, lease.place, lease.counts)
+
+    # -- the end ----------------------------------------------------------------------------------------------------
 
     @property
     def needs_engine(self) -> bool:
@@ -120,17 +298,52 @@ class LeaseSteps(ReplicaGradients):
         state = self.state
         return (
             len(self.report.steps) >= self.terms.steps
-            or self._checkpoint_due
-            or state.due(self.settings.evaluate_every, state.evaluations, state.step)
-            or self._evaluations.is_training_over
-            or self._is_audit_due
+            or self._progress._checkpoint_due
+            or state.due(self.terms.settings.evaluate_every, state.evaluations, state.step)
+            or self._progress._evaluations.is_training_over
+            or self._progress._is_audit_due
         )
 
-    def close(self) -> Report:
-        """Take back the blocks of a step that was not committed, and return the report."""
+    def summarize(self, rank: int) -> dict[str, float]:
+        """Return the metrics of a member's lease so far."""
+        metrics = {STEPS: float(len(self.report.steps))}
+        if self._done[rank]:
+            metrics |= {GRADIENTS_DONE: float(self._done[rank]), FASTEST: self._fastest_s[rank]}
+        return metrics
+
+    def make_report(self, now_s: float) -> Report:
+        """Return the report of the steps so far. The blocks of a step that was not committed are unused in it."""
+        members = self.terms.members
         blocks = self.state.blocks
-        for job in self.jobs.values():
-            if job.id in blocks.in_flight:
-                blocks.release(job.id, job.worker)
-        self.report.blocks = {job.worker: block for block, job in self.jobs.items()}
-        return self.report
+        if open_jobs := [job for job in self.jobs.values() if job.id in blocks.in_flight]:
+            blocks = deepcopy(blocks)
+            for job in open_jobs:
+                blocks.release(job.id, members[job.rank])
+        self._reporter.flush()
+        running = [
+            GradientTimes(members[rank], self.state.step, now_s - self._started_s, age_s, is_late=True)
+            for rank, age_s in self._history.running_s.items()
+        ]
+        last_blocks = {members[job.rank]: block for block, job in self.jobs.items()}
+        return replace(
+            self.report, state=replace(self.state, blocks=blocks), times=self.report.times + running, blocks=last_blocks
+        )
+
+
+def select_statistics(metrics: Mapping[str, float]) -> dict[str, float]:
+    """Return those metrics of a member's optimizer step that its next ballots carry."""
+    return {name: metrics[name] for name in SLICED if name in metrics}
+
+
+def _make_driver(terms: Terms) -> StepDriver:
+    collective = terms.collective
+    name = collective.quorum
+    quorum = FixedBatchDeadline() if collective.replaces_stalled else make_quorum(name, **collective.quorum_options)
+    return StepDriver(
+        quorum,
+        terms.members,
+        collective.seed,
+        waits_for_retries=terms.settings.waits_for_retries,
+        skips_stalled=collective.skips_stalled,
+        is_batch_fixed=terms.settings.shared is not None,
+    )

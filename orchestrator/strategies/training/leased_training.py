@@ -39,20 +39,17 @@ from ripieno.orchestrator.strategies.training.lease_messages import (
     CONNECTED,
     DIFFERS,
     FAILED_STEP,
+    MAX_GRADIENTS,
+    MAX_STEPS,
     Report,
     Terms,
     add_rounds,
+    choose_lease_s,
     decode_report,
     encode_message,
 )
 from ripieno.orchestrator.strategies.training.training_state import Phase
 from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
-
-LEASE_S, LEASE_S_PER_MEMBER, MAX_LEASE_S = 2.0, 0.04, 30.0
-"""The duration of a lease. It grows with the members, because the engine needs time for each of them between leases."""
-
-MAX_STEPS, MAX_GRADIENTS = 1000, 1 << 17
-"""Limits of a lease that keep its report within one message."""
 
 BUILT_IN_QUORUMS = ("full", "static", "dynamic", "dbw", "rate", "adasync")
 """A plug-in may be installed only on the engine's host."""
@@ -264,8 +261,3 @@ class LeasedTraining(CollectiveTraining):
             for worker in exchange.members.holders:
                 exchange.members.mismatches.pop(worker, None)
         self._membership.watch_links(median_low(report.reduce_s))
-
-
-def choose_lease_s(members: int) -> float:
-    """Return the duration of a lease."""
-    return min(max(LEASE_S, LEASE_S_PER_MEMBER * members), MAX_LEASE_S)

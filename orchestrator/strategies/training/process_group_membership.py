@@ -16,6 +16,9 @@ Requests: TypeAlias = Mapping[str, Mapping[str, Json]]
 
 ABSENT = (Cause.LOST_WORKER, Cause.LOST_NODE, Cause.PREEMPTED, Cause.SILENT)
 
+FAILURES = 6
+"""Failed batches without a step between them, after which the run ends."""
+
 EXCLUDED_S = 600.0
 """Time before an excluded worker may join again."""
 

@@ -6,7 +6,6 @@ The current step is `exchange.log[exchange.applied]`.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from statistics import median_low
 
 from ripieno.orchestrator.core.event_and_action_types import (
     RESIDENT,
@@ -28,15 +27,6 @@ from ripieno.orchestrator.strategies.training.process_group_membership import Re
 
 SNAPSHOT_S, SNAPSHOT_SHARE, SNAPSHOT_STEPS = 30.0, 0.03, 2000
 """Default snapshot policy: the minimum interval, the maximum share of run time, and the log length that forces one."""
-
-MIN_STALL_S, STALL_FACTOR = 0.5, 3.0
-"""A backward pass has stalled if it yields no bucket for this long, and this many times its expected duration."""
-
-TIMED_STEPS = 5
-"""The quorum gets the median times of this many steps, because a snapshot's upload can slow one down."""
-
-DECAY = 0.98
-"""Per step, of the longest durations from which timeouts are derived."""
 
 SUMMED = ("change_norm2", "step_norm2", "step_dot_gradient")
 
@@ -100,31 +90,8 @@ def request_reduce(exchange: Exchange, dtype: str, skips_stalled: bool = False) 
     requests: dict[str, dict[str, Json]] = {worker: {**common, "own": own} for worker, own in by_worker.items()}
     if skips_stalled and exchange.overlaps and len(contributions) > 1:
         for contribution in (item for item in contributions if RETRY not in item.params):
-            requests[contribution.worker]["stall_s"] = choose_stall_s(exchange, contribution.computed_s)
+            requests[contribution.worker]["stall_s"] = exchange.choose_stall_s(contribution.computed_s)
     return requests
-
-
-def choose_stall_s(exchange: Exchange, forward_s: float) -> float:
-    """Return the time after which a backward pass has stalled. A long batch has had a long forward pass."""
-    ratio = max(ratio for _, ratio in exchange.overlaps)
-    return max(MIN_STALL_S, STALL_FACTOR * max(exchange.slowest_backward_s, ratio * forward_s))
-
-
-def time_round(exchange: Exchange, forward_s: float, *, decays: bool) -> dict[str, float]:
-    """Record the times of a step. Return its tail as signals, if workers reported at the start of backward."""
-    tail_s, exchange.round_s = exchange.now_s - exchange.quorum_met_s, exchange.now_s - exchange.round_started_s
-    slowest_s = max(exchange.backward_s, default=0.0)
-    if decays:
-        exchange.slowest_backward_s = max(slowest_s, DECAY * exchange.slowest_backward_s)
-        exchange.longest_s *= DECAY
-    straggled = tail_s < 2 * slowest_s  # else the network, not a straggler's backward pass, decided the time
-    exchange.exchange_s = max(tail_s - (slowest_s - median_low(exchange.backward_s) if straggled else 0.0), 1e-6)
-    if not exchange.backward_s:
-        return {}
-    ratio = sum(exchange.backward_s) / len(exchange.backward_s) / max(forward_s, 1e-6)
-    exchange.overlaps = [*exchange.overlaps, (exchange.exchange_s, ratio)][-TIMED_STEPS:]
-    exchange.exchange_s, ratio = map(median_low, zip(*exchange.overlaps, strict=True))
-    return {"remaining_ratio": ratio, "exchange_s": exchange.exchange_s}
 
 
 def request_step(exchange: Exchange) -> tuple[Requests, Mapping[str, Ref]]:

@@ -28,7 +28,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.strategies.batch_assignment import UNBOUNDED, Blocks, count_blocks_per_epoch
+from ripieno.orchestrator.strategies.batch_assignment import UNBOUNDED, Blocks, count_blocks_per_epoch, update_lateness
 from ripieno.orchestrator.strategies.model_evaluation import read_split_sizes
 from ripieno.orchestrator.strategies.training import worker_requests
 from ripieno.orchestrator.strategies.training.continued_run_state import restore_state
@@ -44,7 +44,6 @@ from ripieno.orchestrator.strategies.worker_operation_request import FINAL_CHECK
 WORKERS_FAILED = 3  # the run fails once this many different workers have failed on one block
 FAILURES = 8  # or one block has failed this often
 LOSSES = 8  # or this many workers were lost on one block, which may be what crashes them
-LATENESS_WEIGHT = 0.1  # of the newest step in `State.lateness`
 LOST = (Cause.LOST_WORKER, Cause.LOST_NODE)
 BLAMELESS_CAUSES = (Cause.PREEMPTED, Cause.CANCELLED, Cause.SILENT)  # the fault of neither the worker nor the block
 RETRIED_CAUSES = (*LOST, Cause.PREEMPTED, Cause.TIMEOUT, Cause.BAD_REPLY, Cause.SILENT)
@@ -364,10 +363,10 @@ class SyncTraining:
         state, blocks = self.state, self.state.blocks
         used = {gradient.work_id: gradient.steps for gradient in state.gradients}
         if self.settings.waits_for_retries:
-            blocks.discarded |= {spans[0].first: id_ for id_, spans in blocks.in_flight.items() if id_ not in used}
-            for worker in state.requested:
-                before = state.lateness.get(worker, 0.0)
-                state.lateness[worker] = before + LATENESS_WEIGHT * ((worker not in state.in_time) - before)
+            for work_id in blocks.in_flight:
+                if work_id not in used:
+                    blocks.discard(work_id)
+            update_lateness(state.lateness, state.requested, state.in_time)
         blocks.use(used)
 
     def _collect_gradients(self, counted: Sequence[WorkResult]) -> list[Gradient]:

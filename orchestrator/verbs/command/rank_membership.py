@@ -1,7 +1,7 @@
 """The engine's side of `ripieno.distributed`: which of a command's ranks train together.
 
 Each member always holds a lease, which names the current process group. It answers every few seconds, or when its
-status changes, and trains on meanwhile. The metrics of its answers are those of `EngineLink`.
+status changes, and trains on meanwhile. See `RankTerms` and `RankStatus`.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct, field
+from msgspec.structs import asdict
 
 from ripieno.orchestrator.core.event_and_action_types import (
     JOIN,
@@ -16,7 +17,6 @@ from ripieno.orchestrator.core.event_and_action_types import (
     NODE,
     RANK,
     REPLACE_RANKS,
-    STEPS,
     TERMINATE,
     Actions,
     Cause,
@@ -28,15 +28,14 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.strategies.training.all_reduce_state import Exchange
-from ripieno.orchestrator.strategies.training.all_reduce_training import FAILURES
 from ripieno.orchestrator.strategies.training.lease_messages import (
-    CONNECTED,
     add_rounds,
     decode_rank_report,
 )
-from ripieno.orchestrator.strategies.training.process_group_membership import Membership
+from ripieno.orchestrator.strategies.training.process_group_membership import FAILURES, Membership
+from ripieno.orchestrator.strategies.training.script_messages import RankStatus, RankTerms, name_rank
 
-FIRST = f"{RANK}-0"
+FIRST = name_rank(0)
 SILENT_S = 10.0
 """A rank whose connections are intact may miss heartbeats for this long, as it does while it holds the GIL."""
 
@@ -150,18 +149,25 @@ class RankMembership:
             membership.admit()
         if is_new_group := bool(members.hosts) and not members.connected:
             members.generation, members.connected = members.generation + 1, True
-        shared: dict[str, Json] = {"generation": members.generation, "members": list(members.hosts), "model": {}}
-        shared |= {"pause": ranks.pause, "admissions": ranks.admissions, "reported": ranks.step}
-        shared["is_last_try"] = ranks.exchange.failures >= FAILURES - 1
+        terms = RankTerms(
+            generation=members.generation,
+            members=list(members.hosts),
+            pause=ranks.pause,
+            admissions=ranks.admissions,
+            reported=ranks.step,
+            is_last_try=ranks.exchange.failures >= FAILURES - 1,
+        )
         for name in members.hosts:
             if is_new_group or pause != ranks.pause or not ranks.leases.get(name):
                 ranks.leases[name] = ranks.leases.get(name, 0) + 1
-                yield LEASE, name, shared | {"reports": name in holders[:1]}
+                yield LEASE, name, asdict(terms) | {"reports": name in holders[:1]}
 
     def tell(self, completed: WorkResult, actions: Actions) -> Sequence[Row]:
         """Take the answer to a JOIN or a LEASE, and add its steps to `actions`."""
-        ranks, members, (work, result, _) = self._ranks, self._members, completed
-        name, metrics = result.worker, result.metrics
+        ranks = self._ranks
+        members = self._members
+        work, result, _ = completed
+        name = result.worker
         ranks.exchange.now_s = max(ranks.exchange.now_s, result.received_s)
         if work.kind == JOIN:
             if name in members.joining:
@@ -172,19 +178,23 @@ class RankMembership:
             return ()
         rows = self._take_report(result, actions) if result.report else ()
         is_current = work.params["generation"] == members.generation
-        if metrics.get("training"):
-            ranks.is_training, ranks.paused[name], members.holders[name] = True, int(metrics["paused"]), None
-            ranks.any_rank_saves |= bool(metrics["any_rank_saves"])
-        if STEPS in metrics:  # its script has ended
-            ranks.ended[name] = int(metrics[STEPS])
-            if metrics["saves"]:
-                ranks.saver, ranks.saved_step = name, ranks.ended[name]
-            ranks.is_halted |= bool(metrics["failed"])
+        status = RankStatus.from_metrics(result.metrics)
+        if status.is_training:
+            ranks.is_training = True
+            ranks.paused[name] = status.paused
+            ranks.any_rank_saves |= status.any_rank_saves
+            members.holders[name] = None
+        if status.end is not None:
+            ranks.ended[name] = status.end.step
+            if status.end.saves:
+                ranks.saver = name
+                ranks.saved_step = status.end.step
+            ranks.is_halted |= status.end.failed
             ranks.exchange.failures = 0
             self._membership.drop(name)
-        elif result.failure is not None or metrics.get("broken"):
+        elif result.failure is not None or status.is_broken:
             self._take_failure(name, result.failure or Failure(Cause.NETWORK, ""), is_current)
-        elif is_current and metrics.get(CONNECTED) and not ranks.is_training:
+        elif is_current and status.is_connected and not ranks.is_training:
             ranks.exchange.failures = 0
         return rows
 

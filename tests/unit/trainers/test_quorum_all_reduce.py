@@ -7,12 +7,13 @@ import pytest
 import torch
 from torch import nn
 
+from ripieno.ballots import Rule
 from ripieno.trainers.errors import BackwardTimeout, ReplicasDiffer
 from ripieno.trainers.gradient_exchange import process_group
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.gradient_averaging import average
 from ripieno.trainers.gradient_exchange.process_group import Group
-from ripieno.trainers.gradient_exchange.quorum_all_reduce import QuorumAllReduce, Rule
+from ripieno.trainers.gradient_exchange.quorum_all_reduce import QuorumAllReduce
 from ripieno.trainers.weights.flat_parameter_layout import Layout
 from tests.unit.trainers.test_all_reduce import CPU, on_members
 

@@ -1,0 +1,219 @@
+"""The votes of a process group on a virtual clock. All members' ballots are filled from their passes' drawn times."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from math import inf
+
+from ripieno.ballots import Ballot, Gradient, Rule, Votes, is_met
+from ripieno.orchestrator.core.event_and_action_types import Failure, Late, Work
+from ripieno.trainers.errors import ExchangeAborted, ReplicasDiffer
+
+FINISHED = {"finished": 1.0}
+"""The metrics of a dropped pass that ran to its end. Its gradient is never computed."""
+
+
+@dataclass(eq=False, slots=True)
+class VirtualPass:
+    """The forward and backward pass of one batch, with times on the virtual clock.
+
+    Attributes:
+        ready_s: When it may be counted. If that is before `ended_s`, it is announced at the start of its backward.
+        hang_s: Its time limit.
+        metrics: None until its gradient is computed, which happens in the first vote that finds it ready.
+        failure: Known from that vote on.
+        backward_failure: Becomes `failure` once it has been in a sum.
+    """
+
+    work: Work
+    batch: int
+    is_retry: bool
+    opened_s: float
+    started_s: float
+    ready_s: float
+    ended_s: float
+    hang_s: float
+    metrics: dict[str, float] | None = None
+    failure: Failure | None = None
+    backward_failure: Failure | None = None
+
+    @property
+    def is_streamed(self) -> bool:
+        return self.ready_s < self.ended_s
+
+    def describe(self) -> Gradient:
+        metrics = FINISHED if self.metrics is None else self.metrics
+        started_s = self.started_s - self.opened_s
+        return Gradient(self.batch, self.work.round, started_s, self.ready_s - self.opened_s, metrics, self.is_retry)
+
+
+@dataclass(eq=False, slots=True)
+class VirtualMember:
+    """A worker's compute thread, and the facts that its ballots carry.
+
+    Attributes:
+        passes: Those of the open step, in the order in which they run.
+        dropped: Those that had begun when they were dropped, until a vote has reported their end.
+        inherited: Those of an earlier process group, whose end no vote reports.
+        failed: The latest pass that failed while a step of this lease waited for it.
+    """
+
+    passes: list[VirtualPass] = field(default_factory=list)
+    dropped: list[VirtualPass] = field(default_factory=list)
+    inherited: list[VirtualPass] = field(default_factory=list)
+    failed: VirtualPass | None = None
+    checksum: float | None = None
+    statistics: Mapping[str, float] = field(default_factory=dict)
+
+    @property
+    def free_s(self) -> float:
+        """When it can begin another pass."""
+        return max((own.ended_s for own in (*self.inherited, *self.dropped, *self.passes)), default=0.0)
+
+    def list_running(self, now_s: float) -> list[VirtualPass]:
+        """Return the dropped passes that have not ended yet."""
+        return [own for own in (*self.inherited, *self.dropped) if own.ended_s > now_s]
+
+    def drop_passes(self, now_s: float, keep: Sequence[Gradient] = ()) -> None:
+        """Give up the passes of the open step, except these."""
+        batches = {gradient.batch for gradient in keep}
+        for own in self.passes:
+            if own.batch in batches or own.started_s > now_s or own.failure is not None:
+                continue
+            if own.work.late is Late.INTERRUPT and own.ended_s > now_s:
+                own.ready_s = own.ended_s = now_s
+                own.metrics = {}
+            self.dropped.append(own)
+        self.passes = [own for own in self.passes if own.batch in batches]
+
+
+class VirtualVotes(Votes):
+    """The votes of all members at once. A vote takes no time, and happens as soon as it would end the wait.
+
+    Methods that vote raise `ExchangeAborted` and `ReplicasDiffer`, as those of `QuorumAllReduce` do.
+
+    Attributes:
+        compute: Sets the metrics or the failure of a rank's pass.
+        broken_s: When a member is lost. No vote or sum ends from then on.
+        hung: The rank and pass that have broken the group by exceeding their time limit.
+    """
+
+    def __init__(self, members: Sequence[VirtualMember]) -> None:
+        self.now_s = 0.0
+        super().__init__()
+        self.members = members
+        self.compute: Callable[[int, VirtualPass], None] = lambda rank, own: None
+        self.broken_s = inf
+        self.hung: tuple[int, VirtualPass] | None = None
+        self._withdrawn: list[VirtualPass] = []
+
+    @property
+    def size(self) -> int:
+        return len(self.members)
+
+    def read_clock_s(self) -> float:
+        return self.now_s
+
+    def advance(self, time_s: float) -> None:
+        """Move the clock. Raise ExchangeAborted, with the clock at that moment, if the group breaks before."""
+        for rank, own in self._iter_passes():
+            limit_s = own.started_s + own.hang_s
+            if limit_s < min(own.ended_s, self.broken_s) and limit_s <= time_s:
+                self.broken_s = limit_s
+                self.hung = rank, own
+        self.now_s = max(self.now_s, min(time_s, self.broken_s))
+        if self.broken_s <= time_s:
+            raise ExchangeAborted("a member of the process group is lost")
+
+    def await_backward(self, stall_s: Mapping[int, float]) -> None:
+        """Wait as a sum does: until the counted passes have ended, or exceeded their rank's limit."""
+        end_s = self.now_s
+        for rank, member in enumerate(self.members):
+            for own in member.passes:
+                limit_s = self.now_s + stall_s[rank]
+                if own.ended_s > limit_s or own.backward_failure is not None:
+                    self._withdrawn.append(own)
+                end_s = max(end_s, min(own.ended_s, limit_s))
+        self.advance(end_s)
+
+    def _iter_passes(self) -> Iterator[tuple[int, VirtualPass]]:
+        for rank, member in enumerate(self.members):
+            for own in (*member.inherited, *member.dropped, *member.passes):
+                yield rank, own
+
+    def _vote_until_met(self, rule: Rule, active: int) -> None:
+        while True:
+            moments_s = {own.ready_s for member in self.members for own in member.passes}
+            moments_s.add(self.opened_s + rule.deadline_s)
+            future_s = [self.now_s, *sorted(time_s for time_s in moments_s if self.now_s < time_s < inf)]
+            index = bisect_left(future_s, True, key=lambda time_s: is_met(self._fill_ballots(rule, time_s)))
+            self.advance(future_s[index] if index < len(future_s) else inf)
+            self._vote(rule)
+            if is_met(self.ballots):  # not if a pass has turned out to fail
+                return
+
+    def _vote_finally(self, rule: Rule) -> None:
+        """Do nothing, because no time has passed since the last vote."""
+
+    def _drop_unready(self) -> None:
+        for member, ballot in zip(self.members, self.ballots, strict=True):
+            member.drop_passes(self.now_s, ballot.ready)
+
+    def _confirm_sum(self, rule: Rule) -> None:
+        for own in self._withdrawn:
+            own.failure = own.backward_failure
+            if own.failure is None:  # it has stalled, and is pending until it ends
+                own.ready_s = own.ended_s
+        self._vote(rule)
+        self._withdrawn = []
+
+    def _close_step(self) -> None:
+        for member in self.members:
+            member.passes = []
+
+    def _vote(self, rule: Rule) -> None:
+        now_s = self.now_s
+        for rank, member in enumerate(self.members):
+            for own in member.passes:
+                if own.ready_s <= now_s and own.metrics is None and own.failure is None:
+                    self.compute(rank, own)
+                if own.failure is not None:
+                    member.failed = own
+        self.advance(now_s)
+        agree = self._count(self._fill_ballots(rule, now_s))
+        for member in self.members:
+            member.dropped = [own for own in member.dropped if own.ended_s > now_s]
+            if not agree:
+                member.checksum = None
+        if not agree:
+            raise ReplicasDiffer("the workers have different weights")
+
+    def _fill_ballots(self, rule: Rule, now_s: float) -> list[Ballot]:
+        return [self._fill_ballot(rank, member, rule, now_s) for rank, member in enumerate(self.members)]
+
+    def _fill_ballot(self, rank: int, member: VirtualMember, rule: Rule, now_s: float) -> Ballot:
+        sound = [own for own in member.passes if own.failure is None]
+        ready = [own for own in sound if own.ready_s <= now_s and own not in self._withdrawn]
+        pending = [own for own in sound if own.ready_s > now_s]
+        behind = member.list_running(now_s)
+        running = next((own for own in (*behind, *sound) if own.started_s <= now_s < own.ended_s), None)
+        return Ballot(
+            ready=[own.describe() for own in ready],
+            late=[own.describe() for own in member.dropped if own.ended_s <= now_s],
+            pending=bool(pending),
+            streaming=any(own.is_streamed for own in ready),
+            required=rule.awaits_retries and not behind and any(own.is_retry for own in pending),
+            backup=rank in rule.backups,
+            overdue=now_s >= self.opened_s + rule.deadline_s,
+            behind=bool(behind),
+            busy_s=0.0 if running is None else now_s - running.started_s,
+            elapsed_s=now_s - self.opened_s,
+            wait_for=rule.wait_for,
+            at_least=rule.at_least,
+            checksum=member.checksum,
+            stopping=self.stopping or member.failed is not None,
+            note=self.note,
+            statistics=member.statistics,
+        )

@@ -1,0 +1,272 @@
+"""The votes by which the members of an all-reduce agree on the gradients that a step counts.
+
+A vote is an all-gather of small ballots. All members draw the same conclusion from the same ballots, so their clocks
+need not agree. A member whose gradient is not counted adds zeros, and delays nobody.
+
+A pass may be announced when its backward begins, so that the sum overlaps with it. If it then fails or stalls, its
+member completes the sum anyway and says so in one more vote. All members then repeat the sum without it.
+
+This module is pure. `QuorumAllReduce` casts the votes between processes, and `VirtualVotes` on a virtual clock.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from math import inf
+from typing import NamedTuple, TypeAlias
+
+from msgspec import Struct
+
+
+class Rule(NamedTuple):
+    """The condition for ending a step's wait.
+
+    Attributes:
+        wait_for: The number of members to wait for, not counting the backups.
+        deadline_s: Seconds into the step after which `at_least` members are enough.
+        backups: The ranks that are counted only if they are in time.
+        awaits_retries: Wait for every retry, even past the deadline.
+    """
+
+    wait_for: int
+    deadline_s: float = inf
+    at_least: int = 1
+    backups: frozenset[int] = frozenset()
+    awaits_retries: bool = True
+
+
+class Gradient(NamedTuple):
+    """A pass as the other members see it. Times are seconds into its step.
+
+    Attributes:
+        metrics: Empty if the pass was interrupted.
+        is_retry: An earlier gradient of its batch was dropped.
+    """
+
+    batch: int
+    step: int
+    started_s: float
+    ready_s: float
+    metrics: dict[str, float]
+    is_retry: bool = False
+
+    @property
+    def duration_s(self) -> float:
+        return self.ready_s - self.started_s
+
+
+Counted: TypeAlias = Sequence[tuple[int, Gradient]]
+"""Gradients with the ranks that computed them."""
+
+
+class Timing(NamedTuple):
+    """The times of a member's latest step.
+
+    Attributes:
+        wait_s: Until the rule was met.
+        tail_s: From then until the step ended.
+        signals: The quorum's signals about the overlap with the backward pass, if there was any.
+    """
+
+    wait_s: float
+    tail_s: float
+    signals: dict[str, float]
+
+
+class Validity(NamedTuple):
+    """A decision holds before the step `until`, while `active` members compute and `wait_for` of them are counted."""
+
+    until: int
+    active: int
+    wait_for: int
+
+
+class Note(NamedTuple):
+    """The part of a ballot that the step driver writes. All drivers read that of rank 0, so that they stay equal."""
+
+    timing: Timing | None = None
+    validity: Validity | None = None
+
+
+class Checksum(NamedTuple):
+    """The checksum of a script's weights and data position after a step."""
+
+    step: int
+    value: float
+
+
+class Position(Struct, array_like=True, gc=False):
+    """The progress of a script's thread, which may lag behind its rank's exchange thread."""
+
+    begun: int = 0  # the latest step that it has begun
+    idle: int = 0  # the latest step for which it had no batch
+    submitted: int = 0  # the latest step whose result it has asked for
+    applied: int = 0  # the latest step whose result it has taken
+    collectives: int = 0  # the script's own collectives that it has begun
+    pause: int = 0  # the latest admission of new ranks that the engine has asked for
+    gap_s: float = 0.0  # the time between two steps, for the optimizer and the rest of the loop
+    checksum: Checksum | None = None
+
+
+class Ballot(Struct, array_like=True, gc=False):
+    """One member's state. The rule of rank 0 holds for all."""
+
+    ready: list[Gradient]
+    late: list[Gradient]  # dropped passes that have ended since its last ballot
+    pending: bool  # some pass of this step is not ready
+    streaming: bool  # some ready pass was announced before its end
+    required: bool  # a pending pass is a retry that the step must wait for
+    backup: bool
+    overdue: bool
+    behind: bool  # it is still running a dropped pass
+    busy_s: float  # age of its running pass
+    elapsed_s: float  # since the step began
+    wait_for: int
+    at_least: int
+    checksum: float | None
+    stopping: bool
+    note: Note
+    statistics: Mapping[str, float]  # metrics of its slice of the latest optimizer step
+    position: Position | None = None  # of a script's rank
+
+
+def is_met(ballots: Sequence[Ballot]) -> bool:
+    """Return whether the step waits no longer."""
+    pending = [ballot for ballot in ballots if ballot.pending]
+    if not pending:
+        return True
+    if any(ballot.required for ballot in pending):
+        return False
+    rule = ballots[0]
+    done = [ballot for ballot in ballots if ballot.ready and not ballot.pending]
+    if any(ballot.overdue for ballot in pending) and len(done) >= min(rule.at_least, rule.wait_for):
+        return True
+    if done and all(ballot.backup for ballot in pending):
+        return True
+    return sum(not ballot.backup for ballot in done) >= rule.wait_for
+
+
+class Votes(ABC):
+    """The sequence of votes in a step. A subclass runs the passes, keeps the time, and fills and gathers the ballots.
+
+    Attributes:
+        note: Goes into the next ballots.
+        stopping: Set it on one member, and all have it set after the next vote. A failed pass sets it too.
+        ballots: Those of the latest vote, by rank.
+        opened_s: When the step began.
+        met_s: When its rule was met.
+        voted_s: When the latest vote ended.
+        missed: The ranks that had begun a pass of this step when it was dropped.
+        stalled: Those of them whose pass had been counted at first.
+    """
+
+    def __init__(self) -> None:
+        self.note = Note()
+        self.stopping = False
+        self.ballots: list[Ballot] = []
+        self.opened_s = self.met_s = self.voted_s = self.read_clock_s()
+        self.missed: set[int] = set()
+        self.stalled: set[int] = set()
+        self._late: list[tuple[int, Gradient]] = []
+
+    def take_late(self) -> Counted:
+        """Return the dropped passes whose end the votes have reported since the last call."""
+        late = self._late
+        self._late = []
+        return late
+
+    def poll(self, wait_for: int) -> None:
+        """Vote until this many members are ready, which may be 0. It gives all the same facts to choose a rule from."""
+        self._vote_until_met(Rule(wait_for, awaits_retries=False), self.size)
+
+    def reduce(
+        self,
+        rule: Rule,
+        active: int,
+        average: Callable[[Counted], None],
+        *,
+        skips_stalled: bool = True,
+        confirms: bool = False,
+        replace: Callable[[], None] | None = None,
+    ) -> Counted:
+        """Agree on the step's gradients, drop the others, and average.
+
+        Args:
+            rule: When to stop waiting.
+            active: The number of members that have a pass.
+            average: Runs the all-reduce; see `gradient_averaging.average`. Its last result is the valid one.
+            skips_stalled: Drop an announced pass that exceeds its stall limit, instead of awaiting its end.
+            confirms: Always vote after the sum, as is needed if `average` finds the checksum.
+            replace: Called after passes were dropped, to add their batches on other members.
+
+        Returns:
+            The counted gradients in order of batch; none if all passes failed.
+        """
+        counted: Counted = ()
+        self.missed = set()
+        self.stalled = set()
+        while True:
+            self._vote_until_met(rule, active)
+            if any(ballot.pending for ballot in self.ballots):
+                self._vote_finally(rule)  # they may have become ready while the others waited
+            pending = {rank for rank, ballot in enumerate(self.ballots) if ballot.pending}
+            self.missed |= {rank for rank in pending if not self.ballots[rank].behind}
+            self.stalled |= pending & {rank for rank, _ in counted}
+            self._drop_unready()
+            self.met_s = self.read_clock_s()
+            rule = Rule(self.size)
+            if pending and replace is not None:
+                replace()
+                continue
+            counted = self._list_ready()
+            if counted:
+                average(counted)
+                if confirms or any(ballot.streaming for ballot in self.ballots):
+                    self._confirm_sum(rule)
+            confirmed = self._list_ready()
+            if len(confirmed) == len(counted):
+                self._close_step()
+                return confirmed
+            rule = Rule(self.size, 0.0 if skips_stalled else inf)
+
+    def _list_ready(self) -> Counted:
+        found = ((rank, gradient) for rank, ballot in enumerate(self.ballots) for gradient in ballot.ready)
+        return sorted(found, key=lambda item: item[1].batch)
+
+    def _count(self, ballots: list[Ballot]) -> bool:
+        """Take the ballots of a vote. Return whether the members' checksums agree."""
+        self.ballots = ballots
+        self.voted_s = self.read_clock_s()
+        self._late += [(rank, gradient) for rank, ballot in enumerate(ballots) for gradient in ballot.late]
+        self.stopping = any(ballot.stopping for ballot in ballots)
+        return len({ballot.checksum for ballot in ballots} - {None}) <= 1
+
+    @property
+    @abstractmethod
+    def size(self) -> int:
+        """The number of members."""
+
+    @abstractmethod
+    def read_clock_s(self) -> float:
+        """Return the time now."""
+
+    @abstractmethod
+    def _vote_until_met(self, rule: Rule, active: int) -> None:
+        """Vote until `is_met`."""
+
+    @abstractmethod
+    def _vote_finally(self, rule: Rule) -> None:
+        """Vote once more, and let no pass begin until the unready ones are dropped."""
+
+    @abstractmethod
+    def _drop_unready(self) -> None:
+        """Give up the passes that the latest ballots do not list as ready."""
+
+    @abstractmethod
+    def _confirm_sum(self, rule: Rule) -> None:
+        """Vote after a sum. A pass that was incomplete in it is no longer ready."""
+
+    @abstractmethod
+    def _close_step(self) -> None:
+        """Forget the passes of the step."""
