@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from math import ceil
 
 from ripieno.orchestrator.simulation.cluster_assumptions import Assumptions, CannotSimulate
+from ripieno.orchestrator.simulation.virtual_lease import BACKWARD_SHARE
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.gradient_exchange_selection import choose_exchange
 from ripieno.orchestrator.strategies.training.lease_messages import choose_lease_s
@@ -14,9 +15,6 @@ from ripieno.trainers.gradient_exchange.gradient_buckets import BUCKETS, LARGEST
 
 PAYLOAD_SHARE = 1448 / 1514
 """Fraction of a link's rate that TCP delivers with standard frames."""
-
-BACKWARD_SHARE = 2 / 3
-"""Fraction of a gradient's time spent in the backward pass."""
 
 CONTROL_HOPS = 4
 """Messages per round: a request and a reply, for the gradient and for the step."""

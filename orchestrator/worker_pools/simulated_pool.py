@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
 from math import ceil
@@ -81,7 +81,9 @@ class Reply:
     failure: Failure | None = None
 
 
-Scheduled: TypeAlias = Reply | Crash | Joined | Left | Result
+Scheduled: TypeAlias = Reply | Crash | Joined | Left | Result | Callable[[], None]
+"""An event, or a function to call at its time."""
+
 LOST = Failure(Cause.TIMEOUT, "no reply")
 CANCELLED = Failure(Cause.CANCELLED, "cancelled")
 NON_FINITE = Failure(Cause.NON_FINITE, "the result contains NaN or infinity")
@@ -235,6 +237,8 @@ class VirtualPool:
                 self._push(self._now_s + hash_to_uniform(self._seed, work.id, attempt, 6), result)
         elif isinstance(due, Result):
             events.append(due)
+        elif callable(due):
+            due()
         elif isinstance(due, Joined):
             if due.worker not in self._present:
                 self._present[due.worker] = due

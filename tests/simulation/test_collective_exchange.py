@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from dataclasses import replace
 from itertools import count
 from random import Random
 
@@ -12,135 +11,30 @@ import pytest
 
 from ripieno.orchestrator.core.event_and_action_types import (
     CONTROL,
-    HOST,
-    REMOTE,
     RESIDENT,
     Cause,
     Failure,
-    Joined,
-    Left,
-    Result,
-    is_resident,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.replay.lost_tensor_recomputation import Lineage
-from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
-from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
-from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.worker_pools.latency_models import Change, Constant, Latency, ShiftedExponential
-from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
-from ripieno.trainers import fingerprint
-from tests.support.digits_runs import digits_spec
-from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot
-
-SILENCE = Failure(Cause.SILENT, "injected")
-QUICK = ("abort", "connect", "evaluate", "export", "init", "join", "load", "measure_link", "step", "transfer", "verify")
+from ripieno.orchestrator.worker_pools.latency_models import Change, Constant, Latency
+from ripieno.orchestrator.worker_pools.simulated_pool import Faults
+from tests.support.virtual_all_reduce import QUICK, SILENCE, Simulation, make_latency, make_spec
 
 
-def make_spec(snapshot_s=4.0, **train):
-    spec = digits_spec("unused", **{"exchange": "collective", "batch_size": 100, **train})
-    times = spec.times.model_copy(update={"snapshot_s": snapshot_s})
-    return spec.model_copy(update={"task": "tests.support.digits_task:MixedDigits", "times": times})
+@pytest.fixture(params=["steps", "leases"])
+def protocol(request):
+    """The engine requests each step, or grants leases."""
+    return request.param
 
 
-class Simulation:
-    """A run whose workers can use only the resident values that they hold, and lose them when they leave.
+@pytest.fixture
+def simulate(protocol):
+    def make(*arguments, on_accelerators=False, **options):
+        leases = {"confirms": on_accelerators} if protocol == "leases" else None
+        return Simulation(*arguments, leases=leases, **options)
 
-    `interfere(work, metrics)` may change a result's metrics or raise WorkFailed.
-    """
-
-    def __init__(self, spec, seed=0, faults=None, interfere=lambda work, metrics: metrics, factors=None, remote=()):
-        self.spec, self.values, self.lineage = spec, MemoryValues(), Lineage()
-        self.core, self._alive = self.make_core(), set()
-        self.replicas, self.own, self.means = {}, {}, {}  # by worker
-        self.kinds, self.rows, self.misplaced, self.silences = Counter(), [], [], 0
-        self._execute, self._interfere, self._remote = LocalTask(spec).execute(self.values), interfere, remote
-        by_kind = {
-            **dict.fromkeys(QUICK, Constant(0.05)),
-            "reduce": ShiftedExponential(0.3),
-            "aggregate": Constant(0.1),
-        }
-        latency = Latency(ShiftedExponential(0.7), factors=factors or {}, by_kind=by_kind)
-        self.pool = VirtualPool(spec.section.max_worker_count, self.execute, seed=seed, latency=latency, faults=faults)
-
-    def make_core(self):
-        core = build_core(self.spec)
-        core.__class__ = CheckedCore
-        return core
-
-    def execute(self, work):
-        worker = work.place.worker
-        if work.counts in CONTROL or RESIDENT in work.params:
-            self._require_held(work, worker)
-        outputs, metrics = self._execute(work)
-        metrics = self._interfere(work, metrics)
-        self.kinds[work.kind] += 1
-        self.own.setdefault(worker, set()).update(outputs.values())
-        if work.kind in ("load", "step") or (work.kind == "transfer" and "from" in work.params):
-            self.replicas[worker] = work.params["version"] + (work.kind == "step")
-        return outputs, metrics
-
-    def _require_held(self, work, worker):
-        version = work.params[RESIDENT]["version"] if RESIDENT in work.params else work.params["version"]
-        needs_replica = work.kind in ("reduce", "step", "export") or (work.kind == "transfer" and "to" in work.params)
-        needed = [ref for name, ref in work.inputs.items() if name.startswith("inner") and is_resident(ref)]
-        needed += [f"{work_id}.resident_gradient" for _, work_id in work.params.get("own", ())]
-        if (
-            (needs_replica and self.replicas.get(worker) != version)
-            or (RESIDENT in work.params and worker not in self.replicas)
-            or not self.own.get(worker, set()).issuperset(needed)
-        ):
-            self.misplaced.append(work)
-            raise WorkFailed(Failure(Cause.BAD_REPLY, "it is not here"))
-
-    def run(self, through_snapshots=False):
-        while not self.core.finished:
-            assert self.core.state.batches_handled < 20_000
-            batch = self.pool.wait(self.core.deadline_s)
-            batch = batch._replace(events=tuple(map(self._label, batch.events)))
-            for event in batch.events:
-                self.silences += isinstance(event, Result) and event.failure == SILENCE
-                if isinstance(event, Left):
-                    self.replicas.pop(event.worker, None)
-                    self.own.pop(event.worker, None)
-            if through_snapshots:
-                self.core = copy_by_snapshot(self.core, self.make_core())
-            actions = self.core.handle(batch)
-            self.lineage.record_results(batch.events)
-            self.lineage.record_work(assignment.work for assignment in actions.submit)
-            self.rows += actions.rows
-            self.pool.submit(actions.submit)
-            self.pool.cancel(actions.cancel)
-            produced = {ref for event in batch.events if isinstance(event, Result) for ref in event.outputs.values()}
-            self._alive |= produced
-            self.values.release(self._alive - (needed := find_live_refs(self.core)))
-            self._alive &= needed
-        return self
-
-    def _label(self, event):
-        if isinstance(event, Joined) and event.worker in self._remote:
-            return event._replace(labels={HOST: event.worker, REMOTE: "true"})
-        return event
-
-    @property
-    def exchange(self):
-        return self.core.strategy.state.exchange
-
-    @property
-    def weights(self):
-        return fingerprint(self.values.get(self.core.strategy.model.weights))
-
-    def require_sound(self):
-        """Assert that the weights equal a replay, that each step was reported once and each sample used once."""
-        values, state = MemoryValues(), self.core.strategy.state
-        self.lineage.rebuild([self.core.strategy.model.weights], values, LocalTask(self.spec).execute(values))
-        assert fingerprint(values.get(self.core.strategy.model.weights)) == self.weights
-        assert [row.step for row in self.rows if "loss" in row.metrics] == list(range(1, state.step + 1))
-        assert self.core.strategy.stopped_early or state.blocks.all_used(state.last_block(self.spec.train.epochs))
-        assert self.misplaced == []
-        return self
+    return make
 
 
 def draw_faults(seed):
@@ -182,49 +76,49 @@ OPTIONS = [
 
 
 @pytest.mark.parametrize("seed", [*range(18), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(18, 90))])
-def test_weights_equal_the_replay_under_any_faults(seed):
+def test_weights_equal_the_replay_under_any_faults(simulate, seed):
     spec = make_spec(**{"epochs": 3, "min_workers": 1, **OPTIONS[seed % len(OPTIONS)]})
-    world = Simulation(spec, seed, draw_faults(seed), freeze_and_partition(seed), factors={3: 3.0})
+    world = simulate(spec, seed, draw_faults(seed), freeze_and_partition(seed), latency=make_latency({3: 3.0}))
     world.run(through_snapshots=seed % 4 == 0).require_sound()
     assert len(world.exchange.warnings) <= world.silences
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_distributed_gradients_give_the_same_bits_under_any_membership_changes(seed):
+def test_distributed_gradients_give_the_same_bits_under_any_membership_changes(simulate, seed):
     spec = make_spec(gradients_per_round=5, batch_size=60, epochs=2, min_workers=1)
     world = (
-        Simulation(spec, seed, draw_faults(seed), freeze_and_partition(seed), factors={3: 3.0}).run().require_sound()
+        simulate(spec, seed, draw_faults(seed), freeze_and_partition(seed), latency=make_latency({3: 3.0}))
+        .run()
+        .require_sound()
     )
-    assert (
-        world.weights == Simulation(make_spec(gradients_per_round=5, batch_size=60, epochs=2, workers=1)).run().weights
-    )
+    assert world.weights == simulate(make_spec(gradients_per_round=5, batch_size=60, epochs=2, workers=1)).run().weights
 
 
-def test_one_worker_gives_the_bits_of_the_central_exchange():
+def test_one_worker_gives_the_bits_of_the_central_exchange(simulate):
     specs = [make_spec(workers=1, exchange=path, epochs=1, average="ema") for path in ("collective", "central")]
     first, second = (
-        Simulation(spec.model_copy(update={"task": "tests.support.digits_task:Digits"})).run() for spec in specs
+        simulate(spec.model_copy(update={"task": "tests.support.digits_task:Digits"})).run() for spec in specs
     )
     assert (first.kinds["step"], second.kinds["step"]) == (12, 0)
     assert first.weights == second.weights
 
 
-def test_after_losing_every_replica_workers_compute_only_the_steps_since_the_snapshot_again():
+def test_after_losing_every_replica_workers_compute_only_the_steps_since_the_snapshot_again(simulate):
     workers = [f"worker-{number}" for number in range(4)]
     faults = Faults(leaves=[(20.0, worker) for worker in workers], joins=[(21.0, worker) for worker in workers])
     disturbed, undisturbed = (
-        Simulation(make_spec(epochs=6), 0, faults).run().require_sound(),
-        Simulation(make_spec(epochs=6)).run(),
+        simulate(make_spec(epochs=6), 0, faults).run().require_sound(),
+        simulate(make_spec(epochs=6)).run(),
     )
     assert disturbed.weights == undisturbed.weights
     assert disturbed.kinds["load"] == 2
     assert 0 <= disturbed.kinds["step"] - undisturbed.kinds["step"] <= 3 * 4
 
 
-def test_auto_switches_when_a_worker_on_another_host_joins():
+def test_auto_switches_when_a_worker_on_another_host_joins(simulate):
     spec = make_spec(exchange="auto", epochs=3, min_workers=1, average={"lawa": {"every": {"rounds": 1}}})
-    assert Simulation(spec).run().kinds["step"] == 0
-    world = Simulation(spec, faults=Faults(joins=[(6.0, "worker-4")]), remote=["worker-4"]).run().require_sound()
+    assert simulate(spec).run().kinds["step"] == 0
+    world = simulate(spec, faults=Faults(joins=[(6.0, "worker-4")]), remote=["worker-4"]).run().require_sound()
     assert world.kinds["aggregate"] > 0 < world.kinds["step"]
 
 
@@ -243,18 +137,20 @@ def spoil(kind, worker, change, times=math.inf):
 
 
 @pytest.mark.parametrize(("times", "members"), [(1, 4), (math.inf, 3)])
-def test_a_wrong_checksum_is_reported_and_repaired_and_a_worker_that_keeps_drifting_is_excluded(times, members):
-    world = Simulation(make_spec(min_workers=1), interfere=spoil("step", "worker-0", {"checksum": 1.0}, times)).run()
+def test_a_wrong_checksum_is_reported_and_repaired_and_a_worker_that_keeps_drifting_is_excluded(
+    simulate, times, members
+):
+    world = simulate(make_spec(min_workers=1), interfere=spoil("step", "worker-0", {"checksum": 1.0}, times)).run()
     world.require_sound()
     assert "worker-0" in world.exchange.warnings[0]
-    assert world.kinds["transfer"] > Simulation(make_spec()).run().kinds["transfer"]
+    assert world.kinds["transfer"] > simulate(make_spec()).run().kinds["transfer"]
     assert len(world.exchange.members.hosts) == members
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["cpu", "accelerator"])
 @pytest.mark.parametrize("faulty", ["worker-0", "worker-1"])
 @pytest.mark.parametrize(("times", "members"), [(1, 2), (math.inf, 1)])
-def test_of_two_replicas_that_differ_the_corrupt_one_is_never_copied_or_saved(late, faulty, times, members):
+def test_of_two_replicas_that_differ_the_corrupt_one_is_never_copied_or_saved(simulate, late, faulty, times, members):
     errors, numbers, copied, fresh = {}, count(1), [], set()  # errors: what each worker's checksum is off by
 
     def interfere(work, metrics):
@@ -274,22 +170,20 @@ def test_of_two_replicas_that_differ_the_corrupt_one_is_never_copied_or_saved(la
             errors[worker] = number
         return {**metrics, **before, "unverified": 1.0} if late else {**metrics, "checksum": float(errors[worker])}
 
-    world = Simulation(make_spec(workers=2, epochs=2), interfere=interfere).run().require_sound()
+    world = simulate(make_spec(workers=2, epochs=2), interfere=interfere, on_accelerators=late).run().require_sound()
     assert copied
     assert not any(copied)
     assert list(world.exchange.members.excluded) == ([faulty] if members == 1 else [])
     assert faulty in world.exchange.warnings[0]
 
 
-def test_two_replicas_that_always_differ_in_the_same_way_are_recomputed_only_once():
-    world = (
-        Simulation(make_spec(workers=2), interfere=spoil("step", "worker-1", {"checksum": 1.0})).run().require_sound()
-    )
+def test_two_replicas_that_always_differ_in_the_same_way_are_recomputed_only_once(simulate):
+    world = simulate(make_spec(workers=2), interfere=spoil("step", "worker-1", {"checksum": 1.0})).run().require_sound()
     assert (world.kinds["load"], len(world.exchange.members.excluded)) == (2, 1)
 
 
 @pytest.mark.parametrize("parity", [0, 1])
-def test_a_replica_whose_checksum_comes_late_is_checked_before_it_is_saved_or_copied(parity):
+def test_a_replica_whose_checksum_comes_late_is_checked_before_it_is_saved_or_copied(simulate, parity):
     corrupt, caught, copied = set(), [], []
 
     def interfere(work, metrics):
@@ -307,21 +201,21 @@ def test_a_replica_whose_checksum_comes_late_is_checked_before_it_is_saved_or_co
             return {**metrics, "checksum": float(worker in corrupt)}
         return metrics
 
-    world = Simulation(make_spec(min_workers=1), interfere=interfere).run()
+    world = simulate(make_spec(min_workers=1), interfere=interfere, on_accelerators=True).run()
     world.require_sound()
     assert any(caught)
     assert copied
     assert not any(copied)
 
 
-def test_a_worker_that_is_found_drifting_only_at_the_next_all_reduce_is_excluded_too():
+def test_a_worker_that_is_found_drifting_only_at_the_next_all_reduce_is_excluded_too(simulate):
     copied, committed = set(), []
 
     def interfere(work, metrics):
         worker = work.place.worker
         if work.kind == "load" or (work.kind == "transfer" and "from" in work.params):
             copied.add(worker)
-        if work.kind not in ("reduce", "step"):
+        if work.kind not in ("reduce", "verify", "step"):
             return metrics
         wrong = worker == "worker-0" and worker not in copied
         metrics = {**metrics, "checksum": float(wrong), "copied": float(worker in copied)}
@@ -330,7 +224,7 @@ def test_a_worker_that_is_found_drifting_only_at_the_next_all_reduce_is_excluded
             copied.discard(worker)
         return metrics
 
-    world = Simulation(make_spec(min_workers=1), interfere=interfere).run()
+    world = simulate(make_spec(min_workers=1), interfere=interfere, on_accelerators=True).run()
     world.require_sound()
     assert committed
     assert not any(committed)
@@ -344,94 +238,95 @@ def test_a_worker_that_is_found_drifting_only_at_the_next_all_reduce_is_excluded
         spoil("connect", "worker-0", {"unreachable.1.2": 1.0, "unreachable.2.1": 1.0}),
     ],
 )
-def test_mismatched_or_unreachable_workers_stop_a_collective_run_and_make_auto_fall_back(interfere):
-    world = Simulation(make_spec(), interfere=interfere)
+def test_mismatched_or_unreachable_workers_stop_a_collective_run_and_make_auto_fall_back(simulate, interfere):
+    world = simulate(make_spec(), interfere=interfere)
     with pytest.raises(RunFailed, match="worker-2"):
         world.run()
     assert world.kinds["gradient"] == 0
-    world = Simulation(make_spec(exchange="auto"), interfere=interfere, remote=["worker-1"]).run().require_sound()
+    world = simulate(make_spec(exchange="auto"), interfere=interfere, remote=["worker-1"]).run().require_sound()
     assert (world.kinds["step"], len(world.exchange.warnings)) == (0, 1)
 
 
-def test_an_unreachable_new_member_is_excluded_and_training_continues():
+def test_an_unreachable_new_member_is_excluded_and_training_continues(simulate):
     def interfere(work, metrics):
         cut_off = work.kind == "connect" and "worker-4" in work.params["members"]
         return {f"unreachable.{rank}.4": 1.0 for rank in range(4)} if cut_off else metrics
 
-    world = Simulation(make_spec(), faults=Faults(joins=[(4.0, "worker-4")]), interfere=interfere).run().require_sound()
+    world = simulate(make_spec(), faults=Faults(joins=[(4.0, "worker-4")]), interfere=interfere).run().require_sound()
     assert list(world.exchange.members.excluded) == ["worker-4"]
 
 
 @pytest.mark.parametrize(("gradient_bytes", "excluded"), [(4e7, ["worker-2"]), (1e4, [])])
-def test_a_host_with_a_slow_link_is_excluded_if_that_is_faster(gradient_bytes, excluded):
+def test_a_host_with_a_slow_link_is_excluded_if_that_is_faster(simulate, gradient_bytes, excluded):
     def interfere(work, metrics):
         if work.kind == "measure_link":
             slow = work.place.worker in ("worker-2", "worker-3")  # into and out of worker-2
             return {"bytes_per_s": 2e7 if slow else 1e9}
         return {"gradient_bytes": gradient_bytes} if work.kind == "reduce" else metrics
 
-    world = Simulation(make_spec(min_workers=1), interfere=interfere)
-    world.pool._latency = replace(world.pool._latency, by_kind={**world.pool._latency.by_kind, "reduce": Constant(3.0)})
+    world = simulate(make_spec(min_workers=1), interfere=interfere)
+    world.change_latency(by_kind={**make_latency().by_kind, "reduce": Constant(3.0)})
     assert list(world.run().require_sound().exchange.members.excluded) == excluded
 
 
-def test_a_counted_gradient_whose_backward_pass_fails_is_left_out():
+def test_a_counted_gradient_whose_backward_pass_fails_is_left_out(simulate, protocol):
     failed = []
+    kind = "reduce" if protocol == "steps" else "gradient"  # a member of a lease completes the sum, and then withdraws
 
     def interfere(work, metrics):
-        if (work.kind, work.place.worker, work.round) == ("reduce", "worker-1", 3) and not failed:
+        if (work.kind, work.place.worker, work.round) == (kind, "worker-1", 3) and not failed:
             failed.append(work)
             raise WorkFailed(Failure(Cause.NON_FINITE, "NaN"))
         return metrics
 
-    world = Simulation(make_spec(), interfere=interfere).run().require_sound()
+    world = simulate(make_spec(), interfere=interfere).run().require_sound()
     assert [row.metrics["waited_for"] for row in world.rows if "loss" in row.metrics][1:4] == [4, 3, 4]
 
 
-def test_a_network_that_keeps_failing_ends_the_run():
+def test_a_network_that_keeps_failing_ends_the_run(simulate):
     def interfere(work, metrics):
         if work.kind == "reduce" and work.round > 2:
             raise WorkFailed(Failure(Cause.NETWORK, "connection reset"))
         return metrics
 
     with pytest.raises(RunFailed, match="connection reset"):
-        Simulation(make_spec(), interfere=interfere).run()
+        simulate(make_spec(), interfere=interfere).run()
 
 
 @pytest.mark.parametrize("slow_round", [7, 8, 9, 10])
-def test_one_slow_exchange_does_not_make_the_quorum_wait_for_a_straggler(slow_round):
+def test_one_slow_exchange_does_not_make_the_quorum_wait_for_a_straggler(simulate, slow_round):
     """A snapshot's upload shares the links with one all-reduce."""
     counted = {}
 
-    def make_latency(reduce_s):
+    def slow_down(reduce_s):
         by_kind = {**dict.fromkeys(QUICK, Constant(0.001)), "reduce": Constant(reduce_s)}
         return Latency(Constant(0.17), factors={3: 3.0}, by_kind=by_kind)
 
     def interfere(work, metrics):
-        world.pool._latency = make_latency(2.0 if work.round == slow_round else 0.65)
+        world.pool._latency = slow_down(2.0 if work.round == slow_round else 0.65)
         if work.kind != "reduce":
             return metrics
         counted[work.round] = len(work.params["samples"])
         return {**metrics, **{f"backward_s.{at}": 0.34 for at, _ in work.params["own"]}}
 
-    world = Simulation(make_spec(quorum="dynamic", batch_size=20, epochs=1), interfere=interfere)
+    world = simulate(make_spec(quorum="dynamic", batch_size=20, epochs=1), interfere=interfere)
     world.run().require_sound()
     assert {counted[number] for number in range(slow_round - 1, slow_round + 5)} == {3}
 
 
-def test_an_excluded_worker_does_not_count_toward_the_minimum():
-    world = Simulation(make_spec(min_workers=4, epochs=9), interfere=spoil("step", "worker-0", {"checksum": 1.0}))
+def test_an_excluded_worker_does_not_count_toward_the_minimum(simulate):
+    world = simulate(make_spec(min_workers=4, epochs=9), interfere=spoil("step", "worker-0", {"checksum": 1.0}))
     with pytest.raises(RunFailed, match="3 of at least 4"):
         world.run()
     assert world.core.strategy.state.step == 3
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_backup_workers_do_not_change_the_bits_of_a_fixed_batch(seed):
+def test_backup_workers_do_not_change_the_bits_of_a_fixed_batch(simulate, seed):
     options = {"gradients_per_round": 5, "batch_size": 30, "epochs": 2, "min_workers": 1}
-    world = Simulation(make_spec(quorum="dynamic", **options), seed, draw_faults(seed), freeze_and_partition(seed))
-    world.pool._latency = replace(world.pool._latency, changes=[Change(25.0, frozenset({0, 2}), 1000.0)])
+    world = simulate(make_spec(quorum="dynamic", **options), seed, draw_faults(seed), freeze_and_partition(seed))
+    world.change_latency(changes=[Change(25.0, frozenset({0, 2}), 1000.0)])
     assert (
         world.run(through_snapshots=seed == 0).require_sound().weights
-        == Simulation(make_spec(workers=1, **options)).run().weights
+        == simulate(make_spec(workers=1, **options)).run().weights
     )
