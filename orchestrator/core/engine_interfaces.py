@@ -30,8 +30,7 @@ if TYPE_CHECKING:
 class Strategy(Protocol):
     """A verb's ask/tell logic. Pure: it sees references, metrics and names, never tensors, clocks, files or Ray.
 
-    One that can end early also has `stop()`. The core calls it once, for `EventBatch.stop`; the strategy then finishes
-    as soon as it has a model. One that grants leases has `add_actions(actions)`, called once per event batch.
+    A strategy inherits from this class, which gives it the defaults of the optional members.
     """
 
     state: Any
@@ -77,6 +76,51 @@ class Strategy(Protocol):
 
     def list_live_refs(self) -> Iterable[Ref]:
         """Return all references that may still be used: the roots of garbage collection and of snapshots."""
+
+    # -- optional members -------------------------------------------------------------------------------------------
+
+    can_stop: bool = False
+    """It implements `stop`. Otherwise a request to stop interrupts the run."""
+
+    def stop(self) -> None:
+        """Finish as soon as there is a model. Called once, for `EventBatch.stop`."""
+        return
+
+    def add_actions(self, actions: Actions) -> None:
+        """Add the cancellations and the rounds of leases. Called once per event batch, after the last `ask`."""
+        return
+
+    def save_worker_state(self) -> None:
+        """Copy the state that only workers hold to the engine. Called for `EventBatch.drain`."""
+        return
+
+    @property
+    def is_saving_worker_state(self) -> bool:
+        """True until that copy is complete. The engine's snapshot waits for it."""
+        return False
+
+    def repeat_trials(self, configs: Sequence[Any]) -> None:
+        """Queue failed trials again, each given by its number and configuration."""
+        return
+
+    @property
+    def needed_workers(self) -> int | None:
+        """The number of workers below which the run waits, in place of `min_workers`."""
+        return None
+
+    @property
+    def excluded_until_s(self) -> Mapping[str, float]:
+        """The workers that do not count toward that number, with the end of each exclusion."""
+        return {}
+
+    @property
+    def waits_for_retries(self) -> bool:
+        """True if a round waits for data that has missed a quorum before; see `Evidence.retries`."""
+        return False
+
+    def list_idle_refs(self) -> Iterable[Ref]:
+        """Return those live references whose values may stay in storage after a resume."""
+        return ()
 
 
 class Quorum(Protocol):

@@ -20,7 +20,8 @@ REPEAT = "repeat"
 class Choices:
     """The choices of the event batch that a core is handling.
 
-    Release 0.1.0 journaled none. The last four attributes serve the replay of its searches; see `journal_replay`.
+    Release 0.1.0 journaled none. The last four attributes serve the replay of its searches; see
+    `compat.unjournaled_choices`.
 
     Attributes:
         made: The values by kind, in order.

@@ -88,11 +88,10 @@ class Core:
     ) -> None:
         self.common_inputs, self.choices = common_inputs or {}, Choices()
         self.strategy, self.quorum, self.preparation = strategy, quorum, preparation or {}
-        self._add_actions = getattr(strategy, "add_actions", lambda actions: None)
         tracker = FailureTracker(independent)
         self.state = State(seed, min_workers, workers, patience_s, patience_ends_s=patience_s, failure_tracker=tracker)
         self.state.history.tails_s = [] if whole_rounds else None
-        self.state.history.retries = [] if getattr(strategy, "waits_for_retries", False) else None
+        self.state.history.retries = [] if strategy.waits_for_retries else None
 
     def handle(self, batch: EventBatch) -> Actions:
         """Handle one event batch and return the actions to take.
@@ -113,12 +112,12 @@ class Core:
         state.now_s, state.actions = batch.now_s, Actions()
         if batch.stop and not state.stopped_by:
             state.stopped_by = batch.stop
-            getattr(strategy, "stop", lambda: None)()
+            strategy.stop()
         if batch.drain:
-            getattr(strategy, "save_worker_state", lambda: None)()
+            strategy.save_worker_state()
         if REPEAT in batch.choices:
             self.choices.unverified.clear()
-            getattr(strategy, "repeat_trials", lambda trials: None)(batch.choices[REPEAT])
+            strategy.repeat_trials(batch.choices[REPEAT])
         for event in batch.events:
             if isinstance(event, Result):
                 handle_result(state, event)
@@ -127,7 +126,7 @@ class Core:
             else:
                 for attempt in leave(state, event):
                     fail_unplaceable(state, attempt)
-        minimum = getattr(strategy, "needed_workers", state.min_workers)
+        minimum = strategy.needed_workers or state.min_workers
         state.needed = max(state.expected if state.now_s < state.grace_ends_s else 0, minimum)
         state.excluded = len(self._find_exclusions())
         state.below_minimum = len(placement.ready[WORKER]) - state.excluded < state.needed
@@ -147,7 +146,7 @@ class Core:
                 "the run cannot continue: its algorithm keeps requesting work that no worker can take. "
                 "This is an internal error (or a plug-in's); please report it"
             )
-        self._add_actions(state.actions)
+        strategy.add_actions(state.actions)
         for round_ in list(state.rounds.values()):
             if not round_.required and (round_.met or not (round_.pending or round_.counted)):
                 close(state, round_)
@@ -186,7 +185,7 @@ class Core:
 
     def _find_exclusions(self) -> list[float]:
         """Return when each exclusion of a ready worker ends."""
-        excluded: Mapping[str, float] = getattr(self.strategy, "excluded_until_s", {})
+        excluded = self.strategy.excluded_until_s
         ready, now_s = self.state.placement.ready[WORKER], self.state.now_s
         return [end_s for worker, end_s in excluded.items() if end_s > now_s and worker in ready]
 

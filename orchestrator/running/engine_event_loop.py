@@ -305,7 +305,7 @@ class Engine:
             self._swept_size = len(self._alive)
         idle = self._pending is None and self._deleting is None
         self._drain = "noticed" if batch.drain else self._drain
-        if idle and self._drain and not getattr(self.core.strategy, "is_saving_worker_state", False):
+        if idle and self._drain and not self.core.strategy.is_saving_worker_state:
             self._drain = "saving"
         if idle and (self._loaded or self._drain == "saving" or (actions.closed and self.snapshot_due(batch))):
             self._begin_snapshot()

@@ -353,11 +353,10 @@ def _drive_core(
         engine.get_stop_request, callbacks.wake_engine = lambda: callbacks.stop_request, pool.interrupt
         if isinstance(pool, RemotePool):
             engine.drained = pool.drain_saved.set
-        can_end_early = hasattr(core.strategy, "stop")
 
         def is_stopped() -> bool:
             run.backup.check()
-            return stop() or (not can_end_early and bool(callbacks.stop_request and core.state.stopped_by))
+            return stop() or (not core.strategy.can_stop and bool(callbacks.stop_request and core.state.stopped_by))
 
         with freeze_gc():
             done = engine.run(is_stopped) or engine.finish_gracefully()

@@ -84,7 +84,7 @@ def find_live_refs(core: Core) -> set[Ref]:
 
 def find_idle_refs(core: Core, values: Values) -> set[Ref]:
     """Return the stored values that need not be in memory after a resume, such as the state of federated clients."""
-    stored = values.checksums([*getattr(core.strategy, "list_idle_refs", tuple)()])
+    stored = values.checksums([*core.strategy.list_idle_refs()])
     return set(stored).difference(*(work.inputs.values() for work in iter_unfinished_work(core)))
 
 

@@ -171,18 +171,20 @@ def require_rules_kept(scenario, records):
 
 
 def require_stalls_skipped(train, groups):
-    """Once its group has taken a step, a step with backup workers waits for a stalled pass only if it must."""
+    """Once its group has timed a backward pass, a step with backup workers waits for a stalled pass only if it must."""
     if train.quorum.name == "full" or train.quorum.results == train.max_results:
         return
     longest_s = 0.0  # of the backward passes so far
     for records in groups:
+        is_timed = False
         for record in records:
             gradients = [gradient for _, gradient in record.counted]
             has_waited = record.closed.closed_s - record.closed.met_s > STALL_S / 2
-            if has_waited and record is not records[0] and len(gradients) > 1 and longest_s:
+            if has_waited and is_timed and len(gradients) > 1:
                 looks_normal = 10 * max(longest_s, *(gradient.duration_s for gradient in gradients)) > STALL_S
                 has_retry = any(gradient.is_retry for gradient in gradients)
                 assert looks_normal or has_retry, "a step waited for a stalled backward pass"
+            is_timed |= any("backward_s" in gradient.metrics for gradient in gradients)
             longest_s = max(longest_s, *(gradient.metrics.get("backward_s", 0.0) for gradient in gradients))
 
 

@@ -26,7 +26,7 @@ def run(folder, case, faults, stop_at):
 @pytest.mark.parametrize(
     "faults", [pytest.param(NO_FAULTS, marks=pytest.mark.soak), MANY_FAULTS], ids=["calm", "storm"]
 )
-@pytest.mark.parametrize("case", [name for name, case in CASES.items() if hasattr(case.strategy(), "stop")])
+@pytest.mark.parametrize("case", [name for name, case in CASES.items() if case.strategy().can_stop])
 def test_a_stopped_run_ends_early_with_a_model(tmp_path, case, faults):
     whole = run(tmp_path, case, faults, -1).state.batches_handled
     stopped = [run(tmp_path, case, faults, stop_at) for stop_at in (0, whole // 7, whole // 3, whole // 2 + 1)]

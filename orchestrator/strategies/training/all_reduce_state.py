@@ -7,8 +7,13 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from ripieno.orchestrator.core.event_and_action_types import NONE, Ref, Result, make_resident_ref
+from ripieno.orchestrator.core.event_and_action_types import LEASE, NONE, Ref, Result, make_resident_ref
 from ripieno.orchestrator.strategies.training.step_times import StepTimes
+
+BLOCKING = ("connect", "transfer", "measure_link", "reduce", LEASE)
+"""The kinds of batches whose members wait for each other."""
+
+WARNINGS = 100
 
 UNKNOWN_CHECKSUM = -1.0
 """Stands for the checksum of a finished step that the members have not compared."""
@@ -167,6 +172,20 @@ class Exchange(StepTimes, Struct, rename={"requested": "asked"}):
     stalled: list[str] = []  # members that get no more work in this step of a fixed global batch
     warnings: list[str] = []
     lease: Lease = field(default_factory=Lease)
+
+    @property
+    def is_active(self) -> bool:
+        """True if the run uses the all-reduce."""
+        return self.path == "collective"
+
+    @property
+    def is_current(self) -> bool:
+        """True if the replicas have all steps of the log, and none is being loaded."""
+        return self.applied == len(self.log) and not self.distributing
+
+    def warn(self, message: str) -> None:
+        if message not in self.warnings[-1:]:
+            self.warnings[:] = [*self.warnings, message][-WARNINGS:]
 
     @property
     def replica_inputs(self) -> dict[str, Ref]:

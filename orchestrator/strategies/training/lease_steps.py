@@ -29,12 +29,13 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.quorum import make_quorum
 from ripieno.orchestrator.quorum.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.strategies.training import step_replay_log, worker_requests
-from ripieno.orchestrator.strategies.training.all_reduce_pending_gradients import ReplicaGradients
 from ripieno.orchestrator.strategies.training.all_reduce_state import UNKNOWN_CHECKSUM, LoggedStep
+from ripieno.orchestrator.strategies.training.block_dealing import Share
 from ripieno.orchestrator.strategies.training.gradient_statistics import compute_signals
 from ripieno.orchestrator.strategies.training.lease_messages import ID_BITS, Report, Terms
 from ripieno.orchestrator.strategies.training.step_driver import StepClock, StepDriver, StepRecord
 from ripieno.orchestrator.strategies.training.step_reporting import StepReporter
+from ripieno.orchestrator.strategies.training.training_progress import Progress
 from ripieno.orchestrator.strategies.training.training_state import Gradient
 
 PER_GRADIENT = ("epoch", "block", "chance", "upcoming", RETRY)
@@ -48,8 +49,8 @@ class Job(NamedTuple):
 
     id: int
     rank: int
-    is_last: bool = True
-    upcoming: Sequence[int] = ()
+    is_last: bool
+    upcoming: Sequence[int]
 
 
 @dataclass
@@ -88,8 +89,7 @@ class LeaseSteps:
         self.state = terms.state
         self.report = Report(terms.state)
         self.jobs: dict[int, Job] = {}
-        self._progress = ReplicaGradients(terms.settings, terms.collective)
-        self._progress.state = terms.state
+        self._progress = Progress(terms.settings, terms.state)
         self._history = history
         self._started_s = started_s
         self._ranks = {worker: rank for rank, worker in enumerate(terms.members)}
@@ -111,15 +111,16 @@ class LeaseSteps:
         state = self.state
         members = self.terms.members
         shared = self.terms.settings.shared
+        dealer = self._progress.dealer
         self.jobs = {}
         if shared is not None:
             free = [worker for worker in members if worker not in self._busy] or members
-            for worker, is_last, upcoming in self._progress._divide_global_batch(shared, free):
-                self._add(state.blocks.take(state.next_id)[0].first, worker, is_last, upcoming)
+            for share in dealer.divide_global_batch(shared, free):
+                self._add(state.blocks.take(state.next_id)[0].first, share)
             return list(self.jobs)
-        for worker in self._progress._deal(sorted(members, key=lambda name: name not in state.in_time)):
-            if self._progress._needs_blocks:
-                self._add(state.blocks.take_queued(state.next_id, worker)[0].first, worker)
+        for worker in dealer.deal(sorted(members, key=lambda name: name not in state.in_time)):
+            if dealer.needs_blocks:
+                self._add(state.blocks.take_queued(state.next_id, worker)[0].first, Share(worker))
             else:
                 state.blocks.release_queues([worker])
         return list(self.jobs)
@@ -133,11 +134,11 @@ class LeaseSteps:
         others = [members[rank] for rank, ballot in enumerate(ballots) if not (ballot.pending or ballot.behind)]
         for block, worker in zip(blocks, cycle(others or members)):
             in_flight[self.state.next_id] = in_flight.pop(self.jobs[block].id)
-            self._add(block, worker, is_last=False)
+            self._add(block, Share(worker, is_last=False))
         return blocks
 
-    def _add(self, block: int, worker: str, is_last: bool = True, upcoming: Sequence[int] = ()) -> None:
-        self.jobs[block] = Job(self.state.next_id, self._ranks[worker], is_last, upcoming)
+    def _add(self, block: int, share: Share) -> None:
+        self.jobs[block] = Job(self.state.next_id, self._ranks[share.worker], share.is_last, share.upcoming)
         self.state.next_id += 1
 
     def describe_gradient(self, lease: Work, block: int) -> Work:
@@ -150,8 +151,10 @@ class LeaseSteps:
         job = self.jobs[block]
         blocks = self.state.blocks
         worker = self.terms.members[job.rank]
-        overlap = job.is_last and self._progress._may_overlap(worker, len(self.terms.members))
-        params = self._progress._describe_gradient(worker, blocks.in_flight[job.id], overlap)
+        overlap = job.is_last and worker_requests.may_overlap(self.state, worker, len(self.terms.members))
+        params = worker_requests.describe_leased_gradient(
+            self.terms.settings, self.state, worker, blocks.in_flight[job.id], overlap
+        )
         if job.upcoming:
             params["upcoming"] = [divmod(upcoming, blocks.per_epoch) for upcoming in job.upcoming]
         return params
@@ -229,9 +232,8 @@ class LeaseSteps:
         for block, job in self.jobs.items():
             if block not in used and job.rank not in votes.missed:  # it was not begun, or it failed
                 state.blocks.release(job.id)
-        self._progress._use_blocks()
-        lawa = self._progress._lawa_due(step=state.step + 1)
-        params = worker_requests.describe_replica_step(self.terms.settings, state, lawa)
+        self._progress.dealer.use()
+        params = worker_requests.describe_replica_step(self.terms.settings, state, self._progress.is_lawa_due)
         params |= {"gradients": [], "mean_norm2": reduced.get("mean_norm2")}
         shared = {name: value for name, value in template.items() if name not in PER_GRADIENT}
         self._committed = LoggedStep([], params, UNKNOWN_CHECKSUM, blocks=blocks, gradient=shared)
@@ -240,9 +242,7 @@ class LeaseSteps:
             self._note_stall(members[rank])
 
     def _note_stall(self, worker: str) -> None:
-        self._progress._membership.warn(
-            f"{worker} is skipped in step {self.state.step + 1}: its backward pass has stalled"
-        )
+        self.state.exchange.warn(f"{worker} is skipped in step {self.state.step + 1}: its backward pass has stalled")
         if not self.terms.settings.waits_for_retries:  # in case the batch is the cause, count only whole passes once
             self.state.suspects |= dict.fromkeys(self.terms.members)
 
@@ -266,8 +266,8 @@ class LeaseSteps:
         history.gradients = self.state.gradients
         history.metrics = {name: value for name, value in metrics.items() if name not in SLICED}
         self.report.steps.append(step)
-        self.report.rows.append(self._progress._advance(step.name_outputs(self._weights), history.metrics))
-        self._progress._publish()
+        self.report.rows.append(self._progress.advance(step.name_outputs(self._weights), history.metrics))
+        self._progress.publish()
         clock = StepClock(votes.opened_s, votes.met_s, votes.voted_s, votes.read_clock_s())
         self._report_step(self._driver.record(clock, len(self.jobs), counted, votes.take_late()))
         votes.note = self._driver.note
@@ -295,13 +295,11 @@ class LeaseSteps:
     @property
     def needs_engine(self) -> bool:
         """True if the lease must end after the latest step."""
-        state = self.state
         return (
             len(self.report.steps) >= self.terms.steps
-            or self._progress._checkpoint_due
-            or state.due(self.terms.settings.evaluate_every, state.evaluations, state.step)
-            or self._progress._evaluations.is_training_over
-            or self._progress._is_audit_due
+            or self._progress.is_checkpoint_due
+            or self._progress.is_evaluation_due
+            or self.terms.collective.is_audit_due(self.state.step)
         )
 
     def summarize(self, rank: int) -> dict[str, float]:

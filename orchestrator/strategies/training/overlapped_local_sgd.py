@@ -14,21 +14,19 @@ from msgspec.structs import replace
 from ripieno.orchestrator.core.event_and_action_types import (
     NONE,
     SEND,
-    Counts,
     Ref,
-    Row,
     Work,
     WorkerAvailability,
     WorkResult,
 )
 from ripieno.orchestrator.strategies.training import worker_requests
-from ripieno.orchestrator.strategies.training.sync_training import SyncTraining
+from ripieno.orchestrator.strategies.training.training_progress import Progress
 from ripieno.orchestrator.strategies.training.training_state import NextRound, PendingSend, Phase
 
 AFTER_TRAINING = (Phase.CHOICE, Phase.TEST, Phase.DONE)
 
 
-class OverlappedTraining(SyncTraining):
+class OverlappedRounds:
     """Local SGD in which a worker starts each round at w - Δ, an estimate of the weights being computed.
 
     w is the newest weights advanced by the outer optimizer's momentum alone. Δ is the worker's last pseudo-gradient,
@@ -44,69 +42,77 @@ class OverlappedTraining(SyncTraining):
     Source: Shen et al. 2019, CoCoD-SGD, arXiv:1906.12043. Ours adds the outer optimizer, its momentum and the quorum.
     """
 
-    def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
-        for completed in results:
-            if completed.work.kind == SEND:
-                self._handle_send(completed)
-        return super().tell([completed for completed in results if completed.work.counts is not Counts.TRANSFER])
+    def __init__(self, progress: Progress) -> None:
+        self._progress = progress
 
     def may_ask(self, worker: str) -> bool:
-        return self._is_stepping and self._needs_blocks
+        return self._is_stepping and self._progress.dealer.needs_blocks
 
     @property
     def _is_stepping(self) -> bool:
-        return self.state.next_round.open and self.state.phase not in AFTER_TRAINING
+        state = self._progress.state
+        return state.next_round.open and state.phase not in AFTER_TRAINING
 
-    def _request_gradients(self, idle: WorkerAvailability) -> list[Work]:
-        state = self.state
-        requests = self._start_exchange() if state.phase is Phase.GRADIENTS and not state.next_round.open else []
+    def request_gradients(self, idle: WorkerAvailability) -> list[Work]:
+        progress = self._progress
+        state = progress.state
+        works = self._start_exchange() if state.phase is Phase.GRADIENTS and not state.next_round.open else []
         if not self._is_stepping:
-            return requests
+            return works
         if state.next_round.delivered != state.worker_weights:
             state.next_round.delivered = state.worker_weights
-            requests += [
-                self._work(worker_requests.request_receive(state.worker_weights, worker)) for worker in state.requested
-            ]
-        return requests + [self._steps(worker, NONE) for worker in self._iter_unasked(idle)]
+            requests = [worker_requests.request_receive(state.worker_weights, worker) for worker in state.requested]
+            works += map(progress.make_work, requests)
+        return works + [self._request_steps(worker, NONE) for worker in progress.dealer.iter_unasked(idle)]
 
     def _start_exchange(self) -> list[Work]:
         """Send the last round's pseudo-gradients and, if data remains, queue the next local steps on their workers."""
-        state, deltas, requests = self.state, self.state.next_round.deltas, list[Work]()
+        progress = self._progress
+        state = progress.state
+        deltas = state.next_round.deltas
         blocks = state.blocks.use({delta.work_id: delta.steps for delta in deltas})
+        works = []
         for delta in deltas:
-            requests.append(
-                self._work(worker_requests.add_compression(worker_requests.request_send(delta), self.settings, state))
-            )
-            state.sending[requests[-1].id] = PendingSend(delta, blocks[delta.work_id])
+            request = worker_requests.add_compression(worker_requests.request_send(delta), progress.settings, state)
+            works.append(progress.make_work(request))
+            state.sending[works[-1].id] = PendingSend(delta, blocks[delta.work_id])
         state.phase = Phase.SENDING if deltas else Phase.GRADIENTS
-        if state.blocks.all_used(below=state.last_block(self.settings.epochs)):
+        if state.blocks.all_used(below=state.last_block(progress.settings.epochs)):
             state.next_round.deltas = []
-            return requests
+            return works
         state.next_round = NextRound(state.next_round.round + 1, open=True, delivered=state.worker_weights)
-        state.requested, state.weights_changed = {}, True
-        return requests + [self._steps(delta.worker, delta.ref) for delta in deltas if self._claim_worker(delta.worker)]
+        state.requested = {}
+        state.weights_changed = True
+        claim = progress.dealer.claim
+        return works + [self._request_steps(delta.worker, delta.ref) for delta in deltas if claim(delta.worker)]
 
-    def _steps(self, worker: str, own_delta: Ref) -> Work:
-        return self._work(worker_requests.defer_send(self._request_next_blocks(worker), own_delta))._replace(
-            round=self.state.next_round.round
-        )
+    def _request_steps(self, worker: str, own_delta: Ref) -> Work:
+        progress = self._progress
+        request = worker_requests.defer_send(progress.request_gradient(worker), own_delta)
+        return progress.make_work(request)._replace(round=progress.state.next_round.round)
 
-    def _handle_quorum(self, counted: Sequence[WorkResult]) -> None:
-        self.state.next_round.open, self.state.next_round.deltas = False, self._collect_gradients(counted)
+    def take_quorum(self, counted: Sequence[WorkResult]) -> None:
+        next_round = self._progress.state.next_round
+        next_round.open = False
+        next_round.deltas = self._progress.collect_gradients(counted)
 
-    def _handle_send(self, completed: WorkResult) -> None:
-        state = self.state
+    def take_sends(self, results: Sequence[WorkResult]) -> None:
+        """Take the pseudo-gradients among these results that have reached the engine, or were lost on the way."""
+        for completed in results:
+            if completed.work.kind == SEND:
+                self._take_send(completed)
+
+    def _take_send(self, completed: WorkResult) -> None:
+        progress = self._progress
+        state = progress.state
         sent = state.sending.pop(completed.work.id)
         if "gradient" in completed.result.outputs:
             state.gradients.append(replace(sent.delta, ref=completed.result.outputs["gradient"]))
-            self._record_compression(completed)
+            progress.record_compression(completed)
         else:
             state.blocks.mark_unused(sent.blocks)
-            self._blame(sent.blocks[0].first, completed.result)
+            progress.dealer.blame(sent.blocks[0].first, completed.result)
         if not state.sending:
             state.gradients.sort(key=lambda gradient: gradient.work_id)
-            state.phase, state.phase_requested = Phase.AGGREGATE if state.gradients else Phase.GRADIENTS, False
-
-    def _publish(self) -> None:
-        """Wait for the running round, without restarting its workers."""
-        self.state.phase = Phase.GRADIENTS
+            state.phase = Phase.AGGREGATE if state.gradients else Phase.GRADIENTS
+            state.phase_requested = False

@@ -36,7 +36,6 @@ RISING = 1.25
 """A rate that rises by this factor with a larger probe was limited by a busy host, not by its link."""
 
 RECENT_STEPS = 9
-WARNINGS = 100
 
 MACHINE = "machine."
 """Prefix of the metrics that describe the machine properties on which a worker's numerics depend."""
@@ -66,16 +65,11 @@ class Membership:
         """Return the members whose replica is current."""
         return [worker for worker in self._members.hosts if worker in self._members.holders]
 
-    def warn(self, message: str) -> None:
-        warnings = self._exchange.warnings
-        if message not in warnings[-1:]:
-            warnings[:] = [*warnings, message][-WARNINGS:]
-
     def drop_failed(self, worker: str, failure: Failure, *, stepping: bool = False) -> None:
         """Drop a member after a failure. One that only missed heartbeats keeps its replica, unless it missed a step."""
         silent = failure.cause is Cause.SILENT
         if silent and worker in self._members.hosts:
-            self.warn(
+            self._exchange.warn(
                 f"{worker} missed heartbeats {self._exchange.now_s:.0f} s into the run; training continues without it"
             )
         self.drop(worker, keeps_replica=silent and not stepping)
@@ -99,7 +93,7 @@ class Membership:
     def exclude(self, worker: str, why: str) -> None:
         self.drop(worker)
         self._members.excluded[worker] = self._exchange.now_s + EXCLUDED_S
-        self.warn(f"{worker} is excluded from training for {EXCLUDED_S:g} s: {why}")
+        self._exchange.warn(f"{worker} is excluded from training for {EXCLUDED_S:g} s: {why}")
 
     # -- joining ----------------------------------------------------------------------------------------------------
 
@@ -208,7 +202,7 @@ class Membership:
         members, checksum = self._members, self._choose_checksum(answers)
         if checksum is None:
             members.tied = [answer.metrics["checksum"] for answer in answers]
-            self.warn(
+            self._exchange.warn(
                 f"the weights of {', '.join(answer.worker for answer in answers)} differ, and there is no majority; "
                 "recomputing the weights from the last snapshot"
             )
@@ -229,7 +223,7 @@ class Membership:
                 )
             else:
                 members.mismatches[worker] = count
-                self.warn(
+                self._exchange.warn(
                     f"the weights of {worker} differ from those of {agreeing[0].worker}; replacing the weights of "
                     f"{worker} with a new copy"
                 )

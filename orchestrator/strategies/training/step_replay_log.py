@@ -40,6 +40,19 @@ def make_contribution(completed: WorkResult) -> Contribution:
     return Contribution(work.id, result.worker, work.kind, params, "inner" in work.inputs)
 
 
+def locate(exchange: Exchange, contribution: Contribution, completed: WorkResult) -> None:
+    """Record which worker holds a gradient, unless that worker has been dropped."""
+    work, result, dispatched_s = completed
+    contribution.samples = result.metrics["samples"]
+    contribution.weight = result.metrics.get("weight", contribution.samples)
+    contribution.computed_s = result.computed_s
+    exchange.longest_s = max(exchange.longest_s, result.received_s - dispatched_s)
+    if work.id in exchange.requested:
+        contribution.worker = result.worker
+        contribution.work_id = work.id
+        exchange.gradient_s[result.worker] = result.computed_s
+
+
 def add_resident_outputs(completed: WorkResult) -> WorkResult:
     """Name the outputs that stayed on the worker, which its result does not list."""
     work, result, _ = completed

@@ -126,6 +126,9 @@ class Collective:
     hard_deadline_s: float | None = None
     audit_every: int | None = None
 
+    def is_audit_due(self, step: int) -> bool:
+        return self.audit_every is not None and step % self.audit_every == 0
+
     def get_hang_s(self, longest_s: float) -> float:
         """Return the time after which a gradient counts as hung, given the longest recent step or 0."""
         return self.hard_deadline_s or max(
@@ -154,6 +157,7 @@ class SyncTrainingSettings:
         prefetch: Number of blocks that each worker loads ahead.
         backward: The other `TrainOptions`, which only the workers read.
         late: Treatment of late gradients.
+        overlap: Exchange one round's pseudo-gradients during the next round's local steps. Needs the central exchange.
         ema: Decay in (0, 1) of the weights' moving average, warmed up as (1 + step)/(10 + step).
         best: The validation metric (without prefix) and direction by which the best version is kept, if any.
         drop_last: Drop an incomplete last batch.
@@ -186,6 +190,7 @@ class SyncTrainingSettings:
     late: Late = Late.DROP
     learning_rate: LearningRate = field(default_factory=LearningRate)
     local: LocalSteps | None = None
+    overlap: bool = False
     ema: float | None = None
     lawa: Lawa | None = None
     best: tuple[str, Mode] | None = None

@@ -10,6 +10,7 @@ from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     RECEIVE,
+    RESIDENT,
     RETRY,
     SEND,
     SENT_LATER,
@@ -30,6 +31,7 @@ from ripieno.orchestrator.strategies.training.learning_rate_scaling import (
     resolve_percentages,
     scale_lr_by_gain,
 )
+from ripieno.orchestrator.strategies.training.step_driver import OVERLAP_BYTES
 from ripieno.orchestrator.strategies.training.sync_training_settings import SyncTrainingSettings
 from ripieno.orchestrator.strategies.training.training_state import Gradient, Phase, State
 from ripieno.orchestrator.strategies.worker_operation_request import FINAL_CHECKPOINT, START, WorkRequest
@@ -99,6 +101,25 @@ def request_gradient(settings: SyncTrainingSettings, state: State, worker: str, 
     if discarded := state.blocks.find_discarded(blocks):
         params[RETRY] = state.blocks.discarded[discarded[0]]
     return WorkRequest(kind, inputs, params, Place(worker=worker), Counts.QUORUM, settings.late)
+
+
+def describe_leased_gradient(
+    settings: SyncTrainingSettings, state: State, worker: str, blocks: Sequence[Span], overlap: bool = False
+) -> dict[str, Json]:
+    """Return the parameters of a gradient under a lease."""
+    params = add_gang_trainer(request_gradient(settings, state, worker, blocks), settings.trainer).params
+    options = {"version": state.step, "overlap": overlap, **describe_gang(settings)}
+    return {**params, "model": settings.model, RESIDENT: options}
+
+
+def describe_gang(settings: SyncTrainingSettings) -> Mapping[str, Json]:
+    """Return the parameters from which a gang's processes decide whether each can step its own shard."""
+    return {} if settings.trainer is None else {"gang": settings.trainer, "optimizer": settings.step_optimizer}
+
+
+def may_overlap(state: State, worker: str, members: int) -> bool:
+    """Return whether a gradient may be counted at the start of its backward pass. A suspect's must first succeed."""
+    return state.exchange.gradient_bytes >= OVERLAP_BYTES and members > 1 and worker not in state.suspects
 
 
 def add_compression(request: WorkRequest, settings: SyncTrainingSettings, state: State) -> WorkRequest:

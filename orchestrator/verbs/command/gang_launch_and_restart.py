@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct, field
 
+from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     ADDRESS,
     COMMAND,
@@ -65,7 +66,7 @@ class CommandState(Struct):
     absent: Failure | None = None  # the latest loss of a node that training has survived
 
 
-class GangRestarts:
+class GangRestarts(Strategy):
     """Runs a command until it exits with 0 on all nodes of one start.
 
     A start in which a node was preempted or lost does not count as a failure, although the other nodes usually exit

@@ -234,7 +234,7 @@ class RankMembership:
             ranks.is_halted = True
         elif was_member and warns and self.is_elastic and not self.is_complete:
             ranks.changed_step = ranks.step if name == FIRST else ranks.changed_step
-            self._membership.warn(
+            ranks.exchange.warn(
                 f"{name} was lost {ranks.exchange.now_s:.0f} s into the run; the others keep their state"
             )
 
@@ -244,7 +244,7 @@ class RankMembership:
         if FIRST in members.hosts or FIRST in members.waiting or ranks.any_rank_saves or not ranks.is_training:
             ranks.first_seen_s, awaits_first = now_s, False
         elif not (awaits_first := now_s - ranks.first_seen_s < self._patience_s) and not self.is_complete:
-            self._membership.warn(f"training continues without {FIRST}, so what the script does only there is left out")
+            ranks.exchange.warn(f"training continues without {FIRST}, so what the script does only there is left out")
         if members.waiting or awaits_first:
             ranks.pause = ranks.admissions + 1
         if (

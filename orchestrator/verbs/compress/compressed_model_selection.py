@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec import Struct, field
 
+from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     NONE,
     Counts,
@@ -95,7 +96,7 @@ class State(Struct):
     adapter_bytes: int = 0
 
 
-class Compression:
+class Compression(Strategy):
     """The `compress` strategy. Test data is used only for the source and the chosen model, after the choice.
 
     Each candidate is its own round, and evaluations come first, so that few candidates are in memory at a time.

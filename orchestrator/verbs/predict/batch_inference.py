@@ -7,6 +7,7 @@ from math import isclose
 
 from msgspec import Struct
 
+from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     NONE,
     Counts,
@@ -44,7 +45,7 @@ class State(Struct):
     parts: dict[int, Ref] = {}
 
 
-class Prediction:
+class Prediction(Strategy):
     """The `predict` strategy. All parts belong to one round, so use the `first` quorum.
 
     Each part is stored permanently before its result is journaled. It is not `list_live_refs`, so it leaves memory at

@@ -29,15 +29,12 @@ from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.strategies.training import (
     Checkpoints,
     Collective,
-    CollectiveTraining,
     EarlyStopping,
     GlobalBatch,
     Lawa,
     LearningRate,
-    LeasedTraining,
     LocalSteps,
     OnPlateau,
-    OverlappedTraining,
     SyncTraining,
     SyncTrainingSettings,
 )
@@ -65,7 +62,7 @@ def _get_section(spec: Spec) -> Train:
 def _build_strategy(spec: Spec) -> SyncTraining:
     train, settings, path = _get_section(spec), _build_settings(spec), choose_exchange(spec).path
     if path == "central":
-        return (OverlappedTraining if train.overlap else SyncTraining)(settings)
+        return SyncTraining(settings)
     has_backups = train.quorum.name != "full" and train.quorum.results != train.max_results
     collective = Collective(
         always=path == "collective",
@@ -83,7 +80,7 @@ def _build_strategy(spec: Spec) -> SyncTraining:
         hard_deadline_s=spec.times.hard_deadline_s,
         audit_every=train.audit_every,
     )
-    return (LeasedTraining if behaviors.grants_leases(spec.behavior) else CollectiveTraining)(settings, collective)
+    return SyncTraining(settings, collective)
 
 
 def _build_settings(spec: Spec) -> SyncTrainingSettings:
@@ -139,6 +136,7 @@ def _build_settings(spec: Spec) -> SyncTrainingSettings:
         on_workers=spec.builds_on_workers,
         single_worker=has_single_worker(spec),
         max_steps=train.max_steps,
+        overlap=train.overlap,
         behavior=spec.behavior,
         waits_for_retries=waits_for_retries,
     )

@@ -22,7 +22,6 @@ from ripieno.orchestrator.strategies.training import (
     LearningRate,
     LocalSteps,
     OnPlateau,
-    OverlappedTraining,
     SyncTraining,
     SyncTrainingSettings,
 )
@@ -171,7 +170,7 @@ def strategy(quorum: str = "full", overlap: bool = False, **more: Any) -> SyncTr
         "evaluate_every": {"rounds": 7},
         "gradient_statistics": quorum in ("dynamic", "dbw"),
     }
-    return (OverlappedTraining if overlap else SyncTraining)(SyncTrainingSettings(**{**settings, **more}))
+    return SyncTraining(SyncTrainingSettings(overlap=overlap, **{**settings, **more}))
 
 
 OPTIONS: Mapping[str, Mapping[str, object]] = {"static": {"k": 3}}

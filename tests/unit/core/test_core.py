@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import pytest
 
+from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     Actions,
@@ -33,7 +34,7 @@ from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_irre
 from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot
 
 
-class ScriptedStrategy:
+class ScriptedStrategy(Strategy):
     """A strategy that requests scripted work and records its results."""
 
     def __init__(self, *works: Work) -> None:

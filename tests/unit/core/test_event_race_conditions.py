@@ -12,6 +12,7 @@ import pytest
 from msgspec import Struct
 
 from ripieno.orchestrator.core import Core
+from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     CONTROL,
@@ -185,7 +186,7 @@ class RandomStrategyState(Struct):
     received: list[int] = []
 
 
-class RandomStrategy:
+class RandomStrategy(Strategy):
     """A strategy that requests 60 work items of every kind at random, determined by its seed."""
 
     MAX_WORK_ITEMS = 60

@@ -8,6 +8,7 @@ from typing import Protocol
 
 from msgspec import Struct, field
 
+from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     NONE,
@@ -227,8 +228,10 @@ class FederatedState(Protocol):
     excluded: ExcludedClients
 
 
-class FederatedStrategy:
+class FederatedStrategy(Strategy):
     """Base class of the federated strategies."""
+
+    can_stop = True
 
     settings: FederationSettings
     state: FederatedState

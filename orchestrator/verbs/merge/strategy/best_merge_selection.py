@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec import Struct, field
 
+from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     NONE,
     Counts,
@@ -81,7 +82,7 @@ class State(
     best_source: int = -1
 
 
-class MergeStrategy:
+class MergeStrategy(Strategy):
     """The `merge` strategy: evaluates all sources and candidates in parallel on validation data and picks the best.
 
     Each merge and each parent's training is its own round, and evaluations are ASIDE, so no work waits for unrelated

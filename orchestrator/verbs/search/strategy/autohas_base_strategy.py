@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Mapping
 from math import exp, isfinite
 
+from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import Model
 from ripieno.orchestrator.searching.model_cost_limits import ModelCosts
 from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import FinalSelection
@@ -24,8 +25,10 @@ def compute_reward(metrics: Mapping[str, float], plan: TrialPlan, costs: ModelCo
     return reward if isfinite(reward) else None
 
 
-class PolicySearch(ABC):
+class PolicySearch(Strategy):
     """A strategy that trains a policy, and then retrains its favorites."""
+
+    can_stop = True
 
     @property
     @abstractmethod

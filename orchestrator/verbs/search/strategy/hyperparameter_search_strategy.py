@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     NONE,
@@ -115,11 +116,13 @@ class State(Struct, rename={"requested": "asked", "best_found_at": "better", "me
     stepped: bool = False  # some trial has taken a step
 
 
-class TrialSearch:
+class TrialSearch(Strategy):
     """The `search` strategy for any searcher. It is asynchronous: results are processed as they arrive.
 
     Results that arrive together give one row, with the latest trial's metrics and the samples of all.
     """
+
+    can_stop = True
 
     def __init__(self, settings: SearchSettings, searcher: Searcher) -> None:
         self.settings, self.searcher = settings, searcher

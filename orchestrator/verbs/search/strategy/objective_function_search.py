@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from ripieno import behaviors
+from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     CHECKPOINT,
     NO_TIMEOUT_S,
@@ -60,13 +61,15 @@ MAX_LOSSES = 3  # workers that a trial may lose before it fails
 MAX_UNUSABLE_TRIALS = 10  # trials that cannot start or lack the metric, before any has a value, fail the search
 
 
-class ObjectiveTrials:
+class ObjectiveTrials(Strategy):
     """Runs a searcher's trials, and stops those that the pruner rejects.
 
     A trial that loses its worker starts again, from its checkpoint if it has one. So does one that the searcher
     continues after it was stopped.
     Cost: O(1) per work item, plus O(workers) per event batch.
     """
+
+    can_stop = True
 
     def __init__(self, settings: ObjectiveSearchSettings, searcher: Searcher, pruner: Pruner | None = None) -> None:
         self.settings, self.searcher, self._pruner = settings, searcher, pruner

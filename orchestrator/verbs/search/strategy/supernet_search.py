@@ -138,7 +138,7 @@ class SupernetSearch(PolicySearch):
         self.policy = make_architecture_policy(settings.architecture, settings.policy)
         self._tuner = Policy(settings.tuning, replace(settings.policy, beta1=0.0))
         self._state = State()
-        training.extend_gradient = lambda seed: recall(POLICY, lambda: self._draw_subnet(seed))
+        training.extend_gradients(lambda seed: recall(POLICY, lambda: self._draw_subnet(seed)))
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state, training = self._state, self._training.state
@@ -181,7 +181,7 @@ class SupernetSearch(PolicySearch):
 
     @property
     def excluded_until_s(self) -> Mapping[str, float]:
-        return getattr(self._training, "excluded_until_s", {}) if self._state.first_final_id is None else {}
+        return self._training.excluded_until_s if self._state.first_final_id is None else {}
 
     @property
     def signals(self) -> Mapping[str, float]:
