@@ -248,3 +248,6 @@ predicts_from_row_texts = _since(3)
 
 honors_message_weights = _since(4)
 """An assistant's chat message with the weight 0 is context only, and is not learned."""
+
+saves_supernet_on_drain = _since(4)
+"""A drain notice also snapshots the replicas of a supernet search's all-reduce."""

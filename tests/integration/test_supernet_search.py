@@ -12,6 +12,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
 from ripieno import Task
+from ripieno.orchestrator.core.event_and_action_types import EventBatch
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.searching.autohas_policy import Policy, rank
@@ -23,6 +24,7 @@ from ripieno.orchestrator.verbs.search.verb_definition import SEARCH
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.trainers import Context, Split, load_task, run_kind
 from ripieno.trainers.models.supernet_module import Supernet
@@ -116,6 +118,25 @@ def test_the_search_finds_the_only_good_architecture_within_its_budget(autohas, 
     assert recorder.list_params("trial")[0]["model"] == {"width": 16, "activation": "relu"}
     assert load_file(outcome.folder / "model.safetensors")["0.weight"].shape == (16, 2)
     assert recorder.count_steps() == pytest.approx(budget, rel=0.03)
+
+
+@pytest.mark.parametrize(("behavior", "saves"), [(3, False), (4, True)])
+def test_a_drain_notice_snapshots_the_replicas(behavior, saves, tmp_path):
+    top = {"times": {"snapshot_s": 1e6}, "resources": {"per_worker": {"gpu": 1}}, "behavior": behavior}
+    spec = make_spec(tmp_path, {"trainings": 2}, top)
+    core = build_core(spec, ready=True)
+    pool = InlinePool(2, LocalTask(spec).execute(MemoryValues()))
+    training = core.strategy.state[1]
+    events = run_event_loop(core, pool)
+    while training.step < 5:
+        batch, _ = next(events)
+    pool.submit(core.handle(EventBatch(batch.now_s, (), drain=True)).submit)
+    assert core.strategy.is_saving_worker_state is saves
+    while training.step < 10:
+        next(events)
+    assert not core.strategy.is_saving_worker_state
+    assert ("shard.1" in training.exchange.snapshot.inputs) is saves
+    assert (len(training.exchange.log) <= 5) is saves
 
 
 def measure_gpu_s(state, budget, slowdown=1, top=None, **keys):

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import (
     Counts,
     Json,
@@ -59,7 +60,7 @@ class SupernetSettings:
         validation: Validation samples per reward.
         horizon: Minimum number of steps on temporary weights.
         learning_rate: That of the architecture policy. None derives it from the number of updates.
-        keeps_timing: Fit the shared training's length to the GPU-seconds that remain. False before behavior 3.
+        keeps_timing: Fit the shared training's length to the GPU-seconds that remain.
     """
 
     architecture: tuple[Category, ...]
@@ -171,6 +172,14 @@ class SupernetSearch(PolicySearch):
     def stop(self) -> None:
         """End the shared training after the step in progress, and select the model."""
         self._training.stop()
+
+    def save_worker_state(self) -> None:
+        if behaviors.saves_supernet_on_drain(self._base.behavior):
+            self._training.save_worker_state()
+
+    @property
+    def is_saving_worker_state(self) -> bool:
+        return self._state.first_final_id is None and self._training.is_saving_worker_state
 
     def may_ask(self, worker: str) -> bool:
         return self._state.first_final_id is None and self._training.may_ask(worker)
