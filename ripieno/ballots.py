@@ -60,7 +60,7 @@ Counted: TypeAlias = Sequence[tuple[int, Gradient]]
 """Gradients with the ranks that computed them."""
 
 
-class Timing(NamedTuple):
+class Timing(Struct, array_like=True, frozen=True, gc=False):
     """The times of a member's latest step.
 
     Attributes:
@@ -74,7 +74,7 @@ class Timing(NamedTuple):
     signals: dict[str, float]
 
 
-class Validity(NamedTuple):
+class Validity(Struct, array_like=True, frozen=True, gc=False):
     """A decision holds before the step `until`, while `active` members compute and `wait_for` of them are counted."""
 
     until: int
@@ -82,7 +82,7 @@ class Validity(NamedTuple):
     wait_for: int
 
 
-class Note(NamedTuple):
+class Note(Struct, array_like=True, frozen=True, gc=False):
     """The part of a ballot that the step driver writes. All drivers read that of rank 0, so that they stay equal."""
 
     timing: Timing | None = None

@@ -241,6 +241,17 @@ class OrderInvalid(TrainersError):
         return f"Task.order returned {self.problem}"
 
 
+class CostsInvalid(TrainersError):
+    """`Task.sample_costs` returned invalid costs."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(problem)
+        self.problem = problem
+
+    def __str__(self) -> str:
+        return f"Task.sample_costs returned {self.problem}. Return one finite number, at least 0, for each sample"
+
+
 class ClientTooSmall(TrainersError):
     """A client cannot train on its data."""
 

@@ -39,6 +39,8 @@ def find_collective_option(spec: Spec) -> Keys | None:
     """Return the option, if any, that a fixed global batch supports only in the collective exchange."""
     train = spec.train
     assert train is not None
+    if train.balance:
+        return "train", "balance"
     if train.replaces_stalled:
         return "train", "quorum"
     return ("loader", "num_workers") if train.fixed_gradients and spec.compute.loader.depth else None

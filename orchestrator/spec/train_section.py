@@ -165,6 +165,11 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
         "when the number of workers changes. Default: each worker contributes at most one gradient, and train.quorum "
         "decides how many a step waits for",
     )
+    balance: bool = Field(
+        default=False,
+        description="if true, the gradients of each step are divided among the workers by their speed and by "
+        "`Task.sample_costs`, so that all end together and none is discarded. It needs train.gradients_per_round",
+    )
     elastic_batch: ElasticBatch | None = Field(
         default=None,
         description="if set, the global batch size grows with the number of workers, and the learning rate is scaled "
@@ -242,8 +247,8 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
         description="rule for how many gradients each optimizer step waits for. `full` waits for all of them. "
         "`dynamic` chooses the number from the workers' speeds and the gradient noise. `bell` waits until half of the "
         "workers finish their local steps, and then stops the others early. Default: `full` if "
-        "train.gradients_per_round or train.elastic_batch is set; otherwise `bell` if train.local_steps is above 1; "
-        "otherwise `dynamic`",
+        "train.elastic_batch is set, or train.gradients_per_round without train.balance; otherwise `bell` if "
+        "train.local_steps is above 1; otherwise `dynamic`",
         json_schema_extra={"default": "dynamic"},
     )
     compression: Compression | None = Field(
@@ -347,9 +352,10 @@ def _choose_default_quorum(
     elastic_batch: ElasticBatch | None = None,
     local_steps: int = 1,
     trainer: Trainer | None = None,
+    balance: bool = False,
     **_: object,
 ) -> str:
-    if gradients_per_round is not None or elastic_batch is not None:
+    if (gradients_per_round is not None and not balance) or elastic_batch is not None:
         return "full"
     return "bell" if _takes_local_steps(workers, local_steps, trainer) else "dynamic"
 

@@ -42,6 +42,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Work,
     make_resident_ref,
 )
+from ripieno.orchestrator.strategies.training.balanced_dealing import Costs
 from ripieno.orchestrator.strategies.training.lease_messages import CONNECTED
 from ripieno.orchestrator.tensor_store.persistent_store import write_value
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
@@ -503,9 +504,15 @@ class Member:
             compute=partial(self._post_pass, votes),
             reduce=lambda work: self._reduce(work, work.params, group)[1],
             step=lambda work: self._step(work, work.params)[1],
+            costs=self._compute_costs,
             confirms=self._context.device.type != "cpu",
         )
         return LeaseLoop(votes, operations)
+
+    def _compute_costs(self, work: Work) -> Costs | None:
+        with self._using_model:  # `Task.order` uses the global RNGs
+            outputs, _ = run_kind(work.kind, {}, work.params, self._context)
+        return outputs["costs"]["blocks"].numpy() if outputs else None
 
     def _load(self, work: Work, params: Any) -> Outcome:
         self._replace_replica(None, -1)

@@ -12,6 +12,7 @@ from typing import NamedTuple, cast
 from ripieno.ballots import Counted
 from ripieno.orchestrator.core.event_and_action_types import FAILED_BLOCK, RETRY, STEPS, TERMS, Work
 from ripieno.orchestrator.core.retry_policy import MIN_TIMEOUT_S
+from ripieno.orchestrator.strategies.training.balanced_dealing import Costs
 from ripieno.orchestrator.strategies.training.lease_messages import DIFFERS, FAILED_STEP, decode_terms, encode_message
 from ripieno.orchestrator.strategies.training.lease_steps import GroupHistory, LeaseSteps, select_statistics
 from ripieno.trainers.distributed import RANKS
@@ -26,12 +27,14 @@ class Operations(NamedTuple):
         compute: Queues a gradient for the compute thread.
         reduce: Runs work of the kind "reduce" and returns its metrics.
         step: Likewise for the kind "step".
+        costs: Runs work of the kind "block_costs" and returns its table, if any.
         confirms: The weights are on an accelerator, where `reduce` returns the checksum that `step` did not wait for.
     """
 
     compute: Callable[[Work, Pass], None]
     reduce: Callable[[Work], Mapping[str, float]]
     step: Callable[[Work], Mapping[str, float]]
+    costs: Callable[[Work], Costs | None] = lambda work: None
     confirms: bool = False
 
 
@@ -74,6 +77,7 @@ class LeaseLoop:
     def _take_step(self, plan: LeaseSteps) -> bool:
         """Return False if every gradient has failed, so that there was no step."""
         votes = self.votes
+        plan.load_costs(self._lease, self._operations.costs)
         with self._change():
             votes.open_step(plan.state.step + 1)
             votes.hang_s = plan.hang_s

@@ -222,6 +222,7 @@ NOT_VARIED = {
     *("reuse_processes", "argument_style", "processes", "grace_s"),  # likewise
     *("extends", "inherited_trials"),  # see tests/integration/test_search_api.py
     *("weighting", "client_state", "target"),  # see tests/integration/test_federated_experiments.py
+    "balance",  # needs leases; see tests/simulation/test_balanced_tasks.py
     "callbacks",  # see tests/integration/test_user_logging.py
     "exchange_dtype",  # not bit-exact
     *("secure_aggregation", "overlap", "start"),  # see SECURE, OVERLAP and `_add_pretrained_start`

@@ -123,6 +123,8 @@ class _DryRun:
         found = len(self.findings)
         with self._record_errors(FindingTopic.TASK):
             model_and_data_checks.require_order(self.context, split, count)
+            if self.plan.balances:
+                model_and_data_checks.require_costs(self.context)
             model_and_data_checks.require_classes(self.context, pair.used, split, attempts[0])
             require_finite_samples(self.context, pair.used, split)
             self.gradient_samples[split] = _try_in_order(

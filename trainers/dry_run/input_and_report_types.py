@@ -28,6 +28,7 @@ class DryRunPlan:
         flips: True if its validation predictions are compared with another model's, for negative flips.
         together: True if several clients are trained in one vectorized pass.
         federated: True if the training data belongs to clients.
+        balances: True if the run uses `Task.sample_costs`.
         chosen_by: Metrics used for model selection.
         trainer: Settings for multi-process training; None for one process.
     """
@@ -47,6 +48,7 @@ class DryRunPlan:
     federated: bool = False
     chosen_by: frozenset[str] = frozenset()
     trainer: Mapping[str, Any] | None = None
+    balances: bool = False
 
 
 class FindingTopic(StrEnum):

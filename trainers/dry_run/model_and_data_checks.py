@@ -46,6 +46,7 @@ from ripieno.trainers.tasks.huggingface_rows import read_row
 from ripieno.trainers.tasks.losses import compute_raw_loss
 from ripieno.trainers.tasks.metric_accumulation import MetricState
 from ripieno.trainers.tasks.metrics import IGNORE_INDEX
+from ripieno.trainers.tasks.sample_costs import read_sample_costs
 from ripieno.trainers.tasks.sample_order import has_custom_order
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.training.vmap_forward_backward import check_vmap
@@ -131,6 +132,19 @@ def require_order(context: Context, split: Split, count: int) -> None:
         raise CheckFailed(
             f"{call} returns a different order when called again for the same epoch, so workers would disagree. "
             "Use only the global random generators, which are seeded, and no mutable state"
+        )
+
+
+def require_costs(context: Context) -> None:
+    """Check that `Task.sample_costs` is valid and repeatable."""
+    call = f"{type(context.task).__name__}.sample_costs()"
+    data = context.dataset(Split.TRAIN)
+    with report_user_errors(call):
+        first, second = (read_sample_costs(context.task, data, context.samples(Split.TRAIN)) for _ in range(2))
+    if first is not None and (second is None or not torch.equal(first, second)):
+        raise CheckFailed(
+            f"{call} returns other costs when called again, so workers would disagree. Compute them from the data, "
+            "without timing or random numbers"
         )
 
 

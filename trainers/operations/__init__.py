@@ -8,6 +8,7 @@ from ripieno.trainers.errors import KindUnknown
 from ripieno.trainers.operations.all_reduce_replica import do_nothing, export_replica, load_replica, step_replica
 from ripieno.trainers.operations.batch_gradient import compute_gradient
 from ripieno.trainers.operations.batch_inference import load_predictor, predict_rows
+from ripieno.trainers.operations.block_costs import compute_block_costs
 from ripieno.trainers.operations.compress_model import compress_model
 from ripieno.trainers.operations.evaluate import evaluate, summarize_split
 from ripieno.trainers.operations.federate.batched_client_training import run_local_updates, run_mean_update
@@ -52,6 +53,7 @@ __all__ = ["KINDS", "Json", "Kind", "Outputs", "run_kind"]
 KINDS: Mapping[str, Kind] = {
     "aggregate": with_decompression(aggregate, "gradient."),
     "atlas": run_atlas,
+    "block_costs": compute_block_costs,
     "candidate": run_candidate,
     "combine": with_decompression(with_stacked_updates(with_summed_updates(combine)), "update."),
     "compress_model": compress_model,

@@ -168,6 +168,17 @@ class Task(ABC):
             return shuffled
         return samples[torch.randperm(len(samples))]
 
+    def sample_costs(self, data: Dataset[Any]) -> Sequence[float] | Tensor | None:
+        """Return the time that each training sample takes, in any unit, such as its length. `train.balance` uses it.
+
+        Args:
+            data: The training split, as returned by `data`.
+
+        Returns:
+            One number for each sample, the same on every worker. The default, None, means that all cost the same.
+        """
+        return None
+
     def loss(self, model: nn.Module, batch: Any) -> Tensor | Weighted:
         """Compute the training loss. The default is cross entropy, or the pinball loss if `quantiles` is set.
 

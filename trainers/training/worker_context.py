@@ -36,6 +36,7 @@ from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
 from ripieno.trainers.secure_aggregation import Party
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.metric_accumulation import FINGERPRINT
+from ripieno.trainers.tasks.sample_costs import read_sample_costs
 from ripieno.trainers.tasks.sample_order import compute_custom_order, has_custom_order
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
@@ -127,6 +128,7 @@ class Context:
     _orders: tuple[SingleItemCache[Tensor], SingleItemCache[Tensor]] = field(
         default_factory=lambda: (SingleItemCache(), SingleItemCache())
     )
+    _costs: SingleItemCache[Tensor | None] = field(default_factory=SingleItemCache)
     _partitions: SingleItemCache[ClientIndices] = field(default_factory=SingleItemCache)
     _proxies: SingleItemCache[ProxySamples] = field(default_factory=SingleItemCache)
     _drawn: SingleItemCache[Tensor] = field(default_factory=SingleItemCache)
@@ -245,6 +247,11 @@ class Context:
     def block(self, epoch: int, number: int, batch_size: int, drop_last: bool) -> Tensor:
         """Return the sample indices of one training batch of an epoch. Raises BlockMissing."""
         return get_block(self.order(epoch), number, batch_size, drop_last)
+
+    def sample_costs(self) -> Tensor | None:
+        """Return the cost of each training sample, float64 [samples], or None. Raises CostsInvalid."""
+        data = self.dataset(Split.TRAIN)
+        return self._costs.get(0, lambda: read_sample_costs(self.task, data, self.samples(Split.TRAIN)))
 
     def shuffled(self, split: Split, samples: Tensor, seed: int) -> Tensor:
         """Return the samples (int64 [N]) shuffled, or in the task's custom order. Raises OrderInvalid."""

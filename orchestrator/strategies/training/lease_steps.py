@@ -5,7 +5,7 @@ Every member runs a copy on the same votes, so all copies stay equal.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import cycle
@@ -30,6 +30,8 @@ from ripieno.orchestrator.quorum import make_quorum
 from ripieno.orchestrator.quorum.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.strategies.training import step_replay_log, worker_requests
 from ripieno.orchestrator.strategies.training.all_reduce_state import UNKNOWN_CHECKSUM, LoggedStep
+from ripieno.orchestrator.strategies.training.balanced_dealing import BLOCK_COSTS, BalancedDealer, Costs
+from ripieno.orchestrator.strategies.training.sync_training_settings import GlobalBatch
 from ripieno.orchestrator.strategies.training.block_dealing import Share
 from ripieno.orchestrator.strategies.training.gradient_statistics import compute_signals
 from ripieno.orchestrator.strategies.training.lease_messages import ID_BITS, Report, Terms
@@ -64,6 +66,7 @@ class GroupHistory:
     """
 
     driver: StepDriver | None = None
+    balancer: BalancedDealer | None = None
     gradients: list[Gradient] = field(default_factory=list)
     metrics: Mapping[str, float] = field(default_factory=dict)
     lr_ratio: float = 0.0
@@ -73,7 +76,7 @@ class GroupHistory:
 class LeaseSteps:
     """Deals the batches of each step, and accounts for those that were counted.
 
-    A step calls `open_step`, `choose_rule`, `describe_sums`, `commit`, `describe_step` and `finish_step`.
+    A step calls `load_costs`, `open_step`, `choose_rule`, `describe_sums`, `commit`, `describe_step` and `finish_step`.
 
     Args:
         history: Modified in place.
@@ -95,6 +98,8 @@ class LeaseSteps:
         self._ranks = {worker: rank for rank, worker in enumerate(terms.members)}
         self._busy = set(terms.busy)
         self._driver = history.driver = history.driver or _make_driver(terms)
+        if terms.collective.balances and history.balancer is None:
+            history.balancer = BalancedDealer(terms.members, terms.settings.prefetch)
         self._driver.times = terms.state.exchange
         gradients = max(len(terms.members), terms.settings.workers if terms.settings.shared else 0)
         self._reporter = StepReporter(self.report, started_s, gradients)
@@ -106,6 +111,16 @@ class LeaseSteps:
 
     # -- the gradients ----------------------------------------------------------------------------------------------
 
+    def load_costs(self, lease: Work, compute: Callable[[Work], Costs | None]) -> None:
+        """Have `compute` run the work that finds the costs of the next step's blocks, if they are not known yet."""
+        settings = self.terms.settings
+        balancer = self._history.balancer
+        if balancer is None or settings.shared is None:
+            return
+        for epoch in balancer.list_missing_epochs(self.state.blocks, settings.shared.round_up(len(self.terms.members))):
+            params = {"epoch": epoch, "batch_size": settings.batch_size, "drop_last": settings.drop_last}
+            balancer.add_costs(epoch, compute(self._make_work(lease, BLOCK_COSTS, params)))
+
     def open_step(self) -> list[int]:
         """Assign the next step's blocks, and return them."""
         state = self.state
@@ -114,8 +129,7 @@ class LeaseSteps:
         dealer = self._progress.dealer
         self.jobs = {}
         if shared is not None:
-            free = [worker for worker in members if worker not in self._busy] or members
-            for share in dealer.divide_global_batch(shared, free):
+            for share in self._divide(shared):
                 self._add(state.blocks.take(state.next_id)[0].first, share)
             return list(self.jobs)
         for worker in dealer.deal(sorted(members, key=lambda name: name not in state.in_time)):
@@ -124,6 +138,14 @@ class LeaseSteps:
             else:
                 state.blocks.release_queues([worker])
         return list(self.jobs)
+
+    def _divide(self, shared: GlobalBatch) -> list[Share]:
+        free = [worker for worker in self.terms.members if worker not in self._busy] or self.terms.members
+        balancer = self._history.balancer
+        if balancer is None:
+            return self._progress.dealer.divide_global_batch(shared, free)
+        self.state.batches.num_workers = len(free)
+        return balancer.divide(self.state.blocks, shared.round_up(len(free)), [self._ranks[worker] for worker in free])
 
     def reassign(self, ballots: Sequence[Ballot]) -> list[int]:
         """Give the blocks of a fixed global batch that are not ready to other members, and return those blocks."""
@@ -219,6 +241,8 @@ class LeaseSteps:
         state = self.state
         members = self.terms.members
         self.report.reduce_s.append(votes.read_clock_s() - votes.met_s)
+        if any(self.jobs[gradient.batch].rank != rank for rank, gradient in counted):
+            raise ValueError("Task.sample_costs returns different costs on different workers. Make them equal")
         blocks = [gradient.batch for _, gradient in counted]
         template = self._list_gradient_params(blocks[0])
         state.gradients = [
@@ -281,7 +305,9 @@ class LeaseSteps:
             if gradient.metrics:
                 self._done[rank] += 1
                 self._fastest_s[rank] = min(self._fastest_s[rank], gradient.duration_s)
-        if self.terms.settings.shared:
+        if self._history.balancer is not None:
+            self._history.balancer.observe(record.counted, self.state.blocks.per_epoch)
+        elif self.terms.settings.shared:
             for rank, gradient in record.counted:
                 self.state.exchange.gradient_s[self.terms.members[rank]] = gradient.duration_s
 

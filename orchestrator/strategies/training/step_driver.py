@@ -242,7 +242,7 @@ class StepDriver:
         self._observe_late(late)
         timing = self._time_step(clock, [gradient for _, gradient in counted])
         if self._needs_evidence:
-            self.note = self.note._replace(timing=timing)
+            self.note = Note(timing, self.note.validity)
         step = self._step
         decision = self._decision
         if self._is_batch_fixed:  # the rule counts members, not gradients

@@ -109,6 +109,7 @@ class Collective:
         quorum: The name of the quorum that the members apply under a lease, with `quorum_options` and `seed`.
         hard_deadline_s: The time after which a gradient counts as hung; None derives it from the steps so far.
         audit_every: Steps between audits, if any.
+        balances: Leases divide the global batch with a `BalancedDealer`.
     """
 
     always: bool = True
@@ -125,6 +126,7 @@ class Collective:
     seed: int = 0
     hard_deadline_s: float | None = None
     audit_every: int | None = None
+    balances: bool = False
 
     def is_audit_due(self, step: int) -> bool:
         return self.audit_every is not None and step % self.audit_every == 0

@@ -16,6 +16,10 @@ from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_
 
 PER_ROUND: Keys = ("train", "gradients_per_round")
 ELASTIC: Keys = ("train", "elastic_batch")
+BALANCE: Keys = ("train", "balance")
+
+BALANCED_PARTS = 8
+"""The number of gradients per worker and step that is suggested for train.balance."""
 
 
 def validate_train(spec: Spec) -> Iterator[Violation]:
@@ -39,6 +43,7 @@ def validate_train(spec: Spec) -> Iterator[Violation]:
     if train.quorum.name == "dynamic" and train.quorum.options.aim == "loss" and train.wait_for_retries:
         why = "cannot be combined with `aim: loss`, which discards most gradients. Remove train.wait_for_retries."
         yield reject(("train", "wait_for_retries"), why, ("train", "quorum"))
+    yield from _validate_balance(train)
     yield from _validate_fixed_batch(spec, train)
     yield from _validate_micro_batches(train)
     yield from _validate_interrupt(train)
@@ -55,6 +60,25 @@ def validate_train(spec: Spec) -> Iterator[Violation]:
             "same metric and mode for both."
         )
         yield reject(("train", "checkpoints", "best"), why, ("train", "early_stopping"))
+
+
+def _validate_balance(train: Train) -> Iterator[Violation]:
+    if not train.balance:
+        return
+    workers = train.max_worker_count
+    if train.gradients_per_round is None:
+        parts = max(count for count in range(1, BALANCED_PARTS + 1) if train.batch_size % count == 0)
+        size = train.batch_size // parts
+        gradients = workers * (parts if parts > 1 else BALANCED_PARTS)
+        why = (
+            "moves whole gradients between workers, so it needs several for each worker in a step. Set "
+            f"train.gradients_per_round: {gradients} and train.batch_size: {size}, for a global batch of "
+            f"{gradients * size:,}."
+        )
+        yield reject(BALANCE, why, PER_ROUND)
+    if train.quorum.name not in ("full", "dynamic"):
+        why = f"is {train.quorum.name}, but with train.balance a step uses all its gradients. Use dynamic or full."
+        yield reject(("train", "quorum"), why, BALANCE)
 
 
 def _validate_fixed_batch(spec: Spec, train: Train) -> Iterator[Violation]:

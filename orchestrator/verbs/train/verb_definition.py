@@ -79,6 +79,7 @@ def _build_strategy(spec: Spec) -> SyncTraining:
         seed=spec.seed,
         hard_deadline_s=spec.times.hard_deadline_s,
         audit_every=train.audit_every,
+        balances=train.balance,
     )
     return SyncTraining(settings, collective)
 

@@ -34,6 +34,7 @@ EXAMPLES = [
     errors.WeightsMismatch("weights", "3 parameters", "4 parameters"),
     errors.ShardMissing("the weights"),
     errors.MetricsInvalid("Task.metrics", "None as 'f1', which is no number"),
+    errors.CostsInvalid("-1 for sample 3"),
     errors.OrderInvalid("int64 [9] for 10 samples"),
     errors.ClientTooSmall("7", "it has no training samples"),
     errors.AccountantMissing(),
