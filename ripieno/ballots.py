@@ -18,6 +18,9 @@ from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
 
+OVERLAP_BYTES = 1 << 21
+"""From this size, a gradient is announced at the start of its backward pass. A smaller one fills too few buckets."""
+
 
 class Rule(NamedTuple):
     """The condition for ending a step's wait.
@@ -58,6 +61,14 @@ class Gradient(NamedTuple):
 
 Counted: TypeAlias = Sequence[tuple[int, Gradient]]
 """Gradients with the ranks that computed them."""
+
+
+class LateGradient(NamedTuple):
+    """A dropped pass that has ended, and the end of the vote that said so."""
+
+    rank: int
+    gradient: Gradient
+    voted_s: float
 
 
 class Timing(Struct, array_like=True, frozen=True, gc=False):
@@ -168,9 +179,9 @@ class Votes(ABC):
         self.opened_s = self.met_s = self.voted_s = self.read_clock_s()
         self.missed: set[int] = set()
         self.stalled: set[int] = set()
-        self._late: list[tuple[int, Gradient]] = []
+        self._late: list[LateGradient] = []
 
-    def take_late(self) -> Counted:
+    def take_late(self) -> Sequence[LateGradient]:
         """Return the dropped passes whose end the votes have reported since the last call."""
         late = self._late
         self._late = []
@@ -238,7 +249,9 @@ class Votes(ABC):
         """Take the ballots of a vote. Return whether the members' checksums agree."""
         self.ballots = ballots
         self.voted_s = self.read_clock_s()
-        self._late += [(rank, gradient) for rank, ballot in enumerate(ballots) for gradient in ballot.late]
+        for rank, ballot in enumerate(ballots):
+            if ballot.late:
+                self._late += [LateGradient(rank, gradient, self.voted_s) for gradient in ballot.late]
         self.stopping = any(ballot.stopping for ballot in ballots)
         return len({ballot.checksum for ballot in ballots} - {None}) <= 1
 

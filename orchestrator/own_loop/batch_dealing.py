@@ -40,9 +40,13 @@ class Dealer:
 
     def begin_pass(self, length: int, sampler_epoch: int, skipped: int, *, is_whole: bool) -> None:
         self.offset = 0 if is_whole else self.offset - self.shortfall
-        self.blocks, self.passes, self.sampler_epoch = Blocks(length * self.world_size), self.passes + 1, sampler_epoch
+        self.blocks = Blocks(length * self.world_size)
+        self.passes += 1
+        self.sampler_epoch = sampler_epoch
         self.blocks.skip_blocks(skipped * self.world_size)
-        self.iterations, self.drawn, self.scheduled = skipped, [], {}
+        self.iterations = skipped
+        self.drawn = []
+        self.scheduled = {}
 
     @property
     def dealt(self) -> int:
@@ -62,9 +66,11 @@ class Dealer:
 
     def draw(self, own_rank: int, prefetch: int) -> int | None:
         """Deal one iteration's batches, and return this rank's."""
-        blocks, drawn = self.blocks, {}
+        blocks = self.blocks
+        drawn = {}
         ranks = sorted(self.ranks, key=lambda rank: (self.lateness.get(rank, 0.0), rank))
-        names, end = list(map(str, ranks)), blocks.per_epoch - len(blocks.in_flight)
+        names = list(map(str, ranks))
+        end = blocks.per_epoch - len(blocks.in_flight)
         is_ending = blocks.used + len(ranks) * (prefetch + 1) >= end
         blocks.release_queues([name for name, queue in blocks.queues.items() if max(queue) >= blocks.per_epoch])
         blocks.deal(names, names if is_ending else self.in_time or names, prefetch + 1, len(ranks), end)

@@ -60,9 +60,9 @@ def claim_engine(rank: int) -> bool:
 class EngineLink:
     """Answers the work of `RankMembership` on the control thread. Construction waits for the engine's invitation.
 
-    The control thread owns the fields, and takes no lock. Other threads reach it only through `_inbox`, `_invited`,
-    and one assignment each to `_failures` and `_end`. It reads the rank's state without its lock, since a stale status
-    is corrected by the next answer.
+    The control thread writes the fields, except `_failures` and `_end`, and none has a lock. The inbox, the mailbox and
+    the session are thread-safe. It also reads the rank's status without the rank's lock, since the next answer corrects
+    a stale one, and writes `is_joining` and `lacks_state` while the script's thread waits for the invitation.
     """
 
     def __init__(self, rank: Rank) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ripieno.ballots import Checksum
+from ripieno.ballots import OVERLAP_BYTES, Checksum
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backward_hooks import BackwardHooks
@@ -23,7 +23,6 @@ from ripieno.orchestrator.own_loop.rank_connections import Rank
 from ripieno.orchestrator.own_loop.registered_state import RegisteredState
 from ripieno.orchestrator.own_loop.repeated_outputs import RepeatedOutputs
 from ripieno.orchestrator.own_loop.step_exchange import LOGGED, ExchangedModel, average_logged
-from ripieno.orchestrator.strategies.training.step_driver import OVERLAP_BYTES
 from ripieno.trainers.devices import Stopwatch, wait_for_event
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.quorum_all_reduce import Pass

@@ -52,7 +52,7 @@ class Generation(NamedTuple):
     on_failure: Callable[[str], None] | None = None
 
 
-class _Progress(NamedTuple):
+class _Standing(NamedTuple):
     steps: int
     collectives: int
     is_paused: bool
@@ -62,8 +62,8 @@ class _Progress(NamedTuple):
 class Rank:
     """This process as a member.
 
-    `RankState.changed` guards its fields. The control thread starts each generation, whose exchange thread forms the
-    groups and takes a new rank's state. The script's thread pauses and leaves.
+    The control thread starts each generation, whose exchange thread forms the groups and takes a new rank's state. The
+    script's thread pauses and leaves. They hold `RankState.changed` to change a field that another thread may be using.
 
     Attributes:
         received: The serialized state from a peer, until the script's thread takes it.
@@ -159,10 +159,10 @@ class Rank:
         state = self.state
         serialize = self.serialize
         received = None
-        own = _Progress(self.steps.committed, self.collectives.done, serialize is not None, self.lacks_state)
-        positions = [msgspec.msgpack.decode(data, type=_Progress) for data in group.gather(msgspec.msgpack.encode(own))]
-        new = [member for member, position in enumerate(positions) if position.lacks_state]
-        donors = [member for member, position in enumerate(positions) if position.is_paused]
+        own = _Standing(self.steps.committed, self.collectives.done, serialize is not None, self.lacks_state)
+        standings = [msgspec.msgpack.decode(data, type=_Standing) for data in group.gather(msgspec.msgpack.encode(own))]
+        new = [member for member, standing in enumerate(standings) if standing.lacks_state]
+        donors = [member for member, standing in enumerate(standings) if standing.is_paused]
         if new and not donors:
             raise ExchangeAborted("no rank can send the training state")
         for member, donor in zip(new, cycle(donors[:: max(1, len(donors) // (len(new) or 1))])):  # spread over hosts
@@ -172,8 +172,8 @@ class Rank:
                 received = group.receive(donor)
         with state.changed:
             self._require_current(generation)
-            self.collectives.done = max(position.collectives for position in positions)
-            self.steps.advance_to(max(position.steps for position in positions), is_new=self.lacks_state)
+            self.collectives.done = max(standing.collectives for standing in standings)
+            self.steps.advance_to(max(standing.steps for standing in standings), is_new=self.lacks_state)
             if self.lacks_state:
                 self.received = received
                 self.lacks_state = False

@@ -17,12 +17,13 @@ class RankState:
     """A rank's identity, lock and fatal error.
 
     A rank has the script's thread, the control thread of `EngineLink`, an exchange thread for each process group, and
-    one for each of the script's own collectives. The script's thread writes the flags below.
+    one for each of the script's own collectives. The script's thread writes the flags below, except that the
+    control thread sets `is_joining` before the script starts.
 
     Attributes:
         changed: The lock of all shared state. Notified when anything changes that a thread may wait for.
-        position: Goes into this rank's ballots. The script's thread writes it, except `pause`, which the control
-            thread writes, and the start of a new rank.
+        position: Goes into this rank's ballots. The script's thread writes it, except `pause` and the start of a new
+            rank. Each field is one assignment, so a ballot needs no lock to read it.
         is_joining: The process joins a run in progress, and its loop has not reached its first step.
         is_training: Its loop has reached its first step.
         is_main: The script's latest answer from `BackupWorkers.is_main`; None if it has never asked.

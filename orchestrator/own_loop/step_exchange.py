@@ -84,8 +84,8 @@ def average_logged(counted: Sequence[Mapping[str, float]]) -> dict[str, float]:
 class StepExchange:
     """The steps of one rank, across process groups.
 
-    `RankState.changed` guards every field that two threads use. Each process group has an exchange thread of its own,
-    which changes a field only while its `require_current` passes under that lock.
+    The fields are grouped by the thread that writes them, and `RankState.changed` guards them unless noted. Each
+    process group has an exchange thread of its own, which may be abandoned, and so checks `require_current` first.
 
     Attributes:
         models: The number of models that the script has wrapped. Only the latest, `model`, can train.
@@ -107,7 +107,6 @@ class StepExchange:
         self.committed = 0
         self._unconfirmed: StepResult | None = None
         self._ranks: Sequence[int] = ()
-        self._checksums: dict[int, tuple[int, float]] = {}  # step -> the first rank that had a checksum, and that one
         self._ended = ""
         # Written by both.
         self.buffers: Tensors | None = None
@@ -115,10 +114,13 @@ class StepExchange:
         self._pass = Pass(0, 1, 0.0, False, inf)
         self._gradient = LocalGradient(0)
         self._began_s = inf
-        self._spare: deque[torch.Tensor] = deque(maxlen=1)
-        # Written by the exchange thread and the control thread of `EngineLink`, which only removes old records.
-        self.records: deque[StepRecord] = deque(maxlen=MAX_RECORDS)
+        # Replaced by the exchange thread and by `disconnect`. Other threads read its latest ballots without the lock.
         self.votes = QuorumAllReduce(Group(torch.device("cpu")), changed=state.changed)
+        # Without the lock: the control thread removes old records, and any thread may free a mean.
+        self.records: deque[StepRecord] = deque(maxlen=MAX_RECORDS)
+        self._spare: deque[torch.Tensor] = deque(maxlen=1)
+        # Without the lock, for exchange threads only: by step, the first rank that had a checksum, and that checksum.
+        self._checksums: dict[int, tuple[int, float]] = {}
 
     @cached_property
     def stream(self) -> Any:
@@ -203,13 +205,14 @@ class StepExchange:
             votes.position = state.position
             self._ranks = ranks
         driver = None
+        reasons = ReasonsToWait()
         while True:
             step = self.committed + 1
-            lagging = self._wait_for_first_rank(votes, require_current)
+            lagging = self._wait_for_first_rank(votes, ranks, require_current)
             if driver is None or driver.quorum is not self.model.quorum:
                 driver = _make_driver(self.model.quorum, ranks)
                 reasons = ReasonsToWait()
-            why = reasons.find(step, self._list_positions().values(), lagging)
+            why = reasons.find(step, _read_positions(votes, ranks).values(), lagging)
             rule = self._choose_rule(votes, driver, step, why)
             sum_counted = partial(self._average, votes, driver, require_current)
             counted = votes.reduce(rule, group.size, sum_counted, confirms=True)
@@ -221,7 +224,9 @@ class StepExchange:
                 self.advance_to(step)
                 self._record_step(votes, driver, counted)
 
-    def _wait_for_first_rank(self, votes: QuorumAllReduce, require_current: Callable[[], None]) -> list[int]:
+    def _wait_for_first_rank(
+        self, votes: QuorumAllReduce, ranks: Sequence[int], require_current: Callable[[], None]
+    ) -> list[int]:
         """Start a step's clock when a rank begins it, so that an evaluation between steps makes nobody late.
 
         Return the ranks for which it had to wait longer, because their queues of results were full.
@@ -240,7 +245,7 @@ class StepExchange:
                 votes.opened_s = self._pass.opened_s = max(since_s, min(votes.opened_s, self._began_s))
                 votes.adopt(self._pass)
             votes.poll(0)
-            positions = self._list_positions()
+            positions = _read_positions(votes, ranks)
             self._compare_checksums(positions)
             if any(position.begun == step for position in positions.values()):
                 lagging = [rank for rank, position in positions.items() if step - position.applied > self.model.max_lag]
@@ -313,14 +318,13 @@ class StepExchange:
 
     def _record_step(self, votes: QuorumAllReduce, driver: StepDriver, counted: Counted) -> None:
         gap_s = self._get_usual_gap_s()  # it counts as part of the tail, like a Task's optimizer step
-        now_s = perf_counter()
-        clock = StepClock(votes.opened_s - gap_s, votes.met_s - gap_s, now_s, now_s)
+        clock = StepClock(votes.opened_s - gap_s, votes.met_s - gap_s, perf_counter())
         offered = sum(position.idle != self.committed for position in self._list_positions().values())
         self.records.append(driver.record(clock, max(1, offered), counted, votes.take_late()))
         votes.note = driver.note
 
     def disconnect(self) -> None:
-        """Take the open step's pass away from the current group."""
+        """Take the open step's pass away from the current group. Any thread may call it, under the lock."""
         self.votes.adopt(None)
         self.votes = QuorumAllReduce(Group(torch.device("cpu")), self.votes, self._state.changed)
 
@@ -330,9 +334,7 @@ class StepExchange:
             self._state.changed.notify_all()
 
     def _list_positions(self) -> dict[int, Position]:
-        """Return each rank's position at the latest vote."""
-        pairs = zip(self._ranks, self.votes.ballots, strict=False)
-        return {rank: ballot.position for rank, ballot in pairs if ballot.position is not None}
+        return _read_positions(self.votes, self._ranks)
 
     def _get_usual_gap_s(self) -> float:
         return min((position.gap_s for position in self._list_positions().values()), default=0.0)
@@ -363,6 +365,12 @@ class StepExchange:
         array = memory.numpy()
         weakref.finalize(array, self._spare.append, memory).atexit = False
         return torch.from_numpy(array).view(dtype)
+
+
+def _read_positions(votes: QuorumAllReduce, ranks: Sequence[int]) -> dict[int, Position]:
+    """Return each rank's position at the latest vote; none before a group's first."""
+    pairs = zip(ranks, votes.ballots, strict=False)
+    return {rank: ballot.position for rank, ballot in pairs if ballot.position is not None}
 
 
 def _make_driver(quorum: Quorum, ranks: Sequence[int]) -> StepDriver:

@@ -43,7 +43,7 @@ class LeaseLoop:
 
     The lease's thread calls `run`, and owns all fields until it returns. The control thread calls the other methods.
     It may abandon `run`, which a collective can block forever, and then calls `close` first. The lease's thread changes
-    the plan and the replica only under the lock `_changing`, and never after `close`, so the report fits the replica.
+    the report and the replica only under the lock `_changing`, and never after `close`, so the two fit each other.
     """
 
     def __init__(self, votes: QuorumAllReduce, operations: Operations) -> None:

@@ -157,13 +157,13 @@ def require_same_decisions_in_a_replay(world):
 
 def require_rules_kept(scenario, records):
     """Check the steps of one process group against what the manual promises."""
-    late = [(rank, gradient.step, gradient.ready_s) for record in records for rank, gradient in record.late]
+    late = [(rank, gradient.step, gradient.ready_s) for record in records for rank, gradient, _ in record.late]
     assert len(late) == len(set(late)), "a late gradient was reported twice"
     for record in records:
         closed = record.closed
         decision = record.decided.decision
         assert closed.opened_s <= closed.met_s <= closed.closed_s
-        assert not any(gradient.is_retry for _, gradient in record.late), "a batch was dropped twice"
+        assert not any(gradient.is_retry for _, gradient, _ in record.late), "a batch was dropped twice"
         is_overdue = decision.deadline_s is not None and closed.met_s >= decision.deadline_s - 1e-9
         if not (scenario.faults.non_finite or scenario.step_faults.stall or decision.backups):
             needed = min(decision.at_least, closed.wait_for) if is_overdue else closed.wait_for

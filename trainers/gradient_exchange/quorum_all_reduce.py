@@ -29,8 +29,8 @@ MIN_POLL_S = 0.001
 class Pass:
     """The forward and backward pass of one batch on this member.
 
-    The compute thread writes its times, `metrics`, `streamed` and `ended`. The exchange thread writes `stalled` and
-    `dropped`. Either may set `error`.
+    The compute thread writes `started_s`, `ready_s`, `metrics`, `streamed` and `ended`. The exchange thread writes
+    `opened_s` and `stalled`. Either may set `error` and `dropped`. A script's thread also names the batch.
     """
 
     batch: int
@@ -65,8 +65,9 @@ _decode = msgspec.msgpack.Decoder(Ballot).decode
 class QuorumAllReduce(Votes):
     """One member's votes, with times by `perf_counter`.
 
-    The compute thread calls `run`, or `begin` and `end`, and `announce`. The exchange thread calls the rest, and owns
-    all attributes. The lock `changed` guards what both use: the passes, and which of them is running.
+    The compute thread calls `run`, or `begin` and `end`, and `announce`. The exchange thread votes, and owns the
+    attributes while it runs; between leases, the control thread does. Any thread may call `adopt` and `drop`. The lock
+    `changed` is held whenever a pass becomes ready, ends or is dropped, and while a ballot is filled.
 
     Methods that vote must be called by all members. They raise `ExchangeAborted` and `ReplicasDiffer`.
 

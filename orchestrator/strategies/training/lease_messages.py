@@ -24,7 +24,9 @@ MAX_GRADIENTS = 1 << 17
 ID_BITS = 32
 """The work inside lease n has the ids from (n + 1) << 32 on, which no other work has."""
 
-CONNECTED, DIFFERS, FAILED_STEP = "connected", "differs", "failed_step"
+CONNECTED = "connected"
+DIFFERS = "differs"
+FAILED_STEP = "failed_step"
 """Metrics of a lease: the process group still works, a vote found different weights, the optimizer step that raised."""
 
 

@@ -31,12 +31,12 @@ from ripieno.orchestrator.quorum.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.strategies.training import step_replay_log, worker_requests
 from ripieno.orchestrator.strategies.training.all_reduce_state import UNKNOWN_CHECKSUM, LoggedStep
 from ripieno.orchestrator.strategies.training.balanced_dealing import BLOCK_COSTS, BalancedDealer, Costs
-from ripieno.orchestrator.strategies.training.sync_training_settings import GlobalBatch
 from ripieno.orchestrator.strategies.training.block_dealing import Share
 from ripieno.orchestrator.strategies.training.gradient_statistics import compute_signals
 from ripieno.orchestrator.strategies.training.lease_messages import ID_BITS, Report, Terms
 from ripieno.orchestrator.strategies.training.step_driver import StepClock, StepDriver, StepRecord
 from ripieno.orchestrator.strategies.training.step_reporting import StepReporter
+from ripieno.orchestrator.strategies.training.sync_training_settings import GlobalBatch
 from ripieno.orchestrator.strategies.training.training_progress import Progress
 from ripieno.orchestrator.strategies.training.training_state import Gradient
 
@@ -292,7 +292,7 @@ class LeaseSteps:
         self.report.steps.append(step)
         self.report.rows.append(self._progress.advance(step.name_outputs(self._weights), history.metrics))
         self._progress.publish()
-        clock = StepClock(votes.opened_s, votes.met_s, votes.voted_s, votes.read_clock_s())
+        clock = StepClock(votes.opened_s, votes.met_s, votes.read_clock_s())
         self._report_step(self._driver.record(clock, len(self.jobs), counted, votes.take_late()))
         votes.note = self._driver.note
         ballots = enumerate(votes.ballots)
@@ -301,7 +301,7 @@ class LeaseSteps:
 
     def _report_step(self, record: StepRecord) -> None:
         self._reporter.add(record)
-        for rank, gradient in (*record.counted, *record.late):
+        for rank, gradient, *_ in (*record.counted, *record.late):
             if gradient.metrics:
                 self._done[rank] += 1
                 self._fastest_s[rank] = min(self._fastest_s[rank], gradient.duration_s)

@@ -56,7 +56,10 @@ class Membership:
         self, exchange: Exchange, min_workers: int, refuse: Callable[[str, str], bool], *, grows_probes: bool = True
     ) -> None:
         self._grows_probes = grows_probes
-        self._exchange, self._members, self._min_workers, self._refuse = exchange, exchange.members, min_workers, refuse
+        self._exchange = exchange
+        self._members = exchange.members
+        self._min_workers = min_workers
+        self._refuse = refuse
 
     def holds_replica(self, worker: str) -> bool:
         return worker in self._members.hosts and worker in self._members.holders
@@ -76,7 +79,8 @@ class Membership:
 
     def drop(self, worker: str, *, keeps_replica: bool = False) -> None:
         """Take a worker out of the group, with what is resident on it. It may join again at once."""
-        exchange, members = self._exchange, self._members
+        exchange = self._exchange
+        members = self._members
         members.waiting.pop(worker, None)
         if not keeps_replica:
             members.holders.pop(worker, None)
@@ -119,11 +123,14 @@ class Membership:
 
     def take_join(self, completed: WorkResult) -> None:
         """Queue a worker for admission if it can take part."""
-        members, worker, failure = self._members, completed.result.worker, completed.result.failure
+        members = self._members
+        worker = completed.result.worker
+        failure = completed.result.failure
         host = members.joining.pop(worker)
         machine = {name: value for name, value in completed.result.metrics.items() if name.startswith(MACHINE)}
         if failure is None and not (members.hosts or members.waiting or members.holders) and machine != members.machine:
-            members.machine, members.machine_of = {}, ""  # no replica is left, as after a resume on other hardware
+            members.machine = {}  # no replica is left, as after a resume on other hardware
+            members.machine_of = ""
         if failure is not None and failure.cause in ABSENT:
             self.drop(worker)
         elif failure is not None:
@@ -135,7 +142,8 @@ class Membership:
             problem = f"{worker} on {host} differs from {members.machine_of} in its {' and '.join(differing)}"
             self._reject(worker, f"{problem}, so their copies of the weights would drift apart", "Use identical nodes")
         else:
-            members.machine, members.machine_of = machine, members.machine_of or f"{worker} on {host}"
+            members.machine = machine
+            members.machine_of = members.machine_of or f"{worker} on {host}"
             members.waiting[worker] = host
 
     def admit(self) -> None:
@@ -144,7 +152,8 @@ class Membership:
         if members.waiting:
             all_workers = {**members.hosts, **members.waiting}
             members.hosts = dict(sorted(all_workers.items(), key=lambda item: (item[1], len(item[0]), item[0])))
-            members.waiting, members.connected = {}, False
+            members.waiting = {}
+            members.connected = False
             self._exchange.reduce_s.clear()
 
     def _reject(self, worker: str, problem: str, fix: str) -> None:
@@ -161,7 +170,8 @@ class Membership:
 
     def take_connect(self, answers: Sequence[Answer]) -> None:
         """Exclude as few members as it takes for all others to reach each other."""
-        members, first = self._members, answers[0].metrics
+        members = self._members
+        first = answers[0].metrics
         by_rank = [answer.worker for answer in answers]
         hosts = dict(members.hosts)
         pairs = [[by_rank[int(rank)] for rank in name.split(".")[1:]] for name in sorted(first) if "." in name]
@@ -179,7 +189,8 @@ class Membership:
 
     def request_transfer(self) -> Requests:
         """Pair members that lack the replica with holders, on the same host where possible. Empty if none lacks it."""
-        hosts, donors = self._members.hosts, self.list_holders()
+        hosts = self._members.hosts
+        donors = self.list_holders()
         if len(donors) == len(hosts):
             return {}
         ranks = {worker: rank for rank, worker in enumerate(hosts)}
@@ -199,7 +210,8 @@ class Membership:
 
         If it is unknown which is right, drop them all and return None. They then recompute the replica.
         """
-        members, checksum = self._members, self._choose_checksum(answers)
+        members = self._members
+        checksum = self._choose_checksum(answers)
         if checksum is None:
             members.tied = [answer.metrics["checksum"] for answer in answers]
             self._exchange.warn(
@@ -234,7 +246,8 @@ class Membership:
 
         In a tie, prefer the step's logged checksum, then workers that were not just wrong, then a repeated checksum.
         """
-        exchange, members = self._exchange, self._members
+        exchange = self._exchange
+        members = self._members
         logged = exchange.log[exchange.applied].checksum if exchange.applied < len(exchange.log) else None
         workers: dict[float, list[str]] = {}
         for answer in answers:
@@ -271,9 +284,12 @@ class Membership:
 
     def watch_links(self, reduce_s: float) -> None:
         """Schedule link measurements after the first exchange with new members, or one twice the median time."""
-        recent, members = self._exchange.reduce_s, self._members
+        recent = self._exchange.reduce_s
+        members = self._members
         if (not recent or reduce_s > 2 * median(recent)) and len(set(members.hosts.values())) > 2:
-            members.measurements_due, members.link_rates, members.probe_bytes = MEASUREMENTS, {}, 0
+            members.measurements_due = MEASUREMENTS
+            members.link_rates = {}
+            members.probe_bytes = 0
         recent[:] = [*recent, reduce_s][-RECENT_STEPS:]
 
     def request_measurement(self) -> Requests:
@@ -292,7 +308,9 @@ class Membership:
 
     def take_measurement(self, answers: Sequence[Answer]) -> None:
         """Exclude the host with the slowest link if the others would train more samples per second without it."""
-        exchange, members, rates = self._exchange, self._members, self._members.link_rates
+        exchange = self._exchange
+        members = self._members
+        rates = self._members.link_rates
         if not members.connected:
             return
         before = dict(rates)
@@ -301,7 +319,8 @@ class Membership:
             rates[host] = max(rates.get(host, 0.0), answer.metrics.get("bytes_per_s", inf))
         ring = list(rates)
         by_host = {host: max(rates[host], rates[ring[(index + 1) % len(ring)]]) for index, host in enumerate(ring)}
-        host, fast = min(by_host, key=by_host.__getitem__), max(rates.values())
+        host = min(by_host, key=by_host.__getitem__)
+        fast = max(rates.values())
         on_host = [worker for worker, member_host in members.hosts.items() if member_host == host]
         traffic = 2 * exchange.gradient_bytes * (1 - 1 / len(members.hosts))
         slow_s = traffic / by_host[host]

@@ -137,7 +137,8 @@ class Replicas:
             state.weights_changed = True
             return self.request_batch()
         if exchange.applied < len(exchange.log):
-            return self.logged_steps.request_sum() or self._load()
+            works = self.logged_steps.request_sum()
+            return self._load() if works is None else works
         return self._request_maintenance()
 
     def verify(self) -> list[Work]:

@@ -17,7 +17,7 @@ from math import ceil, inf
 from statistics import fmean
 from typing import NamedTuple
 
-from ripieno.ballots import Ballot, Counted, Gradient, Note, Rule, Timing, Validity
+from ripieno.ballots import Ballot, Counted, Gradient, LateGradient, Note, Rule, Timing, Validity
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.core.event_and_action_types import (
     Arrivals,
@@ -38,16 +38,12 @@ KEEP_S = 1.0
 MEMBERS_PER_STEP = 16
 """A decision costs milliseconds, and more for each member. It is kept for KEEP_S, or one step per this many members."""
 
-OVERLAP_BYTES = 1 << 21
-"""From this size, a gradient is counted at the start of its backward pass. A smaller one fills too few buckets."""
-
 
 class StepClock(NamedTuple):
-    """When a step began, its rule was met, its last vote ended, and it ended, on one member's clock."""
+    """When a step began, its rule was met, and it ended, on one member's clock."""
 
     opened_s: float
     met_s: float
-    voted_s: float
     closed_s: float
 
 
@@ -56,15 +52,14 @@ class StepRecord(NamedTuple):
 
     Attributes:
         members: The workers, in order of rank.
-        late: The gradients of this or an earlier step that were dropped, and had ended by `voted_s`.
+        late: The gradients of this or an earlier step that were dropped, and have ended.
     """
 
     decided: DecisionRecord
     closed: ClosedRound
     members: Sequence[str]
     counted: Counted
-    late: Counted
-    voted_s: float
+    late: Sequence[LateGradient]
 
 
 class StepDriver:
@@ -117,7 +112,7 @@ class StepDriver:
         self._active = 0
         self._decision = Decision(0, "")  # its deadline is in seconds since the step began
         self._may_skip = False
-        self._late: list[tuple[int, Gradient]] = []
+        self._late: list[LateGradient] = []
 
     # -- the rule ---------------------------------------------------------------------------------------------------
 
@@ -143,7 +138,12 @@ class StepDriver:
         return 0 if self._predicts_arrivals and self._waited_for else 1
 
     def decide(
-        self, step: int, active: int, ballots: Sequence[Ballot], late: Counted, signals: Mapping[str, float]
+        self,
+        step: int,
+        active: int,
+        ballots: Sequence[Ballot],
+        late: Sequence[LateGradient],
+        signals: Mapping[str, float],
     ) -> Rule:
         """Ask the quorum for the step's rule, while the gradients are being computed.
 
@@ -228,7 +228,7 @@ class StepDriver:
 
     # -- the record -------------------------------------------------------------------------------------------------
 
-    def record(self, clock: StepClock, offered: int, counted: Counted, late: Counted) -> StepRecord:
+    def record(self, clock: StepClock, offered: int, counted: Counted, late: Sequence[LateGradient]) -> StepRecord:
         """End the open step.
 
         Args:
@@ -255,7 +255,7 @@ class StepDriver:
         closed = ClosedRound(
             step, clock.opened_s, clock.met_s, clock.closed_s, wait_for, offered, offered, len(counted)
         )
-        record = StepRecord(decided, closed, self._members, counted, self._late, clock.voted_s)
+        record = StepRecord(decided, closed, self._members, counted, self._late)
         self._late = []
         return record
 
@@ -278,9 +278,9 @@ class StepDriver:
             if gradient.is_retry:
                 self._history.time_discarded(gradient.batch, self._members[rank], gradient.duration_s, is_retry=True)
 
-    def _observe_late(self, late: Counted) -> None:
+    def _observe_late(self, late: Sequence[LateGradient]) -> None:
         self._late += late
-        for rank, gradient in late:
+        for rank, gradient, _ in late:
             self._observe(rank, gradient)
             self._history.time_discarded(gradient.batch, self._members[rank], gradient.duration_s, is_retry=False)
 

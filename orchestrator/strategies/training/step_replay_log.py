@@ -25,7 +25,9 @@ from ripieno.orchestrator.strategies.training.all_reduce_state import (
 )
 from ripieno.orchestrator.strategies.training.process_group_membership import Requests
 
-SNAPSHOT_S, SNAPSHOT_SHARE, SNAPSHOT_STEPS = 30.0, 0.03, 2000
+SNAPSHOT_S = 30.0
+SNAPSHOT_SHARE = 0.03
+SNAPSHOT_STEPS = 2000
 """Default snapshot policy: the minimum interval, the maximum share of run time, and the log length that forces one."""
 
 SUMMED = ("change_norm2", "step_norm2", "step_dot_gradient")
@@ -92,10 +94,8 @@ def assign(
 
 def request_reduce(exchange: Exchange, dtype: str, skips_stalled: bool = False) -> Requests:
     contributions = exchange.log[exchange.applied].contributions
-    samples, weights = (
-        [contribution.samples for contribution in contributions],
-        [contribution.weight for contribution in contributions],
-    )
+    samples = [contribution.samples for contribution in contributions]
+    weights = [contribution.weight for contribution in contributions]
     common: dict[str, Json] = {"samples": samples, "weights": weights if any(weights) else samples, "dtype": dtype}
     by_worker: dict[str, list[Json]] = {worker: [] for worker in exchange.members.hosts}
     for position, contribution in enumerate(contributions):
@@ -109,7 +109,8 @@ def request_reduce(exchange: Exchange, dtype: str, skips_stalled: bool = False) 
 
 def request_step(exchange: Exchange) -> tuple[Requests, Mapping[str, Ref]]:
     """Return the members' parameters, and the inputs from which a replay makes the same step."""
-    step, members = exchange.log[exchange.applied], exchange.members.hosts
+    step = exchange.log[exchange.applied]
+    members = exchange.members.hosts
     assert step.params is not None
     inputs = exchange.replica_inputs | {
         f"gradient.{position}": make_resident_ref(contribution.work_id, "gradient")
@@ -142,7 +143,9 @@ def rewind(exchange: Exchange) -> None:
     """Forget all resident values, so that the replica is loaded from the snapshot again."""
     exchange.members.holders.clear()
     exchange.requested.clear()
-    exchange.applied, exchange.distributing, exchange.next_snapshot = 0, True, None
+    exchange.applied = 0
+    exchange.distributing = True
+    exchange.next_snapshot = None
     exchange.inner = {owner: InnerState(ref) for owner, ref in exchange.snapshot.inner.items()}
     for step in exchange.log:
         for contribution in step.contributions:
@@ -176,14 +179,17 @@ def begin_snapshot(
 
 def take_shard(exchange: Exchange, snapshot: Snapshot, completed: WorkResult, snapshot_s: float | None) -> None:
     """Add an exported shard to the snapshot. The last shard truncates the log; a failure abandons the snapshot."""
-    outputs, rank = dict(completed.result.outputs), snapshot.in_flight.pop(completed.work.id)
+    outputs = dict(completed.result.outputs)
+    rank = snapshot.in_flight.pop(completed.work.id)
     if completed.result.failure is None:
         snapshot.inputs[f"shard.{rank}"] = outputs.pop("shard")
         snapshot.inner |= {name.removeprefix("inner."): ref for name, ref in outputs.items()}
         if snapshot.in_flight:
             return
-        exchange.snapshot, exchange.applied = snapshot, exchange.applied - snapshot.steps
+        exchange.snapshot = snapshot
+        exchange.applied -= snapshot.steps
         del exchange.log[: snapshot.steps]
-    duration_s, exchange.next_snapshot = exchange.now_s - snapshot.started_s, None
+    duration_s = exchange.now_s - snapshot.started_s
+    exchange.next_snapshot = None
     interval_s = snapshot_s or max(SNAPSHOT_S, duration_s / SNAPSHOT_SHARE)
     exchange.snapshot_due_s = exchange.now_s + (interval_s if completed.result.failure is None else duration_s)

@@ -47,8 +47,8 @@ class StepReporter:
         self._report.closed.append(
             closed._replace(opened_s=opened_s, met_s=closed.met_s - zero_s, closed_s=closed.closed_s - zero_s)
         )
-        for rank, gradient in record.late:
-            self._add_gradient(record.members[rank], gradient, record.voted_s - zero_s, is_late=True)
+        for rank, gradient, voted_s in record.late:
+            self._add_gradient(record.members[rank], gradient, voted_s - zero_s, is_late=True)
         for rank, gradient in record.counted:
             self._add_gradient(record.members[rank], gradient, opened_s + gradient.ready_s, is_late=False)
 

@@ -143,7 +143,7 @@ class SyncTraining(Strategy):
             self._central.take_sends(results)
         results = [completed for completed in results if completed.work.counts is not Counts.TRANSFER]
         if self._all_reduce is not None:
-            results = self._take_control(self._all_reduce, results, rows)
+            rows, results = self._take_control(self._all_reduce, results)
         counted: list[WorkResult] = []
         for completed in results:
             if completed.work.kind in GRADIENT_KINDS and completed.result.failure is None:
@@ -154,16 +154,17 @@ class SyncTraining(Strategy):
             self._rounds.take_quorum(counted)
         return rows
 
-    def _take_control(self, all_reduce: AllReduce, results: Sequence[WorkResult], rows: list[Row]) -> list[WorkResult]:
-        """Pass on the results that concern the replicas, and add their rows. Return the other results."""
+    def _take_control(self, all_reduce: AllReduce, results: Sequence[WorkResult]) -> tuple[list[Row], list[WorkResult]]:
+        """Pass on the results that concern the replicas. Return their rows, and the other results."""
         replicas = all_reduce.replicas
         exchange = self.state.exchange
         if not exchange.path:
             exchange.now_s = results[-1].result.received_s
-            return list(results)
+            return [], list(results)
         for completed in results:
             all_reduce.leases.take_join(completed)
             replicas.take_upload(completed)
+        rows: list[Row] = []
         others = []
         for completed in results:
             exchange.now_s = max(exchange.now_s, completed.result.received_s)
@@ -174,7 +175,7 @@ class SyncTraining(Strategy):
                 replicas.take_background(completed)
             else:
                 others.append(step_replay_log.add_resident_outputs(completed))
-        return others
+        return rows, others
 
     def _take_uncounted(self, completed: WorkResult) -> Sequence[Row]:
         progress = self._progress

@@ -7,6 +7,7 @@ from math import inf
 from typing import cast
 
 from ripieno import behaviors
+from ripieno.ballots import OVERLAP_BYTES
 from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     RECEIVE,
@@ -31,7 +32,6 @@ from ripieno.orchestrator.strategies.training.learning_rate_scaling import (
     resolve_percentages,
     scale_lr_by_gain,
 )
-from ripieno.orchestrator.strategies.training.step_driver import OVERLAP_BYTES
 from ripieno.orchestrator.strategies.training.sync_training_settings import SyncTrainingSettings
 from ripieno.orchestrator.strategies.training.training_state import Gradient, Phase, State
 from ripieno.orchestrator.strategies.worker_operation_request import FINAL_CHECKPOINT, START, WorkRequest

@@ -80,12 +80,10 @@ class RankMembership:
     """
 
     def __init__(self, ranks: Ranks, *, replaces: bool, patience_s: float) -> None:
-        self._ranks, self._members, self._replaces, self._patience_s = (
-            ranks,
-            ranks.exchange.members,
-            replaces,
-            patience_s,
-        )
+        self._ranks = ranks
+        self._members = ranks.exchange.members
+        self._replaces = replaces
+        self._patience_s = patience_s
         self._membership = Membership(ranks.exchange, 1, lambda problem, fix: False)
 
     @property
@@ -115,7 +113,9 @@ class RankMembership:
 
     def ask(self, idle: WorkerAvailability, start: int, share: float) -> Iterator[Request]:
         """Yield new control work. `share` is the part of the world size that the start began with."""
-        ranks, members, membership = self._ranks, self._members, self._membership
+        ranks = self._ranks
+        members = self._members
+        membership = self._membership
         joined = {
             name: item for name, item in idle.joined.items() if item.role == RANK and item.labels["start"] == str(start)
         }
@@ -148,7 +148,8 @@ class RankMembership:
         ):
             membership.admit()
         if is_new_group := bool(members.hosts) and not members.connected:
-            members.generation, members.connected = members.generation + 1, True
+            members.generation += 1
+            members.connected = True
         terms = RankTerms(
             generation=members.generation,
             members=list(members.hosts),
@@ -199,21 +200,25 @@ class RankMembership:
         return rows
 
     def _take_report(self, result: Result, actions: Actions) -> Sequence[Row]:
-        ranks, report = self._ranks, decode_rank_report(result.report)
+        ranks = self._ranks
+        report = decode_rank_report(result.report)
         if known := sum(row.step <= ranks.step for row in report.rows):  # another rank has reported these
             report.times = [times for times in report.times if times.round > ranks.step]
             del report.rows[:known], report.decided[:known], report.closed[:known]
         if report.rows:
-            ranks.step, ranks.exchange.failures = report.rows[-1].step, 0
+            ranks.step = report.rows[-1].step
+            ranks.exchange.failures = 0
             add_rounds(actions, report, result.received_s, result.received_s, ranks.first_step)
         return [row._replace(step=ranks.first_step + row.step) for row in report.rows]
 
     def _take_failure(self, name: str, failure: Failure, is_current: bool) -> None:
-        ranks, exchange = self._ranks, self._ranks.exchange
+        ranks = self._ranks
+        exchange = self._ranks.exchange
         if failure.cause is Cause.NETWORK:
             if is_current and self._members.connected:
                 ranks.broken_s = exchange.now_s
-                self._members.connected, exchange.failures = False, exchange.failures + 1
+                self._members.connected = False
+                exchange.failures += 1
                 if exchange.failures >= FAILURES:
                     ranks.restart = f"the process group failed {FAILURES} times, last on {name}: {failure.message}"
         elif failure.cause is Cause.SILENT:
@@ -226,7 +231,8 @@ class RankMembership:
             self._drop_lost(name, warns=failure.cause is not Cause.PREEMPTED)
 
     def _drop_lost(self, name: str, *, warns: bool = True) -> None:
-        ranks, was_member = self._ranks, name in self._members.hosts
+        ranks = self._ranks
+        was_member = name in self._members.hosts
         self._membership.drop(name)
         ranks.kill.append(ranks.labels[name])
         ranks.exchange.failures = 0
@@ -240,9 +246,12 @@ class RankMembership:
 
     def _admit(self) -> None:
         """Ask the members to pause, and admit the waiting ranks once all have."""
-        ranks, members, now_s = self._ranks, self._members, self._ranks.exchange.now_s
+        ranks = self._ranks
+        members = self._members
+        now_s = self._ranks.exchange.now_s
         if FIRST in members.hosts or FIRST in members.waiting or ranks.any_rank_saves or not ranks.is_training:
-            ranks.first_seen_s, awaits_first = now_s, False
+            ranks.first_seen_s = now_s
+            awaits_first = False
         elif not (awaits_first := now_s - ranks.first_seen_s < self._patience_s) and not self.is_complete:
             ranks.exchange.warn(f"training continues without {FIRST}, so what the script does only there is left out")
         if members.waiting or awaits_first:
@@ -255,7 +264,9 @@ class RankMembership:
             for name in members.waiting:
                 ranks.paused.pop(name, None)
             self._membership.admit()
-            ranks.admissions, ranks.changed_step, members.connected = ranks.pause, ranks.step, False
+            ranks.admissions = ranks.pause
+            ranks.changed_step = ranks.step
+            members.connected = False
 
     def _dismiss(self) -> Iterator[Request]:
         """End the new ranks that have no peer left."""
@@ -264,5 +275,7 @@ class RankMembership:
         if names and not self.is_complete:
             self._ranks.restart = "the rank that saves the model was lost, and no peer has the training state any more"
             return
-        members.hosts, members.waiting, members.joining = {}, {}, {}
+        members.hosts = {}
+        members.waiting = {}
+        members.joining = {}
         yield from ((TERMINATE, name, {}) for name in names)
