@@ -13,8 +13,18 @@ from typing import NamedTuple, cast
 
 from ripieno.ballots import Counted
 from ripieno.orchestrator.core.engine_interfaces import Values
-from ripieno.orchestrator.core.event_and_action_types import FAILED_BLOCK, RESIDENT, RETRY, Cause, Failure, Ref, Work
+from ripieno.orchestrator.core.event_and_action_types import (
+    FAILED_BLOCK,
+    RESIDENT,
+    RETRY,
+    Cause,
+    Counts,
+    Failure,
+    Ref,
+    Work,
+)
 from ripieno.orchestrator.simulation.virtual_votes import VirtualPass, VirtualVotes
+from ripieno.orchestrator.strategies.training.balanced_dealing import Costs
 from ripieno.orchestrator.strategies.training.lease_messages import (
     CONNECTED,
     DIFFERS,
@@ -160,6 +170,7 @@ class VirtualLease:
         """Return False if every gradient has failed, so that there was no step."""
         plan = self._plan
         votes = self.votes
+        plan.load_costs(self._leases[0], self._compute_costs)
         votes.opened_s = votes.now_s
         votes.stopping = plan.is_out_of_time(votes.opened_s) or is_cancelled
         self._start_gradients(plan.open_step())
@@ -188,6 +199,12 @@ class VirtualLease:
             work = self._plan.describe_gradient(self._leases[rank], block)
             work = work._replace(inputs={**self._common, "weights": self._replicas[rank]["weights"]})
             self.votes.members[rank].passes.append(self._draw_pass(rank, work, block))
+
+    def _compute_costs(self, work: Work) -> Costs | None:
+        outputs, _ = self._cluster.execute(work._replace(counts=Counts.ASIDE))
+        costs = self._cluster.values.get(outputs["costs"])["blocks"].numpy() if outputs else None
+        self._cluster.values.release(outputs.values())
+        return costs
 
     def _reassign(self) -> None:
         self._start_gradients(self._plan.reassign(self.votes.ballots))

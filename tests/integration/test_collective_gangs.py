@@ -42,6 +42,7 @@ def soak(*values):
         soak({"deepspeed": {"config": {"zero_optimization": {"offload_optimizer": {"device": "cpu"}}}}}, {}, True),
         soak("fsdp", {"workers": 1, "local_steps": 2, "audit_every": 2, "evaluate_every": {"rounds": 1}}, True),
         soak("fsdp", {"gradients_per_round": 3, "quorum": "dynamic"}, True),
+        soak("fsdp", {"gradients_per_round": 5, "quorum": "dynamic", "balance": True}, True),
         soak("fsdp", {"gradients_per_round": 3, "workers": 1}, True),
         soak("fsdp", {"clip_value": 0.002, "optimizer": {"name": "sgd", "lr": 0.5}}, True),
         soak("fsdp", {"clip_value": 0.002, "optimizer": {"name": "sgd", "lr": 0.5}, "local_steps": 2}, True),

@@ -29,6 +29,7 @@ OPTIONS = [
     {"quorum": {"static": {"k": 2}}, "late": "interrupt", "micro_batch_size": 50},
     {"quorum": "full", "gradients_per_round": 4},
     {"quorum": "rate", "evaluate_every": {"rounds": 7}},
+    {"quorum": "dynamic", "gradients_per_round": 12, "balance": True},
     {"quorum": "adasync", "wait_for_retries": False},
 ]
 

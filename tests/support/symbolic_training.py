@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from random import Random
 from typing import NamedTuple
 from zlib import crc32
+
+import torch
 
 from ripieno.orchestrator.core.event_and_action_types import Ref
 from ripieno.orchestrator.errors import ValueMissing
@@ -11,6 +14,11 @@ from ripieno.orchestrator.workers.in_process_task_loading import with_resident_o
 
 BLOCKS_PER_EPOCH = 60
 GRADIENT_BYTES = float(1 << 24)  # large enough to overlap with the backward pass
+
+
+def get_block_cost(block):
+    """Return the cost of a block of an epoch, which is log-normal. Tasks with an odd batch size give no costs."""
+    return Random(block).lognormvariate(0, 0.5)
 
 
 class Weights(NamedTuple):
@@ -65,6 +73,9 @@ class SymbolicArithmetic:
                 loss = 1 / (1 + len(inputs["weights"]["weights"].steps)) + block % 7 / 100
                 metrics = {"loss": loss, "norm2": 1.0 + block % 5, "samples": float(self._samples)}
                 return {"gradient": {"block": block, **inputs["weights"]}}, metrics
+            case "block_costs" if params["batch_size"] % 2 == 0:
+                table = torch.tensor([[get_block_cost(block)] * 2 + [1.0] for block in range(BLOCKS_PER_EPOCH)])
+                return {"costs": {"blocks": table.double()}}, {}
             case "reduce":
                 return {}, {"gradient_bytes": GRADIENT_BYTES}
             case "step":

@@ -301,7 +301,8 @@ class LeaseSteps:
 
     def _report_step(self, record: StepRecord) -> None:
         self._reporter.add(record)
-        for rank, gradient, *_ in (*record.counted, *record.late):
+        late = [(rank, gradient) for rank, gradient, _ in record.late]
+        for rank, gradient in (*record.counted, *late):
             if gradient.metrics:
                 self._done[rank] += 1
                 self._fastest_s[rank] = min(self._fastest_s[rank], gradient.duration_s)
