@@ -7,7 +7,7 @@ from math import ceil
 
 from ripieno.orchestrator.simulation.cluster_assumptions import Assumptions, CannotSimulate
 from ripieno.orchestrator.simulation.virtual_lease import BACKWARD_SHARE
-from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec import Spec, Train
 from ripieno.orchestrator.spec.gradient_exchange_selection import choose_exchange
 from ripieno.orchestrator.strategies.training.lease_messages import choose_lease_s
 from ripieno.orchestrator.text_formatting import format_count, format_seconds
@@ -45,6 +45,11 @@ def estimate_control(spec: Spec, assumptions: Assumptions, round_s: float) -> tu
     return MEMBER_S + workers * (MEMBER_S_PER_WORKER + leases * ENGINE_S_PER_LEASE), source
 
 
+def get_backward_share(train: Train) -> float:
+    """Return the fraction of a gradient's time that is the backward pass of its last micro-batch."""
+    return BACKWARD_SHARE / ceil(train.batch_size / (train.micro_batch_size or train.batch_size))
+
+
 def estimate_exchange(spec: Spec, assumptions: Assumptions, parameters: float, gradient_s: float) -> tuple[float, str]:
     """Estimate the seconds that the exchange adds to a round.
 
@@ -80,8 +85,9 @@ def estimate_exchange(spec: Spec, assumptions: Assumptions, parameters: float, g
         method = "central: all gradients go to one host"
     else:
         buckets = ceil(parameters / min(max(parameters / BUCKETS, SMALLEST), LARGEST))
-        passes = ceil(train.batch_size / (train.micro_batch_size or train.batch_size))
-        backward_s = 0.0 if train.has_local_optimizer or train.fixed_gradients else gradient_s * BACKWARD_SHARE / passes
+        backward_s = (
+            0.0 if train.has_local_optimizer or train.fixed_gradients else gradient_s * get_backward_share(train)
+        )
         exchange_s = network.estimate_collective_s(
             parameters * ELEMENT_BYTES[train.exchange_dtype], buckets, backward_s
         )

@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from math import ceil, exp, log
 from typing import NamedTuple
 
+from ripieno import behaviors
 from ripieno.orchestrator.simulation.cluster_assumptions import Assumptions, CannotSimulate, parse_latency, parse_slow
-from ripieno.orchestrator.simulation.communication_time_model import estimate_control, estimate_exchange
+from ripieno.orchestrator.simulation.communication_time_model import (
+    FLOAT_BYTES,
+    estimate_control,
+    estimate_exchange,
+    get_backward_share,
+)
 from ripieno.orchestrator.simulation.noisy_quadratic_model import Curve, fit_curve
 from ripieno.orchestrator.simulation.recorded_step_metrics import StepRecorder
 from ripieno.orchestrator.simulation.recorded_timings import RecordedRun, read_recorded_run
 from ripieno.orchestrator.simulation.simulated_gradient_computation import Learner, QuadraticLearner, TaskLearner
+from ripieno.orchestrator.simulation.simulated_training_run import Leases
 from ripieno.orchestrator.simulation.step_time_measurement import Probe, run_probe
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.gradient_exchange_selection import choose_exchange
+from ripieno.orchestrator.strategies.training.leases import BUILT_IN_QUORUMS
 from ripieno.orchestrator.text_formatting import format_seconds
 from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency, hash_to_uniform
 from ripieno.orchestrator.worker_pools.simulated_pool import Faults
@@ -23,20 +33,40 @@ Descriptions = tuple[tuple[str, str], ...]
 
 FAILURES = 20_000  # failures sampled in advance; a longer run continues without failures
 
+GROUP_WORK = ("abort", "connect", "export", "join", "load", "measure_link", "transfer", "verify")
+"""The control work around leases. It takes no time, unless a trace has timed it."""
 
-class Scenario(NamedTuple):
-    """A scenario. `learner` creates a fresh learner; `descriptions` describes where each input came from."""
+
+class StepProtocol(NamedTuple):
+    """The way in which the virtual workers take steps: under leases, or else by the central exchange."""
 
     latency: Latency
+    leases: Leases | None = None
+
+
+class Scenario(NamedTuple):
+    """A scenario. `learner` creates a fresh learner; `descriptions` describes where each input came from.
+
+    `leased` is None if the run would take no leased steps.
+    """
+
+    central: StepProtocol
+    leased: StepProtocol | None
     faults: Faults
     learner: Callable[[], Learner]
     descriptions: Descriptions
 
+    def choose_protocol(self, quorum: str) -> StepProtocol:
+        """Return the protocol for the quorum of this name."""
+        return self.leased if self.leased and quorum in BUILT_IN_QUORUMS else self.central
+
 
 class Timing(NamedTuple):
-    """A latency model, the mean round-trip time of a gradient, and their description."""
+    """The latency models of both protocols, the times of a gradient, and their description."""
 
-    latency: Latency
+    central: Latency
+    leased: Latency
+    backward_share: float
     mean_s: float
     descriptions: Descriptions
 
@@ -62,8 +92,40 @@ def build_scenario(spec: Spec, assumptions: Assumptions) -> Scenario:
         curve = fit_curve(steps or probed.watch.steps)
         learner = _make_quadratic_learner(spec, curve, trace.watch if trace and steps else probed.watch)
         learning = _describe_curve(curve, f"run {trace.run}" if trace and steps else "this task, measured here")
-    text = (*timing.descriptions, ("failures", _describe_failures(assumptions)), ("learning", learning))
-    return Scenario(timing.latency, _sample_faults(assumptions, spec, timing.mean_s), learner, text)
+    leased = None
+    if obstacle := _explain_no_leases(spec, trace):
+        protocol = f"the engine requests each step, because {obstacle}"
+    else:
+        protocol = _describe_leases(spec)
+        latency = replace(timing.leased, by_kind={**dict.fromkeys(GROUP_WORK, Constant(0.0)), **timing.leased.by_kind})
+        gradient_bytes = FLOAT_BYTES * (assumptions.parameters or local.parameters())
+        leased = StepProtocol(latency, Leases(gradient_bytes, timing.backward_share))
+    failures = _describe_failures(assumptions)
+    text = (("protocol", protocol), *timing.descriptions, ("failures", failures), ("learning", learning))
+    return Scenario(
+        StepProtocol(timing.central), leased, _sample_faults(assumptions, spec, timing.mean_s), learner, text
+    )
+
+
+def _explain_no_leases(spec: Spec, trace: RecordedRun | None) -> str:
+    """Return the reason that the run would take no leased steps, or ""."""
+    assert spec.train is not None
+    if choose_exchange(spec).path == "central":
+        return "the exchange is central"
+    if spec.train.has_local_optimizer:
+        return "the workers take local steps"
+    if not behaviors.grants_leases(spec.behavior):
+        return f"the spec has behavior {spec.behavior}"
+    if trace is not None and not trace.used_all_reduce:
+        return f"run {trace.run} used the central exchange"
+    return ""
+
+
+def _describe_leases(spec: Spec) -> str:
+    assert spec.train is not None
+    name = spec.train.quorum.name
+    exception = "" if name in BUILT_IN_QUORUMS else f"; with the plug-in quorum {name}, the engine requests each step"
+    return f"all-reduce under leases: the workers agree on each step without the engine{exception}"
 
 
 def _make_task_learner(spec: Spec, local: LocalTask) -> Callable[[], Learner]:
@@ -95,7 +157,9 @@ def _build_traced_timing(trace: RecordedRun, spec: Spec) -> Timing:
         )
     step = f"aggregation and evaluation times of run {trace.run}"
     text = (("gradients", f"measured: {description}"), ("aggregation", f"measured: {step}"))
-    return Timing(trace.latency(spec.section.max_worker_count), trace.mean_s, text)
+    simulated = spec.section.max_worker_count
+    leased = trace.build_leased_latency(simulated)
+    return Timing(trace.latency(simulated), leased, trace.leased.backward_share, trace.mean_s, text)
 
 
 def _build_assumed_timing(assumptions: Assumptions, probed: Probe, spec: Spec) -> Timing:
@@ -124,6 +188,8 @@ def _build_assumed_timing(assumptions: Assumptions, probed: Probe, spec: Spec) -
             "range_test": Constant(0.0),
             "evaluate": Constant(0.0),
             "aggregate": Constant(aggregate_s + exchange_s + control_s),
+            "reduce": Constant(exchange_s),  # the part that the backward pass does not hide
+            "step": Constant(aggregate_s + control_s),  # which includes a step's share of granting its lease
         },
     )
     slower = f"; {slow:,} of {spec.section.max_worker_count:,} workers {factor:g} times slower" if slow else ""
@@ -133,7 +199,8 @@ def _build_assumed_timing(assumptions: Assumptions, probed: Probe, spec: Spec) -
         ("exchange", exchanged),
         ("control", f"coordinating the workers adds {format_seconds(control_s)} per round, {controlled}"),
     )
-    return Timing(latency, mean_s * (1 + slow * (factor - 1) / spec.section.max_worker_count), text)
+    mean_s *= 1 + slow * (factor - 1) / spec.section.max_worker_count
+    return Timing(latency, latency, get_backward_share(spec.train), mean_s, text)
 
 
 def _sample_faults(assumptions: Assumptions, spec: Spec, mean_s: float) -> Faults:

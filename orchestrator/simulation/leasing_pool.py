@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_right
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from typing import cast
 
-from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import (
     CONTROL,
     JOIN,
@@ -23,7 +22,14 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Result,
     make_resident_ref,
 )
-from ripieno.orchestrator.simulation.virtual_lease import Cluster, Ending, StepFaults, VirtualLease
+from ripieno.orchestrator.simulation.virtual_lease import (
+    BACKWARD_SHARE,
+    Cluster,
+    Ending,
+    StepFaults,
+    Store,
+    VirtualLease,
+)
 from ripieno.orchestrator.simulation.virtual_votes import VirtualMember, VirtualVotes
 from ripieno.orchestrator.strategies.training.lease_messages import decode_terms
 from ripieno.orchestrator.strategies.training.lease_steps import GroupHistory, LeaseSteps
@@ -49,24 +55,43 @@ class LeasingPool(VirtualPool):
     Args:
         values: The store that `execute` uses.
         confirms: The weights are on accelerators; see `Operations.confirms`.
+        backward_share: The fraction of a gradient's time that can overlap with the sum.
+        gradient_bytes: Replaces the size that `execute` reports for a loaded replica.
+        shares_replica: Sum and step once for all members, which is faster but cannot find replicas that differ.
+        lease_steps: Replaces the time limit of a lease of several members. Their steps outlive any one of them, so the
+            length of their leases changes only the cost of simulating them.
+        holds_slots: A worker's slot is free only once its dropped gradient has ended, which costs an event batch each.
+            Its next gradient waits for that end in any case.
     """
 
     def __init__(
         self,
         workers: int,
         execute: Execute,
-        values: Values,
+        values: Store,
         *,
         seed: int = 0,
         latency: Latency | None = None,
         faults: Faults | None = None,
         step_faults: StepFaults | None = None,
         confirms: bool = False,
+        backward_share: float = BACKWARD_SHARE,
+        gradient_bytes: float | None = None,
+        shares_replica: bool = False,
+        lease_steps: int | None = None,
+        holds_slots: bool = True,
     ) -> None:
         super().__init__(workers, execute, seed=seed, latency=latency, faults=faults)
         self._values = values
         self._step_faults = step_faults or StepFaults()
         self._confirms = confirms
+        self._backward_share = backward_share
+        self._shares_replica = shares_replica
+        self._lease_steps = lease_steps
+        self._holds_slots = holds_slots
+        self._added_metrics = {JOIN: {LEASE: 1.0}}  # by kind
+        if gradient_bytes is not None:
+            self._added_metrics["load"] = {"gradient_bytes": gradient_bytes}
         self._members: dict[str, VirtualMember] = {}
         self._endings: dict[str, Ending] = {}  # of each worker's latest lease
         self._group: tuple[VirtualVotes, GroupHistory] | None = None
@@ -89,7 +114,8 @@ class LeasingPool(VirtualPool):
                 continue
             self._outstanding[work.id, attempt] = assignment
             if work.kind == RECEIVE:  # it waits for a dropped gradient
-                self._push(max(self._now_s, self._get_member(worker).free_s), Reply(assignment, self._now_s))
+                free_s = self._get_member(worker).free_s if self._holds_slots else 0.0
+                self._push(max(self._now_s, free_s), Reply(assignment, self._now_s))
             elif "reports" in work.params:
                 ending = self._endings[worker]._replace(failure=None, metrics={})
                 self._reply(assignment, self._now_s, self._now_s, ending, reports=True)
@@ -116,6 +142,9 @@ class LeasingPool(VirtualPool):
         assignments = self._queued
         self._queued = ()
         terms = decode_terms(cast(bytes, assignments[0].work.params[TERMS]))
+        if self._lease_steps is not None and len(terms.members) > 1:
+            terms.seconds = inf
+            terms.steps = min(terms.steps, self._lease_steps)
         if self._group is None:
             members = [
                 VirtualMember(inherited=self._get_member(worker).list_running(self._now_s)) for worker in terms.members
@@ -134,6 +163,8 @@ class LeasingPool(VirtualPool):
             self._step_faults,
             self._confirms,
             self._crash,
+            self._backward_share,
+            self._shares_replica,
         )
         plan = LeaseSteps(terms, history, self._now_s)
         lease = VirtualLease(cluster, [assignment.work for assignment in assignments], plan, votes)
@@ -168,7 +199,7 @@ class LeasingPool(VirtualPool):
 
     def _find_next_loss_s(self, worker: str) -> float:
         times_s = self._losses_s.get(worker, [])
-        index = bisect_left(times_s, self._now_s)
+        index = bisect_right(times_s, self._now_s)  # a worker that has left just now may be back already
         return times_s[index] if index < len(times_s) else inf
 
     def _process_scheduled(self, due: Scheduled, events: list[Event]) -> None:
@@ -180,8 +211,8 @@ class LeasingPool(VirtualPool):
     def _answer(self, due: Reply) -> Result:
         if not isinstance(due, LeaseReply):
             result = super()._answer(due)
-            is_joined = due.assignment.work.kind == JOIN and result.failure is None
-            return result._replace(metrics={**result.metrics, LEASE: 1.0}) if is_joined else result
+            added = self._added_metrics.get(due.assignment.work.kind)
+            return result._replace(metrics={**result.metrics, **added}) if added and result.failure is None else result
         work, worker, attempt = due.assignment
         ending = due.ending
         outputs = {}

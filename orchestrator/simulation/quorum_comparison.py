@@ -56,8 +56,6 @@ def simulate_quorums(
     on_progress("measuring", 0.0)
     spec = replace_train_options(spec, workers=workers, start=None)  # virtual workers are given fresh weights
     scenario = build_scenario(spec, assumptions)
-    # One work item stands for the exchange and the step, and takes their time.
-    spec = replace_train_options(spec, exchange="central")
     with freeze_gc():
         simulated = _run_quorums(
             spec if assumptions.compute else strip_metric_options(spec), scenario, assumptions, on_progress
@@ -120,11 +118,15 @@ def _run_quorums(
     simulated: dict[str, VirtualRun] = {}
     for name, quorum in _list_quorums(spec.train).items():
         on_progress(name, 0.0)
+        latency, leases = scenario.choose_protocol(quorum.name)
+        # Without leases, one work item stands for the exchange and the step, and takes their time.
+        exchange = "collective" if leases else "central"
         simulated[name] = run_virtually(
-            replace_train_options(spec, quorum=quorum),
+            replace_train_options(spec, quorum=quorum, exchange=exchange),
             scenario.learner(),
-            latency=scenario.latency,
+            latency=latency,
             faults=scenario.faults,
+            leases=leases,
             max_results=inf if assumptions.compute else MAX_RESULTS,
             progress=partial(on_progress, name),
         )

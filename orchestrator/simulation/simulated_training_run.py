@@ -9,8 +9,9 @@ from itertools import pairwise
 from math import inf, isfinite
 from typing import NamedTuple
 
-from ripieno.orchestrator.core.event_and_action_types import WORKER, Actions, Counts, EventBatch, Result
+from ripieno.orchestrator.core.event_and_action_types import WORKER, Actions, Counts, EventBatch, GradientTimes, Result
 from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.simulation.leasing_pool import LeasingPool
 from ripieno.orchestrator.simulation.simulated_gradient_computation import Learner
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live_refs
@@ -18,6 +19,17 @@ from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.worker_pools.latency_models import Latency
 from ripieno.orchestrator.worker_pools.simulated_pool import Faults, VirtualPool
+
+LEASE_GRADIENTS = 4096
+MIN_LEASE_STEPS = 4
+"""The length of a simulated lease. A longer one costs less per step, but overshoots `max_results` by more."""
+
+
+class Leases(NamedTuple):
+    """The facts that simulated leases need; see `LeasingPool`."""
+
+    gradient_bytes: float
+    backward_share: float
 
 
 class Point(NamedTuple):
@@ -77,25 +89,30 @@ def run_virtually(
     *,
     latency: Latency,
     faults: Faults,
+    leases: Leases | None = None,
     max_results: float = inf,
     progress: Callable[[float], None] = lambda share: None,
 ) -> VirtualRun:
     """Run the spec on the virtual pool.
 
     Args:
+        leases: Lets the workers accept leases, which the engine grants if the spec's exchange is collective.
         max_results: Stop after this many gradient results.
         progress: Called with the fraction of epochs done.
-    Cost: 20 µs per result, plus the cost of the quorum and the learner.
+    Cost: 20 µs per result, or twice that under a lease, plus the cost of the quorum and the learner.
     """
     assert spec.train is not None
-    epochs, workers = spec.train.epochs, spec.train.max_worker_count
+    epochs = spec.train.epochs
     core = build_core(spec, ready=True)
-    pool = VirtualPool(workers, learner.execute, seed=spec.seed, latency=latency, faults=faults, slots=spec.train.slots)
+    pool = _open_pool(spec, learner, latency, faults, leases)
     simulated = VirtualRun()
     try:
         for batch, actions in run_event_loop(core, pool):
             _record_actions(simulated, batch, actions, learner)
             if not actions.closed:
+                if leases and not simulated.points and simulated.answered > max_results:
+                    simulated.failed = "a worker failed in every step"
+                    break
                 continue
             learner.keep(partial(find_live_refs, core))
             progress(
@@ -112,6 +129,27 @@ def run_virtually(
     return simulated
 
 
+def _open_pool(spec: Spec, learner: Learner, latency: Latency, faults: Faults, leases: Leases | None) -> VirtualPool:
+    assert spec.train is not None
+    workers = spec.train.max_worker_count
+    if leases is None:
+        slots = spec.train.slots
+        return VirtualPool(workers, learner.execute, seed=spec.seed, latency=latency, faults=faults, slots=slots)
+    return LeasingPool(
+        workers,
+        learner.execute,
+        learner.values,
+        seed=spec.seed,
+        latency=latency,
+        faults=faults,
+        backward_share=leases.backward_share,
+        gradient_bytes=leases.gradient_bytes,
+        shares_replica=True,
+        lease_steps=max(LEASE_GRADIENTS // spec.train.max_results, MIN_LEASE_STEPS),
+        holds_slots=False,
+    )
+
+
 def _record_actions(simulated: VirtualRun, batch: EventBatch, actions: Actions, learner: Learner) -> None:
     simulated.now_s = batch.now_s
     simulated.answered += sum(isinstance(event, Result) and _is_gradient_result(event) for event in batch.events)
@@ -119,14 +157,26 @@ def _record_actions(simulated: VirtualRun, batch: EventBatch, actions: Actions, 
         if completed.work.counts is Counts.QUORUM and completed.result.failure is None:
             simulated.useful += 1
             simulated.useful_s += completed.result.received_s - completed.dispatched_s
-    for row in actions.rows:
+    for times in actions.leased:
+        simulated.answered += times.gradients
+        if not times.is_late:
+            simulated.useful += times.gradients
+            simulated.useful_s += times.total_s + _estimate_backward_s(times)
+    for time_s, row in actions.time_rows(batch.now_s):
         if "waited_for" in row.metrics:
             metrics = row.metrics
-            point = Point(batch.now_s, int(metrics["waited_for"]), metrics["epoch"], learner.loss(row))
+            point = Point(time_s, int(metrics["waited_for"]), metrics["epoch"], learner.loss(row))
             simulated.points.append(point)
             simulated.samples += metrics["samples"]
+            if not isfinite(point.loss):
+                return
         else:
             simulated.metrics |= row.metrics
+
+
+def _estimate_backward_s(times: GradientTimes) -> float:
+    """Return the time that these gradients took after they were counted. The record has only that of the last."""
+    return times.total_s * times.backward_s / times.duration_s if times.duration_s else 0.0
 
 
 def _is_gradient_result(result: Result) -> bool:

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, auto
-from functools import partial
-from itertools import count
+from functools import cache, partial
+from itertools import count, islice
 from math import inf
-from typing import NamedTuple, cast
+from typing import NamedTuple, Protocol, cast
 
 from ripieno.ballots import Counted
-from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import (
     FAILED_BLOCK,
     RESIDENT,
@@ -34,6 +33,7 @@ from ripieno.orchestrator.strategies.training.lease_messages import (
 )
 from ripieno.orchestrator.strategies.training.lease_steps import LeaseSteps, select_statistics
 from ripieno.orchestrator.strategies.training.process_group_membership import ABSENT
+from ripieno.orchestrator.strategies.training.step_replay_log import SUMMED
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.worker_pools.latency_models import Latency, hash_to_uniform
 from ripieno.orchestrator.worker_pools.simulated_pool import NON_FINITE, Faults
@@ -94,6 +94,16 @@ class Draw(IntEnum):
     MEMBER = auto()
 
 
+class Store(Protocol):
+    """The part of `Values` that virtual leases use."""
+
+    def put(self, ref: Ref, value: Tensors) -> None: ...
+
+    def get(self, ref: Ref) -> Tensors: ...
+
+    def release(self, refs: Collection[Ref]) -> None: ...
+
+
 class Cluster(NamedTuple):
     """The surroundings of virtual leases.
 
@@ -101,16 +111,20 @@ class Cluster(NamedTuple):
         execute: Runs each member's work of the kinds "gradient", "reduce" and "step", on `values`.
         confirms: The weights are on accelerators; see `Operations.confirms`.
         crash: Makes a worker die at a time.
+        backward_share: The fraction of a gradient's time that can overlap with the sum.
+        shares_replica: Only the first member sums and steps, on a replica that all use.
     """
 
     execute: Execute
-    values: Values
+    values: Store
     seed: int
     latency: Latency
     faults: Faults
     step_faults: StepFaults
     confirms: bool
     crash: Callable[[str, float], None]
+    backward_share: float
+    shares_replica: bool
 
 
 class Ending(NamedTuple):
@@ -123,7 +137,7 @@ class Ending(NamedTuple):
 
 
 class VirtualLease:
-    """Takes a lease's steps one at a time. Each member computes and steps on a replica of its own.
+    """Takes a lease's steps one at a time. Unless they share one, the members have a replica each.
 
     Args:
         leases: The members' work items, in order of rank.
@@ -139,6 +153,9 @@ class VirtualLease:
         self._leases = dict(enumerate(leases))
         self._plan = plan
         self._replicas = [{part: lease.inputs[part] for part in REPLICA} for lease in leases]
+        if cluster.shares_replica:
+            self._replicas = self._replicas[:1] * len(leases)
+        self._numbers = [int(lease.place.worker.rpartition("-")[2]) for lease in leases]  # as `Latency` knows them
         self._common = {name: ref for name, ref in leases[0].inputs.items() if name not in REPLICA}
         self._gradients: dict[int, Ref] = {}  # of the open step, by work id
         self._made: set[Ref] = set()  # the values that this lease must release
@@ -194,11 +211,12 @@ class VirtualLease:
     # -- gradients --------------------------------------------------------------------------------------------------
 
     def _start_gradients(self, blocks: Iterable[int]) -> None:
+        hang_s = self._plan.hang_s
         for block in blocks:
             rank = self._plan.jobs[block].rank
             work = self._plan.describe_gradient(self._leases[rank], block)
             work = work._replace(inputs={**self._common, "weights": self._replicas[rank]["weights"]})
-            self.votes.members[rank].passes.append(self._draw_pass(rank, work, block))
+            self.votes.add(rank, self._draw_pass(rank, work, block, hang_s))
 
     def _compute_costs(self, work: Work) -> Costs | None:
         outputs, _ = self._cluster.execute(work._replace(counts=Counts.ASIDE))
@@ -209,7 +227,7 @@ class VirtualLease:
     def _reassign(self) -> None:
         self._start_gradients(self._plan.reassign(self.votes.ballots))
 
-    def _draw_pass(self, rank: int, work: Work, block: int) -> VirtualPass:
+    def _draw_pass(self, rank: int, work: Work, block: int, hang_s: float) -> VirtualPass:
         votes = self.votes
         faults = self._cluster.faults
         step_faults = self._cluster.step_faults
@@ -220,13 +238,11 @@ class VirtualLease:
         if self._happens(max(faults.crash, step_faults.crash_before_sum), work.id, Draw.CRASH):
             self._crash(rank, started_s + duration_s * self._draw(work.id, Draw.MOMENT))
         if self._happens(max(faults.hang, step_faults.hang), work.id, Draw.HANG):
-            duration_s = 2 * self._plan.hang_s
+            duration_s = 2 * hang_s
         ended_s = started_s + duration_s
-        own = VirtualPass(
-            work, block, RETRY in work.params, votes.opened_s, started_s, ended_s, ended_s, self._plan.hang_s
-        )
-        if cast(Mapping[str, bool], work.params[RESIDENT])["overlap"]:
-            own.ready_s -= BACKWARD_SHARE * duration_s
+        own = VirtualPass(work, block, RETRY in work.params, votes.opened_s, started_s, ended_s, ended_s, hang_s)
+        if cast("Mapping[str, bool]", work.params[RESIDENT])["overlap"]:
+            own.ready_s -= self._cluster.backward_share * duration_s
             own.ended_s += step_faults.stall_s * self._happens(step_faults.stall, work.id, Draw.STALL)
         return own
 
@@ -255,14 +271,16 @@ class VirtualLease:
 
     def _average(self, reduced: dict[str, float], counted: Counted) -> None:
         votes = self.votes
-        sums = self._plan.describe_sums(self._leases, counted)
+        shares = self._cluster.shares_replica
+        may_stall = not shares or self._cluster.step_faults.stall > 0
+        sums = self._plan.describe_sums(self._leases if may_stall else {0: self._leases[0]}, counted)
         votes.await_backward({rank: cast(float, work.params.get("stall_s", inf)) for rank, work in sums.items()})
         key = next(self._ids)
         duration_s = self._draw_seconds("reduce", 0, key, Draw.SUM)
         if self._happens(self._cluster.step_faults.crash_in_sum, key, Draw.CRASH_IN_SUM):
             self._crash(self._draw_rank(key), votes.now_s + duration_s * self._draw(key, Draw.MOMENT))
         votes.advance(votes.now_s + duration_s)
-        for rank, work in sums.items():
+        for rank, work in islice(sums.items(), 1 if shares else None):
             try:
                 _, metrics = self._execute(work)
             except WorkFailed as error:
@@ -294,11 +312,17 @@ class VirtualLease:
         gradients = {f"gradient.{index}": self._gradients[work_id] for index, work_id in enumerate(work_ids)}
         unused = set(self._gradients.values())
         self._gradients = {}
-        answers = []
+        answers: list[Mapping[str, float]] = []
+        no_slice = dict.fromkeys(SUMMED, 0.0)  # the statistics of a member that leaves the step to another
         for rank, lease in self._leases.items():
             if rank in self.endings:
                 continue
+            if answers and self._cluster.shares_replica:
+                votes.members[rank].statistics = no_slice
+                continue
             work = plan.describe_step(lease, rank)
+            if self._cluster.shares_replica:
+                work = work._replace(params={**work.params, "rank": 0, "size": 1})
             try:
                 inputs = ChainMap(self._replicas[rank], gradients)
                 outputs, metrics = self._execute(work._replace(id=next(self._ids), inputs=inputs))
@@ -306,7 +330,7 @@ class VirtualLease:
                 self._fail(rank, error.failure, {FAILED_STEP: float(work.round)})
                 continue
             unused.update(self._replicas[rank].values())
-            self._replicas[rank] = {part: outputs[f"{RESIDENT}_{part}"] for part in REPLICA}
+            self._replicas[rank] |= {part: outputs[f"{RESIDENT}_{part}"] for part in REPLICA}
             votes.members[rank].checksum = None if self._cluster.confirms else metrics["checksum"]
             votes.members[rank].statistics = select_statistics(metrics)
             answers.append(metrics)
@@ -315,7 +339,7 @@ class VirtualLease:
         if not answers:
             raise ExchangeAborted("no member has taken the step")
         votes.now_s += self._draw_seconds("step", 0, next(self._ids), Draw.STEP)
-        return answers[0]
+        return {**answers[0], "members": len(self._leases)}
 
     def _execute(self, work: Work) -> tuple[Mapping[str, Ref], Mapping[str, float]]:
         outputs, metrics = self._cluster.execute(work)
@@ -344,6 +368,7 @@ class VirtualLease:
         if not ranks:
             return
         report = encode_message(self._plan.make_report(self.votes.voted_s))
+        get_value = cache(self._cluster.values.get)
         for rank in ranks:
             metrics = self._plan.summarize(rank) | dict(problems)
             own_failure = None
@@ -352,7 +377,7 @@ class VirtualLease:
                 own_failure = failed.failure
             if failure is None and not (own_failure and own_failure.cause is Cause.BAD_REPLY):
                 metrics[CONNECTED] = 1.0
-            replica = {part: self._cluster.values.get(ref) for part, ref in self._replicas[rank].items()}
+            replica = {part: get_value(ref) for part, ref in self._replicas[rank].items()}
             self.endings[rank] = Ending(own_failure or failure, metrics, report, replica)
 
     # -- random numbers ---------------------------------------------------------------------------------------------
@@ -367,5 +392,4 @@ class VirtualLease:
         return int(self._draw(key, Draw.MEMBER) * len(self._leases))
 
     def _draw_seconds(self, kind: str, rank: int, key: int, draw: Draw) -> float:
-        number = int(self._leases[rank].place.worker.rpartition("-")[2])
-        return self._cluster.latency.seconds(kind, number, self.votes.now_s, self._draw(key, draw))
+        return self._cluster.latency.seconds(kind, self._numbers[rank], self.votes.now_s, self._draw(key, draw))

@@ -43,6 +43,7 @@ CUTS = "cuts"
 
 SUMMED = ("change_norm2", "step_norm2", "step_dot_gradient")
 SHARD = "shard."
+PREVIOUS = "previous"
 CHECKSUM_BITS = 52  # a metric is a float64
 
 
@@ -52,12 +53,15 @@ class StepParams(AggregateParams, frozen=True, kw_only=True):
     Attributes:
         keep: The number of weight versions that the next LAWA average needs, if this step computes one.
         mean_norm2: The squared norm of the whole mean gradient, for clipping when each rank has only a shard.
+        carries_previous: For `step_replica`: pass the mean gradient and the update on to the next step, in the part
+            "previous". A simulation needs them for the quorum's statistics, and a replay does not.
     """
 
     rank: int = 0
     size: int = 1
     keep: int = 0
     mean_norm2: float | None = None
+    carries_previous: bool = False
 
 
 class Replica:
@@ -163,6 +167,9 @@ class Replica:
         """
         flat = self.weights[PARAMETERS]
         shard = slice(len(flat) * request.rank // request.size, len(flat) * (request.rank + 1) // request.size)
+        if PREVIOUS in self.parts:
+            self._previous = dict(self.parts.pop(PREVIOUS))
+            self._previous_slice = shard
         has_previous = request.keep_mean and shard == self._previous_slice
         self._previous = self._previous if has_previous else {}
         found = mean.measured or self._measure_gradient(mean.gradient)
@@ -193,6 +200,8 @@ class Replica:
             self.parts |= {f"kept.{number}": kept for number, kept in enumerate(versions[-request.keep :])}
         if request.keep_mean:
             torch.sub(flat[shard], self._previous["update"], out=self._previous["update"])
+        if request.carries_previous:
+            self.parts[PREVIOUS] = self._previous
         metrics |= {"learning_rate": options["lr"], "members": request.size}
         rates: dict[str, Scalar] = {}
         if request.keep_mean or request.measure_rate:
