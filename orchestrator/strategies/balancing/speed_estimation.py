@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 
 import numpy as np
@@ -48,20 +49,20 @@ class SpeedEstimate(Struct, frozen=True):
         """
         time = np.array(seconds, np.float64)
         rates = np.array(costs, np.float64) / np.where(time > 0, time, np.inf)
-        step = rates / _select_quantile(rates.T, 2)[:, None].clip(min=np.finfo(np.float64).tiny)
+        step = rates / np.maximum(_select_quartiles(rates.T)[1, :, None], sys.float_info.min)
         history = (*self.history[1 - WINDOW :], step.astype(STORED_TYPE).tobytes())
         if len(history) < MIN_STEPS:
             return SpeedEstimate(self.speeds, self.measure, history)
         recent = np.frombuffer(b"".join(history), STORED_TYPE).reshape(len(history), *step.shape)
         measure = self._choose_measure(recent) if len(costs) > 1 else 0
         ratios = recent[:, measure]
-        middle = _select_quantile(ratios, 2)
+        low, middle, high = _select_quartiles(ratios)
         old = np.array(self.speeds) if measure == self.measure else np.ones(len(time))
-        is_faster = _select_quantile(ratios, 1) > old * TOLERANCE
-        is_slower = _select_quantile(ratios, 3) * TOLERANCE < old
+        is_faster = low > old * TOLERANCE
+        is_slower = high * TOLERANCE < old
         speeds = np.where(is_faster | is_slower, middle, old)
         speeds[(middle < TOLERANCE) & (middle * TOLERANCE > 1)] = 1.0
-        is_known = np.count_nonzero(ratios, axis=0) >= MIN_STEPS
+        is_known = (ratios > 0).sum(axis=0) >= MIN_STEPS
         return SpeedEstimate(tuple(np.where(is_known, speeds, old).tolist()), measure, history)
 
     def select(self, ranks: Sequence[int | None]) -> SpeedEstimate:
@@ -78,19 +79,18 @@ class SpeedEstimate(Struct, frozen=True):
         return best if errors[best] <= BETTER_FIT * errors[self.measure] else self.measure
 
 
-def _select_quantile(values: Floats, quarter: int) -> Floats:
-    """Return a quartile of each column's positive values, or 0. The outer ones round outward, the median upward."""
-    known = np.count_nonzero(values, axis=0)
+def _select_quartiles(values: Floats) -> Floats:
+    """Return the three quartiles of each column's positive values, or 0. The outer ones round outward."""
+    known = (values > 0).sum(axis=0)
     outer = (known - 1) // 4
-    position = (outer, known // 2, known - 1 - outer)[quarter - 1]
-    rows = (len(values) - known + position).clip(0, len(values) - 1)
-    quantiles: Floats = np.sort(values, axis=0)[rows, np.arange(values.shape[1])]
-    return quantiles
+    rows = np.array([outer, known // 2, known - 1 - outer]) - known
+    quartiles: Floats = np.sort(values, axis=0)[rows, np.arange(values.shape[1])]
+    return quartiles
 
 
 def _measure_error(ratios: Floats) -> float:
     """Return the upper quartile of the relative distance between a step's speed and its rank's median."""
-    middle = np.broadcast_to(_select_quantile(ratios, 2), ratios.shape)[ratios > 0]
+    middle = np.broadcast_to(_select_quartiles(ratios)[1], ratios.shape)[ratios > 0]
     known = ratios[ratios > 0]
     errors = np.sort(np.maximum(known / middle, middle / known))
     return max(float(errors[len(errors) * 3 // 4]) - 1, MIN_ERROR) if len(errors) else np.inf
