@@ -24,11 +24,41 @@ OPTIONS = (
 RANK_ATTRIBUTES = ("rank", "process_index")  # PyTorch's name and Accelerate's
 
 
-class BatchLoader:
+class BatchReader:
     """A DataLoader that is told which batches to read while it runs.
 
     Attributes:
         prefetch: The number of batches that its processes read ahead.
+    """
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self.prefetch = loader.num_workers * (loader.prefetch_factor or 0)
+        self._requests = _Requests()
+        collate, options = partial(_collate, loader.collate_fn), {name: getattr(loader, name) for name in OPTIONS}
+        dataset: Any = _Batched(loader.dataset) if getattr(loader.dataset, "__getitems__", None) else loader.dataset
+        self._loader = DataLoader(dataset, batch_sampler=self._requests, collate_fn=collate, **options)
+
+    def start(self, get_indices: Callable[[int], Any]) -> Callable[[Sequence[int]], Any]:
+        """Begin a pass. The result takes the block to load and those to read ahead, and returns the first's batch."""
+        requests, loaded = self._requests, dict[int, Any]()
+        requests.missing, requests.sent = deque(), deque()
+        iterator = iter(self._loader)
+
+        def load(blocks: Sequence[int]) -> Any:
+            for block in loaded.keys() - set(blocks):
+                del loaded[block]
+            missing = (block for block in blocks if block not in loaded and block not in requests.sent)
+            requests.missing = deque((block, get_indices(block)) for block in missing)
+            while blocks[0] not in loaded:
+                batch = next(iterator)
+                loaded[requests.sent.popleft()] = batch
+            return loaded.pop(blocks[0])
+
+        return load
+
+
+class BatchLoader(BatchReader):
+    """A `BatchReader` that derives every rank's batches from this rank's sampler.
 
     Raises:
         LoopError: The loader cannot read another rank's batches.
@@ -51,11 +81,8 @@ class BatchLoader:
                 f"`share` needs a sampler that divides one data set among all {world_size} ranks, but got "
                 f"{type(self._sharded or self._batches).__name__}. Pass sampler=DistributedSampler(dataset)."
             )
-        self._world_size, self.prefetch = world_size, loader.num_workers * (loader.prefetch_factor or 0)
-        self._requests = _Requests()
-        collate, options = partial(_collate, loader.collate_fn), {name: getattr(loader, name) for name in OPTIONS}
-        dataset: Any = _Batched(loader.dataset) if getattr(loader.dataset, "__getitems__", None) else loader.dataset
-        self._loader = DataLoader(dataset, batch_sampler=self._requests, collate_fn=collate, **options)
+        self._world_size = world_size
+        super().__init__(loader)
 
     @property
     def sampler_epoch(self) -> int:
@@ -84,24 +111,6 @@ class BatchLoader:
         if {len(shard) for shard in shards} != {len(self._batches)}:
             raise LoopError(f"the sampler must give each rank {len(self._batches)} batches; pad or drop the last ones.")
         return shards
-
-    def start(self, get_indices: Callable[[int], Any]) -> Callable[[Sequence[int]], Any]:
-        """Begin a pass. The result takes the block to load and those to read ahead, and returns the first's batch."""
-        requests, loaded = self._requests, dict[int, Any]()
-        requests.missing, requests.sent = deque(), deque()
-        iterator = iter(self._loader)
-
-        def load(blocks: Sequence[int]) -> Any:
-            for block in loaded.keys() - set(blocks):
-                del loaded[block]
-            missing = (block for block in blocks if block not in loaded and block not in requests.sent)
-            requests.missing = deque((block, get_indices(block)) for block in missing)
-            while blocks[0] not in loaded:
-                batch = next(iterator)
-                loaded[requests.sent.popleft()] = batch
-            return loaded.pop(blocks[0])
-
-        return load
 
     def _find_seeded(self) -> Any:
         sampler = self._batches

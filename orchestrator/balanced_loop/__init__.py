@@ -1,0 +1,1 @@
+"""`ripieno.distributed.balance`, which runs in the processes of a script. Start at `balanced_loader.py`."""

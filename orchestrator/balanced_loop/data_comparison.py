@@ -1,0 +1,130 @@
+"""A check that an index means the same sample on all ranks, in spite of random augmentation and rounding."""
+
+from __future__ import annotations
+
+import random
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from numbers import Real
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader
+
+from ripieno.orchestrator.errors import LoopError
+
+SAMPLES = 8
+TOLERANCE = 1e-4
+SAME_DATA = "Give all ranks the same data set, built with the same seed, and divide it with a DistributedSampler."
+
+
+class Digest(NamedTuple):
+    """A projection of some values, and their norm."""
+
+    projection: float
+    norm: float
+
+    def matches(self, other: Digest) -> bool:
+        return abs(self.projection - other.projection) <= TOLERANCE * self.norm
+
+
+class Fingerprint(NamedTuple):
+    """The digest of each field of some samples, and the fields that changed between two readings."""
+
+    samples: list[dict[str, Digest]]
+    random_fields: set[str]
+
+
+def select_samples(batches: Sequence[Sequence[Any]]) -> list[Any]:
+    return [index for batch in batches for index in batch][:SAMPLES]
+
+
+def take_fingerprint(loader: DataLoader[Any], indices: Sequence[Any]) -> Fingerprint:
+    """Read samples twice with fixed seeds. If the loader has workers, a worker reads, since it may open files."""
+    readings = DataLoader(
+        loader.dataset,
+        batch_sampler=[[index] for index in indices] * 2,
+        collate_fn=_digest_and_reseed,
+        num_workers=min(loader.num_workers, 1),
+        worker_init_fn=_SeededStart(loader.worker_init_fn),
+        multiprocessing_context=loader.multiprocessing_context,
+        timeout=loader.timeout,
+        generator=torch.Generator(),
+    )
+    with _borrow_generators():
+        digests = list(readings)
+    samples = digests[: len(indices)]
+    pairs = zip(samples, digests[len(indices) :], strict=True)
+    return Fingerprint(samples, {name for first, second in pairs for name in _list_differences(first, second)})
+
+
+def compare_fingerprints(fingerprints: Sequence[Fingerprint], indices: Sequence[Any]) -> None:
+    """Raise LoopError if a field that is not random differs between ranks."""
+    random_fields = {name for fingerprint in fingerprints for name in fingerprint.random_fields}
+    for rank, fingerprint in enumerate(fingerprints):
+        for index, first, other in zip(indices, fingerprints[0].samples, fingerprint.samples, strict=True):
+            if fields := _list_differences(first, other) - random_fields:
+                raise LoopError(
+                    f"the data sets of ranks 0 and {rank} differ in dataset[{index}]{min(fields)}. {SAME_DATA}"
+                )
+
+
+class _SeededStart:
+    def __init__(self, start: Any) -> None:
+        self._start = start
+
+    def __call__(self, worker: int) -> None:
+        if self._start is not None:
+            self._start(worker)
+        _seed_generators()
+
+
+def _seed_generators() -> None:
+    random.seed(0)
+    np.random.seed(0)
+    torch.default_generator.manual_seed(0)
+
+
+@contextmanager
+def _borrow_generators() -> Iterator[None]:
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
+    try:
+        with torch.random.fork_rng(devices=[]):
+            _seed_generators()
+            yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+
+
+def _digest_and_reseed(batch: Any) -> dict[str, Digest]:
+    _seed_generators()
+    return dict(_digest_fields(batch[0] if isinstance(batch, list) else batch, ""))
+
+
+def _digest_fields(value: Any, name: str) -> Iterator[tuple[str, Digest]]:
+    """Yield a digest of each array, number and string. Objects of other types are not compared."""
+    if isinstance(value, Mapping):
+        for key, item in value.items():
+            yield from _digest_fields(item, f"{name}[{key!r}]")
+    elif isinstance(value, str | bytes):
+        yield name, Digest(zlib.crc32(repr(value).encode()), 0.0)
+    elif isinstance(value, tuple) or (isinstance(value, list) and not all(isinstance(item, Real) for item in value)):
+        for position, item in enumerate(value):
+            yield from _digest_fields(item, f"{name}[{position}]")
+    elif isinstance(value, torch.Tensor):
+        if value.layout == torch.strided and not value.is_complex() and not value.is_nested:
+            yield from _digest_fields(value.detach().cpu().double().numpy(), name)
+    elif isinstance(value, Real | list) or hasattr(value, "__array_interface__"):
+        array = np.asarray(value)
+        if array.dtype.kind in "biuf":
+            numbers = np.nan_to_num(array.astype(np.float64).ravel(), posinf=0, neginf=0)
+            yield name, Digest(float(numbers @ np.cos(np.arange(len(numbers)))), float(np.linalg.norm(numbers)))
+
+
+def _list_differences(first: Mapping[str, Digest], second: Mapping[str, Digest]) -> set[str]:
+    shared = first.keys() & second.keys()
+    return (first.keys() ^ second.keys()) | {name for name in shared if not first[name].matches(second[name])}

@@ -1,0 +1,129 @@
+"""The exchange of small messages between ranks, through the store of the script's process group.
+
+Unlike a collective, a store lets a rank say that it leaves without waiting for the others. It also needs no device,
+and cannot be confused with the script's own collectives.
+"""
+
+from __future__ import annotations
+
+import io
+import itertools
+import os
+import pickle
+import sys
+import threading
+import time
+import traceback
+from contextlib import suppress
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+import torch.distributed as dist
+
+from ripieno.orchestrator.errors import LoopError
+
+T = TypeVar("T")
+
+DEADLOCK_S = 30.0
+LEAVE_TOGETHER = "Leave the loop on all ranks in the same step, and not within `for batch in step`."
+
+_numbers = itertools.count()
+
+
+class Exchange(Protocol):
+    """Rounds in which every rank either sends a message or leaves the loop."""
+
+    rank: int
+    world_size: int
+
+    def gather(self, message: T) -> list[T]:
+        """Return each rank's message. Raises LoopError if a rank has left instead."""
+
+    def leave(self, reason: str, *, within_step: bool) -> None:
+        """Answer the next round without waiting. `within_step` says that the others may be in a collective."""
+
+
+class _Departure(NamedTuple):
+    reason: str
+
+
+class StoreExchange:
+    """An `Exchange` among all ranks of the default process group, which must create theirs in the same order."""
+
+    def __init__(self) -> None:
+        self.rank = dist.get_rank() if dist.is_initialized() else 0
+        self.world_size = dist.get_world_size() if dist.is_initialized() else 1
+        self._round = 0
+        self._completed = 0  # the latest round in which this rank has heard from all
+        self._deleted = 0
+        if self.world_size > 1:
+            assert dist.group.WORLD is not None
+            store: Any = dist.group.WORLD.get_group_store()
+            prefix = f"ripieno/balance/{next(_numbers)}"
+            self._store: Any = dist.PrefixStore(prefix, store.clone())  # waiting blocks a connection
+
+    def gather(self, message: T) -> list[T]:
+        if self.world_size == 1:
+            return [message]
+        try:
+            records = io.BytesIO(self._post(message) or self._store.get(f"{self._round}/all"))
+        except RuntimeError as error:
+            raise LoopError(
+                f"rank {self.rank} has lost the other ranks: one has ended, or has not reached this step within the "
+                f"process group's timeout ({error}). {LEAVE_TOGETHER}"
+            ) from error
+        self._completed = self._round
+        messages = dict(pickle.load(records) for _ in range(self.world_size))
+        for rank, other in sorted(messages.items()):
+            if isinstance(other, _Departure):
+                raise RankLeft(f"rank {rank} has left the loop, but rank {self.rank} goes on. {other.reason}")
+        return [messages[rank] for rank in range(self.world_size)]
+
+    def leave(self, reason: str, *, within_step: bool) -> None:
+        if self.world_size == 1:
+            return
+        with suppress(RuntimeError):  # the store ends with rank 0, which may be ahead
+            self._post(_Departure(reason))
+            if within_step:
+                arguments = (self._store.clone(), self._round, threading.get_ident(), DEADLOCK_S)
+                threading.Thread(target=self._end_deadlock, args=arguments, daemon=True).start()
+
+    def _post(self, message: object) -> bytes | None:
+        """Add to the next round. The last rank to arrive publishes all messages, and returns them."""
+        store = self._store
+        self._round += 1
+        record: Any = pickle.dumps((self.rank, message))
+        store.append(f"{self._round}/records", record)
+        arrived = store.add(f"{self._round}/count", 1)
+        read_by_all = range(self._deleted, self._completed)
+        self._deleted = self._completed
+        if arrived == self.world_size:
+            records: Any = store.get(f"{self._round}/records")
+            store.set(f"{self._round}/all", records)
+            return bytes(records)
+        if arrived == 1:  # this rank has time to spare
+            for number, name in itertools.product(read_by_all, ("records", "count", "all")):
+                store.delete_key(f"{number}/{name}")
+        return None
+
+    def _end_deadlock(self, store: dist.Store, number: int, thread: int, patience_s: float) -> None:
+        """End this process if it waits for ranks that still wait for its gradient. Nothing else would free them."""
+        blocked_s = 0.0
+        with suppress(RuntimeError):
+            while blocked_s < patience_s:
+                time.sleep(0.5)
+                if self._round > number + 1 or store.check([f"{number}/all"]):
+                    return
+                blocked_s = blocked_s + 0.5 if _is_communicating(thread) else 0.0
+            message = f"rank {self.rank} has left a step that the other ranks are still in. {LEAVE_TOGETHER}"
+            print(f"LoopError: {message}", file=sys.stderr, flush=True)
+            os._exit(1)
+
+
+class RankLeft(LoopError):
+    """Another rank has left the loop. All ranks know that, so no further round follows."""
+
+
+def _is_communicating(thread: int) -> bool:
+    frame = sys._current_frames().get(thread)
+    modules = [caller.f_globals.get("__name__", "") for caller, _ in traceback.walk_stack(frame)] if frame else []
+    return any(module.startswith(("torch.distributed.distributed_c10d", __name__)) for module in modules)

@@ -1,0 +1,159 @@
+"""A rank's own time in each step, without its waiting for other ranks, and without waiting for the device."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from time import perf_counter
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+PASS_OVER_FORWARD = 3.0  # a backward pass takes about twice as long as a forward pass
+
+
+class Timing(NamedTuple):
+    """A rank's time in the step with this index. `compute_s` is 0 if it could not be measured."""
+
+    step: int
+    compute_s: float
+    loading_s: float
+
+
+class _HostEvent:
+    """The part of `torch.Event` that is used here, for the CPU."""
+
+    def __init__(self) -> None:
+        self._time_s = perf_counter()
+
+    def query(self) -> bool:
+        return True
+
+    def elapsed_time(self, end: _HostEvent) -> float:
+        return (end._time_s - self._time_s) * 1000
+
+
+@dataclass
+class _Intervals:
+    step: int
+    compute: list[tuple[Any, Any]] = field(default_factory=list)
+    loading: list[tuple[Any, Any]] = field(default_factory=list)
+    is_complete: bool = True
+
+
+class StepClock:
+    """Records events in the device's stream, and reads them once the device has passed them.
+
+    On an accelerator, loading thus counts only while it leaves the device idle. One of the two `watch` methods
+    determines what counts as computation.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._ended = deque[_Intervals]()
+        self._current = _Intervals(0)
+        self._scale = 1.0
+        self._is_in_pass = False
+        self._start: Any = None
+        self._end_pass: Callable[[], None] = lambda: None
+
+    @contextmanager
+    def watch_gradients(self, parameters: Sequence[nn.Parameter], on_gradient: Callable[[], None]) -> Iterator[None]:
+        """Count each pass up to its last gradient, for back ends that wait for other ranks only after that.
+
+        Only the parameter whose gradient came last keeps its hook, until a pass does not reach it.
+        """
+        hooks: dict[nn.Parameter, Any] = {}
+        latest: list[Any] = []
+
+        def record(parameter: nn.Parameter) -> None:
+            if self._is_in_pass:
+                on_gradient()
+                latest[:] = parameter, self._record_event()
+
+        def keep_hooks(kept: Iterable[nn.Parameter]) -> None:
+            wanted = {parameter for parameter in kept if parameter.requires_grad}
+            for parameter in hooks.keys() - wanted:
+                hooks.pop(parameter).remove()
+            for parameter in wanted - hooks.keys():
+                hooks[parameter] = parameter.register_post_accumulate_grad_hook(record)
+
+        def end_pass() -> None:
+            if latest:
+                self._current.compute.append((self._start, latest[1]))
+            else:
+                self._current.is_complete = False
+            keep_hooks(latest[:1] or parameters)
+            latest.clear()
+
+        self._end_pass = end_pass
+        keep_hooks(parameters)
+        try:
+            yield
+        finally:
+            keep_hooks(())
+
+    @contextmanager
+    def watch_forward(self, modules: Sequence[nn.Module]) -> Iterator[None]:
+        """Count the forward passes of modules, from the arrival of their weights, for back ends that wait often."""
+
+        def begin(*_: object) -> None:
+            if self._is_in_pass:
+                self._start = self._record_event()
+
+        def end(*_: object) -> None:
+            if self._is_in_pass:
+                self._current.compute.append((self._start, self._record_event()))
+
+        self._scale = PASS_OVER_FORWARD
+        with ExitStack() as hooks:
+            for module in modules:
+                hooks.enter_context(module.register_forward_pre_hook(torch.compiler.disable(begin)))
+                hooks.enter_context(module.register_forward_hook(torch.compiler.disable(end), prepend=True))
+            yield
+
+    @contextmanager
+    def time_step(self, step: int) -> Iterator[None]:
+        self._current = _Intervals(step)
+        yield
+        self._ended.append(self._current)
+
+    @contextmanager
+    def time_loading(self) -> Iterator[None]:
+        start = self._record_event()
+        yield
+        self._current.loading.append((start, self._record_event()))
+
+    @contextmanager
+    def time_pass(self) -> Iterator[None]:
+        self._start = self._record_event()
+        self._is_in_pass = True
+        try:
+            yield
+        finally:
+            self._is_in_pass = False
+        self._end_pass()
+
+    def take_timings(self) -> list[Timing]:
+        """Return the steps that the device has completed since the last call."""
+        timings = []
+        while self._ended and all(end.query() for _, end in self._ended[0].compute + self._ended[0].loading):
+            step = self._ended.popleft()
+            compute_s = _add_seconds(step.compute) * self._scale if step.is_complete else 0.0
+            timings.append(Timing(step.step, compute_s, _add_seconds(step.loading)))
+        return timings
+
+    def _record_event(self) -> Any:
+        if self._device.type == "cpu":
+            return _HostEvent()
+        module = torch.get_device_module(self._device)
+        event = module.Event(enable_timing=True)
+        event.record(module.current_stream(self._device))
+        return event
+
+
+def _add_seconds(intervals: Iterable[tuple[Any, Any]]) -> float:
+    return float(sum(start.elapsed_time(end) for start, end in intervals)) / 1000

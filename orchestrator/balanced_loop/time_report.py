@@ -1,0 +1,58 @@
+"""The few lines that say where a script's time went."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import fmean
+
+from msgspec.structs import asdict
+
+from ripieno.orchestrator.strategies.balancing.waiting_causes import RankStep, WaitingTime, attribute_waiting
+
+CHUNK_STEPS = 32
+MIN_STEPS = 8
+NOTABLE_SHARE = 0.05
+SLOW_SPEED = 0.9
+NAMED_RANKS = 4
+
+
+class TimeReport:
+    """Adds up the waiting that balancing has left. It reports once, and again only for a new largest cause."""
+
+    def __init__(self) -> None:
+        self._chunk: list[Sequence[RankStep]] = []
+        self._reported: set[str] = set()
+        self._steps = 0
+        self._changed_steps = 0
+        self._compute_s = 0.0
+        self._waiting = WaitingTime()
+
+    def add(self, step: Sequence[RankStep], *, is_changed: bool) -> None:
+        self._steps += 1
+        self._changed_steps += is_changed
+        self._compute_s += fmean(part.compute_s for part in step)
+        self._chunk.append(step)
+        if len(self._chunk) == CHUNK_STEPS:
+            self._waiting += attribute_waiting(self._chunk)
+            self._chunk = []
+
+    def take_lines(self, speeds: Sequence[float]) -> list[str]:
+        """Return what is worth saying at the end of an epoch, given each rank's speed."""
+        if self._steps < MIN_STEPS:
+            return []
+        waiting = self._waiting + attribute_waiting(self._chunk)
+        total_s = self._compute_s + waiting.total_s
+        cause = waiting.largest_cause if waiting.total_s >= NOTABLE_SHARE * total_s else ""
+        if self._reported and (not cause or cause in self._reported):
+            return []
+        self._reported.add(cause)
+        slow = sorted((speed, rank) for rank, speed in enumerate(speeds) if speed < SLOW_SPEED)[:NAMED_RANKS]
+        stragglers = "".join(f"; rank {rank} is {1 / speed:.1f} times slower" for speed, rank in slow)
+        shares = ", ".join(
+            f"{name.replace('_', ' ')} {time_s / total_s:.0%}" for name, time_s in asdict(waiting).items()
+        )
+        lines = [
+            f"work moved in {self._changed_steps:,} of {self._steps:,} measured steps{stragglers}",
+            f"waiting still took {waiting.total_s / total_s:.0%} of the passes' time: {shares}",
+        ]
+        return [*lines, f"for {cause.replace('_', ' ')}, {waiting.remedy}"] if cause else lines
