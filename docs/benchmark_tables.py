@@ -474,6 +474,21 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Workers": "workers", "First job, s": with_range("run, s"),
          "Second job's wait, s": with_range("second run waits, s")},
     ),
+    "stragglers": Table(
+        "stragglers", "stragglers",
+        {"Case": "case", "Back end": "backend", "Samples/s over unbalanced": "gain", "Target": "target",
+         "Share of the limit, unbalanced": "unbalanced, of the limit", "Balanced": "balanced, of the limit"},
+        having="gain",
+    ),
+    "stragglers_text": Table(
+        "stragglers", "stragglers",
+        {"Script": "script", "Ranks": "ranks", "Tokens/s": "tokens/s", "Over unbalanced": "over unbalanced",
+         "Share of the limit": "of the limit", "Peak memory over unbalanced": "memory over unbalanced"},
+        having="script",
+    ),
+    "stragglers_planning": Table(
+        "stragglers", "stragglers", {"Work": "work", "Time per step, ms": "ms"}, having="work"
+    ),
     "gallery": Table(
         "gallery", "gallery",
         {"Task": "task", "Verb": "verb", "Metric": "metric", "Ripieno": "Ripieno", "Plain loop": "a plain loop"},

@@ -19,6 +19,7 @@ nav:
       - tutorial-federated.md
       - tutorial-search.md
       - commands.md
+      - balance.md
       - own-loop.md
       - porting.md
       - migrating.md
@@ -95,6 +96,7 @@ nav:
       - reproducibility.md
   - Benchmarks:
       - benchmarks/index.md
+      - benchmarks/stragglers.md
       - benchmarks/backup-workers.md
       - benchmarks/multi-node.md
       - benchmarks/overhead.md
