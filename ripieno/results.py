@@ -16,7 +16,14 @@ if TYPE_CHECKING:
     from ripieno.orchestrator.replay.run_status import Run
     from ripieno.orchestrator.simulation.per_quorum_results import Row, SimulationResult
     from ripieno.orchestrator.simulation.simulated_training_run import Point
-    from ripieno.orchestrator.summary.run_outcome_types import Faults, Outcome, ReplayResult, TimeSaved, WorkerStats
+    from ripieno.orchestrator.summary.run_outcome_types import (
+        Faults,
+        Outcome,
+        ReplayResult,
+        TimeSaved,
+        Waiting,
+        WorkerStats,
+    )
 
 _EXPORTS = {
     "AuditEntry": "ripieno.orchestrator.client.admin_calls",
@@ -38,6 +45,7 @@ _EXPORTS = {
     "Outcome": "ripieno.orchestrator.summary.run_outcome_types",
     "ReplayResult": "ripieno.orchestrator.summary.run_outcome_types",
     "TimeSaved": "ripieno.orchestrator.summary.run_outcome_types",
+    "Waiting": "ripieno.orchestrator.summary.run_outcome_types",
     "WorkerStats": "ripieno.orchestrator.summary.run_outcome_types",
 }
 
@@ -60,6 +68,7 @@ __all__ = [
     "TimeSaved",
     "Usage",
     "User",
+    "Waiting",
     "WorkerStats",
     "WorkerStatus",
 ]

@@ -29,6 +29,7 @@ from ripieno.orchestrator.summary.run_outcome_types import (
     TimeSaved,
     WorkerStats,
 )
+from ripieno.orchestrator.summary.waiting_formatting import list_waiting_rows
 from ripieno.orchestrator.text_formatting import (
     format_count,
     format_duration,
@@ -84,6 +85,8 @@ def render_outcome(
     ]
     if outcome.time_saved is not None:
         rows.append(("time saved", _format_time_saved(outcome.time_saved)))
+    if outcome.waiting is not None:
+        rows.extend(list_waiting_rows(outcome.waiting))
     rows.extend(outcome.rows)
     if outcome.speed:
         rows.append(("speed", _format_speed(outcome.speed)))

@@ -452,6 +452,11 @@ class ClosedRound(NamedTuple):
     arrived: int
 
 
+COST = "cost"
+LOADING = "loading_s"
+"""Metrics of a gradient that only statistics use: the size of its batch in any unit, and the time to load it."""
+
+
 class GradientTimes(NamedTuple):
     """Gradients that one worker computed under a lease, all in time or all late. Most fields describe the last one.
 
@@ -459,6 +464,8 @@ class GradientTimes(NamedTuple):
         gradients: Their number; 0 for a late one that is still running.
         total_s: The sum of their durations.
         backward_s: The time that it needed after it was counted.
+        cost, loading_s: Its metrics `COST` and `LOADING`, or 0 if they were not measured.
+        total_backward_s: The sum of their `backward_s`; 0 in older journals.
     """
 
     worker: str
@@ -470,6 +477,25 @@ class GradientTimes(NamedTuple):
     total_s: float = 0.0
     backward_s: float = 0.0
     is_retry: bool = False
+    cost: float = 0.0
+    loading_s: float = 0.0
+    total_backward_s: float = 0.0
+
+    @property
+    def after_count_s(self) -> float:
+        """The time that all these gradients needed after they were counted."""
+        return self.total_backward_s or self.gradients * self.backward_s
+
+
+class StepEnd(NamedTuple):
+    """The worker that ended a step last, and the mean of those whose gradients it used. No time includes waiting."""
+
+    worker: str
+    cost: float
+    compute_s: float
+    loading_s: float
+    mean_cost: float
+    mean_compute_s: float
 
 
 class WorkerAvailability(NamedTuple):
@@ -495,6 +521,7 @@ class Actions(Struct):
         late: Ids of work that continues only to be timed; its outputs are not needed.
         waiting: The reason that the run is waiting for workers; normally "".
         leased: The gradients of a lease that has ended. Its rounds are in `rows`, `decided` and `closed`.
+        step_ends: One for each step of that lease.
     """
 
     submit: list[Assignment] = []
@@ -506,6 +533,7 @@ class Actions(Struct):
     closed: list[ClosedRound] = []
     waiting: str = ""
     leased: list[GradientTimes] = []
+    step_ends: list[StepEnd] = []
 
     def time_rows(self, now_s: float) -> list[tuple[float, Row]]:
         """Return each row with its time. The rows of a lease are older than their event batch."""

@@ -14,7 +14,7 @@ from typing import Any, TypeVar, get_args, get_origin
 import msgspec
 
 FORMAT = 1
-"""Raise it when a stored class gains a field, or one changes its meaning."""
+"""Raise it when a field changes its meaning, or a new field's default would be wrong for older statistics."""
 
 T = TypeVar("T")
 

@@ -10,13 +10,15 @@ from traceback import format_exc
 from typing import Literal
 
 import structlog
+from msgspec import structs
 
 from ripieno.orchestrator.running.run_folder_creation import get_model_files
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
+from ripieno.orchestrator.running.waiting_report import explain_waiting
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.summary.late_worker_results import compute_quantiles
 from ripieno.orchestrator.summary.run_outcome_file import save_outcome
-from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN, Outcome
+from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN, Outcome, Waiting
 from ripieno.orchestrator.summary.run_statistics import Summary, select_latest_metrics
 from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport
 from ripieno.orchestrator.tracking.tracking_outcome import apply_report
@@ -32,13 +34,17 @@ def report_outcome(
 ) -> Outcome:
     """Finish the MLflow run and save the outcome in the run folder."""
     peak_memory_bytes = getrusage(RUSAGE_SELF).ru_maxrss * 1024
+    waiting = None
+    with ending.tolerate_failure("the causes of the waiting time"):
+        waiting = explain_waiting(run.spec, summary.waiting)
     recorded = None
     if tracker is not None:
-        recorded = tracker.finish(_build_final(run, ending, summary, peak_memory_bytes), TRACKER_TIMEOUT_S)
+        final = _build_final(run, ending, summary, peak_memory_bytes)
+        recorded = tracker.finish(final if waiting is None else _add_waiting(final, waiting), TRACKER_TIMEOUT_S)
         if not recorded.complete:
             _log.warning("tracking_incomplete", message=recorded.message)
     outcome = _build_outcome(run, ending, summary, peak_memory_bytes, recorded)
-    outcome = replace(outcome, total_memory_bytes=total_memory_bytes)
+    outcome = replace(outcome, total_memory_bytes=total_memory_bytes, waiting=waiting)
     if recorded is not None:
         outcome = apply_report(outcome, recorded, run.spec.section.registered_as)
     save_outcome(outcome)
@@ -61,6 +67,13 @@ def _build_final(run: OpenRun, ending: RunEnd, summary: Summary, peak_memory_byt
         parents=tuple(results.parents),
         divided=results.partition_tags,
     )
+
+
+def _add_waiting(final: FinalRecord, waiting: Waiting) -> FinalRecord:
+    figures = {f"run/waiting/{cause}_s": seconds for cause, seconds in waiting.causes_s.items()}
+    texts = {"ripieno.remedy": waiting.remedy, "ripieno.balance": waiting.balance}
+    tags = {name: text for name, text in texts.items() if text}
+    return structs.replace(final, figures={**final.figures, **figures}, tags={**final.tags, **tags})
 
 
 def _build_outcome(

@@ -38,6 +38,24 @@ class TimeSaved:
 
 
 @dataclass(frozen=True, slots=True)
+class Waiting:
+    """The time by which a run's steps were longer than the mean worker's computation, and how to reduce it.
+
+    Attributes:
+        steps_s: Total time of the steps.
+        causes_s: Seconds by cause: `slow_ranks`, `unequal_batches`, `data_loading` and `pauses`. A cause that was not
+            measured is missing, and its time is part of the others.
+        remedy: The remedy for the largest cause, or "" if that is small.
+        balance: The estimated gain from `train.balance`: what it saved, or how to set it. "" if there is none.
+    """
+
+    steps_s: float
+    causes_s: Mapping[str, float]
+    remedy: str = ""
+    balance: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class WorkerStats:
     """Statistics of one worker.
 
@@ -132,6 +150,7 @@ class Outcome:
         speed: `samples_per_s` and, if known, `tokens_per_s` and `mfu`.
         unregistered: The values of `registered_as` that MLflow lacks, if the run failed only for that reason. The model
             is saved, and `resume` or `ripieno track sync` registers it without training again.
+        waiting: The causes of the waiting time. None unless a `train` run or a script has taken at least ten steps.
     """
 
     run: str
@@ -159,6 +178,7 @@ class Outcome:
     speed: Mapping[str, float] = field(default_factory=dict)
     total_memory_bytes: int = 0
     unregistered: tuple[str, ...] = ()
+    waiting: Waiting | None = None
 
     @property
     def is_trained(self) -> bool:

@@ -24,6 +24,7 @@ from ripieno.orchestrator.journal.records import Ended, Record, Resumed, Snapsho
 from ripieno.orchestrator.summary.late_worker_results import Answer, ResultClassifier, Verdict, compute_quantiles
 from ripieno.orchestrator.summary.run_outcome_types import Faults, TimeSaved, WorkerStats
 from ripieno.orchestrator.summary.time_saved import FullQuorumEstimate
+from ripieno.orchestrator.summary.waiting_statistics import WaitingStatistics
 
 MAX_POINTS = 400
 MAX_ROUND_TRIPS = 512  # per worker, for its quantiles
@@ -238,6 +239,7 @@ class Summary:
     failovers: Failovers = field(default_factory=Failovers)
     classifier: ResultClassifier = field(default_factory=ResultClassifier)
     closed: RoundMeans = field(default_factory=RoundMeans)
+    waiting: WaitingStatistics = field(default_factory=WaitingStatistics)
     _workers: dict[str, _Worker] = field(default_factory=dict)
 
     @property
@@ -280,6 +282,7 @@ class Summary:
         self.elapsed_s = batch.now_s
         self.speed.observe(batch, actions)
         self.full_quorum.observe(batch, actions)
+        self.waiting.observe(batch, actions, self.full_quorum.backward_ratio)
         for event in batch.events:
             if isinstance(event, Joined) and event.computes:
                 self._workers.pop(event.node, None)
@@ -294,7 +297,7 @@ class Summary:
                 self.useful_s += completed.result.computed_s * (completed.work.kind != LEASE)
         for times in (times for times in actions.leased if not times.is_late):
             self.useful += times.gradients
-            self.useful_s += times.total_s + times.gradients * times.backward_s
+            self.useful_s += times.total_s + times.after_count_s
         for row in actions.rows:
             self.metrics.update(row.metrics)
             self.measured.update(dict.fromkeys(row.metrics, (batch.now_s, row.step)))

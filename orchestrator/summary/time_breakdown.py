@@ -105,7 +105,7 @@ class TimeBreakdown:
         if used := [times for times in actions.leased if not times.is_late]:
             waited_s = sum((c.met_s - c.opened_s) * min(c.arrived, len(self._connected)) for c in actions.closed)
             self._uses_s[TimeCategory.OTHERS] += max(0.0, waited_s - sum(times.total_s for times in used))
-            self._uses_s[TimeCategory.USED] += sum(times.gradients * times.backward_s for times in used)
+            self._uses_s[TimeCategory.USED] += sum(times.after_count_s for times in used)
         for closed in actions.closed:
             self.rounds += 1
             self.waited_for += closed.wait_for

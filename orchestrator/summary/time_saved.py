@@ -93,6 +93,11 @@ class FullQuorumEstimate:
                 if RETRY not in work.params and name not in self.discarded:
                     self.running[work.id] = worker, work.round, batch.now_s
 
+    @property
+    def backward_ratio(self) -> float:
+        """The time of an overlapped backward pass over that of its forward pass; 0 if none has overlapped."""
+        return self.passes_s[1] / (self.passes_s[0] or 1.0)
+
     def estimate(self) -> TimeSaved | None:
         """Return the estimate for the rounds so far, or None if there are none."""
         if not self.rounds:
@@ -161,7 +166,7 @@ class FullQuorumEstimate:
             if rounds is self.rounds or worker not in times_s:  # otherwise it is counted when it ends
                 times_s.setdefault(worker, {})[number] = age_s
         numbers = {worker: sorted(by_round) for worker, by_round in times_s.items()}
-        ratio = self.passes_s[1] / (self.passes_s[0] or 1.0)
+        ratio = self.backward_ratio
         actual_s, full_s, is_clean = sum(closed.closed_s - closed.opened_s for closed in rounds), 0.0, True
         for closed in rounds:
             after_clean, is_clean = is_clean, closed.arrived >= closed.present

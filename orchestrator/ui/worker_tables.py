@@ -9,9 +9,11 @@ from typing import NamedTuple
 
 from ripieno.orchestrator.progress import WorkerStatus
 from ripieno.orchestrator.quorum import Need
+from ripieno.orchestrator.running.waiting_report import explain_waiting
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.run_outcome_types import WorkerStats
 from ripieno.orchestrator.summary.time_saved import estimate_time_saved
+from ripieno.orchestrator.summary.waiting_formatting import list_waiting_rows
 from ripieno.orchestrator.text_formatting import format_duration, format_seconds
 from ripieno.orchestrator.ui.blocks import Cell, Notice, Table
 from ripieno.orchestrator.ui.page_url import PageUrl
@@ -89,6 +91,15 @@ def describe_stragglers(spec: Spec, seen: RunObserver) -> Notice | None:
     return Notice(" ".join(sentences), f"{stats.worker} is slow" if len(slow) == 1 else f"{len(slow)} workers are slow")
 
 
+def describe_waiting(spec: Spec, seen: RunObserver) -> Notice | None:
+    """Split the waiting time into its causes, and name the remedy for the largest."""
+    if (waiting := explain_waiting(spec, seen.summary.waiting)) is None:
+        return None
+    (_, causes), *advice = list_waiting_rows(waiting)
+    sentences = [f"{causes}.", *(text if label == "remedy" else f"{label} {text}" for label, text in advice)]
+    return Notice(" ".join(sentences), "Waiting time", "warning" if waiting.remedy else "info")
+
+
 def build_worker_sections(url: PageUrl, spec: Spec, seen: RunObserver, *, is_running: bool) -> Mapping[str, object]:
     if not (rows := list_worker_rows(spec, seen)):
         return {"workers": Notice("No worker has connected to this run.", "No workers", "empty")}
@@ -131,6 +142,7 @@ def build_worker_sections(url: PageUrl, spec: Spec, seen: RunObserver, *, is_run
     note = "Times run from sending a work item to receiving its result."
     return {
         "slow": describe_stragglers(spec, seen),
+        "waiting-time": describe_waiting(spec, seen),
         "hosts": _build_hosts(rows),
         "workers": build_sorted_table(url, "Workers", columns, rows, "", note),
     }

@@ -50,6 +50,7 @@ from ripieno.orchestrator.worker_pools.export_storage import FOLDER
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
 from ripieno.orchestrator.worker_pools.worker_health_checks import HEARTBEATS_PER_LIMIT, get_silence_limit_s
 from ripieno.orchestrator.workers import injected_slowdown
+from ripieno.orchestrator.workers.batch_measurement import BatchMeter, measure_batches
 from ripieno.orchestrator.workers.lease_execution import LeaseLoop, Operations
 from ripieno.orchestrator.workers.work_item_execution import classify_error
 from ripieno.trainers import Context, Tensors, run_kind
@@ -223,8 +224,10 @@ class Member:
     def _compute_gradient(self, work: Work, weights: Tensors, gradient: LocalGradient, overlap: bool) -> Metrics:
         leased, started_s = self._pass, perf_counter()
         slowdown = injected_slowdown.Slowdown(self._slow_factor, lambda: gradient.dropped)
+        meter = BatchMeter(self._context)
 
         def announce(metrics: Metrics) -> None:
+            metrics = meter.add_to(metrics)
             delay_s = self._extra_s(work, forward_s := perf_counter() - started_s)
             if not injected_slowdown.sleep(delay_s, partial(self._delays_step, gradient)):
                 raise Interrupted(0, 1)
@@ -239,7 +242,8 @@ class Member:
         context = replace(self._context, interrupted=partial(self._is_interrupted, gradient)).for_work(work.id)
         request = msgspec.convert(work.params, GradientParams)
         self._sharing = context.model(request.model)
-        return stream_gradient(request, weights, context, gradient, announce if overlap else None, slowdown.poll)
+        metrics = stream_gradient(request, weights, context, gradient, announce if overlap else None, slowdown.poll)
+        return meter.add_to(metrics)
 
     def _take_local_steps(self, work: Work, weights: Tensors, gradient: LocalGradient, inner: str | None) -> Metrics:
         """Run local steps. The inner optimizer's state and the pseudo-gradient stay on the device."""
@@ -249,7 +253,7 @@ class Member:
         slowdown = injected_slowdown.Slowdown(self._slow_factor, partial(self._is_interrupted, gradient))
         slowdown.start()
         context = replace(self._context, interrupted=slowdown.poll).for_work(work.id)
-        outputs, metrics = run_kind(work.kind, inputs, work.params, context)
+        outputs, metrics = measure_batches(run_kind)(work.kind, inputs, work.params, context)
         slowdown.poll()
         if self._delays_step(gradient):  # the engine has not asked for a partial result
             raise Interrupted(0, 1)

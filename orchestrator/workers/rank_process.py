@@ -20,6 +20,7 @@ from ripieno.orchestrator.core.event_and_action_types import Json, Ref, Work
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.tensor_store.tiered_store import PreallocatedTensors
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
+from ripieno.orchestrator.workers.batch_measurement import measure_batches
 from ripieno.orchestrator.workers.injected_slowdown import Slowdown
 from ripieno.orchestrator.workers.local_rank_supervision import enable_dumps
 from ripieno.orchestrator.workers.rank_messages import RankReply, RankRequest, RankSettings
@@ -63,7 +64,9 @@ def serve(argument: str) -> None:
     stop = WorkerChannel(connection)
     # Slowing rank 0 slows all ranks.
     slowdown = Slowdown(1.0 if ranks.rank else settings.slow_factor, stop.is_stop_requested)
-    execute = slowdown.wrap_executor(make_executor(values, replace(context, interrupted=slowdown.poll), run))
+    execute = slowdown.wrap_executor(
+        make_executor(values, replace(context, interrupted=slowdown.poll), measure_batches(run))
+    )
     with suppress(EOFError):
         while True:
             request = msgspec.msgpack.decode(stop.next_work(), type=RankRequest)

@@ -252,9 +252,10 @@ def prepare(
 
     from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
     from ripieno.orchestrator.workers.all_reduce_participant import Member
+    from ripieno.orchestrator.workers.batch_measurement import measure_batches
     from ripieno.orchestrator.workers.multi_rank_worker import Gang, route_to_gang
     from ripieno.orchestrator.workers.sharded_worker_all_reduce import GangMember
-    from ripieno.orchestrator.workers.work_item_execution import classify_error, make_executor
+    from ripieno.orchestrator.workers.work_item_execution import classify_error, make_executor, run_operation
     from ripieno.trainers.user_code_exit_guard import is_shutdown_request
 
     try:
@@ -268,7 +269,8 @@ def prepare(
     def make(session: WorkerSession) -> Execute:
         slowdown = Slowdown(slow_factor, session.interrupted)
         values = SharedValues(session.folder)
-        single_rank = slowdown.wrap_executor(make_executor(values, replace(context, interrupted=slowdown.poll)))
+        run = measure_batches(run_operation)
+        single_rank = slowdown.wrap_executor(make_executor(values, replace(context, interrupted=slowdown.poll), run))
         gang = Gang(training, session.folder.path, slow_factor, session.interrupted, secret=secret)
         execute = route_to_gang(single_rank, gang.execute)
         if launched is None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, MutableMapping
+from collections.abc import Callable, Mapping, MutableMapping
 from copy import copy
 from typing import Any, TypeAlias
 
@@ -66,6 +66,15 @@ def map_batch(batch: Any, change: Callable[[Any], Any]) -> Any:
         parts = [map_batch(value, change) for value in batch]
         return type(batch)(*parts) if hasattr(batch, "_fields") else type(batch)(parts)
     return change(batch)
+
+
+def count_elements(batch: Any) -> int:
+    """Return the number of elements in a batch's tensors, including padding. It does not wait for the device."""
+    if isinstance(batch, Tensor):
+        return batch.numel()
+    if isinstance(batch, Mapping):
+        return sum(map(count_elements, batch.values()))
+    return sum(map(count_elements, batch)) if isinstance(batch, list | tuple) else 0
 
 
 def _move_to(part: Any, device: torch.device) -> Any:

@@ -9,13 +9,14 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from itertools import islice
+from time import perf_counter
 from typing import Any, Generic, TypeVar
 
 import torch
 from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
-from ripieno.trainers.data.batch_collation import CPU, Collate, load_batch, move_batch
+from ripieno.trainers.data.batch_collation import CPU, Collate, count_elements, load_batch, move_batch
 from ripieno.trainers.data.batch_loader import BatchLoader
 from ripieno.trainers.data.class_labels import list_classes, read_labels
 from ripieno.trainers.data.client_partition import ClientIndices, Partition, partition_dataset
@@ -83,6 +84,14 @@ class SingleItemCache(Generic[T]):
 
 
 @dataclass(slots=True)
+class LoadedBatches:
+    """The time that a process has waited for batches, and the number of their tensors' elements."""
+
+    seconds: float = 0.0
+    elements: int = 0
+
+
+@dataclass(slots=True)
 class _Steps:
     seed: int | None = None  # seed of the current step's batches
     profiler: StepProfiler = field(default_factory=StepProfiler)
@@ -104,6 +113,7 @@ class Context:
         evaluation_batch: The batch size of evaluation passes.
         evaluation_precision: The autocast precision of evaluation passes.
         split_step: Returns the micro-batches that this process loads for a step's samples and a micro-batch size.
+        loaded: The totals of all calls of `batch`.
     """
 
     task: Task
@@ -116,6 +126,7 @@ class Context:
     evaluation_precision: Precision = "float32"
     split_step: Callable[[Tensor, int | None], Sequence[Tensor]] = split_into_micro_batches
     parties: dict[str, Party] = field(default_factory=dict)  # secure aggregation state, by site
+    loaded: LoadedBatches = field(default_factory=LoadedBatches)
     _run_seed: int | None = None  # set if `seed` differs from the run's seed
     _models: SingleItemCache[FlatModel] = field(default_factory=SingleItemCache)
     _outlines: SingleItemCache[Outline] = field(default_factory=SingleItemCache)
@@ -308,7 +319,11 @@ class Context:
 
         Within a step of `iter_steps`, random transforms have that step's seed. Otherwise they use the global RNGs.
         """
-        return self._load_batch(split, indices, self._steps.seed)
+        started_s = perf_counter()
+        batch = self._load_batch(split, indices, self._steps.seed)
+        self.loaded.seconds += perf_counter() - started_s
+        self.loaded.elements += count_elements(batch)
+        return batch
 
     def iter_steps(
         self, split: Split, steps: Iterable[tuple[int, Tensor]], micro_batch_size: int | None = None

@@ -68,12 +68,23 @@ def _find_pace(parts: Sequence[RankStep]) -> float:
 
 
 def _attribute_step(step: Sequence[RankStep], paces: Sequence[float], usual: float) -> WaitingTime:
+    last, mean = summarize_step(step)
+    return attribute_step(step[last], mean, paces[last], usual)
+
+
+def summarize_step(step: Sequence[RankStep]) -> tuple[int, RankStep]:
+    """Return the rank that ended last, and the mean of all parts."""
     last = max(range(len(step)), key=lambda rank: step[rank].compute_s + step[rank].loading_s)
-    cost, compute_s, loading_s = step[last]
-    excess_s = compute_s - fsum(part.compute_s for part in step) / len(step)
-    slow = max(cost * (paces[last] - usual), 0.0)
-    unequal = max((cost - fsum(part.cost for part in step) / len(step)) * usual, 0.0)
-    paused = max(compute_s - cost * paces[last], 0.0)
+    return last, RankStep(*(fsum(values) / len(step) for values in zip(*step, strict=True)))
+
+
+def attribute_step(last: RankStep, mean: RankStep, pace: float, usual: float) -> WaitingTime:
+    """Explain one step. `pace` is the last rank's lasting time per cost, and `usual` that of the median rank."""
+    cost, compute_s, loading_s = last
+    excess_s = compute_s - mean.compute_s
+    slow = max(cost * (pace - usual), 0.0)
+    unequal = max((cost - mean.cost) * usual, 0.0)
+    paused = max(compute_s - cost * pace, 0.0)
     explained = slow + unequal + paused
     if excess_s <= 0 or not explained:
         return WaitingTime(data_loading=loading_s + min(excess_s, 0.0), pauses=max(excess_s, 0.0))

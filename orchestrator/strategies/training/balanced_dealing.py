@@ -9,7 +9,8 @@ from typing import TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from ripieno.ballots import Counted
+from ripieno.ballots import Counted, Gradient
+from ripieno.orchestrator.core.event_and_action_types import COST
 from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
 from ripieno.orchestrator.strategies.balancing.step_planning import plan_step
 from ripieno.orchestrator.strategies.batch_assignment import Blocks
@@ -74,6 +75,14 @@ class BalancedDealer:
             seconds[rank] += gradient.duration_s + gradient.metrics.get("backward_s", 0.0)
             costs[rank] += self._get_costs(gradient.batch, per_epoch)
         self._estimate = self._estimate.observe(seconds.tolist(), *costs.T.tolist())
+
+    def label_cost(self, gradient: Gradient, per_epoch: int) -> Gradient:
+        """Return a gradient whose metric `COST` is the planned one, if the task gives costs. 0 if it is forgotten."""
+        if not self._has_costs or not gradient.metrics:
+            return gradient
+        is_known = gradient.batch // per_epoch in self._tables
+        cost = self._get_costs(gradient.batch, per_epoch)[self._estimate.measure] if is_known else 0.0
+        return gradient._replace(metrics={**gradient.metrics, COST: cost})
 
     def _list_next(self, blocks: Blocks, gradients: int) -> list[int]:
         """Return the blocks of the next step and, if workers load ahead, of the one after it."""

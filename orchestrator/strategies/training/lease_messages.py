@@ -7,7 +7,14 @@ import zlib
 import msgspec
 from msgspec import Struct
 
-from ripieno.orchestrator.core.event_and_action_types import Actions, ClosedRound, DecisionRecord, GradientTimes, Row
+from ripieno.orchestrator.core.event_and_action_types import (
+    Actions,
+    ClosedRound,
+    DecisionRecord,
+    GradientTimes,
+    Row,
+    StepEnd,
+)
 from ripieno.orchestrator.strategies.training.all_reduce_state import LoggedStep
 from ripieno.orchestrator.strategies.training.sync_training_settings import Collective, SyncTrainingSettings
 from ripieno.orchestrator.strategies.training.training_state import State
@@ -69,6 +76,7 @@ class Report(Struct):
     ranks: int = 0
     blocks: dict[str, int] = {}
     reduce_s: list[float] = []
+    ends: list[StepEnd] = []
 
 
 class RankReport(Struct):
@@ -78,6 +86,7 @@ class RankReport(Struct):
     decided: list[DecisionRecord] = []
     closed: list[ClosedRound] = []
     times: list[GradientTimes] = []
+    ends: list[StepEnd] = []
 
 
 def choose_lease_s(members: int) -> float:
@@ -101,6 +110,7 @@ def add_rounds(actions: Actions, report: Report | RankReport, zero_s: float, now
     actions.leased += [
         times._replace(round=first + times.round, ended_s=shift(times.ended_s)) for times in report.times
     ]
+    actions.step_ends += report.ends
 
 
 def decode_rank_report(data: bytes) -> RankReport:

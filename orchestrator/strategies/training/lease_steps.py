@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import cycle
 from math import inf
 from typing import NamedTuple
@@ -300,7 +301,7 @@ class LeaseSteps:
         self._busy = {self.terms.members[rank] for rank in history.running_s}
 
     def _report_step(self, record: StepRecord) -> None:
-        self._reporter.add(record)
+        self._reporter.add(self._label_costs(record))
         late = [(rank, gradient) for rank, gradient, _ in record.late]
         for rank, gradient in (*record.counted, *late):
             if gradient.metrics:
@@ -311,6 +312,14 @@ class LeaseSteps:
         elif self.terms.settings.shared:
             for rank, gradient in record.counted:
                 self.state.exchange.gradient_s[self.terms.members[rank]] = gradient.duration_s
+
+    def _label_costs(self, record: StepRecord) -> StepRecord:
+        if self._history.balancer is None:
+            return record
+        label = partial(self._history.balancer.label_cost, per_epoch=self.state.blocks.per_epoch)
+        counted = [(rank, label(gradient)) for rank, gradient in record.counted]
+        late = [item._replace(gradient=label(item.gradient)) for item in record.late]
+        return record._replace(counted=counted, late=late)
 
     def _make_work(self, lease: Work, kind: str, params: Mapping[str, Json]) -> Work:
         common = {name: lease.params[name] for name in ("model", "timeout_s")}

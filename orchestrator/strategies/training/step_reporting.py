@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil
 
 from ripieno.ballots import Gradient
-from ripieno.orchestrator.core.event_and_action_types import GradientTimes
+from ripieno.orchestrator.core.event_and_action_types import COST, LOADING, GradientTimes, StepEnd
+from ripieno.orchestrator.strategies.balancing.waiting_causes import RankStep, summarize_step
 from ripieno.orchestrator.strategies.training.lease_messages import RankReport, Report
 from ripieno.orchestrator.strategies.training.step_driver import StepRecord
 
@@ -25,6 +27,7 @@ class _Series:
     ended_s: float = 0.0
     count: int = 0
     total_s: float = 0.0
+    backward_s: float = 0.0
 
 
 class StepReporter:
@@ -51,6 +54,11 @@ class StepReporter:
             self._add_gradient(record.members[rank], gradient, voted_s - zero_s, is_late=True)
         for rank, gradient in record.counted:
             self._add_gradient(record.members[rank], gradient, opened_s + gradient.ready_s, is_late=False)
+        parts = [
+            (record.members[rank], _measure_busy_s(gradient), gradient.metrics) for rank, gradient in record.counted
+        ]
+        if (end := find_step_end(parts)) is not None:
+            self._report.ends.append(end)
 
     def flush(self) -> None:
         """Write the records that are not full yet."""
@@ -63,6 +71,7 @@ class StepReporter:
         series.ended_s = ended_s
         series.count += 1
         series.total_s += gradient.duration_s
+        series.backward_s += gradient.metrics.get("backward_s", 0.0)
         if series.count >= self._stride:
             self._write(worker, is_late)
 
@@ -79,8 +88,46 @@ class StepReporter:
             total_s=_round_time(series.total_s),
             backward_s=_round_time(last.metrics.get("backward_s", 0.0)),
             is_retry=last.is_retry and not is_late,
+            cost=last.metrics.get(COST, 0.0),
+            loading_s=_round_time(last.metrics.get(LOADING, 0.0)),
+            total_backward_s=_round_time(series.backward_s),
         )
         self._report.times.append(times)
+
+
+def find_step_end(gradients: Sequence[tuple[str, float, Mapping[str, float]]]) -> StepEnd | None:
+    """Summarize a step from the worker, time and metrics of each gradient that it used. None if it used none.
+
+    If no gradient has a cost, each costs 1. Otherwise those without one are left out.
+    """
+    parts = _add_by_worker([gradient for gradient in gradients if COST in gradient[2]] or gradients)
+    if not parts:
+        return None
+    position, mean = summarize_step(list(parts.values()))
+    worker = list(parts)[position]
+    last = parts[worker]
+    return StepEnd(
+        worker=worker,
+        cost=last.cost,
+        compute_s=_round_time(last.compute_s),
+        loading_s=_round_time(last.loading_s),
+        mean_cost=mean.cost,
+        mean_compute_s=_round_time(mean.compute_s),
+    )
+
+
+def _add_by_worker(gradients: Iterable[tuple[str, float, Mapping[str, float]]]) -> dict[str, RankStep]:
+    parts: dict[str, RankStep] = {}
+    for worker, busy_s, metrics in gradients:
+        loading_s = min(metrics.get(LOADING, 0.0), busy_s)
+        cost, compute_s, loaded_s = parts.get(worker, (0.0, 0.0, 0.0))
+        parts[worker] = RankStep(cost + metrics.get(COST, 1.0), compute_s + busy_s - loading_s, loaded_s + loading_s)
+    return parts
+
+
+def _measure_busy_s(gradient: Gradient) -> float:
+    """Return a gradient's time from loading to the end of its backward pass. A script may have timed it itself."""
+    return gradient.metrics.get("busy_s", gradient.duration_s) + gradient.metrics.get("backward_s", 0.0)
 
 
 def _round_time(time_s: float) -> float:

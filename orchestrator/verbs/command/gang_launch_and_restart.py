@@ -168,6 +168,7 @@ class GangRestarts(Strategy):
         actions.decided += rounds.decided
         actions.closed += rounds.closed
         actions.leased += rounds.leased
+        actions.step_ends += rounds.step_ends
 
     def _conclude_start(self, lasted_s: float) -> None:
         """Finish the run or allow the next start. Raises RunFailed."""

@@ -62,12 +62,17 @@ def validate_train(spec: Spec) -> Iterator[Violation]:
         yield reject(("train", "checkpoints", "best"), why, ("train", "early_stopping"))
 
 
+def count_balanced_parts(batch_size: int, limit: int = BALANCED_PARTS) -> int:
+    """Return the largest number of equal parts, up to `limit`, into which a batch divides."""
+    return max(count for count in range(1, max(limit, 1) + 1) if batch_size % count == 0)
+
+
 def _validate_balance(train: Train) -> Iterator[Violation]:
     if not train.balance:
         return
     workers = train.max_worker_count
     if train.gradients_per_round is None:
-        parts = max(count for count in range(1, BALANCED_PARTS + 1) if train.batch_size % count == 0)
+        parts = count_balanced_parts(train.batch_size)
         size = train.batch_size // parts
         gradients = workers * (parts if parts > 1 else BALANCED_PARTS)
         why = (
