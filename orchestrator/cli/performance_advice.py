@@ -15,6 +15,8 @@ from ripieno.orchestrator.replay.journal_replay import replay_actions
 from ripieno.orchestrator.replay.stored_run_reader import read_replayable
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.run_statistics import Summary
+from ripieno.orchestrator.running.waiting_report import explain_waiting
+from ripieno.orchestrator.summary.waiting_formatting import list_waiting_sentences
 from ripieno.orchestrator.summary.time_breakdown import TimeBreakdown, TimeCategory, suggest_speedups
 from ripieno.orchestrator.text_formatting import format_duration
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
@@ -67,7 +69,11 @@ def analyze_run(folder: Path) -> RunAdvice:
     except RunFailed:
         pass
     uses_s = {**breakdown.seconds(), TimeCategory.RECORD: _measure_artifacts_s(run.files)}
-    return RunAdvice(run.files.run, uses_s, tuple(suggest_speedups(run.spec, breakdown, uses_s, summary.workers)))
+    advice = list(suggest_speedups(run.spec, breakdown, uses_s, summary.workers))
+    waiting = explain_waiting(run.spec, summary.waiting)
+    if waiting is not None and (waiting.remedy or waiting.balance):
+        advice.append(" ".join(list_waiting_sentences(waiting)))
+    return RunAdvice(run.files.run, uses_s, tuple(advice))
 
 
 def _measure_artifacts_s(files: RunFolder) -> float:

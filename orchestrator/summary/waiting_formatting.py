@@ -12,6 +12,12 @@ def list_waiting_rows(waiting: Waiting) -> list[tuple[str, str]]:
     return [(label, text) for label, text in rows if text]
 
 
+def list_waiting_sentences(waiting: Waiting) -> list[str]:
+    """Return the same as sentences."""
+    balance = waiting.balance and f"train.balance {waiting.balance.removesuffix('.')}."
+    return [text for text in (f"Waiting took {_format_causes(waiting)}.", waiting.remedy, balance) if text]
+
+
 def _format_causes(waiting: Waiting) -> str:
     causes_s = waiting.causes_s
     names = {cause: cause.replace("_", " ") for cause in causes_s}

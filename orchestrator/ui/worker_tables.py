@@ -13,7 +13,7 @@ from ripieno.orchestrator.running.waiting_report import explain_waiting
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.summary.run_outcome_types import WorkerStats
 from ripieno.orchestrator.summary.time_saved import estimate_time_saved
-from ripieno.orchestrator.summary.waiting_formatting import list_waiting_rows
+from ripieno.orchestrator.summary.waiting_formatting import list_waiting_sentences
 from ripieno.orchestrator.text_formatting import format_duration, format_seconds
 from ripieno.orchestrator.ui.blocks import Cell, Notice, Table
 from ripieno.orchestrator.ui.page_url import PageUrl
@@ -95,8 +95,7 @@ def describe_waiting(spec: Spec, seen: RunObserver) -> Notice | None:
     """Split the waiting time into its causes, and name the remedy for the largest."""
     if (waiting := explain_waiting(spec, seen.summary.waiting)) is None:
         return None
-    (_, causes), *advice = list_waiting_rows(waiting)
-    sentences = [f"{causes}.", *(text if label == "remedy" else f"{label} {text}" for label, text in advice)]
+    sentences = list_waiting_sentences(waiting)
     return Notice(" ".join(sentences), "Waiting time", "warning" if waiting.remedy else "info")
 
 

@@ -78,6 +78,7 @@ def test_the_run_has_a_timeline_time_saved_and_metrics(tmp_path):
     outcome, steps = read_status(tmp_path / "runs/loop").outcome, load_results(tmp_path, 1)[0]["state"][0]
     assert outcome.rounds == steps
     assert outcome.time_saved.actual_s < outcome.time_saved.same_data_s
+    assert outcome.waiting.causes_s.keys() == {"slow_ranks", "pauses"}
     assert outcome.workers[0].worker == "rank-2"
     assert (outcome.faults.left, outcome.faults.failures) == (0, {})
     ripieno(tmp_path, "report", "loop")

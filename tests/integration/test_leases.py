@@ -193,6 +193,8 @@ def test_a_straggler_is_reported_and_no_batch_is_discarded_twice(tmp_path):
     assert max(Counter((tmp_path / "_compute_gradient").read_text().split()).values()) == 2
     assert next(worker.late for worker in outcome.workers if worker.worker == "worker-2") > 0
     assert outcome.time_saved is not None
+    assert outcome.waiting is not None
+    assert outcome.waiting.causes_s.keys() == {"slow_ranks", "unequal_batches", "data_loading", "pauses"}
 
 
 def test_a_request_to_stop_ends_the_lease_in_progress(tmp_path, monkeypatch):

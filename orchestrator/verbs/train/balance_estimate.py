@@ -56,7 +56,7 @@ def _recommend(spec: Spec, train: Train, observed: WaitingStatistics, times_s: S
     if saving >= MIN_SAVING:
         gain = f"would save up to {saving:.0%} of the steps' time for the same data, and discard nothing"
     elif discarded >= MIN_DISCARDED:
-        gain = f"would discard no gradients instead of {discarded:.0%}, but at best in the same time"
+        gain = f"would discard no gradients instead of {discarded:.0%}, but save no time, and may be slower"
     else:
         return ""
     costs = " Also define Task.sample_costs." if has_unequal_batches else ""
