@@ -18,7 +18,7 @@ FIRST_PAGE = {
     "mixed precision": "mixed-precision/",
     "early stopping": "checkpoints/",
     "sharded": "fsdp-deepspeed/",
-    "straggler": "quorums/",
+    "straggler": "balance/",
     "preemption": "scheduling/",
     "data loader": "data/",
     "all-reduce": "multi-node/",
