@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf
 
+from ripieno.orchestrator.core.event_and_action_types import NO_TIMEOUT_S
 from ripieno.orchestrator.quorum import get_needs
 from ripieno.orchestrator.running.engine_event_loop import freeze_gc
 from ripieno.orchestrator.simulation.cluster_assumptions import Assumptions, CannotSimulate, parse_slow
@@ -55,6 +56,8 @@ def simulate_quorums(
     _require_supported(spec, assumptions, workers)
     on_progress("measuring", 0.0)
     spec = replace_train_options(spec, workers=workers, start=None)  # virtual workers are given fresh weights
+    if spec.times.hard_deadline_s is None:  # no virtual gradient hangs, however long it is assumed to take
+        spec = spec.model_copy(update={"times": spec.times.model_copy(update={"hard_deadline_s": NO_TIMEOUT_S})})
     scenario = build_scenario(spec, assumptions)
     with freeze_gc():
         simulated = _run_quorums(
@@ -86,7 +89,7 @@ def _require_supported(spec: Spec, assumptions: Assumptions, workers: int) -> No
             "a spec with the key `previous` cannot be simulated. Use a spec whose task does not read an earlier run's "
             "output."
         )
-    if spec.train.replaces_stalled:
+    if spec.train.replaces_stalled and not spec.train.balance:
         raise CannotSimulate(
             "the quorum dynamic cannot be simulated with train.gradients_per_round. Use train.quorum=full for the "
             "simulation, which is the same unless a worker stalls."
@@ -138,6 +141,8 @@ def _list_quorums(train: Train) -> Mapping[str, Quorum]:
     configured, workers = train.quorum, train.fixed_gradients or train.max_worker_count
     if train.elastic_batch is not None:
         return {_format_quorum(configured): configured}
+    if train.balance:
+        return {name: Quorum.model_validate(name) for name in ("full", "dynamic")}
     policies = [name for name in POLICIES if get_needs(name).isdisjoint(train.unmet_needs)]
     shares = {round(share * workers) for share in STATIC_FRACTIONS}
     ks = set(range(1, workers)) if workers <= EVERY_K else shares & set(range(1, workers))

@@ -188,3 +188,17 @@ def test_a_leased_trace_counts_the_backward_pass_once(tmp_path: Path, workers: i
         traced_latency = found.build_leased_latency(workers)
         traced = run_virtually(other, scenario.learner(), latency=traced_latency, faults=Faults(), leases=leases)
         assert traced.now_s == pytest.approx(run_one_quorum(other, **given).now_s, rel=0.01)
+
+
+def test_a_gradient_may_take_longer_than_a_real_runs_first_time_limit(tmp_path: Path) -> None:
+    result = simulate(digits_spec(tmp_path, epochs=1), **{**EQUAL, "step_seconds": 5000.0})
+    assert [row.failed for row in result.rows if row.failed] == []
+
+
+def test_a_balanced_run_gains_what_its_slow_worker_can_add(tmp_path: Path) -> None:
+    def predict_s(**train: Any) -> float:
+        rows = simulate(digits_spec(tmp_path, epochs=20, **train), **EQUAL, slow="1:3").rows
+        return next(row.finish_s for row in rows if row.chosen)
+
+    balanced_s = predict_s(batch_size=10, gradients_per_round=40, balance=True, quorum="dynamic")
+    assert 10 * predict_s(batch_size=100) / balanced_s == pytest.approx(2.3, rel=0.1)
