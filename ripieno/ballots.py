@@ -107,6 +107,20 @@ class Checksum(NamedTuple):
     value: float
 
 
+class Part(NamedTuple):
+    """A rank's part of a script's fixed global batch.
+
+    Attributes:
+        batches: The numbers of the micro-batches that its gradient is the sum of.
+        total: The number of micro-batches of all ranks.
+        absent: The ranks that the plan gives none.
+    """
+
+    batches: tuple[int, ...]
+    total: int
+    absent: tuple[int, ...]
+
+
 class Position(Struct, array_like=True, gc=False):
     """The progress of a script's thread, which may lag behind its rank's exchange thread."""
 
@@ -118,6 +132,7 @@ class Position(Struct, array_like=True, gc=False):
     pause: int = 0  # the latest admission of new ranks that the engine has asked for
     gap_s: float = 0.0  # the time between two steps, for the optimizer and the rest of the loop
     checksum: Checksum | None = None
+    part: Part | None = None  # in the step `begun`, if its global batch is fixed
 
 
 class Ballot(Struct, array_like=True, gc=False):

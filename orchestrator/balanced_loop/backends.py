@@ -56,6 +56,15 @@ class Backend:
         return nullcontext()
 
 
+class LoneBackend(Backend):
+    """`BackupWorkers` in a single process, which only counts the steps. With peers, `BackupEpochs` runs it."""
+
+    model: BackupWorkers
+
+    def run_pass(self, *, is_last: bool) -> AbstractContextManager[None]:
+        return nullcontext() if is_last else self.model.no_sync()
+
+
 class DdpBackend(Backend):
     """DDP broadcasts buffers and rebuilds buckets in a step's first pass, which every rank has."""
 
@@ -178,12 +187,16 @@ def select_backend(model: nn.Module, accumulate: int) -> Backend:
     match sorted(wrappers):
         case []:
             return Backend(model)
+        case ["BackupWorkers"] if isinstance(model, BackupWorkers):
+            return LoneBackend(model)
         case ["DDP"]:
             return DdpBackend(model, wrappers["DDP"])
         case ["FSDP2"]:
             return FsdpBackend(model, wrappers["FSDP2"])
         case ["DeepSpeed"]:
             return DeepSpeedBackend(model, wrappers["DeepSpeed"][0], accumulate)
+        case ["BackupWorkers"]:
+            raise LoopError("the model has BackupWorkers inside another module. Pass that wrapper itself to `balance`.")
     raise LoopError(
         f"`balance` does not support a model with {' and '.join(sorted(wrappers))}. Use one of "
         "DistributedDataParallel, `fully_shard` and DeepSpeed."

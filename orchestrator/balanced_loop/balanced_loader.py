@@ -13,9 +13,11 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.balanced_loop.backends import select_backend
+from ripieno.orchestrator.balanced_loop.backup_epochs import BackupEpochs
 from ripieno.orchestrator.balanced_loop.balanced_epoch import Epoch, ModelState
 from ripieno.orchestrator.balanced_loop.balanced_step import Step
 from ripieno.orchestrator.balanced_loop.loop_options import Options
+from ripieno.orchestrator.own_loop.backup_workers import BackupWorkers
 
 _states = WeakKeyDictionary[nn.Module, ModelState]()
 _epochs = WeakValueDictionary[int, Generator[Step, None, None]]()  # the running one of each model, by its ID
@@ -47,7 +49,8 @@ def balance(
 
     Args:
         loader: This rank's loader of a map-style data set, which must be the same on all ranks.
-        model: The module that the loop calls: DDP, FSDP2, tensor-parallel, a DeepSpeed engine, or a plain module.
+        model: The module that the loop calls: DDP, FSDP2, tensor-parallel, a DeepSpeed engine, `BackupWorkers`, or a
+            plain module.
         accumulate: The number of batches per rank in an optimizer step.
         cost: Each sample's cost in any unit, such as its length, as a sequence or a function of its index.
         tokens: Each sample's number of terms in the loss, in the same form. The gradient is then that of the mean over
@@ -73,20 +76,19 @@ class BalancedLoader:
         options.check_loader(loader)
         self._loader = loader
         self._options = options
-        self._backend = select_backend(model, options.accumulate)
+        self._model = model
         self._start_step = options.start_step
-        if model not in _states:
-            _states[model] = ModelState(self._backend.create_exchange())
-        self._state = _states[model]
+        replica = model._replica if isinstance(model, BackupWorkers) else None
+        self._epochs = _Epochs(loader, model, options) if replica is None else BackupEpochs(replica, loader, options)
 
     def __len__(self) -> int:
         return ceil(len(self._loader) / self._options.accumulate)
 
     def __iter__(self) -> Iterator[Step]:
-        key = id(self._backend.model)
+        key = id(self._model)
         if (earlier := _epochs.get(key)) is not None:
             earlier.close()
-        steps = Epoch(self._loader, self._backend, self._options, self._state, self._start_step).iterate()
+        steps = self._epochs.iterate(self._start_step)
         _epochs[key] = steps
         self._start_step = 0
         return steps
@@ -94,4 +96,23 @@ class BalancedLoader:
     @property
     def speeds(self) -> list[float]:
         """Each rank's measured speed over the median rank's. It is 1 unless the rank differs lastingly."""
+        return self._epochs.speeds
+
+
+class _Epochs:
+    """The epochs of one loader, for a model whose gradients another library averages."""
+
+    def __init__(self, loader: DataLoader[Any], model: nn.Module, options: Options) -> None:
+        self._loader = loader
+        self._options = options
+        self._backend = select_backend(model, options.accumulate)
+        if model not in _states:
+            _states[model] = ModelState(self._backend.create_exchange())
+        self._state = _states[model]
+
+    def iterate(self, start_step: int) -> Generator[Step, None, None]:
+        return Epoch(self._loader, self._backend, self._options, self._state, start_step).iterate()
+
+    @property
+    def speeds(self) -> list[float]:
         return self._state.list_speeds()

@@ -7,22 +7,24 @@ batch and do not run the model: the loader and the forward pass repeat their las
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from ripieno.ballots import OVERLAP_BYTES, Checksum
+from ripieno.ballots import OVERLAP_BYTES, Checksum, Part
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backward_hooks import BackwardHooks
+from ripieno.orchestrator.own_loop.batch_coverage import ExtraWork
 from ripieno.orchestrator.own_loop.batch_dealing import Dealer
 from ripieno.orchestrator.own_loop.model_tensors import ModelTensors, require_equal
 from ripieno.orchestrator.own_loop.rank_connections import Rank
 from ripieno.orchestrator.own_loop.registered_state import RegisteredState
 from ripieno.orchestrator.own_loop.repeated_outputs import RepeatedOutputs
-from ripieno.orchestrator.own_loop.step_exchange import LOGGED, ExchangedModel, average_logged
+from ripieno.orchestrator.own_loop.step_exchange import LOGGED, ExchangedModel, StepResult, average_logged
 from ripieno.trainers.devices import Stopwatch, wait_for_event
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.quorum_all_reduce import Pass
@@ -34,6 +36,12 @@ class LoopReplica(BackwardHooks):
     """A model that trains with other ranks. Construction waits for them, or for a peer's state. Raises LoopError.
 
     The script's thread owns all fields. Autograd may run the hooks on another thread, but only while that one waits.
+
+    Attributes:
+        passes_seen: The passes over a shared loader that a new rank's script has begun on its way to the current one.
+        extra: The micro-batches that this rank must take over before the open step can end.
+        describe_part: Returns more metrics for this rank's gradient.
+        on_result: Called with each step's result.
     """
 
     def __init__(self, rank: Rank, module: nn.Module, quorum: Quorum, max_lag: int) -> None:
@@ -53,6 +61,10 @@ class LoopReplica(BackwardHooks):
         self._pause = 0
         self._check_at = 0
         self._samples = 0
+        self.passes_seen = 0
+        self.extra: ExtraWork | None = None
+        self.describe_part: Callable[[], Mapping[str, float]] = dict
+        self.on_result: Callable[[StepResult], None] = lambda result: None
         model = ExchangedModel(self.tensors.layout, self.tensors.device, quorum, max_lag)
         if self.state.is_joining:
             self._join(model)
@@ -109,8 +121,29 @@ class LoopReplica(BackwardHooks):
         self.outputs.rewind()
         return not self.is_repeating
 
+    def begin_part(self, part: Part) -> None:
+        """Begin a step with a fixed global batch. Raises LoopError if the script has begun one by itself."""
+        if self._is_open:
+            raise LoopError(
+                "the model was called with gradients outside `for batch in step`. Evaluate it within `torch.no_grad()`."
+            )
+        self._open(self.state.rank if part.batches else None, part=part)
+
+    def count_samples(self, samples: int) -> None:
+        self._samples += samples
+
+    @property
+    def is_open(self) -> bool:
+        """True from the start of a step until the mean has replaced this rank's gradient."""
+        return self._is_open
+
+    @property
+    def is_needed(self) -> bool:
+        """True while the open step waits for this rank's gradient."""
+        return self._pass is not None and not self._pass.dropped
+
     def finish_step(self) -> None:
-        """Offer this rank's gradient, if it has one, and replace it by the mean."""
+        """Offer this rank's gradient, if it has one, and replace it by the mean, unless there is `extra` work."""
         steps = self.rank.steps
         own = self._pass
         self._pass = None
@@ -124,7 +157,12 @@ class LoopReplica(BackwardHooks):
             self._gradient.finish(gradients, self.tensors.get_buffers())
             steps.votes.end(own)
             self._overlaps = self.tensors.size_bytes >= OVERLAP_BYTES and not self._has_repeated_hooks
+        self.extra = steps.wait_for_step()
+        if self.extra is not None:
+            self._begin_extra(self.extra)
+            return
         result = steps.take_result()
+        self._has_batch = None
         self._gradient = LocalGradient(0)
         self.tensors.apply(result, is_counted=self.state.rank in result.counted)
         self.dealer.commit(result.ranks, result.counted, result.begun)
@@ -135,6 +173,15 @@ class LoopReplica(BackwardHooks):
         self.metrics = self.metrics | average_logged(list(result.counted.values()))
         self.logged = {}
         self._samples = 0
+        self.on_result(result)
+
+    def _begin_extra(self, extra: ExtraWork) -> None:
+        if extra.restarts:
+            self.tensors.module.zero_grad()
+            self.logged = {}
+            self._samples = 0
+        self._gradient = LocalGradient(len(self.tensors.parameters))
+        self._pass = self.rank.steps.begin_extra(self._gradient, extra)
 
     def _describe(self) -> list[str]:
         return [self._settings, *(f"{piece.name} of size {piece.size}" for piece in self.tensors.layout.pieces)]
@@ -162,17 +209,17 @@ class LoopReplica(BackwardHooks):
         if self.tensors.device.type != "cpu":
             wait_for_event(torch.accelerator.current_stream(self.tensors.device).record_event())
 
-    def _open(self, batch: int | None, is_retry: bool = False) -> None:
+    def _open(self, batch: int | None, is_retry: bool = False, part: Part | None = None) -> None:
         if not self._is_open:
             self.prepare_step()
             self._is_open = True
             self._gradient = LocalGradient(len(self.tensors.parameters))
-            self._pass = self.rank.steps.begin(self._gradient, batch, is_retry)
+            self._pass = self.rank.steps.begin(self._gradient, batch, is_retry, part)
 
     def _describe_pass(self) -> dict[str, float]:
         metrics = {LOGGED + name: value for name, value in self._read_logged().items()}
         metrics |= {"weight": self.weight, "samples": self._samples}
-        return metrics | {"passes": self.dealer.passes, "iterations": self.dealer.iterations}
+        return {**metrics, "passes": self.dealer.passes, "iterations": self.dealer.iterations, **self.describe_part()}
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_forward(self, inputs: Any, is_training: bool) -> Any:

@@ -5,14 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import contextmanager
 from copy import copy, deepcopy
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.batch_loading import BatchLoader
+from ripieno.orchestrator.own_loop.batch_loading import BatchLoader, Shards
 from ripieno.orchestrator.own_loop.loop_replica import LoopReplica
+
+
+class Drawn(NamedTuple):
+    """A rank's batch in one iteration. If it is not needed, `load` returns any batch."""
+
+    indices: Any
+    is_needed: bool
+    load: Callable[[], Any]
 
 
 class SharedLoader:
@@ -21,8 +30,11 @@ class SharedLoader:
     def __init__(
         self, replica: LoopReplica, loader: DataLoader[Any], whole_epochs: bool, catch_up: Callable[[], object] | None
     ) -> None:
-        self._replica, self._loader, self._is_whole, self._catch_up = replica, loader, whole_epochs, catch_up
-        self._batches, self._passed = BatchLoader(loader, replica.state.world_size), 0
+        self._replica = replica
+        self._loader = loader
+        self._is_whole = whole_epochs
+        self._catch_up = catch_up
+        self._batches = BatchLoader(loader, replica.state.world_size)
         self._latest: list[Any] = []  # the batch that is repeated in a step without one
 
     def __len__(self) -> int:
@@ -35,20 +47,38 @@ class SharedLoader:
         return self._iterate()
 
     def _iterate(self, epoch: int | None = None, skipped: int = 0) -> Iterator[Any]:
-        replica, dealer, state = self._replica, self._replica.dealer, self._replica.state
+        for drawn in self._draw_batches(epoch, skipped):
+            if drawn.is_needed or not self._latest:
+                self._latest = [drawn.load()]
+            batch = self._latest[0]
+            yield copy(batch) if isinstance(batch, MutableMapping | list) else batch  # scripts pop their labels
+
+    def _begin_pass(self, epoch: int | None, skipped: int) -> Shards | None:
+        """Return every rank's batches under DDP. None: this new rank's peers have finished that pass."""
+        replica = self._replica
+        dealer = replica.dealer
         epoch = self._batches.sampler_epoch if epoch is None else epoch
-        if not state.is_joining:
+        if not replica.state.is_joining:
             dealer.begin_pass(len(self), epoch, skipped, is_whole=self._is_whole)
         elif replica.epoch is None:  # the script counts its epochs from the start
-            self._passed += 1
-            if epoch < dealer.sampler_epoch if dealer.sampler_epoch else self._passed < dealer.passes:
-                if state.rank == 0:  # the ends of those epochs would overwrite their checkpoints
+            replica.passes_seen += 1
+            if epoch < dealer.sampler_epoch if dealer.sampler_epoch else replica.passes_seen < dealer.passes:
+                if replica.state.rank == 0:  # the ends of those epochs would overwrite their checkpoints
                     raise LoopError("the new rank 0 cannot skip to the current epoch. Replace range by `model.epochs`.")
-                return
-        shards = self._batches.list_shards(
-            dealer.sampler_epoch, dealer.seed + (dealer.sampler_epoch or dealer.passes - 1)
-        )
-        number, total = dealer.passes, dealer.blocks.per_epoch
+                return None
+        seed = dealer.seed + (dealer.sampler_epoch or dealer.passes - 1)
+        return self._batches.list_shards(dealer.sampler_epoch, seed)
+
+    def _draw_batches(self, epoch: int | None, skipped: int) -> Iterator[Drawn]:
+        """Begin each iteration of a pass, and yield this rank's batch in it."""
+        replica = self._replica
+        dealer = replica.dealer
+        state = replica.state
+        shards = self._begin_pass(epoch, skipped)
+        if shards is None:
+            return
+        number = dealer.passes
+        total = dealer.blocks.per_epoch
 
         def get_indices(block: int) -> Any:
             batch, rank = divmod((block + dealer.offset) % total, state.world_size)
@@ -63,13 +93,12 @@ class SharedLoader:
                 if self._skip_body():
                     continue
                 block = dealer.draw(state.rank, self._batches.prefetch)
-                if replica.begin_batch(block, 0 if block is None else len(get_indices(block))):
-                    self._latest = [load([block or 0, *dealer.list_upcoming(state.rank)])]
-                self._latest = self._latest or [load([0])]
+                indices = () if block is None else get_indices(block)
+                is_needed = replica.begin_batch(block, len(indices))
                 if not self._is_whole and dealer.iterations == len(self):
                     self._report_shortfall()
-                batch = self._latest[0]
-                yield copy(batch) if isinstance(batch, MutableMapping | list) else batch  # scripts pop their labels
+                blocks = [block or 0, *dealer.list_upcoming(state.rank)] if is_needed else [0]
+                yield Drawn(indices, is_needed, partial(load, blocks))
 
     def _skip_body(self) -> bool:
         """Apply a missed step with `catch_up`. The latest runs in the loop, where the others may await a collective."""

@@ -11,17 +11,19 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from math import inf
-from time import perf_counter
+from time import perf_counter, sleep
 from typing import Any, NamedTuple
 
 import torch
 
-from ripieno.ballots import Counted, Position, Rule
+from ripieno.ballots import Counted, Part, Position, Rule
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.batch_coverage import Coverage, ExtraWork, assign_missing, find_coverage
 from ripieno.orchestrator.own_loop.rank_state import RankState, format_ranks
 from ripieno.orchestrator.own_loop.reasons_to_wait import ReasonsToWait
-from ripieno.orchestrator.quorum import Full, Static
+from ripieno.orchestrator.quorum import Dynamic, Full, Static
+from ripieno.orchestrator.quorum.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.strategies.training.script_messages import name_rank
 from ripieno.orchestrator.strategies.training.step_driver import StepClock, StepDriver, StepRecord
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
@@ -38,6 +40,8 @@ MAX_RECORDS = 10_000
 
 NO_NOISE = {"loss": 1.0, "k": 2.0, "sum_norm2": 0.0, "norm2": 0.0, "learning_rate": 0.0}
 """A script's loss is unknown. With these signals, `dynamic` decides by the timings alone."""
+
+FIXED_BATCH = FixedBatchDeadline()
 
 
 class ExchangedModel(NamedTuple):
@@ -114,6 +118,7 @@ class StepExchange:
         self._pass = Pass(0, 1, 0.0, False, inf)
         self._gradient = LocalGradient(0)
         self._began_s = inf
+        self._extra: ExtraWork | None = None  # for `_pass`, until the script's thread takes it
         # Replaced by the exchange thread and by `disconnect`. Other threads read its latest ballots without the lock.
         self.votes = QuorumAllReduce(Group(torch.device("cpu")), changed=state.changed)
         # Without the lock: the control thread removes old records, and any thread may free a mean.
@@ -135,7 +140,7 @@ class StepExchange:
             self.models += 1
             self._state.changed.notify_all()
 
-    def begin(self, gradient: LocalGradient, batch: int | None, is_retry: bool) -> Pass | None:
+    def begin(self, gradient: LocalGradient, batch: int | None, is_retry: bool, part: Part | None) -> Pass | None:
         """Begin the script's next step. Return its pass, or None if it has no batch or the others did not wait."""
         position = self._state.position
         now_s = perf_counter()
@@ -146,6 +151,7 @@ class StepExchange:
             if self.results:
                 return None
             own = self._pass
+            position.part = part
             position.begun = own.step
             self._began_s = now_s
             self._state.changed.notify_all()
@@ -163,8 +169,8 @@ class StepExchange:
             own.started_s = now_s - max(0.0, position.gap_s - self._get_usual_gap_s())
             return own
 
-    def take_result(self) -> StepResult:
-        """Wait for the script's current step. Raises LoopError."""
+    def wait_for_step(self) -> ExtraWork | None:
+        """Wait until the script's current step has a result, or needs more work of this rank. Raises LoopError."""
         state = self._state
         step = state.position.applied + 1
 
@@ -174,13 +180,32 @@ class StepExchange:
 
         with state.changed:
             state.position.submitted = step
-            state.wait(lambda: self.results or self._ended, describe)
-            if not self.results:
+            state.wait(lambda: self.results or self._extra or self._ended, describe)
+            if self.results:
+                return None
+            if self._ended:
                 raise LoopError(
                     f"step {step} failed, because {self._ended.rstrip('.')}. All ranks must take equally many "
                     "steps. To continue without a lost rank, start the script with `ripieno run`."
                 )
-            state.position.applied = step
+            return self._extra
+
+    def begin_extra(self, gradient: LocalGradient, extra: ExtraWork) -> Pass:
+        """Begin the work that `wait_for_step` has returned. Its pass replaces this rank's earlier one."""
+        position = self._state.position
+        with self._state.changed:
+            assert position.part is not None
+            done = () if extra.restarts else position.part.batches
+            position.part = position.part._replace(batches=(*done, *extra.batches))
+            self._extra = None
+            self._gradient = gradient
+            self.votes.begin(self._pass)
+            return self._pass
+
+    def take_result(self) -> StepResult:
+        """Return the result that `wait_for_step` has waited for."""
+        with self._state.changed:
+            self._state.position.applied += 1
             self._applied_s = perf_counter()
             return self.results.popleft()
 
@@ -209,15 +234,21 @@ class StepExchange:
         while True:
             step = self.committed + 1
             lagging = self._wait_for_first_rank(votes, ranks, require_current)
-            if driver is None or driver.quorum is not self.model.quorum:
-                driver = _make_driver(self.model.quorum, ranks)
+            positions = _read_positions(votes, ranks)
+            part = next(position.part for position in positions.values() if position.begun == step)
+            quorum = FIXED_BATCH if part and isinstance(self.model.quorum, Dynamic) else self.model.quorum
+            if driver is None or driver.quorum is not quorum:
+                driver = _make_driver(quorum, ranks)
                 reasons = ReasonsToWait()
-            why = reasons.find(step, _read_positions(votes, ranks).values(), lagging)
-            rule = self._choose_rule(votes, driver, step, why)
-            sum_counted = partial(self._average, votes, driver, require_current)
-            counted = votes.reduce(rule, group.size, sum_counted, confirms=True)
-            if not counted:  # every rank that had a batch is lost
-                sum_counted(counted)
+            absent = frozenset(member for member, rank in enumerate(ranks) if part and rank in part.absent)
+            why = reasons.find(step, positions.values(), lagging)
+            rule = self._choose_rule(votes, driver, step, max(1, group.size - len(absent)), why)
+            sum_counted = partial(self._average, votes, driver, require_current, part is not None)
+            if part is not None:
+                rule = rule._replace(backups=absent)
+                counted = self._reduce_whole_batch(votes, ranks, rule, part.total, sum_counted, require_current)
+            elif not (counted := votes.reduce(rule, group.size, sum_counted, confirms=True)):
+                sum_counted(counted)  # every rank that had a batch is lost
                 group.gather(b"")
             with state.changed:
                 require_current()
@@ -253,19 +284,66 @@ class StepExchange:
                     return waited_for
                 waited_for = lagging
 
-    def _choose_rule(self, votes: QuorumAllReduce, driver: StepDriver, step: int, reason_to_wait: str) -> Rule:
-        if reason_to_wait and votes.size > 1 and not isinstance(driver.quorum, Full):
+    def _choose_rule(self, votes: QuorumAllReduce, driver: StepDriver, step: int, active: int, why_wait: str) -> Rule:
+        if why_wait and votes.size > 1 and not isinstance(driver.quorum, Full):
             if votes.group.rank == 0:
-                self._state.warn(reason_to_wait)
-            return driver.wait_for_all(step, votes.size, reason_to_wait)
-        if (rule := driver.recall(step, votes.size, votes.ballots)) is not None:
+                self._state.warn(why_wait)
+            return driver.wait_for_all(step, active, why_wait)
+        if (rule := driver.recall(step, active, votes.ballots)) is not None:
             return rule
-        return driver.decide(step, votes.size, votes.ballots, (), NO_NOISE)
+        return driver.decide(step, active, votes.ballots, (), NO_NOISE)
+
+    def _reduce_whole_batch(
+        self,
+        votes: QuorumAllReduce,
+        ranks: Sequence[int],
+        rule: Rule,
+        total: int,
+        sum_counted: Callable[[Counted], None],
+        require_current: Callable[[], None],
+    ) -> Counted:
+        """Sum a fixed global batch of `total` micro-batches. Others repeat those of a stalled or lost rank first."""
+        step = self.committed + 1
+
+        def cover(counted: Counted) -> Coverage:
+            return find_coverage(total, [ranks[member] for member, _ in counted], _read_positions(votes, ranks))
+
+        def is_whole(counted: Counted) -> bool:
+            coverage = cover(counted)
+            return not coverage.missing and len(coverage.kept) == len(counted)
+
+        def sum_if_whole(counted: Counted) -> None:
+            if is_whole(counted):
+                sum_counted(counted)
+
+        while not is_whole(counted := votes.reduce(rule, votes.size, sum_if_whole, confirms=True)):
+            coverage = cover(counted)
+            extras = assign_missing(coverage, step, _read_positions(votes, ranks))
+            with self._state.changed:
+                require_current()
+                if self._state.rank in extras:
+                    self._extra = extras[self._state.rank]
+                    self._pass = Pass(self._state.rank, step, votes.opened_s, False, inf)
+                elif self._state.rank not in coverage.kept:
+                    self._pass.dropped = True
+                votes.adopt(self._pass)
+            if coverage.missing and not extras:  # no rank that is left has reached this step
+                sleep(MAX_POLL_S)
+            rule = Rule(votes.size)
+        return counted
 
     def _average(
-        self, votes: QuorumAllReduce, driver: StepDriver, require_current: Callable[[], None], counted: Counted
+        self,
+        votes: QuorumAllReduce,
+        driver: StepDriver,
+        require_current: Callable[[], None],
+        is_fixed: bool,
+        counted: Counted,
     ) -> None:
-        """Sum the counted gradients. The result stays unconfirmed until the next vote."""
+        """Average the counted gradients. The result stays unconfirmed until the next vote.
+
+        Those of a fixed global batch are weighted already, and are divided by the world size, as under DDP.
+        """
         group = votes.group
         with self._state.changed:
             require_current()
@@ -280,11 +358,13 @@ class StepExchange:
             gradient.timeout_s = driver.choose_stall_s(counted[index][1], counted)
         out = self._allocate(sum(piece.size for piece in model.layout.pieces), model.layout.dtype, model.device)
         equal = [1.0] * len(counted)
-        weights = [gradient.metrics["weight"] for _, gradient in counted]
+        weights = equal if is_fixed else [gradient.metrics["weight"] for _, gradient in counted]
         if counted:
             mean = average(model.layout, before, own, weights if any(weights) else equal, equal, group, out=out)
         else:
             mean = MeanGradient(out.zero_(), {}, frozenset(), {})
+        if is_fixed and len(counted) != self._state.world_size:
+            mean.gradient.mul_(len(counted) / self._state.world_size)
         buffers = {**before, **{name: buffer.to(model.device, copy=True) for name, buffer in mean.buffers.items()}}
         copied = None
         if model.device.type != "cpu":
@@ -312,6 +392,7 @@ class StepExchange:
             self._unconfirmed = None
         self.committed = step
         self._began_s = inf
+        self._extra = None
         self._pass = Pass(0, step + 1, 0.0, False, inf)
         self._gradient = LocalGradient(0)
         self._state.changed.notify_all()

@@ -14,6 +14,7 @@ from mlflow import MlflowClient
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.external_programs.node_processes import find_free_port
 from ripieno.orchestrator.replay.run_status import read_status
+from tests.integration.test_balanced_backup_workers import assert_matches_ddp
 from tests.integration.test_own_loop import SOAK, assert_matches_plain_pytorch, case
 from tests.support.forked_command import Command, start_command
 from tests.support.own_loops.launch import assert_identical, load_results
@@ -64,6 +65,22 @@ def test_a_lost_rank_is_replaced_while_the_others_keep_running(tmp_path, options
     assert_identical(results := load_results(tmp_path, ranks))
     if "entry" not in options:
         assert_matches_plain_pytorch(results[0], 5, accumulate=options.get("accumulate", 1))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        case("between steps", faults={"kill": 1, "at": 7}),
+        case("first rank with overlap", SOAK, faults={"kill": 0}, ballast=True),
+        case("frozen", SOAK, faults={"kill": 2, "by": "SIGSTOP"}),
+    ],
+)
+def test_a_balanced_loop_keeps_its_global_batch_through_a_lost_rank(tmp_path, options):
+    options = {"epochs": 6} | options
+    run(tmp_path, 3, *UNTRACKED, *script("backups:train", **options))
+    assert count_starts(tmp_path) == Counter([0, 1, 2, options["faults"]["kill"]])
+    assert_matches_ddp(results := load_results(tmp_path, 3), **options)
+    assert any(results[options["faults"]["kill"]]["own"].values())
 
 
 @SOAK

@@ -68,7 +68,7 @@ def test_a_step_is_used_once_and_has_a_weight_only_with_a_batch():
         ({"loader": DATA}, "plain DataLoader"),
         ({"model": [nn.Linear(1, 1)]}, "Pipeline"),
         ({"model": make_shell(FullyShardedDataParallel)}, "FSDP1"),
-        ({"model": make_shell(BackupWorkers)}, "BackupWorkers"),
+        ({"model": nn.Sequential(make_shell(BackupWorkers))}, "BackupWorkers"),
         ({"accumulate": 0}, "accumulate"),
         ({"start_step": 1.5}, "start_step"),
         ({"split": True}, "above 1"),

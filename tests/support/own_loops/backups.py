@@ -1,0 +1,95 @@
+"""A loop with `balance` and `BackupWorkers`, and the same training in one process."""
+
+import time
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+from ripieno.distributed import BackupWorkers, balance, init_process_group
+from tests.support.own_loops import Faults, get_rank, make_tokens
+from tests.support.own_loops.plain import Gpt, make_optimizer
+
+STALL_S = 5.0
+
+
+def make_loader(samples, ranks=None, rank=None, loaders=0):
+    data = make_tokens(samples)
+    return DataLoader(data, 2, sampler=DistributedSampler(data, ranks, rank), num_workers=loaders)
+
+
+def count_tokens(index):
+    return 1.0 + index % 5
+
+
+def train(
+    quorum="dynamic", samples=116, epochs=2, accumulate=4, ballast=False, faults=(), loaders=0, tokens=False,
+    stall=(), pass_s=0.0, start_step=0,
+):  # fmt: skip
+    """`stall` is a rank, a step and "forward" or "backward"."""
+    init_process_group()
+    rank = get_rank()
+    faults = Faults(**dict(faults))
+    torch.manual_seed(0)
+    module = Gpt(ballast)
+    optimizer = make_optimizer(module)
+    history = {}  # step -> its epoch, index and loss
+    model = BackupWorkers(module, optimizer, history, quorum=quorum)
+    loader = make_loader(samples, loaders=loaders)
+    options = {"tokens": count_tokens} if tokens else {}
+    steps = balance(loader, model, accumulate=accumulate, start_step=start_step, **options)
+    own, times_s, stalls = {}, [], [tuple(stall)]
+
+    def pause(stage):
+        time.sleep(pass_s * (3 if rank == faults.slow else 1) * (stage == "forward"))
+        if (rank, model.step + 1, stage) in stalls and (stage == "forward" or model.require_backward_grad_sync):
+            stalls.clear()
+            time.sleep(STALL_S)
+
+    def watch(_module, _inputs, output):
+        pause("forward")
+        output.register_hook(lambda _: pause("backward"))
+
+    module.block.register_forward_hook(watch)
+    for epoch in model.epochs(epochs):
+        loader.sampler.set_epoch(epoch)
+        for step in steps:
+            number = model.step + 1
+            own[number] = []
+            started_s = time.perf_counter()
+            for batch in step:
+                loss = model(batch[:, :-1], batch[:, 1:])[1]
+                model.log(loss=loss)
+                (loss * step.weight).backward()
+                own[number].append(batch[:, 0].tolist())
+            times_s.append(time.perf_counter() - started_s)
+            nn.utils.clip_grad_norm_(module.parameters(), 0.5)
+            optimizer.step()
+            optimizer.zero_grad()
+            history[number] = epoch, step.index, model.metrics["loss"]
+            faults.after_step(number)
+    return {"weights": module.state_dict(), "state": history, "own": own, "times_s": times_s, "speeds": steps.speeds}
+
+
+def recompute(ranks, samples=116, epochs=2, accumulate=4, ballast=False, tokens=False, start_step=0, **_):
+    """Return the weights and steps of one process that takes DDP's global batches."""
+    torch.manual_seed(0)
+    model = Gpt(ballast)
+    optimizer = make_optimizer(model)
+    loaders = [make_loader(samples, ranks, rank) for rank in range(ranks)]
+    history = {}
+    for epoch in range(epochs):
+        for loader in loaders:
+            loader.sampler.set_epoch(epoch)
+        rows = list(zip(*loaders, strict=True))
+        for first in range(0 if epoch else start_step * accumulate, len(rows), accumulate):
+            batches = [batch for row in rows[first : first + accumulate] for batch in row]
+            masses = [sum(map(count_tokens, batch[:, 0].tolist())) if tokens else 1 for batch in batches]
+            losses = [model(batch[:, :-1], batch[:, 1:])[1] for batch in batches]
+            loss = sum(mass * loss for mass, loss in zip(masses, losses, strict=True)) / sum(masses)
+            loss.backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+            optimizer.step()
+            optimizer.zero_grad()
+            history[len(history) + 1] = epoch, first // accumulate, loss.item()
+    return model.state_dict(), history
