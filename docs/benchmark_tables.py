@@ -480,6 +480,12 @@ TABLES: Mapping[str, Callable[[], str]] = {
          "Share of the limit, unbalanced": "unbalanced, of the limit", "Balanced": "balanced, of the limit"},
         having="gain",
     ),
+    "stragglers_stall": Table(
+        "stragglers", "stragglers",
+        {"Stall, s": "stall, s", "Usual step, s": "usual step, s", "Longest delay of a step, s": "longest delay, s",
+         "Time lost in all, s": "time lost, s"},
+        having="stall, s",
+    ),
     "stragglers_text": Table(
         "stragglers", "stragglers",
         {"Script": "script", "Ranks": "ranks", "Tokens/s": "tokens/s", "Over unbalanced": "over unbalanced",

@@ -14,6 +14,7 @@ from timeit import repeat
 from typing import Any
 
 from benchmarks.harness import Report, Target
+from benchmarks.stragglers import sleeping_task
 from benchmarks.stragglers.cases import RANKS
 from ripieno.orchestrator.balanced_loop.loop_options import Options
 from ripieno.orchestrator.balanced_loop.rank_layout import Layout
@@ -22,7 +23,7 @@ from ripieno.orchestrator.strategies.balancing.speed_estimation import WINDOW, S
 from ripieno.orchestrator.strategies.balancing.step_planning import deal_batches, plan_step
 
 ROOT = Path(__file__).parents[2]
-PARTS = ("delays", "text", "planning")
+PARTS = ("delays", "tasks", "stall", "text", "planning")
 PLANNED_RANKS = 512
 
 
@@ -34,11 +35,17 @@ def measure(*, quick: bool, part: str = "") -> Report:
     text_steps = 2 if quick else 6
     report = Report("stragglers", {"quick": quick, "seed": seed, "steps": steps, "text steps": text_steps})
     if part in ("", "delays"):
-        for row in _launch("sleeping_ranks", RANKS, steps=steps, seed=seed):
-            report.rows.append(row)
-            report.targets.append(
-                Target(f"gain: {row['case']}, {row['backend']}", row["gain"], row["target"], "higher")
-            )
+        report.rows += _launch("sleeping_ranks", RANKS, steps=steps, seed=seed)
+    if part in ("", "tasks"):
+        report.rows += sleeping_task.measure_cases(steps)
+    for row in report.rows:
+        report.targets.append(Target(f"gain: {row['case']}, {row['backend']}", row["gain"], row["target"], "higher"))
+    if part in ("", "stall"):
+        (row,) = _launch("stalling_ranks", RANKS, seed=seed)
+        report.rows.append(row)
+        report.targets.append(
+            Target("longest delay of a step by a 5 s stall, s", row["longest delay, s"], 1.0, "lower")
+        )
     if part in ("", "text"):
         rows = _launch("text_ranks", min(RANKS, len(os.sched_getaffinity(0))), steps=text_steps, seed=seed)
         report.rows += rows

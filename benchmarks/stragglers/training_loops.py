@@ -39,10 +39,14 @@ def train_balanced(
         yield
 
 
-def run_rank(measure: Callable[..., Sequence[dict[str, Any]]]) -> None:
+def _connect_by_gloo() -> None:
+    dist.init_process_group("gloo")
+
+
+def run_rank(measure: Callable[..., Sequence[dict[str, Any]]], connect: Callable[[], None] = _connect_by_gloo) -> None:
     """Call `measure` with the JSON options of the first argument. Rank 0 writes its rows to the second."""
     torch.set_num_threads(1)
-    dist.init_process_group("gloo")
+    connect()
     rows = measure(**json.loads(sys.argv[1]))
     if dist.get_rank() == 0:
         Path(sys.argv[2]).write_text(json.dumps(rows))
