@@ -204,6 +204,7 @@ def test_a_balanced_run_reports_its_saving(monkeypatch):
     ("cause", "options"),
     [
         ("slow_ranks", {"reduce_s": 2.0}),
+        ("slow_ranks", {"reduce_s": 2.0, "quorum": {"static": {"k": 3}}}),
         ("slow_ranks", {"batch_size": 67}),
         ("slow_ranks", {"workers": 1}),
         ("pauses", {"quorum": "dynamic"}),

@@ -15,6 +15,7 @@ from ripieno.orchestrator.verbs.train.spec_validation import BALANCED_PARTS, cou
 MIN_SAVING = 0.1  # of the steps' time; a smaller one is within the estimate's error
 MIN_SLOWDOWN = 1.15
 MIN_DISCARDED = 0.05  # of all gradients
+MAX_LOSS = 0.3  # of the steps' time, up to which using those gradients is offered
 OVERHEAD_S = 0.002  # of each additional gradient, whatever its size
 
 
@@ -48,14 +49,16 @@ def _recommend(spec: Spec, train: Train, observed: WaitingStatistics, times_s: S
     parts = count_balanced_parts(train.batch_size, BALANCED_PARTS * len(times_s) // gradients)
     unchanged_s = max(observed.steps_s - observed.busy_s, 0.0) + waited.pauses
     balanced_s = _predict_computation_s(times_s, gradients, parts) + unchanged_s / observed.steps
-    saving = 1 - balanced_s / (observed.steps_s / observed.used * gradients)
+    # A gain that waiting for all workers gives too, such as from fewer exchanges, is not one of balancing.
+    full_s = max(times_s) * ceil(gradients / len(times_s)) + (unchanged_s + waited.unequal_batches) / observed.steps
+    saving = 1 - balanced_s / min(observed.steps_s / observed.used * gradients, full_s)
     settings = _list_settings(spec, train, gradients * parts, train.batch_size // parts)
     discarded = 1 - observed.used / sum(worker.gradients for worker in observed.workers.values())
-    if saving <= -MIN_SAVING or gradients * parts <= len(times_s) or not settings:
+    if gradients * parts <= len(times_s) or not settings:
         return ""
     if saving >= MIN_SAVING:
         gain = f"would save up to {saving:.0%} of the steps' time for the same data, and discard nothing"
-    elif discarded >= MIN_DISCARDED:
+    elif discarded >= MIN_DISCARDED and saving >= -MAX_LOSS and observed.busy_s > observed.steps_s / 2:
         gain = f"would discard no gradients instead of {discarded:.0%}, but save no time, and may be slower"
     else:
         return ""
