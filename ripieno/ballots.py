@@ -114,11 +114,13 @@ class Part(NamedTuple):
         batches: The numbers of the micro-batches that its gradient is the sum of.
         total: The number of micro-batches of all ranks.
         absent: The ranks that the plan gives none.
+        origin: The number of the epoch, and of the step's first micro-batch in it. All ranks must have the same.
     """
 
     batches: tuple[int, ...]
     total: int
     absent: tuple[int, ...]
+    origin: tuple[int, int] = (0, 0)
 
 
 class Position(Struct, array_like=True, gc=False):

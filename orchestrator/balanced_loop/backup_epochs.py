@@ -17,6 +17,7 @@ from time import perf_counter
 from typing import Any, NamedTuple, TypeAlias, cast
 from weakref import WeakKeyDictionary
 
+import torch
 from torch.utils.data import DataLoader
 
 from ripieno.ballots import Part
@@ -31,7 +32,7 @@ from ripieno.orchestrator.own_loop.batch_loading import Shards
 from ripieno.orchestrator.own_loop.loop_replica import LoopReplica
 from ripieno.orchestrator.own_loop.shared_loader import Drawn, SharedLoader
 from ripieno.orchestrator.own_loop.step_exchange import StepResult
-from ripieno.orchestrator.quorum import Static
+from ripieno.orchestrator.quorum import Full, Static
 from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
 from ripieno.orchestrator.strategies.balancing.step_planning import deal_batches, plan_step
 from ripieno.orchestrator.strategies.balancing.waiting_causes import RankStep
@@ -75,6 +76,8 @@ class BackupEpochs:
         replica = self._replica
         if not (replica.state.is_training or replica.state.is_joining):
             self._compare_data()
+        self._prepare()
+        replica.is_balanced = replica.is_between_passes = True
         replica.describe_part = self._describe_part
         replica.on_result = self._observe
         steps = self._iterate_skipping if self._options.accumulate == 1 else self._iterate_fixed
@@ -90,12 +93,23 @@ class BackupEpochs:
                     if self._wants_collection:
                         self._collector.collect()
         finally:
+            replica.is_balanced = replica.is_between_passes = False
             replica.describe_part = dict
             replica.on_result = lambda result: None
             replica.syncs = True
             replica.weight = 1.0
         for line in self._report.take_lines(self.speeds) if self._rank == replica.dealer.ranks[0] else ():
             print(f"balance: {line}", file=sys.stderr, flush=True)
+
+    def _prepare(self) -> None:
+        replica = self._replica
+        options = (self._options.cost is None, self._options.accumulate)
+        if replica.dealer.measured_with != options and not replica.state.is_joining:
+            replica.dealer.measured_with = options
+            replica.dealer.speeds = None
+        for item in replica.registered.objects:
+            if isinstance(item, torch.amp.GradScaler):  # it has no state until then, and a first step may be empty
+                item.scale(torch.zeros((), device=replica.tensors.device))
 
     def _compare_data(self) -> None:
         """Raise LoopError unless an index means the same sample on all ranks, and they have the same arguments."""
@@ -116,6 +130,11 @@ class BackupEpochs:
         return list(self._estimate.speeds)
 
     @property
+    def _is_behind(self) -> bool:
+        """True if the others have already taken the next step."""
+        return bool(self._replica.rank.steps.results)
+
+    @property
     def _estimate(self) -> SpeedEstimate:
         return self._replica.dealer.speeds or SpeedEstimate.start(self._size)
 
@@ -124,13 +143,15 @@ class BackupEpochs:
     def _iterate_skipping(self, start_step: int) -> Generator[Step, None, None]:
         for drawn in self._shared._draw_batches(None, start_step):
             with closing(self._run_batch(drawn)) as passes:
-                yield Step(self._replica.dealer.iterations - 1, int(drawn.is_needed), passes)
+                length = int(drawn.block is not None and not self._is_behind)
+                yield Step(self._replica.dealer.iterations - 1, length, passes)
 
     def _run_batch(self, drawn: Drawn) -> Passes:
         replica = self._replica
-        if drawn.is_needed:
+        if replica.begin_batch(drawn.block, len(drawn.indices)):
             replica.weight = describe_batch(list(drawn.indices), self._options).mass
-            yield drawn.load(), lambda: 1.0  # the all-reduce weighs the counted gradients
+            replica.is_between_passes = False
+            yield drawn.load(True), lambda: 1.0  # the all-reduce weighs the counted gradients
         if replica.is_open:
             replica.finish_step()
 
@@ -147,9 +168,8 @@ class BackupEpochs:
         while dealer.iterations < len(shards[0]):
             plan = self._make_plan(shards, dealer.iterations)
             own = plan.parts.get(self._rank, ())
-            is_behind = bool(replica.rank.steps.results)
             with closing(self._run_part(plan, shards, load)) as passes:
-                yield Step(dealer.iterations // accumulate, 0 if is_behind else len(own), passes)
+                yield Step(dealer.iterations // accumulate, 0 if self._is_behind else len(own), passes)
             dealer.iterations += accumulate
 
     def _make_plan(self, shards: Shards, first_row: int) -> Plan:
@@ -172,7 +192,7 @@ class BackupEpochs:
         self._began_s = perf_counter()
         self._loading_s = 0.0
         self._has_helped = False
-        replica.begin_part(Part(tuple(queue), len(plan.batches), absent))
+        replica.begin_part(Part(tuple(queue), len(plan.batches), absent, (replica.dealer.passes, plan.first)))
         following = self._list_following(plan, shards) if replica.is_needed else []
         done: list[int] = []
         while replica.is_open:
@@ -205,6 +225,7 @@ class BackupEpochs:
         batch = load()
         self._loading_s += perf_counter() - started_s
         self._replica.count_samples(len(plan.batches[position].indices))
+        self._replica.is_between_passes = False
         yield batch, read_weight
         if not is_weight_read and self._options.tokens is not None:
             raise LoopError("with `tokens`, batches differ in weight. Multiply each loss by `step.weight`.")
@@ -265,7 +286,13 @@ def _check_options(replica: LoopReplica, options: Options) -> None:
             "with BackupWorkers and accumulate=1, the quorum skips slow ranks and nothing is moved, so `cost` has no "
             "effect. Remove it, or raise `accumulate`."
         )
-    if options.accumulate > 1 and isinstance(quorum := replica.rank.steps.model.quorum, Static):
+    quorum = replica.rank.steps.model.quorum
+    if options.accumulate == 1 and options.start_step and not isinstance(quorum, Full):
+        raise LoopError(
+            "with BackupWorkers and accumulate=1, skipped batches are used later, so `start_step` cannot tell which "
+            "are left. Resume at the start of an epoch, or raise `accumulate`."
+        )
+    if options.accumulate > 1 and isinstance(quorum, Static):
         raise LoopError(
             f"quorum={quorum.k} skips gradients, but with accumulate={options.accumulate} every step keeps its global "
             'batch. Use quorum="dynamic" or "full".'

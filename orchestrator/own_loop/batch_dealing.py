@@ -23,7 +23,7 @@ class Dealer:
         drawn: For each iteration of the open step, the id and block of each rank that got a batch.
         accumulation: The most iterations that a step has had.
         scheduled: How often the script has stepped each scheduler in this pass, and how many of those steps were kept.
-        speeds: Of all ranks, for a balanced loop.
+        speeds: Of all ranks, for a balanced loop with the options `measured_with`.
         behind: The ranks to which its next plan gives nothing, because they were not in time for the latest step.
     """
 
@@ -41,6 +41,7 @@ class Dealer:
     in_time: Collection[str] = ()
     scheduled: dict[int, tuple[int, int]] = field(default_factory=dict)
     speeds: SpeedEstimate | None = None
+    measured_with: object = None
     behind: Collection[int] = ()
 
     def begin_pass(self, length: int, sampler_epoch: int, skipped: int, *, is_whole: bool) -> None:

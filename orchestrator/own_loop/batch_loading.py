@@ -71,14 +71,14 @@ class BatchLoader(BatchReader):
             or loader.batch_sampler is None
         ):
             raise LoopError(
-                "`share` needs a DataLoader that batches a map-style data set. Iterate over other data directly; "
-                "the batches of a skipped rank are then not trained on."
+                "sharing batches needs a DataLoader that batches a map-style data set. Iterate over other data "
+                "directly; the batches of a skipped rank are then not trained on."
             )
         self._batches: Any = loader.batch_sampler
         self._sharded = self._batches if _find_rank(self._batches) else getattr(self._batches, "sampler", None)
         if not _find_rank(self._sharded) or getattr(self._sharded, "num_replicas", world_size) != world_size:
             raise LoopError(
-                f"`share` needs a sampler that divides one data set among all {world_size} ranks, but got "
+                f"sharing batches needs a sampler that divides one data set among all {world_size} ranks, but got "
                 f"{type(self._sharded or self._batches).__name__}. Pass sampler=DistributedSampler(dataset)."
             )
         self._world_size = world_size

@@ -39,6 +39,8 @@ class LoopReplica(BackwardHooks):
 
     Attributes:
         passes_seen: The passes over a shared loader that a new rank's script has begun on its way to the current one.
+        is_between_passes: A balanced loop is running, but has no batch out, so no backward pass may reach the model.
+        is_balanced: A balanced loop is running.
         extra: The micro-batches that this rank must take over before the open step can end.
         describe_part: Returns more metrics for this rank's gradient.
         on_result: Called with each step's result.
@@ -62,6 +64,8 @@ class LoopReplica(BackwardHooks):
         self._check_at = 0
         self._samples = 0
         self.passes_seen = 0
+        self.is_balanced = False
+        self.is_between_passes = False
         self.extra: ExtraWork | None = None
         self.describe_part: Callable[[], Mapping[str, float]] = dict
         self.on_result: Callable[[StepResult], None] = lambda result: None
@@ -147,6 +151,7 @@ class LoopReplica(BackwardHooks):
         steps = self.rank.steps
         own = self._pass
         self._pass = None
+        self.is_between_passes = self.is_balanced
         if own is not None:
             if own.streamed:
                 self._stopwatch.stop()
@@ -224,7 +229,7 @@ class LoopReplica(BackwardHooks):
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_forward(self, inputs: Any, is_training: bool) -> Any:
         super()._before_forward(inputs, is_training)
-        if not is_training and self._has_batch is None:
+        if self.is_between_passes or (not is_training and self._has_batch is None):
             return None
         self._open(self.state.rank)
         if (
@@ -246,6 +251,11 @@ class LoopReplica(BackwardHooks):
     def _on_gradient(self, number: int, parameter: Tensor) -> None:
         if self._number != self.rank.steps.models:
             return
+        if self.is_between_passes:
+            raise LoopError(
+                "with BackupWorkers, `balance` needs exactly one backward pass for each batch, within `for batch in "
+                "step`. Add up the losses, including any regularizer, and call `backward` once."
+            )
         super()._on_gradient(number, parameter)
         self._open(self.state.rank)
         own = self._pass

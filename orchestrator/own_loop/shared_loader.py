@@ -17,11 +17,16 @@ from ripieno.orchestrator.own_loop.loop_replica import LoopReplica
 
 
 class Drawn(NamedTuple):
-    """A rank's batch in one iteration. If it is not needed, `load` returns any batch."""
+    """A rank's batch in one iteration.
 
+    Attributes:
+        block: None if the rank has no batch.
+        load: Returns the batch, or any batch if its argument says that it is not needed.
+    """
+
+    block: int | None
     indices: Any
-    is_needed: bool
-    load: Callable[[], Any]
+    load: Callable[[bool], Any]
 
 
 class SharedLoader:
@@ -48,8 +53,9 @@ class SharedLoader:
 
     def _iterate(self, epoch: int | None = None, skipped: int = 0) -> Iterator[Any]:
         for drawn in self._draw_batches(epoch, skipped):
-            if drawn.is_needed or not self._latest:
-                self._latest = [drawn.load()]
+            is_needed = self._replica.begin_batch(drawn.block, len(drawn.indices))
+            if is_needed or not self._latest:
+                self._latest = [drawn.load(is_needed)]
             batch = self._latest[0]
             yield copy(batch) if isinstance(batch, MutableMapping | list) else batch  # scripts pop their labels
 
@@ -70,7 +76,7 @@ class SharedLoader:
         return self._batches.list_shards(dealer.sampler_epoch, seed)
 
     def _draw_batches(self, epoch: int | None, skipped: int) -> Iterator[Drawn]:
-        """Begin each iteration of a pass, and yield this rank's batch in it."""
+        """Deal each iteration of a pass, and yield this rank's batch in it."""
         replica = self._replica
         dealer = replica.dealer
         state = replica.state
@@ -84,6 +90,9 @@ class SharedLoader:
             batch, rank = divmod((block + dealer.offset) % total, state.world_size)
             return shards[rank][batch]
 
+        def load_block(block: int | None, is_needed: bool) -> Any:
+            return load([block or 0, *dealer.list_upcoming(state.rank)] if is_needed else [0])
+
         load = self._batches.start(get_indices)
         while dealer.has_next(is_whole=self._is_whole):
             if dealer.passes != number:
@@ -94,11 +103,9 @@ class SharedLoader:
                     continue
                 block = dealer.draw(state.rank, self._batches.prefetch)
                 indices = () if block is None else get_indices(block)
-                is_needed = replica.begin_batch(block, len(indices))
                 if not self._is_whole and dealer.iterations == len(self):
                     self._report_shortfall()
-                blocks = [block or 0, *dealer.list_upcoming(state.rank)] if is_needed else [0]
-                yield Drawn(indices, is_needed, partial(load, blocks))
+                yield Drawn(block, indices, partial(load_block, block))
 
     def _skip_body(self) -> bool:
         """Apply a missed step with `catch_up`. The latest runs in the loop, where the others may await a collective."""

@@ -304,6 +304,7 @@ class StepExchange:
     ) -> Counted:
         """Sum a fixed global batch of `total` micro-batches. Others repeat those of a stalled or lost rank first."""
         step = self.committed + 1
+        limit_s = rule.deadline_s
 
         def cover(counted: Counted) -> Coverage:
             return find_coverage(total, [ranks[member] for member, _ in counted], _read_positions(votes, ranks))
@@ -313,6 +314,13 @@ class StepExchange:
             return not coverage.missing and len(coverage.kept) == len(counted)
 
         def sum_if_whole(counted: Counted) -> None:
+            positions = _read_positions(votes, ranks)
+            parts = [positions[ranks[member]].part for member, _ in counted]
+            if len({part and part.origin for part in parts}) > 1:
+                self._state.fail(
+                    f"the ranks are at different batches in step {step}. Skip a step, or leave the loop, on all ranks "
+                    "together."
+                )
             if is_whole(counted):
                 sum_counted(counted)
 
@@ -329,7 +337,8 @@ class StepExchange:
                 votes.adopt(self._pass)
             if coverage.missing and not extras:  # no rank that is left has reached this step
                 sleep(MAX_POLL_S)
-            rule = Rule(votes.size)
+            elapsed_s = perf_counter() - votes.opened_s
+            rule = Rule(votes.size, elapsed_s + limit_s * votes.size / max(1, len(coverage.kept)))
         return counted
 
     def _average(

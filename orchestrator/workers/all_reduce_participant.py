@@ -53,7 +53,7 @@ from ripieno.orchestrator.workers import injected_slowdown
 from ripieno.orchestrator.workers.batch_measurement import BatchMeter, measure_batches
 from ripieno.orchestrator.workers.lease_execution import LeaseLoop, Operations
 from ripieno.orchestrator.workers.work_item_execution import classify_error
-from ripieno.trainers import Context, Tensors, run_kind
+from ripieno.trainers import Context, Split, Tensors, run_kind
 from ripieno.trainers.devices import occupy_stream, wait_for_event
 from ripieno.trainers.distributed import TRAINER
 from ripieno.trainers.errors import ExchangeAborted, Interrupted, OverlapUnsafe
@@ -75,6 +75,7 @@ from ripieno.trainers.operations.batch_gradient import GradientParams
 from ripieno.trainers.operations.gradient_for_all_reduce import stream_gradient
 from ripieno.trainers.optimizing.functional_optimizer import is_elementwise
 from ripieno.trainers.optimizing.optimizer_construction import is_custom
+from ripieno.trainers.tasks.sample_order import has_custom_order
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 from ripieno.trainers.user_code_exit_guard import intercept_exits, is_shutdown_request
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
@@ -514,7 +515,8 @@ class Member:
         return LeaseLoop(votes, operations)
 
     def _compute_costs(self, work: Work) -> Costs | None:
-        with self._using_model:  # `Task.order` uses the global RNGs
+        uses_rngs = has_custom_order(self._context.task, self._context.dataset(Split.TRAIN))
+        with self._using_model if uses_rngs else nullcontext():  # the lock waits for a stalled gradient
             outputs, _ = run_kind(work.kind, {}, work.params, self._context)
         return outputs["costs"]["blocks"].numpy() if outputs else None
 

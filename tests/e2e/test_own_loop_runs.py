@@ -70,7 +70,7 @@ def test_a_lost_rank_is_replaced_while_the_others_keep_running(tmp_path, options
 @pytest.mark.parametrize(
     "options",
     [
-        case("between steps", faults={"kill": 1, "at": 7}),
+        case("between steps", faults={"kill": 1, "at": 7}, scale=True),
         case("first rank with overlap", SOAK, faults={"kill": 0}, ballast=True),
         case("frozen", SOAK, faults={"kill": 2, "by": "SIGSTOP"}),
     ],

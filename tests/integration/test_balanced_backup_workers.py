@@ -72,11 +72,24 @@ def test_without_accumulation_the_quorum_skips_and_each_batch_is_still_used(tmp_
     assert min(computed.values()) == 2
 
 
-@SOAK
-def test_a_quorum_that_skips_is_refused_with_accumulation(tmp_path):
-    codes, output = launch(tmp_path, "backups:train", 2, quorum=1)
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        pytest.param({"quorum": 1}, "quorum=1 skips gradients", marks=SOAK),
+        ({"mistake": "two backward passes"}, "exactly one backward pass"),
+        pytest.param({"mistake": "lone skip"}, "at different batches", marks=SOAK),
+    ],
+)
+def test_a_loop_that_would_train_differently_is_refused(tmp_path, options, cause):
+    codes, output = launch(tmp_path, "backups:train", 2, **options)
     assert all(codes)
-    assert "quorum=1 skips gradients" in output
+    assert cause in output
+
+
+def test_all_ranks_may_skip_steps_leave_epochs_and_change_options(tmp_path):
+    results = train(tmp_path, "backups:change_loops", 2)
+    assert_identical(results)
+    assert results[0]["state"] == 5 * 6
 
 
 def make_positions(*parts, submitted=0):

@@ -118,7 +118,7 @@ class LeaseSteps:
         balancer = self._history.balancer
         if balancer is None or settings.shared is None:
             return
-        for epoch in balancer.list_missing_epochs(self.state.blocks, settings.shared.round_up(len(self.terms.members))):
+        for epoch in balancer.list_missing_epochs(self.state.blocks, settings.shared.round_up(len(self._list_free()))):
             params = {"epoch": epoch, "batch_size": settings.batch_size, "drop_last": settings.drop_last}
             balancer.add_costs(epoch, compute(self._make_work(lease, BLOCK_COSTS, params)))
 
@@ -140,8 +140,12 @@ class LeaseSteps:
                 state.blocks.release_queues([worker])
         return list(self.jobs)
 
+    def _list_free(self) -> list[str]:
+        """Return the members that are not computing a dropped gradient, or all if there are none."""
+        return [worker for worker in self.terms.members if worker not in self._busy] or self.terms.members
+
     def _divide(self, shared: GlobalBatch) -> list[Share]:
-        free = [worker for worker in self.terms.members if worker not in self._busy] or self.terms.members
+        free = self._list_free()
         balancer = self._history.balancer
         if balancer is None:
             return self._progress.dealer.divide_global_batch(shared, free)

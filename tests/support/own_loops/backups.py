@@ -24,7 +24,7 @@ def count_tokens(index):
 
 def train(
     quorum="dynamic", samples=116, epochs=2, accumulate=4, ballast=False, faults=(), loaders=0, tokens=False,
-    stall=(), pass_s=0.0, start_step=0,
+    stall=(), pass_s=0.0, start_step=0, scale=False, mistake="",
 ):  # fmt: skip
     """`stall` is a rank, a step and "forward" or "backward"."""
     init_process_group()
@@ -34,7 +34,8 @@ def train(
     module = Gpt(ballast)
     optimizer = make_optimizer(module)
     history = {}  # step -> its epoch, index and loss
-    model = BackupWorkers(module, optimizer, history, quorum=quorum)
+    scaler = torch.amp.GradScaler("cpu", 64.0, enabled=scale)
+    model = BackupWorkers(module, optimizer, scaler, history, quorum=quorum)
     loader = make_loader(samples, loaders=loaders)
     options = {"tokens": count_tokens} if tokens else {}
     steps = balance(loader, model, accumulate=accumulate, start_step=start_step, **options)
@@ -54,17 +55,23 @@ def train(
     for epoch in model.epochs(epochs):
         loader.sampler.set_epoch(epoch)
         for step in steps:
+            if mistake == "lone skip" and (rank, model.step, step.index) == (1, 5, 5):
+                continue
             number = model.step + 1
             own[number] = []
             started_s = time.perf_counter()
             for batch in step:
                 loss = model(batch[:, :-1], batch[:, 1:])[1]
                 model.log(loss=loss)
-                (loss * step.weight).backward()
+                scaler.scale(loss * step.weight).backward(retain_graph=mistake == "two backward passes")
+                if mistake == "two backward passes":
+                    loss.backward()
                 own[number].append(batch[:, 0].tolist())
             times_s.append(time.perf_counter() - started_s)
+            scaler.unscale_(optimizer)
             nn.utils.clip_grad_norm_(module.parameters(), 0.5)
-            optimizer.step()
+            scaler.step(optimizer)
+            scaler.update()
             optimizer.zero_grad()
             history[number] = epoch, step.index, model.metrics["loss"]
             faults.after_step(number)
@@ -93,3 +100,25 @@ def recompute(ranks, samples=116, epochs=2, accumulate=4, ballast=False, tokens=
             optimizer.zero_grad()
             history[len(history) + 1] = epoch, first // accumulate, loss.item()
     return model.state_dict(), history
+
+
+def change_loops():
+    """Skip steps and leave epochs on all ranks, with other options in each epoch."""
+    init_process_group()
+    torch.manual_seed(0)
+    module = Gpt()
+    optimizer = make_optimizer(module)
+    model = BackupWorkers(module, optimizer, quorum="full")
+    loader = make_loader(116)
+    for options in ({}, {"accumulate": 2}, {"accumulate": 2, "cost": count_tokens}, {}, {"accumulate": 3}):
+        for step in balance(loader, model, **options):
+            if step.index == 1:
+                continue
+            if step.index == 7:
+                break
+            for batch in step:
+                (model(batch[:, :-1], batch[:, 1:])[1] * step.weight).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            model(batch[:, :-1], batch[:, 1:])  # an evaluation without `no_grad`
+    return {"weights": module.state_dict(), "state": model.step}
