@@ -113,6 +113,7 @@ __all__ = [
 ]
 
 _SUBMODULES = (
+    "accelerate",
     "data",
     "distributed",
     "errors",

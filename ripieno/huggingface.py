@@ -1,4 +1,4 @@
-"""A task for Hugging Face transformers models, and backup workers for its `Trainer`."""
+"""A task for Hugging Face transformers models, and balanced steps and backup workers for its `Trainer`."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from ripieno.lazy_exports import import_export
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 
 if TYPE_CHECKING:
+    from ripieno.orchestrator.balanced_loop.transformers_trainer import BalancedTrainer
     from ripieno.orchestrator.own_loop.transformers_trainer import BackupWorkersArguments, BackupWorkersTrainer
 
 _EXPORTS = {
     "BackupWorkersArguments": "ripieno.orchestrator.own_loop.transformers_trainer",
     "BackupWorkersTrainer": "ripieno.orchestrator.own_loop.transformers_trainer",
+    "BalancedTrainer": "ripieno.orchestrator.balanced_loop.transformers_trainer",
 }
 
-__all__ = ["BackupWorkersArguments", "BackupWorkersTrainer", "HuggingFaceTask"]
+__all__ = ["BackupWorkersArguments", "BackupWorkersTrainer", "BalancedTrainer", "HuggingFaceTask"]
 
 
 def __getattr__(name: str) -> Any:

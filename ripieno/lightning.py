@@ -1,4 +1,4 @@
-"""A task for PyTorch Lightning modules, and backup workers for its `Trainer`."""
+"""A task for PyTorch Lightning modules, and balanced steps and backup workers for its `Trainer`."""
 
 from __future__ import annotations
 
@@ -8,13 +8,15 @@ from ripieno.lazy_exports import import_export
 from ripieno.trainers.tasks.lightning import LightningTask
 
 if TYPE_CHECKING:
+    from ripieno.orchestrator.balanced_loop.lightning_strategy import BalancedStrategy
     from ripieno.orchestrator.own_loop.lightning_strategy import BackupWorkersStrategy
 
 _EXPORTS = {
     "BackupWorkersStrategy": "ripieno.orchestrator.own_loop.lightning_strategy",
+    "BalancedStrategy": "ripieno.orchestrator.balanced_loop.lightning_strategy",
 }
 
-__all__ = ["BackupWorkersStrategy", "LightningTask"]
+__all__ = ["BackupWorkersStrategy", "BalancedStrategy", "LightningTask"]
 
 
 def __getattr__(name: str) -> Any:

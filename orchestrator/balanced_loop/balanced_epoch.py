@@ -122,7 +122,8 @@ class Epoch:
         self._load = reader.start(self._requests.__getitem__)  # before the sampler draws its seed, as in DataLoader
         self._prefetch = reader.prefetch
         assert loader.batch_sampler is not None
-        self._sampled: Iterator[Any] = islice(loader.batch_sampler, self._index * self._options.accumulate, None)
+        skipped = self._index * self._options.accumulate
+        self._sampled: Iterator[Any] = islice(loader.batch_sampler, skipped, self._options.max_batches)
         first = self._exchange.gather([self._sample_step() for _ in range(steps_ahead)])
         if is_new and self._exchange.world_size > 1:
             indices = data_comparison.select_samples([batch.indices for step in first[0] for batch in step])
@@ -242,14 +243,32 @@ class Epoch:
                 self._unmeasured[self._index] = division, {}
             weights = division.list_weights(self._replica)
             with self._clock.time_step(self._index):
+                batches = self._load_batches(len(weights))
                 for number, weight in enumerate(weights, 1):
-                    yield from self._run_pass(weight, is_last=number == len(weights))
+                    yield from self._run_pass(next(batches), weight, is_last=number == len(weights))
             self._is_within_step = False
         except LoopError as error:
             self._failure = error
             raise
 
-    def _run_pass(self, weight: float, *, is_last: bool) -> Iterator[tuple[Any, Callable[[], float]]]:
+    def _load_batches(self, count: int) -> Iterator[Any]:
+        """Load each batch when its pass begins, unless `on_load` needs them all."""
+        batches = (self._load_batch() for _ in range(count))
+        if self._options.on_load is None:
+            return batches
+        loaded = list(batches)
+        self._options.on_load(loaded)
+        return iter(loaded)
+
+    def _load_batch(self) -> Any:
+        with self._clock.time_loading():
+            upcoming = list(islice(self._requests, 1 + self._prefetch))
+            assert self._load is not None
+            batch = self._load(upcoming)
+            del self._requests[upcoming[0]]
+        return batch
+
+    def _run_pass(self, batch: Any, weight: float, *, is_last: bool) -> Iterator[tuple[Any, Callable[[], float]]]:
         is_weight_read = False
 
         def read_weight() -> float:
@@ -257,18 +276,13 @@ class Epoch:
             is_weight_read = True
             return weight * self._backend.weight_scale
 
-        with self._clock.time_loading():
-            upcoming = list(islice(self._requests, 1 + self._prefetch))
-            assert self._load is not None
-            batch = self._load(upcoming)
-            del self._requests[upcoming[0]]
-        with self._backend.run_pass(is_last=is_last), self._check_pass(), self._clock.time_pass():
+        with self._backend.run_pass(is_last=is_last), self._check_pass(is_last=is_last), self._clock.time_pass():
             yield batch, read_weight
         self._state.is_checked = True
         if not is_weight_read and (self._options.split or self._options.tokens is not None):
             raise LoopError("with `split` or `tokens`, batches differ in weight. Multiply each loss by `step.weight`.")
 
-    def _check_pass(self) -> AbstractContextManager[None]:
+    def _check_pass(self, *, is_last: bool) -> AbstractContextManager[None]:
         layout = self._state.layout
         options = self._options
         model = self._backend.model
@@ -283,7 +297,8 @@ class Epoch:
         if not regroups:
             everyone = range(self._exchange.world_size)
             return watch_pass(model, everyone, everyone)
-        group = range(len(layout.replicas)) if options.split else layout.find_group(self._replica)
+        is_shared = options.split or (is_last and options.last_pass_ends_step)
+        group = range(len(layout.replicas)) if is_shared else layout.find_group(self._replica)
         lockstep = [rank for replica in group for rank in layout.replicas[replica]]
         return watch_pass(model, layout.replicas[self._replica], lockstep)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Sized
 from dataclasses import dataclass
 from math import inf
@@ -15,14 +16,23 @@ from ripieno.orchestrator.errors import LoopError
 
 @dataclass(frozen=True)
 class Options:
-    """See `balance`. Raises LoopError for a value that is out of range."""
+    """See `balance`. Raises LoopError for a value that is out of range.
+
+    Attributes:
+        max_batches: The number of this rank's batches after which the epoch ends.
+        on_load: Gets the list of this rank's batches before a step's first pass, and may call collectives.
+        last_pass_ends_step: What follows a step, such as the optimizer's update, runs within its last pass.
+    """
 
     accumulate: int
-    cost: Any
-    tokens: Any
-    split: float | None
-    multiple: int
-    start_step: int
+    cost: Any = None
+    tokens: Any = None
+    split: float | None = None
+    multiple: int = 1
+    start_step: int = 0
+    max_batches: int | None = None
+    on_load: Callable[[list[Any]], None] | None = None
+    last_pass_ends_step: bool = False
 
     def __post_init__(self) -> None:
         for name, least in (("accumulate", 1), ("multiple", 1), ("start_step", 0)):
@@ -84,3 +94,13 @@ class Options:
                 raise LoopError(f"{name} is {number} for sample {index}, but must be finite and not negative.")
             numbers.append(number)
         return numbers
+
+
+def warn_without_accumulation(name: str, accumulate: int, world_size: int) -> None:
+    """Say that a library's setting of this name leaves nothing to move."""
+    if accumulate == 1 and world_size > 1:
+        warnings.warn(
+            f"with {name}=1, every rank runs one batch per step, so balancing gains nothing. Raise it, and use "
+            "smaller batches.",
+            stacklevel=3,
+        )

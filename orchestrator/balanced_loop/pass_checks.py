@@ -102,8 +102,9 @@ class _Calls(TorchFunctionMode):
         if allowed.issuperset(dist.get_process_group_ranks(group)) or _is_called_by_backend():
             return
         raise LoopError(
-            f"the loop calls the collective `{name}` within `for batch in step`, where ranks no longer run matching "
-            "batches. Move it after that loop. If the loss needs it, this script cannot be balanced."
+            f"the loop calls the collective `{name}` for each batch, but ranks no longer run matching batches. Move it "
+            "after `for batch in step`, or under `if accelerator.sync_gradients`; in Lightning, log with "
+            "on_step=False. If the loss needs it, this script cannot be balanced."
         )
 
 
