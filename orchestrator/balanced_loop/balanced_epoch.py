@@ -104,8 +104,10 @@ class Epoch:
                 while self._planned:
                     division = self._planned.popleft()
                     self._has_begun_step = False
-                    with closing(self._run_passes(division)) as passes:
-                        yield Step(self._index, len(division.parts[self._replica]), passes)
+                    with closing(self._run_passes(division)) as passes, closing(_resume(passes)) as remaining:
+                        if self._options.on_load is not None:
+                            next(passes)
+                        yield Step(self._index, len(division.parts[self._replica]), remaining)
                     self._end_step(division)
         except LoopError as error:
             self._failure = error
@@ -235,7 +237,7 @@ class Epoch:
             state.report.add(parts, is_changed=division.is_changed)
 
     def _run_passes(self, division: Division) -> Generator[tuple[Any, Callable[[], float]], None, None]:
-        """Yield each batch with a function that returns its weight."""
+        """Yield each batch with a function that returns its weight. With `on_load`, first pause after loading."""
         try:
             self._begin_step(skips=False)
             self._is_within_step = True
@@ -243,22 +245,18 @@ class Epoch:
                 self._unmeasured[self._index] = division, {}
             weights = division.list_weights(self._replica)
             with self._clock.time_step(self._index):
-                batches = self._load_batches(len(weights))
+                batches: Iterator[Any] = (self._load_batch() for _ in weights)
+                if self._options.on_load is not None:
+                    loaded = list(batches)
+                    self._options.on_load(loaded)
+                    batches = iter(loaded)
+                    yield None, float
                 for number, weight in enumerate(weights, 1):
                     yield from self._run_pass(next(batches), weight, is_last=number == len(weights))
             self._is_within_step = False
         except LoopError as error:
             self._failure = error
             raise
-
-    def _load_batches(self, count: int) -> Iterator[Any]:
-        """Load each batch when its pass begins, unless `on_load` needs them all."""
-        batches = (self._load_batch() for _ in range(count))
-        if self._options.on_load is None:
-            return batches
-        loaded = list(batches)
-        self._options.on_load(loaded)
-        return iter(loaded)
 
     def _load_batch(self) -> Any:
         with self._clock.time_loading():
@@ -328,6 +326,11 @@ class Epoch:
     def _print(self, lines: Sequence[str]) -> None:
         for line in lines if self._exchange.rank == 0 else ():
             print(f"balance: {line}", file=sys.stderr, flush=True)
+
+
+def _resume(passes: Generator[Any, None, None]) -> Generator[Any, None, None]:
+    """Return a generator that has not started, which is how a `Step` tells that it is unused."""
+    yield from passes
 
 
 def _add_times(timing: Timing) -> float:

@@ -20,7 +20,7 @@ class Options:
 
     Attributes:
         max_batches: The number of this rank's batches after which the epoch ends.
-        on_load: Gets the list of this rank's batches before a step's first pass, and may call collectives.
+        on_load: Gets the list of this rank's batches before their step is yielded, and may call collectives.
         last_pass_ends_step: What follows a step, such as the optimizer's update, runs within its last pass.
     """
 

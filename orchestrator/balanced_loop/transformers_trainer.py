@@ -60,12 +60,12 @@ class BalancedTrainer(transformers.Trainer):
         if epoch_iterator is not self._epoch_iterator:
             self._begin_epoch(is_first=self._epoch_iterator is None)
             self._epoch_iterator = epoch_iterator
-        self._step = next(self._steps)
-        nothing = torch.empty(0, dtype=torch.int64)
-        names = (getattr(self.model, "main_input_name", "input_ids"), "attention_mask")
-        placeholders = [dict.fromkeys(names, nothing) for _ in range(num_batches)]
-        self._last_placeholder = placeholders[-1]
-        return placeholders, None
+        self._step: Any = next(self._steps, None)
+        if self._step is None:  # transformers 5.0 asks for a whole epoch's batches after resuming
+            return [], None
+        remaining = self._epoch_length - self._step.index * self.args.gradient_accumulation_steps
+        empty = {name: values[:0] for name, values in self._last_placeholder.items()}
+        return [*[empty] * (min(num_batches, remaining) - 1), self._last_placeholder], self._num_items
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
         """At a step's last placeholder, run the inherited method on each of this rank's batches, and add the losses."""
@@ -74,7 +74,7 @@ class BalancedTrainer(transformers.Trainer):
             return loss
         for number, batch in enumerate(self._step, 1):
             self.accelerator.sync_gradients = number == len(self._step)
-            loss += super().training_step(model, batch, self._num_items)
+            loss += super().training_step(model, batch, num_items_in_batch)
         return loss
 
     def _begin_epoch(self, *, is_first: bool) -> None:
@@ -85,6 +85,7 @@ class BalancedTrainer(transformers.Trainer):
         loader = unwrap_loader(prepared)
         accumulate = self.args.gradient_accumulation_steps
         Options(accumulate).check_loader(loader)
+        self._epoch_length = len(loader)
         start_step = 0
         if is_first and not self.args.ignore_data_skip:
             start_step = self.state.global_step % ceil(len(loader) / accumulate)
@@ -119,8 +120,8 @@ class BalancedTrainer(transformers.Trainer):
                 "with average_tokens_across_devices=False, a batch's weight depends on the rank that runs it. Set it "
                 "to True."
             )
-        for name in list(self._last_placeholder):
-            if all(name in batch and torch.is_tensor(batch[name]) for batch in batches):
-                self._last_placeholder[name] = torch.cat([batch[name].flatten() for batch in batches])
-            else:
-                del self._last_placeholder[name]
+        self._last_placeholder: dict[str, torch.Tensor] = {
+            name: torch.cat([batch[name].flatten() for batch in batches])
+            for name in (getattr(self.model, "main_input_name", "input_ids"), "attention_mask")
+            if all(name in batch and torch.is_tensor(batch[name]) for batch in batches)
+        }
