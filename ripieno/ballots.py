@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from enum import IntEnum
 from math import inf
 from typing import NamedTuple, TypeAlias
 
@@ -101,10 +102,37 @@ class Note(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Checksum(NamedTuple):
-    """The checksum of a script's weights and data position after a step."""
+    """The checksums of a script's state after a step.
+
+    Attributes:
+        other_modules: Of the registered modules besides the wrapped ones.
+        batches: Of the position in the data.
+        rates: The first learning rates. They only explain a difference.
+        machine: Equal where optimizer steps give equal bits.
+        movement: Sums of the changes to the weights, if the machines differ.
+        rounding: The distance between two movements that rounding alone may cause.
+        ends_epoch: It was taken at the end of an epoch, and not before a step.
+    """
 
     step: int
-    value: float
+    weights: int
+    frozen: int
+    other_modules: int
+    batches: int
+    rates: str
+    machine: int
+    movement: tuple[float, ...] = ()
+    rounding: float = 0.0
+    ends_epoch: bool = False
+
+
+class Skipping(IntEnum):
+    """What it would mean to skip a script's rank."""
+
+    CHEAP = 0
+    REHEARSED = 1  # the rank is still finding out
+    COSTLY = 2  # it would have to run the model in the iterations that it misses
+    WRONG = 3  # the result would change
 
 
 class Part(NamedTuple):
@@ -135,6 +163,11 @@ class Position(Struct, array_like=True, gc=False):
     gap_s: float = 0.0  # the time between two steps, for the optimizer and the rest of the loop
     checksum: Checksum | None = None
     part: Part | None = None  # in the step `begun`, if its global batch is fixed
+    passes: int = 0  # the passes over a shared loader that it had begun by that step
+    skipping: Skipping = Skipping.CHEAP
+    joins: int = 0  # how often it has run out of data within `BackupWorkers.join`
+    zeros: int = 0  # the latest step in whose mean it counts as a gradient of zero
+    has_local_state: bool = False
 
 
 class Ballot(Struct, array_like=True, gc=False):

@@ -7,21 +7,17 @@ of earlier steps, which are equal on all ranks. The all-reduce finds out if micr
 
 from __future__ import annotations
 
-import pickle
 import sys
 from collections.abc import Callable, Generator, Mapping, Sequence, Sized
 from contextlib import closing
 from functools import partial
-from math import ceil
 from time import perf_counter
 from typing import Any, NamedTuple, TypeAlias, cast
 from weakref import WeakKeyDictionary
 
-import torch
 from torch.utils.data import DataLoader
 
 from ripieno.ballots import Part
-from ripieno.orchestrator.balanced_loop import data_comparison
 from ripieno.orchestrator.balanced_loop.balanced_step import Step
 from ripieno.orchestrator.balanced_loop.garbage_collection import Collector
 from ripieno.orchestrator.balanced_loop.loop_options import Options
@@ -29,6 +25,7 @@ from ripieno.orchestrator.balanced_loop.step_division import Batch, describe_bat
 from ripieno.orchestrator.balanced_loop.time_report import TimeReport
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.batch_loading import Shards
+from ripieno.orchestrator.own_loop.data_comparison import SAME_DATA
 from ripieno.orchestrator.own_loop.loop_replica import LoopReplica
 from ripieno.orchestrator.own_loop.shared_loader import Drawn, SharedLoader
 from ripieno.orchestrator.own_loop.step_exchange import StepResult
@@ -65,7 +62,8 @@ class BackupEpochs:
         self._options = options
         self._loader = loader
         self._collector, self._report = _lasting.setdefault(replica, (Collector(), TimeReport()))
-        self._shared = SharedLoader(replica, loader, whole_epochs=True, catch_up=None)
+        self._shared = SharedLoader(replica, loader, options.whole_epochs or options.accumulate > 1, catch_up=None)
+        replica.missed.runs_body = False
         self._plan: Plan | None = None  # of the open step, if its global batch is fixed
         self._began_s = 0.0
         self._loading_s = 0.0
@@ -74,16 +72,22 @@ class BackupEpochs:
 
     def iterate(self, start_step: int) -> Generator[Step, None, None]:
         replica = self._replica
-        if not (replica.state.is_training or replica.state.is_joining):
-            self._compare_data()
+        accumulate = self._options.accumulate
+        shards = self._shared._begin_pass(None, start_step * accumulate)
+        if shards is None:
+            return
+        if replica.state.is_joining:
+            replica.numbering.skip(replica.dealer.iterations // accumulate)
+        elif not replica.state.is_training:
+            self._compare_data(shards)
         self._prepare()
         replica.is_balanced = replica.is_between_passes = True
         replica.describe_part = self._describe_part
         replica.on_result = self._observe
-        steps = self._iterate_skipping if self._options.accumulate == 1 else self._iterate_fixed
+        steps = self._iterate_skipping if accumulate == 1 else self._iterate_fixed
         try:
             with self._collector.take_over():
-                for step in steps(start_step):
+                for step in steps(shards):
                     yield step
                     if replica.is_open:
                         raise LoopError(
@@ -96,7 +100,7 @@ class BackupEpochs:
             replica.is_balanced = replica.is_between_passes = False
             replica.describe_part = dict
             replica.on_result = lambda result: None
-            replica.syncs = True
+            replica.set_syncs(True)
             replica.weight = 1.0
         for line in self._report.take_lines(self.speeds) if self._rank == replica.dealer.ranks[0] else ():
             print(f"balance: {line}", file=sys.stderr, flush=True)
@@ -107,32 +111,20 @@ class BackupEpochs:
         if replica.dealer.measured_with != options and not replica.state.is_joining:
             replica.dealer.measured_with = options
             replica.dealer.speeds = None
-        for item in replica.registered.objects:
-            if isinstance(item, torch.amp.GradScaler):  # it has no state until then, and a first step may be empty
-                item.scale(torch.zeros((), device=replica.tensors.device))
 
-    def _compare_data(self) -> None:
+    def _compare_data(self, shards: Shards) -> None:
         """Raise LoopError unless an index means the same sample on all ranks, and they have the same arguments."""
-        gather = self._replica.rank.collectives.gather
         samples = len(cast(Sized, self._loader.dataset))
         own = f"{samples:,} samples in {len(self._loader):,} batches, with accumulate={self._options.accumulate}"
-        for rank, other in gather("balance", own.encode()).items():
+        for rank, other in self._replica.rank.collectives.gather("balance", own.encode()).items():
             if other != own.encode():
-                raise LoopError(
-                    f"rank {self._rank} has {own}, but rank {rank} has {other.decode()}. {data_comparison.SAME_DATA}"
-                )
-        indices = data_comparison.select_samples([range(samples)[:: ceil(samples / data_comparison.SAMPLES)]])
-        fingerprints = gather("balance", pickle.dumps(data_comparison.take_fingerprint(self._loader, indices)))
-        data_comparison.compare_fingerprints(list(map(pickle.loads, fingerprints.values())), indices)
+                raise LoopError(f"rank {self._rank} has {own}, but rank {rank} has {other.decode()}. {SAME_DATA}")
+        if difference := self._shared.find_difference(shards):
+            raise LoopError(f"{difference}. {SAME_DATA}")
 
     @property
     def speeds(self) -> list[float]:
         return list(self._estimate.speeds)
-
-    @property
-    def _is_behind(self) -> bool:
-        """True if the others have already taken the next step."""
-        return bool(self._replica.rank.steps.results)
 
     @property
     def _estimate(self) -> SpeedEstimate:
@@ -140,10 +132,10 @@ class BackupEpochs:
 
     # -- one batch per rank: the quorum skips -------------------------------------------------------------------------
 
-    def _iterate_skipping(self, start_step: int) -> Generator[Step, None, None]:
-        for drawn in self._shared._draw_batches(None, start_step):
+    def _iterate_skipping(self, shards: Shards) -> Generator[Step, None, None]:
+        for drawn in self._shared._draw_batches(shards):
             with closing(self._run_batch(drawn)) as passes:
-                length = int(drawn.block is not None and not self._is_behind)
+                length = int(drawn.block is not None and not self._replica.has_result)
                 yield Step(self._replica.dealer.iterations - 1, length, passes)
 
     def _run_batch(self, drawn: Drawn) -> Passes:
@@ -157,20 +149,18 @@ class BackupEpochs:
 
     # -- several batches per rank: the global batch is fixed ----------------------------------------------------------
 
-    def _iterate_fixed(self, start_step: int) -> Generator[Step, None, None]:
+    def _iterate_fixed(self, shards: Shards) -> Generator[Step, None, None]:
         replica = self._replica
         dealer = replica.dealer
         accumulate = self._options.accumulate
-        shards = self._shared._begin_pass(None, start_step * accumulate)
-        if shards is None:
-            return
         load = self._shared._batches.start(lambda number: shards[number % self._size][number // self._size])
         while dealer.iterations < len(shards[0]):
             plan = self._make_plan(shards, dealer.iterations)
             own = plan.parts.get(self._rank, ())
             with closing(self._run_part(plan, shards, load)) as passes:
-                yield Step(dealer.iterations // accumulate, 0 if self._is_behind else len(own), passes)
+                yield Step(dealer.iterations // accumulate, 0 if self._replica.has_result else len(own), passes)
             dealer.iterations += accumulate
+        replica.end_epoch()
 
     def _make_plan(self, shards: Shards, first_row: int) -> Plan:
         dealer = self._replica.dealer
@@ -200,11 +190,11 @@ class BackupEpochs:
                 replica.finish_step()
             else:
                 done.append(queue.pop(0))
-                replica.syncs = not queue  # the last backward pass ends the step, unless there is more work
+                replica.set_syncs(not queue)  # the last backward pass ends the step, unless there is more work
                 replica.weight = sum(plan.batches[position].mass for position in done)
                 upcoming = [*(plan.first + position for position in (done[-1], *queue)), *following]
                 yield from self._run_pass(plan, done[-1], partial(load, upcoming[: 1 + self._shared._batches.prefetch]))
-                replica.syncs = True
+                replica.set_syncs(True)
             if replica.extra is not None:
                 queue = list(replica.extra.batches)
                 done = [] if replica.extra.restarts else done

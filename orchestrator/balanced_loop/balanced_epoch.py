@@ -20,7 +20,6 @@ from weakref import WeakKeyDictionary
 
 from torch.utils.data import DataLoader
 
-from ripieno.orchestrator.balanced_loop import data_comparison
 from ripieno.orchestrator.balanced_loop.backends import Backend
 from ripieno.orchestrator.balanced_loop.balanced_step import Step
 from ripieno.orchestrator.balanced_loop.garbage_collection import Collector
@@ -32,6 +31,7 @@ from ripieno.orchestrator.balanced_loop.step_clock import StepClock, Timing
 from ripieno.orchestrator.balanced_loop.step_division import Batch, Division, are_distinct, describe_batch, divide_step
 from ripieno.orchestrator.balanced_loop.time_report import TimeReport
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop import data_comparison
 from ripieno.orchestrator.own_loop.batch_loading import BatchReader
 from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
 from ripieno.orchestrator.strategies.balancing.waiting_causes import RankStep
@@ -130,7 +130,8 @@ class Epoch:
         if is_new and self._exchange.world_size > 1:
             indices = data_comparison.select_samples([batch.indices for step in first[0] for batch in step])
             fingerprints = self._exchange.gather(data_comparison.take_fingerprint(loader, indices))
-            data_comparison.compare_fingerprints(fingerprints, indices)
+            if difference := data_comparison.compare_fingerprints(fingerprints, indices):
+                raise LoopError(f"{difference}. {data_comparison.SAME_DATA}")
         state.readers[loader] = reader
         if not state.is_checked and not are_distinct([first[ranks[0]][0] for ranks in self._state.layout.replicas]):
             self._print(["several ranks get the same batches, so no work is moved; use a DistributedSampler"])

@@ -41,6 +41,7 @@ def balance(
     split: float | None = None,
     multiple: int = 1,
     start_step: int = 0,
+    whole_epochs: bool = True,
 ) -> BalancedLoader:
     """Divide each step's global batch among the ranks by its cost and their speed, so that they end together.
 
@@ -58,6 +59,8 @@ def balance(
         split: Move samples instead of whole batches. The value caps a batch, as a multiple of its usual size.
         multiple: With `split`, the size of every batch that is changed is a multiple of this.
         start_step: The number of steps to leave out of the first epoch, without loading them.
+        whole_epochs: See `BackupWorkers.share`. It matters only where gradients are skipped; otherwise an epoch has
+            every batch and its usual number of steps.
 
     Returns:
         An iterable of one epoch's steps, which all ranks must iterate together.
@@ -66,7 +69,8 @@ def balance(
         LoopError: An argument is invalid, or the model or loader is not supported. Iteration raises it if the ranks
             disagree, or if moving work would change the result.
     """
-    return BalancedLoader(loader, model, Options(accumulate, cost, tokens, split, multiple, start_step))
+    options = Options(accumulate, cost, tokens, split, multiple, start_step, whole_epochs=whole_epochs)
+    return BalancedLoader(loader, model, options)
 
 
 class BalancedLoader:

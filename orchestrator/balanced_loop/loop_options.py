@@ -33,6 +33,7 @@ class Options:
     max_batches: int | None = None
     on_load: Callable[[list[Any]], None] | None = None
     last_pass_ends_step: bool = False
+    whole_epochs: bool = True
 
     def __post_init__(self) -> None:
         for name, least in (("accumulate", 1), ("multiple", 1), ("start_step", 0)):

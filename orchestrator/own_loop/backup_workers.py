@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from weakref import WeakValueDictionary
 
 import msgspec
 import torch
@@ -15,19 +16,24 @@ from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backward_hooks import BackwardHooks
 from ripieno.orchestrator.own_loop.default_process_group import connect_rank
+from ripieno.orchestrator.own_loop.deferred_outputs import copy_value, is_deferred
 from ripieno.orchestrator.own_loop.loop_replica import LoopReplica
 from ripieno.orchestrator.own_loop.model_tensors import require_supported
+from ripieno.orchestrator.own_loop.rank_connections import Rank
 from ripieno.orchestrator.own_loop.shared_loader import SharedLoader
+from ripieno.orchestrator.own_loop.uneven_inputs import wait_for_longer_inputs
 from ripieno.orchestrator.quorum import Dynamic, Full, Static
 
 MAX_LAG = 16
+
+_latest = WeakValueDictionary[Rank, LoopReplica]()
 
 
 class BackupWorkers(nn.Module):
     """A replacement for `DistributedDataParallel` that skips stragglers and survives lost ranks.
 
-    `backward` returns with the same mean gradient on every rank. A rank that was skipped catches up by running the
-    missed iterations without the model: the forward pass then repeats its last output.
+    `backward` returns with the same mean gradient on every rank. In the iterations that a skipped rank has missed, the
+    model runs only if the script reads its output. Models that are wrapped before the first step train together.
 
     Args:
         module: The model, on its device. It is available as `module`.
@@ -45,9 +51,10 @@ class BackupWorkers(nn.Module):
         policy = _make_quorum(quorum)
         if type(max_lag) is not int or max_lag < 2:
             raise LoopError(f"max_lag is {max_lag!r}, but must be a number of steps, at least 2.")
-        self.module, rank = module, connect_rank()
-        self._replica = None if rank is None else LoopReplica(rank, module, policy, max_lag)
+        self.module = module
+        self._replica = _find_replica(module, policy, max_lag)
         self._hooks = self._replica or BackwardHooks(module)
+        self._model = len(self._hooks.wrappers) - 1
         self.register(*state)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
@@ -60,7 +67,7 @@ class BackupWorkers(nn.Module):
         Returns:
             Its output.
         """
-        return self._hooks.call(self.module, args, kwargs, is_training=self.module.training)
+        return self._hooks.call(self.module, args, kwargs, is_training=self.module.training, model=self._model)
 
     def register(self, *state: Any) -> None:
         """Add to the state that a new rank copies from a peer. Call it on all ranks, before the loop.
@@ -73,7 +80,22 @@ class BackupWorkers(nn.Module):
         """
         for item in state:
             if self._replica is not None and item is not None:
-                self._replica.register(item)
+                self._replica.registered.register(item)
+
+    def register_local(self, *state: Any) -> None:
+        """Add state that is this rank's own, such as its position in a stream. Call it before the loop.
+
+        All ranks get a copy with every step. A replacement loads the latest one of its predecessor in this call.
+
+        Args:
+            *state: As for `register`, with at most 1 MB in total.
+
+        Raises:
+            LoopError: An object is neither a dict nor has `state_dict` and `load_state_dict`.
+        """
+        for item in state:
+            if self._replica is not None and item is not None:
+                self._replica.registered.local.add(item)
 
     def share(
         self, loader: DataLoader[Any], *, whole_epochs: bool = True, catch_up: Callable[[], object] | None = None
@@ -118,16 +140,43 @@ class BackupWorkers(nn.Module):
         Returns:
             A context manager for the forward and backward passes of all but a step's last batch.
         """
-        before, self._hooks.syncs = self._hooks.syncs, False
+        before = self.require_backward_grad_sync
+        self.require_backward_grad_sync = False
         try:
             yield
         finally:
-            self._hooks.syncs = before
+            self.require_backward_grad_sync = before
+
+    @contextmanager
+    def join(
+        self, divide_by_initial_world_size: bool = True, enable: bool = True, throw_on_early_termination: bool = False
+    ) -> Iterator[None]:
+        """Train on inputs of unequal length, as with DDP.
+
+        A rank that leaves the block waits for the others, and then copies the model and the registered state of the
+        one that trained longest.
+
+        Args:
+            divide_by_initial_world_size: Such a rank counts as a gradient of zero, instead of being left out.
+            enable: False makes the block do nothing.
+            throw_on_early_termination: Must be False.
+
+        Returns:
+            A context manager for a loop over this rank's own data.
+
+        Raises:
+            LoopError: `throw_on_early_termination` is set, or a rank calls a collective after another has left.
+        """
+        if throw_on_early_termination:
+            raise LoopError("throw_on_early_termination=True is not supported by BackupWorkers.join. Remove it.")
+        yield
+        if enable and self._replica is not None:
+            wait_for_longer_inputs(self._replica, counts_as_zero=divide_by_initial_world_size)
 
     @property
     def require_backward_grad_sync(self) -> bool:
         """False within `no_sync`. It can be set, as with DDP."""
-        return self._hooks.syncs
+        return self._hooks.wrappers[self._model].syncs
 
     @require_backward_grad_sync.setter
     def require_backward_grad_sync(self, value: bool) -> None:
@@ -136,11 +185,13 @@ class BackupWorkers(nn.Module):
         Args:
             value: False accumulates its gradient locally.
         """
-        self._hooks.syncs = value
+        self._hooks.wrappers[self._model].syncs = value
 
     @property
     def step(self) -> int:
         """The number of backward passes outside `no_sync`. It is equal on all ranks, also on one that joined later."""
+        if self._replica is not None:
+            self._replica.knows_step = True
         return self._hooks.step
 
     @property
@@ -163,10 +214,37 @@ class BackupWorkers(nn.Module):
         Args:
             **values: Numbers by name, such as `loss=loss`.
         """
-        for name, value in values.items() if self._replica is None or not self._replica.is_repeating else ():
-            self._hooks.logged.setdefault(name, []).append(
-                value.detach().clone() if isinstance(value, Tensor) else value
-            )
+        if self._replica is not None and self._replica.is_missed:
+            return
+        for name, value in values.items():
+            if not is_deferred(value):
+                self._hooks.logged.setdefault(name, []).append(
+                    copy_value(value) if isinstance(value, Tensor) else value
+                )
+
+    def mean(self, **value: float | Tensor) -> Any:
+        """Replace an all-reduce whose result is only logged, as in `loss = model.mean(loss=loss)`. No rank waits.
+
+        The value travels with the next gradient, like those of `log`, so the result is one step old.
+
+        Args:
+            **value: One number, by name.
+
+        Returns:
+            The latest mean of that name over the ranks, or the number itself until there is one. A tensor gives one.
+
+        Raises:
+            LoopError: There is not exactly one number.
+        """
+        if len(value) != 1:
+            raise LoopError(f"`mean` takes one number by name, as in model.mean(loss=loss), but got {len(value)}.")
+        ((name, own),) = value.items()
+        self.log(**value)
+        if not isinstance(own, Tensor):
+            return self.metrics.get(name, own)
+        if name not in self.metrics:
+            return copy_value(own)
+        return torch.full(own.shape, self.metrics[name], device=own.device)
 
     def average(self, value: float | Tensor, weight: float = 1.0) -> float:
         """Average a number over the ranks that are present. It waits until all have caught up and called it.
@@ -191,7 +269,23 @@ class BackupWorkers(nn.Module):
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy, such as a moving average, takes no part in the all-reduce."""
-        return self.__dict__ | {"_replica": None, "_hooks": BackwardHooks(nn.Module())}
+        return self.__dict__ | {"_replica": None, "_hooks": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state | {"_hooks": BackwardHooks(nn.Module()), "_model": 0})  # type: ignore[no-untyped-call]
+
+
+def _find_replica(module: nn.Module, quorum: Quorum, max_lag: int) -> LoopReplica | None:
+    """Return the replica in which the model trains, or None in a single process."""
+    rank = connect_rank()
+    if rank is None:
+        return None
+    replica = _latest.get(rank)
+    if replica is not None and replica.accepts(module, quorum, max_lag):
+        replica.add_model(module)
+        return replica
+    replica = _latest[rank] = LoopReplica(rank, module, quorum, max_lag)
+    return replica
 
 
 def _make_quorum(quorum: str | int) -> Quorum:

@@ -19,11 +19,15 @@ class Dealer:
         passes: The number of times that the script has begun to iterate over a shared loader.
         sampler_epoch: The epoch from which the sampler derives the order of this pass.
         iterations: The batches that each rank's loop has received in this pass.
+        used: The backward passes since this pass began.
+        earlier: The iterations of all earlier passes.
+        unshared_because: Why each rank reads its own batches, as under DDP; empty if they are dealt.
         offset: Added to the blocks, so that a pass of fixed length begins where the one before fell short.
         drawn: For each iteration of the open step, the id and block of each rank that got a batch.
         accumulation: The most iterations that a step has had.
         scheduled: How often the script has stepped each scheduler in this pass, and how many of those steps were kept.
         speeds: Of all ranks, for a balanced loop with the options `measured_with`.
+        has_warned: A rank has said that a pass is longer than the loader.
         behind: The ranks to which its next plan gives nothing, because they were not in time for the latest step.
     """
 
@@ -34,6 +38,9 @@ class Dealer:
     passes: int = 0
     sampler_epoch: int = 0
     iterations: int = 0
+    used: int = 0
+    earlier: int = 0
+    unshared_because: str = ""
     offset: int = 0
     accumulation: int = 1
     drawn: list[dict[int, tuple[int, int]]] = field(default_factory=list)
@@ -41,6 +48,7 @@ class Dealer:
     in_time: Collection[str] = ()
     scheduled: dict[int, tuple[int, int]] = field(default_factory=dict)
     speeds: SpeedEstimate | None = None
+    has_warned: bool = False
     measured_with: object = None
     behind: Collection[int] = ()
 
@@ -50,7 +58,9 @@ class Dealer:
         self.passes += 1
         self.sampler_epoch = sampler_epoch
         self.blocks.skip_blocks(skipped * self.world_size)
+        self.earlier += self.iterations
         self.iterations = skipped
+        self.used = skipped
         self.drawn = []
         self.scheduled = {}
 

@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG, BackupWorkers
 from ripieno.orchestrator.own_loop.default_process_group import connect_rank, init_process_group
+from ripieno.orchestrator.own_loop.step_exchange import average_logged
 from ripieno.trainers.gradient_exchange.process_group import TIMEOUT
 
 if TYPE_CHECKING or "lightning" in sys.modules or "pytorch_lightning" not in sys.modules:
@@ -50,6 +51,12 @@ class BackupWorkersStrategy(DDPStrategy):
             raise LoopError("automatic_optimization=False is not supported with backup workers. Use strategy='ddp'.")
         self._workers = BackupWorkers(module, quorum=self._quorum, max_lag=self._max_lag)
         self._trainer: Any = module.trainer
+        self._may_skip = False
+        self._returns_loss_alone = False
+        if (replica := self._workers._replica) is not None:
+            replica.missed.runs_body = False
+            replica.knows_step = True
+            replica.numbering.finish()  # Lightning finds its position itself
         # Lightning broadcasts SIGTERM, which makes all ranks wait before every batch. Here each rank gets its own.
         self._trainer._signal_connector._sigterm_notifier_fn = self._note_sigterm
         self._trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
@@ -73,11 +80,19 @@ class BackupWorkersStrategy(DDPStrategy):
         return dataloader
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        if batch_idx == 0 and self._workers._replica is not None:
-            self._workers._replica.outputs.clear()  # `self.log` must run in each epoch, for the collectives at its end
+        self._may_skip = batch_idx > 0  # `self.log` must run in each epoch, for the collectives at its end
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the module's step. In place of one that this rank has missed, return the others' mean loss."""
+        replica = self._workers._replica
+        if replica is not None and self._may_skip and self._returns_loss_alone:
+            replica.open_step()
+            if replica.is_missed and replica.has_result:
+                means = average_logged(list(replica.rank.steps.results[0].counted.values()))
+                if "loss" in means:
+                    return replica.missed.anchor + means["loss"]
         outputs = self._workers._hooks.call(super().training_step, args, kwargs)
+        self._returns_loss_alone = isinstance(outputs, torch.Tensor) or list(outputs or ()) == ["loss"]
         if (loss := outputs.get("loss") if isinstance(outputs, dict) else outputs) is not None:
             self._workers.log(loss=loss)
         return outputs

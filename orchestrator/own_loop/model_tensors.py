@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial, reduce
 from itertools import zip_longest
 
@@ -40,20 +40,39 @@ def require_supported(module: nn.Module) -> None:
 
 
 class ModelTensors:
-    """The trainable parameters and the persistent buffers. Raises LoopError if they cannot be averaged."""
+    """The parameters and the persistent buffers of all wrapped models. Raises LoopError if they cannot be averaged.
+
+    Attributes:
+        module: The model, or a container of all.
+        names, parameters: Those that were trainable when their model was wrapped.
+    """
 
     def __init__(self, module: nn.Module) -> None:
-        named = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
-        self.module, self.names, self.parameters = module, list(named), list(named.values())
+        self.parameters: list[nn.Parameter] = []
+        self._models: list[nn.Module] = []
+        self.add(module)
+
+    def add(self, model: nn.Module) -> None:
+        """Add a model. The parameters of the earlier ones keep their numbers."""
+        self._models.append(model)
+        module = model if len(self._models) == 1 else nn.ModuleList(self._models)
+        known = set(map(id, self.parameters))
+        trainable = known | {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
+        named = {name: parameter for name, parameter in module.named_parameters() if id(parameter) in trainable}
         for name, parameter in named.items():
             if nn.parameter.is_lazy(parameter) or parameter.is_complex() or type(parameter).__name__ == "DTensor":
                 raise LoopError(f"the parameter {name} is uninitialized, complex or sharded; it must be a real tensor.")
-        if len(devices := {parameter.device for parameter in self.parameters}) != 1:
+        if len(devices := {parameter.device for parameter in named.values()}) != 1:
             raise LoopError(f"the model needs trainable parameters on one device, but has {sorted(map(str, devices))}.")
-        self.device, self._sizes = devices.pop(), [parameter.numel() for parameter in self.parameters]
+        self.module = module
+        self.names = list(named)
+        self.parameters = list(named.values())
+        self.device = devices.pop()
+        self._sizes = [parameter.numel() for parameter in self.parameters]
         dtype = reduce(torch.promote_types, {parameter.dtype for parameter in self.parameters})
         pieces = (ParameterSlice(name, (size,), size, (1,)) for name, size in zip(named, self._sizes, strict=True))
-        self.layout, self.size_bytes = Layout(tuple(pieces), dtype, {}, (), ()), sum(self._sizes) * dtype.itemsize
+        self.layout = Layout(tuple(pieces), dtype, {}, (), ())
+        self.size_bytes = sum(self._sizes) * dtype.itemsize
         stored = set(map(id, module.state_dict(keep_vars=True).values()))
         self._buffers = {
             f"{BUFFER}{prefix}.{name}": (part, name)
@@ -65,16 +84,35 @@ class ModelTensors:
     def get_buffers(self) -> dict[str, Tensor]:
         return {key: getattr(part, name).detach() for key, (part, name) in self._buffers.items()}
 
+    def set_buffers(self, buffers: Mapping[str, Tensor]) -> None:
+        for key, value in buffers.items():
+            if (buffer := getattr(*self._buffers[key])).shape == value.shape:
+                buffer.data.copy_(value)
+            else:
+                setattr(*self._buffers[key], value.clone())
+
+    def list_frozen(self) -> dict[str, Tensor]:
+        """Return the parameters whose gradients are not averaged."""
+        known = set(map(id, self.parameters))
+        return {name: parameter for name, parameter in self.module.named_parameters() if id(parameter) not in known}
+
+    def sum_frozen(self) -> dict[str, int]:
+        return {name: int(sum_bits([parameter.detach()])) for name, parameter in self.list_frozen().items()}
+
     def describe(self) -> list[str]:
         return [
             f"{'trainable' if tensor.requires_grad else 'constant'} {name} ({tensor.dtype} {list(tensor.shape)})"
             for name, tensor in self._list_all()
         ]
 
-    def synchronize(self, collectives: Collectives, settings: str) -> Sequence[int]:
-        """Check that all ranks have the same model, and copy the first one's values as DDP does. Return the ranks."""
-        tensors = [tensor.detach() for _, tensor in self._list_all()]
-        own = msgspec.msgpack.encode(([settings, *self.describe()], [int(sum_bits([tensor])) for tensor in tensors]))
+    def synchronize(self, collectives: Collectives, settings: str) -> tuple[list[int], set[int]]:
+        """Check that all ranks have the same model, and copy the first one's values as DDP does.
+
+        Return the ranks, and the IDs of the tensors that differed.
+        """
+        tensors = [tensor for _, tensor in self._list_all()]
+        differing = set()
+        own = msgspec.msgpack.encode(([settings, *self.describe()], [int(sum_bits([t.detach()])) for t in tensors]))
         ranks, messages = collectives.run("BackupWorkers", lambda group, ranks: (ranks, group.gather(own)))
         descriptions, checksums = zip(*map(msgspec.msgpack.decode, messages), strict=True)
         for rank, description in zip(ranks, descriptions, strict=True):
@@ -82,8 +120,9 @@ class ModelTensors:
         for tensor, *sums in zip(tensors, *checksums, strict=True):
             if len(set(sums)) > 1:
                 data = collectives.run("BackupWorkers", partial(_broadcast, encode_tensor(tensor)))
-                tensor.copy_(decode_tensor(data, tensor))
-        return list(ranks)
+                tensor.detach().copy_(decode_tensor(data, tensor))
+                differing.add(id(tensor))
+        return list(ranks), differing
 
     def require_averaged(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         """Raise LoopError if an optimizer could update a parameter with this rank's gradient alone."""
@@ -96,9 +135,6 @@ class ModelTensors:
                     "is not averaged. Put all parameters into one module, and wrap it before freezing any that train "
                     "later."
                 )
-
-    def compute_checksum(self) -> int:
-        return int(sum_bits(parameter.detach() for parameter in self.parameters).sum()) % (2**48 - 1)
 
     def apply(self, result: StepResult, *, is_counted: bool) -> None:
         """Replace the gradients and buffers by a step's means."""
@@ -114,11 +150,7 @@ class ModelTensors:
             if not parameter.is_contiguous() or parameter.dtype != part.dtype:
                 gradient = torch.empty_like(parameter).copy_(gradient)
             parameter.grad = None if number in mean.unused or not parameter.requires_grad else gradient
-        for key, value in buffers.items():
-            if (buffer := getattr(*self._buffers[key])).shape == value.shape:
-                buffer.data.copy_(value)
-            else:
-                setattr(*self._buffers[key], value.clone())
+        self.set_buffers(buffers)
 
     def _list_all(self) -> list[tuple[str, Tensor]]:
         return [*self.module.named_parameters(), *self.get_buffers().items()]

@@ -21,6 +21,7 @@ import msgspec
 import torch
 import torch.distributed as dist
 
+from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.rank_state import RankState
 from ripieno.orchestrator.own_loop.script_collectives import Collectives, Connection
 from ripieno.orchestrator.own_loop.step_exchange import StepExchange
@@ -55,7 +56,7 @@ class Generation(NamedTuple):
 class _Standing(NamedTuple):
     steps: int
     collectives: int
-    is_paused: bool
+    is_donor: bool
     lacks_state: bool
 
 
@@ -79,9 +80,16 @@ class Rank:
         self.received: Tensors | None = None
         self.serialize: Callable[[], Tensors] | None = None
         self.on_leave: Callable[[bool], None] = lambda failed: None
+        self._is_donor = True
         self._generation: Generation | None = None
         self._groups: list[Group] = []
         self._pid = os.getpid()  # 0 once it has left
+
+    @property
+    def may_be_replaced(self) -> bool:
+        """True if an engine forms the groups."""
+        generation = self._generation
+        return generation is None or generation.on_failure is not None
 
     def connect_without_engine(self) -> None:
         """Form the only generation, at torchrun's store."""
@@ -100,10 +108,11 @@ class Rank:
             if generation is not None:
                 self.state.start_thread(partial(self._serve, generation))
 
-    def pause(self, number: int, serialize: Callable[[], Tensors]) -> None:
-        """Block the script's thread until the admission with this number has ended."""
+    def pause(self, number: int, serialize: Callable[[], Tensors], *, is_donor: bool = True) -> None:
+        """Block the script's thread until the admission with this number has ended. Only a donor sends its state."""
         with self.state.changed:
             if number > self.admissions:
+                self._is_donor = is_donor
                 self.serialize = serialize
                 self.state.wait(lambda: self.admissions >= number, lambda: "new ranks to join")
 
@@ -113,11 +122,17 @@ class Rank:
             return
         self._pid = 0
         sleep(LINGER_S)  # the others may still be confirming the last step or collective
-        self.on_leave(hasattr(sys, "last_value"))
+        has_raised = hasattr(sys, "last_value")
+        difference = self.steps.comparison.difference
+        self.on_leave(has_raised or bool(difference))
         self.connect(None)
         ends_s = monotonic() + CLOSE_S
         for thread in (*self.state.threads, *(t for t in threading.enumerate() if t.name == "close group")):
             thread.join(max(0.0, ends_s - monotonic()))
+        if difference and not (has_raised or isinstance(sys.exception(), LoopError)):
+            print(f"LoopError: {difference}", file=sys.stderr, flush=True)
+            sys.stdout.flush()
+            os._exit(1)  # an exception at exit would leave the exit code at 0
 
     def _serve(self, generation: Generation) -> None:
         state = self.state
@@ -159,10 +174,11 @@ class Rank:
         state = self.state
         serialize = self.serialize
         received = None
-        own = _Standing(self.steps.committed, self.collectives.done, serialize is not None, self.lacks_state)
+        is_donor = serialize is not None and self._is_donor
+        own = _Standing(self.steps.committed, self.collectives.done, is_donor, self.lacks_state)
         standings = [msgspec.msgpack.decode(data, type=_Standing) for data in group.gather(msgspec.msgpack.encode(own))]
         new = [member for member, standing in enumerate(standings) if standing.lacks_state]
-        donors = [member for member, standing in enumerate(standings) if standing.is_paused]
+        donors = [member for member, standing in enumerate(standings) if standing.is_donor]
         if new and not donors:
             raise ExchangeAborted("no rank can send the training state")
         for member, donor in zip(new, cycle(donors[:: max(1, len(donors) // (len(new) or 1))])):  # spread over hosts

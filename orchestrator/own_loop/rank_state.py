@@ -27,6 +27,8 @@ class RankState:
         is_joining: The process joins a run in progress, and its loop has not reached its first step.
         is_training: Its loop has reached its first step.
         is_main: The script's latest answer from `BackupWorkers.is_main`; None if it has never asked.
+        obstacle: Why this rank cannot be skipped, if its position says so.
+        collective_line: The line of the script's latest collective.
     """
 
     def __init__(self, rank: int, world_size: int, timeout_s: float) -> None:
@@ -38,6 +40,8 @@ class RankState:
         self.position = Position()
         self.is_joining = self.is_training = False
         self.is_main: bool | None = None
+        self.obstacle = ""
+        self.collective_line = "the script"
         self.threads: list[Thread] = []
         self._warned: set[str] = set()
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.rank_state import RankState, format_ranks
+from ripieno.orchestrator.own_loop.script_lines import find_line
 from ripieno.trainers.errors import ExchangeAborted
 from ripieno.trainers.gradient_exchange.process_group import Group
 
@@ -71,6 +72,7 @@ class Collectives:
     def run(self, name: str, operation: Callable[[Group, Sequence[int]], T]) -> T:
         """Call `operation` on all present ranks, and again if one of them is lost meanwhile. Raises LoopError."""
         state = self._state
+        state.collective_line = find_line()
         number = self.done + 1
         tried: list[Connection | None] = [None]
 

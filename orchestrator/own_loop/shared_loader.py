@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from copy import copy, deepcopy
+from copy import deepcopy
 from functools import partial
+from threading import get_ident
 from typing import Any, NamedTuple
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
@@ -13,7 +14,9 @@ from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.batch_loading import BatchLoader, Shards
+from ripieno.orchestrator.own_loop.data_comparison import find_data_difference
 from ripieno.orchestrator.own_loop.loop_replica import LoopReplica
+from ripieno.orchestrator.own_loop.script_lines import find_line
 
 
 class Drawn(NamedTuple):
@@ -21,7 +24,7 @@ class Drawn(NamedTuple):
 
     Attributes:
         block: None if the rank has no batch.
-        load: Returns the batch, or any batch if its argument says that it is not needed.
+        load: Returns the batch, or the epoch's first if its argument is False.
     """
 
     block: int | None
@@ -40,7 +43,10 @@ class SharedLoader:
         self._is_whole = whole_epochs
         self._catch_up = catch_up
         self._batches = BatchLoader(loader, replica.state.world_size)
-        self._latest: list[Any] = []  # the batch that is repeated in a step without one
+        self._thread = get_ident()
+        self._spare: list[Any] = []  # a batch for the iterations that need none
+        if catch_up is not None:
+            replica.missed.runs_body = False
 
     def __len__(self) -> int:
         return len(self._loader)
@@ -52,12 +58,44 @@ class SharedLoader:
         return self._iterate()
 
     def _iterate(self, epoch: int | None = None, skipped: int = 0) -> Iterator[Any]:
-        for drawn in self._draw_batches(epoch, skipped):
-            is_needed = self._replica.begin_batch(drawn.block, len(drawn.indices))
-            if is_needed or not self._latest:
-                self._latest = [drawn.load(is_needed)]
-            batch = self._latest[0]
-            yield copy(batch) if isinstance(batch, MutableMapping | list) else batch  # scripts pop their labels
+        replica = self._replica
+        dealer = replica.dealer
+        is_first = not (dealer.passes or replica.state.is_joining)
+        if get_ident() != self._thread:
+            dealer.unshared_because = "another thread takes the loader's batches"
+        shards = self._begin_pass(epoch, skipped)
+        if shards is None:
+            return
+        if is_first and not dealer.unshared_because and (difference := self.find_difference(shards)):
+            dealer.unshared_because = difference
+        if replica.state.is_joining:
+            replica.numbering.skip(dealer.used if dealer.unshared_because else dealer.iterations)
+        first = dealer.used
+        if not dealer.unshared_because:
+            for drawn in self._draw_batches(shards):
+                yield self._load(drawn)
+            first = dealer.iterations
+        if dealer.unshared_because:
+            yield from self._read_own_batches(shards[replica.state.rank], first)
+
+    def find_difference(self, shards: Shards) -> str:
+        """Return how the ranks' data sets or orders differ, or "". All ranks must call it."""
+        return find_data_difference(self._loader, shards, self._replica.rank.collectives.gather)
+
+    def _load(self, drawn: Drawn) -> Any:
+        replica = self._replica
+        is_needed = replica.begin_batch(drawn.block, len(drawn.indices))
+        if is_needed or (drawn.block is not None and replica.missed.needs_batch):
+            return drawn.load(True)
+        if not self._spare:
+            self._spare = [drawn.load(False)]
+        return deepcopy(self._spare[0])  # the loop may edit it
+
+    def _read_own_batches(self, batches: Any, first: int) -> Iterator[Any]:
+        """Yield this rank's batches under DDP. The model's passes then begin the steps."""
+        load = self._batches.start(batches.__getitem__)
+        for number in range(first, len(batches)):
+            yield load(range(number, min(number + 1 + self._batches.prefetch, len(batches))))
 
     def _begin_pass(self, epoch: int | None, skipped: int) -> Shards | None:
         """Return every rank's batches under DDP. None: this new rank's peers have finished that pass."""
@@ -71,18 +109,16 @@ class SharedLoader:
             if epoch < dealer.sampler_epoch if dealer.sampler_epoch else replica.passes_seen < dealer.passes:
                 if replica.state.rank == 0:  # the ends of those epochs would overwrite their checkpoints
                     raise LoopError("the new rank 0 cannot skip to the current epoch. Replace range by `model.epochs`.")
+                replica.numbering.skip(dealer.earlier if replica.passes_seen == 1 else 0)
                 return None
         seed = dealer.seed + (dealer.sampler_epoch or dealer.passes - 1)
         return self._batches.list_shards(dealer.sampler_epoch, seed)
 
-    def _draw_batches(self, epoch: int | None, skipped: int) -> Iterator[Drawn]:
+    def _draw_batches(self, shards: Shards) -> Iterator[Drawn]:
         """Deal each iteration of a pass, and yield this rank's batch in it."""
         replica = self._replica
         dealer = replica.dealer
         state = replica.state
-        shards = self._begin_pass(epoch, skipped)
-        if shards is None:
-            return
         number = dealer.passes
         total = dealer.blocks.per_epoch
 
@@ -94,10 +130,10 @@ class SharedLoader:
             return load([block or 0, *dealer.list_upcoming(state.rank)] if is_needed else [0])
 
         load = self._batches.start(get_indices)
-        while dealer.has_next(is_whole=self._is_whole):
+        while dealer.has_next(is_whole=self._is_whole) and not dealer.unshared_because:
             if dealer.passes != number:
                 raise LoopError("two shared loaders are in use at once. Share only the training loader.")
-            replica.prepare_step()
+            replica.prepare_step(is_new_iteration=True)
             with self._pace_schedulers():
                 if self._skip_body():
                     continue
@@ -105,18 +141,25 @@ class SharedLoader:
                 indices = () if block is None else get_indices(block)
                 if not self._is_whole and dealer.iterations == len(self):
                     self._report_shortfall()
+                if dealer.iterations > len(self):
+                    self._report_surplus()
                 yield Drawn(block, indices, partial(load_block, block))
+        if not dealer.unshared_because:
+            replica.end_epoch()
 
     def _skip_body(self) -> bool:
-        """Apply a missed step with `catch_up`. The latest runs in the loop, where the others may await a collective."""
-        replica, dealer, results = self._replica, self._replica.dealer, self._replica.rank.steps.results
-        if self._catch_up is None or dealer.drawn or len(results) < 2 or not results[0].counted:
+        """Apply a missed step with `catch_up`, unless the others may have called a collective or left the loop."""
+        replica = self._replica
+        dealer = replica.dealer
+        steps = replica.rank.steps
+        if self._catch_up is None or dealer.drawn or not steps.results or not steps.results[0].counted:
             return False
-        metrics = next(iter(results[0].counted.values()))
-        if metrics["passes"] != dealer.passes:
+        metrics = next(iter(steps.results[0].counted.values()))
+        if metrics["passes"] != dealer.passes or not steps.has_loop_gone_on(dealer.passes):
             return False
         while dealer.iterations < metrics["iterations"]:
             dealer.draw(replica.state.rank, self._batches.prefetch)
+        replica.open_step()
         replica.finish_step()
         self._catch_up()
         replica.tensors.module.zero_grad()
@@ -134,7 +177,7 @@ class SharedLoader:
                 [deepcopy(g | {"params": None}) for g in item.optimizer.param_groups],
             )
             for index, item in enumerate(
-                replica.registered.objects if self._is_whole and replica.epoch is not None else ()
+                replica.registered.shared.objects if self._is_whole and replica.epoch is not None else ()
             )
             if isinstance(item, LRScheduler) and not isinstance(item, ReduceLROnPlateau)
         ]
@@ -157,6 +200,16 @@ class SharedLoader:
                 f"an epoch of {len(self):,} iterations has left out {share:.0%} of the batches, because ranks were "
                 "skipped or absent; train for longer to use as much data as DDP"
             )
+
+    def _report_surplus(self) -> None:
+        dealer = self._replica.dealer
+        state = self._replica.state
+        if state.rank == min(map(int, dealer.in_time), default=dealer.ranks[0]) and not dealer.has_warned:
+            state.warn(
+                f"the loop at {find_line()} goes on past its {len(self):,} iterations, to train on the batches of "
+                "skipped or absent ranks. If it computes with `len(loader)`, pass whole_epochs=False"
+            )
+        dealer.has_warned = True
 
 
 def _count_steps(scheduler: Any) -> int:

@@ -16,12 +16,13 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ripieno.ballots import Counted, Part, Position, Rule
+from ripieno.ballots import Checksum, Counted, Part, Position, Rule
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.batch_coverage import Coverage, ExtraWork, assign_missing, find_coverage
 from ripieno.orchestrator.own_loop.rank_state import RankState, format_ranks
-from ripieno.orchestrator.own_loop.reasons_to_wait import ReasonsToWait
+from ripieno.orchestrator.own_loop.reasons_to_wait import Reason, ReasonsToWait
+from ripieno.orchestrator.own_loop.replica_comparison import ReplicaComparison
 from ripieno.orchestrator.quorum import Dynamic, Full, Static
 from ripieno.orchestrator.quorum.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.strategies.training.script_messages import name_rank
@@ -61,6 +62,7 @@ class StepResult(NamedTuple):
         counted: The metrics of each rank whose gradient was used.
         begun: The ranks that were not still catching up.
         pause: The number of the latest admission of new ranks that the engine has asked for.
+        local_states: The state of each rank's own objects.
         copied: The end of the copy, if this rank has moved the gradient to host memory.
     """
 
@@ -70,6 +72,7 @@ class StepResult(NamedTuple):
     counted: Mapping[int, Mapping[str, float]]
     begun: Sequence[int]
     pause: int
+    local_states: Mapping[int, bytes]
     copied: torch.Event | None
 
 
@@ -92,7 +95,8 @@ class StepExchange:
     process group has an exchange thread of its own, which may be abandoned, and so checks `require_current` first.
 
     Attributes:
-        models: The number of models that the script has wrapped. Only the latest, `model`, can train.
+        models: The number of replicas that the script has made. Only the latest, `model`, can train.
+        ended: Why no further step can be taken, or "".
         buffers: Its buffers after the latest committed step; None until a new rank has them.
         committed: The steps whose all-reduce has ended.
         results: Those that the script's thread has not applied yet.
@@ -107,25 +111,25 @@ class StepExchange:
         self.models = 0
         self._applied_s = 0.0
         self._gap_s = 0.0
+        self._local_state = b""
         # Written by the exchange thread.
         self.committed = 0
         self._unconfirmed: StepResult | None = None
         self._ranks: Sequence[int] = ()
-        self._ended = ""
+        self.ended = ""
         # Written by both.
         self.buffers: Tensors | None = None
         self.results: deque[StepResult] = deque()
         self._pass = Pass(0, 1, 0.0, False, inf)
         self._gradient = LocalGradient(0)
         self._began_s = inf
+        self.comparison = ReplicaComparison(state)
         self._extra: ExtraWork | None = None  # for `_pass`, until the script's thread takes it
         # Replaced by the exchange thread and by `disconnect`. Other threads read its latest ballots without the lock.
         self.votes = QuorumAllReduce(Group(torch.device("cpu")), changed=state.changed)
         # Without the lock: the control thread removes old records, and any thread may free a mean.
         self.records: deque[StepRecord] = deque(maxlen=MAX_RECORDS)
         self._spare: deque[torch.Tensor] = deque(maxlen=1)
-        # Without the lock, for exchange threads only: by step, the first rank that had a checksum, and that checksum.
-        self._checksums: dict[int, tuple[int, float]] = {}
 
     @cached_property
     def stream(self) -> Any:
@@ -133,11 +137,12 @@ class StepExchange:
 
     # -- the script's thread ----------------------------------------------------------------------------------------
 
-    def attach(self, model: ExchangedModel, buffers: Tensors | None) -> None:
+    def attach(self, model: ExchangedModel, buffers: Tensors | None, *, is_new: bool) -> None:
+        """Set the model, between two steps. This rank takes no part in a new group's steps without `buffers`."""
         with self._state.changed:
             self.model = model
             self.buffers = buffers
-            self.models += 1
+            self.models += is_new
             self._state.changed.notify_all()
 
     def begin(self, gradient: LocalGradient, batch: int | None, is_retry: bool, part: Part | None) -> Pass | None:
@@ -169,23 +174,68 @@ class StepExchange:
             own.started_s = now_s - max(0.0, position.gap_s - self._get_usual_gap_s())
             return own
 
+    def sit_out(self, *, counts_as_zero: bool) -> None:
+        """Give up the script's next step, even if it has begun."""
+        position = self._state.position
+        with self._state.changed:
+            if not self.results:
+                position.idle = self._pass.step
+                position.zeros = self._pass.step if counts_as_zero else 0
+                self._pass.dropped = True
+                self.votes.adopt(None)
+
+    def set_local_state(self, message: bytes) -> None:
+        """Set what the next step sends to all ranks as this one's own state."""
+        self._local_state = message
+        self._state.position.has_local_state = bool(message)
+
+    def publish_checksum(self, checksum: Checksum) -> None:
+        """Send a checksum with the next ballots. Raises LoopError if another rank's has already differed."""
+        state = self._state
+        with state.changed:
+            state.position.checksum = checksum
+            self.comparison.compare({state.rank: state.position}, self._kept_checksums)
+            if self.comparison.difference:
+                raise LoopError(self.comparison.difference)
+
+    def has_loop_gone_on(self, passes: int) -> bool:
+        """Return whether another rank's loop has got through the first queued step without a collective or a `break`.
+
+        It waits about as long as a loop takes from one step to the next.
+        """
+        own = self._state.position
+
+        def has_gone_on() -> bool:
+            others = self.list_positions().values()
+            return any(other.begun > own.applied + 1 and other.passes == passes for other in others)
+
+        def is_decided() -> bool:
+            others = self.list_positions().values()
+            return any(other.begun > own.applied + 1 or other.collectives > own.collectives for other in others)
+
+        with self._state.changed:
+            if len(self.results) > 1 and self.results[1].counted:
+                return next(iter(self.results[1].counted.values()))["passes"] == passes
+            self._state.changed.wait_for(is_decided, 2 * self._get_usual_gap_s() + MAX_POLL_S)
+            return has_gone_on()
+
     def wait_for_step(self) -> ExtraWork | None:
         """Wait until the script's current step has a result, or needs more work of this rank. Raises LoopError."""
         state = self._state
         step = state.position.applied + 1
 
         def describe() -> str:
-            behind = [rank for rank, position in self._list_positions().items() if position.submitted < step]
+            behind = [rank for rank, position in self.list_positions().items() if position.submitted < step]
             return f"{format_ranks(behind) if behind else 'the all-reduce'} in step {step}"
 
         with state.changed:
             state.position.submitted = step
-            state.wait(lambda: self.results or self._extra or self._ended, describe)
+            state.wait(lambda: self.results or self._extra or self.ended, describe)
             if self.results:
                 return None
-            if self._ended:
+            if self.ended:
                 raise LoopError(
-                    f"step {step} failed, because {self._ended.rstrip('.')}. All ranks must take equally many "
+                    f"step {step} failed, because {self.ended.rstrip('.')}. All ranks must take equally many "
                     "steps. To continue without a lost rank, start the script with `ripieno run`."
                 )
             return self._extra
@@ -214,7 +264,7 @@ class StepExchange:
         own = self._state.position
         return [
             rank
-            for rank, other in self._list_positions().items()
+            for rank, other in self.list_positions().items()
             if other.submitted > own.applied and other.collectives < own.collectives
         ]
 
@@ -230,7 +280,7 @@ class StepExchange:
             votes.position = state.position
             self._ranks = ranks
         driver = None
-        reasons = ReasonsToWait()
+        reasons = ReasonsToWait(state, is_automatic=False)
         while True:
             step = self.committed + 1
             lagging = self._wait_for_first_rank(votes, ranks, require_current)
@@ -239,10 +289,10 @@ class StepExchange:
             quorum = FIXED_BATCH if part and isinstance(self.model.quorum, Dynamic) else self.model.quorum
             if driver is None or driver.quorum is not quorum:
                 driver = _make_driver(quorum, ranks)
-                reasons = ReasonsToWait()
+                reasons = ReasonsToWait(state, is_automatic=isinstance(self.model.quorum, Dynamic))
             absent = frozenset(member for member, rank in enumerate(ranks) if part and rank in part.absent)
-            why = reasons.find(step, positions.values(), lagging)
-            rule = self._choose_rule(votes, driver, step, max(1, group.size - len(absent)), why)
+            reason = reasons.find(step, positions, lagging)
+            rule = self._choose_rule(votes, driver, step, max(1, group.size - len(absent)), reason)
             sum_counted = partial(self._average, votes, driver, require_current, part is not None)
             if part is not None:
                 rule = rule._replace(backups=absent)
@@ -284,11 +334,13 @@ class StepExchange:
                     return waited_for
                 waited_for = lagging
 
-    def _choose_rule(self, votes: QuorumAllReduce, driver: StepDriver, step: int, active: int, why_wait: str) -> Rule:
-        if why_wait and votes.size > 1 and not isinstance(driver.quorum, Full):
-            if votes.group.rank == 0:
-                self._state.warn(why_wait)
-            return driver.wait_for_all(step, active, why_wait)
+    def _choose_rule(
+        self, votes: QuorumAllReduce, driver: StepDriver, step: int, active: int, reason: Reason | None
+    ) -> Rule:
+        if reason is not None and votes.size > 1 and not isinstance(driver.quorum, Full):
+            if reason.warning:
+                self._state.warn(reason.warning)
+            return driver.wait_for_all(step, active, reason.why)
         if (rule := driver.recall(step, active, votes.ballots)) is not None:
             return rule
         return driver.decide(step, active, votes.ballots, (), NO_NOISE)
@@ -358,7 +410,7 @@ class StepExchange:
             require_current()
             step = self.committed + 1
             ranks = self._ranks
-            positions = self._list_positions()
+            positions = self.list_positions()
             model = self.model
             before = self.buffers or {}
             own = {index: self._gradient for index, (member, _) in enumerate(counted) if member == group.rank}
@@ -374,6 +426,12 @@ class StepExchange:
             mean = MeanGradient(out.zero_(), {}, frozenset(), {})
         if is_fixed and len(counted) != self._state.world_size:
             mean.gradient.mul_(len(counted) / self._state.world_size)
+        if zeros := sum(position.zeros == step for position in positions.values()):
+            mean.gradient.mul_(1 - zeros / len(positions))
+        local_states = {}
+        if any(position.has_local_state for position in positions.values()):
+            messages = zip(ranks, group.gather(self._local_state), strict=True)
+            local_states = {rank: message for rank, message in messages if message}
         buffers = {**before, **{name: buffer.to(model.device, copy=True) for name, buffer in mean.buffers.items()}}
         copied = None
         if model.device.type != "cpu":
@@ -386,7 +444,7 @@ class StepExchange:
         pause = max(position.pause for position in positions.values())
         with self._state.changed:
             require_current()
-            self._unconfirmed = StepResult(mean, buffers, ranks, metrics, begun, pause, copied)
+            self._unconfirmed = StepResult(mean, buffers, ranks, metrics, begun, pause, local_states, copied)
 
     def advance_to(self, step: int, *, is_new: bool = False) -> None:
         """Commit a step that has been confirmed, here or on another rank. A new rank only takes its number."""
@@ -409,7 +467,7 @@ class StepExchange:
     def _record_step(self, votes: QuorumAllReduce, driver: StepDriver, counted: Counted) -> None:
         gap_s = self._get_usual_gap_s()  # it counts as part of the tail, like a Task's optimizer step
         clock = StepClock(votes.opened_s - gap_s, votes.met_s - gap_s, perf_counter())
-        offered = sum(position.idle != self.committed for position in self._list_positions().values())
+        offered = sum(position.idle != self.committed for position in self.list_positions().values())
         self.records.append(driver.record(clock, max(1, offered), counted, votes.take_late()))
         votes.note = driver.note
 
@@ -420,29 +478,24 @@ class StepExchange:
 
     def end(self, reason: str) -> None:
         with self._state.changed:
-            self._ended = reason
+            self.ended = reason
             self._state.changed.notify_all()
 
-    def _list_positions(self) -> dict[int, Position]:
+    def list_positions(self) -> dict[int, Position]:
+        """Return each rank's position at the latest vote. Any thread may call it."""
         return _read_positions(self.votes, self._ranks)
 
     def _get_usual_gap_s(self) -> float:
-        return min((position.gap_s for position in self._list_positions().values()), default=0.0)
+        return min((position.gap_s for position in self.list_positions().values()), default=0.0)
+
+    @property
+    def _kept_checksums(self) -> int:
+        return 2 * self.model.max_lag + 2
 
     def _compare_checksums(self, positions: Mapping[int, Position]) -> None:
-        for rank, position in positions.items():
-            if position.checksum is None:
-                continue
-            step, value = position.checksum
-            first, expected = self._checksums.setdefault(step, (rank, value))
-            if value != expected:
-                self._state.fail(
-                    f"the weights or batch counts of {format_ranks((first, rank))} differ after step "
-                    f"{step}. Every rank must make the same update: do not let it depend on the rank, "
-                    "on its loss or on random numbers, and pass all state that it uses to BackupWorkers."
-                )
-        while len(self._checksums) > self.model.max_lag + 2:
-            del self._checksums[min(self._checksums)]
+        with self._state.changed:
+            self.comparison.compare(positions, self._kept_checksums)
+            self._state.changed.notify_all()  # the script's thread may be waiting for these positions
 
     def _allocate(self, size: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         """Return memory for a mean. On the CPU, reuse that of one which the script has dropped, to save page faults."""

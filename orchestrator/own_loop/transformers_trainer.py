@@ -61,7 +61,12 @@ class BackupWorkersTrainer(transformers.Trainer):
         options = {name: getattr(self.args, name) for name in ("quorum", "max_lag") if hasattr(self.args, name)}
         assert self.model is not None
         self._workers = BackupWorkers(self.model, _Progress(self), **options)
-        self._replica, self._loader = self._workers._replica, None
+        self._replica = self._workers._replica
+        assert self._replica is not None
+        self._replica.missed.runs_body = False
+        self._replica.knows_step = True
+        self._replica.numbering.finish()  # transformers finds its position itself
+        self._loader = None
         self.add_callback(callback := _Registration(self))
         without_ddp = partial(self.accelerator.prepare_model, evaluation_mode=True)
         try:
@@ -102,14 +107,23 @@ class BackupWorkersTrainer(transformers.Trainer):
             self._workers.log(loss=loss * self._count)
             backward(loss, **options)
 
-        replica.syncs = self.accelerator.sync_gradients
+        syncs = self.accelerator.sync_gradients
+        replica.set_syncs(syncs)
+        replica.open_step()
+        if replica.is_missed and replica.has_result:
+            if syncs:
+                replica.finish_step()
+            return self._get_step_loss(replica, syncs)
         with (
             _replace(self.args, "average_tokens_across_devices", False),
             _replace(self, "compute_loss", lambda *given, **named: replica.call(compute_loss, given, named)),
             _replace(self.accelerator, "backward", log_and_backward),
         ):
-            loss = super().training_step(model, inputs, *args, **kwargs)
-        return loss.new_tensor(replica.metrics.get("loss", 0.0) if replica.syncs else 0.0, dtype=torch.float32)
+            super().training_step(model, inputs, *args, **kwargs)
+        return self._get_step_loss(replica, syncs)
+
+    def _get_step_loss(self, replica: LoopReplica, ends_step: bool) -> torch.Tensor:
+        return torch.tensor(replica.metrics.get("loss", 0.0) if ends_step else 0.0, device=self.args.device)
 
 
 class _Registration(transformers.TrainerCallback):

@@ -83,6 +83,25 @@ def test_a_balanced_loop_keeps_its_global_batch_through_a_lost_rank(tmp_path, op
     assert any(results[options["faults"]["kill"]]["own"].values())
 
 
+@pytest.mark.parametrize("prefetches", [False, pytest.param(True, marks=SOAK)])
+def test_a_replacement_continues_the_scripts_position_and_its_own_state(tmp_path, prefetches):
+    options = {"faults": {"kill": 1, "at": 18}, "prefetches": prefetches}
+    run(tmp_path, 2, *UNTRACKED, *script("patterns:train_by_position", **options))
+    assert count_starts(tmp_path) == {0: 1, 1: 2}
+    assert_identical(results := load_results(tmp_path, 2))
+    first = results[1]["positions"][0]
+    assert results[1]["positions"] == results[0]["positions"][first:]
+    assert results[1]["restored"] == {"rank": 1, "batches": 18}
+
+
+@SOAK
+def test_a_rank_with_quantized_weights_is_replaced(tmp_path):
+    pytest.importorskip("bitsandbytes")
+    run(tmp_path, 2, *UNTRACKED, *script("patterns:train_quantized", faults={"kill": 1}))
+    assert count_starts(tmp_path) == {0: 1, 1: 2}
+    assert_identical(load_results(tmp_path, 2))
+
+
 @SOAK
 def test_an_error_in_the_script_fails_the_run_with_its_cause(tmp_path):
     run(tmp_path, 2, *UNTRACKED, *script("plain:err", mistake="collective"), code=1)

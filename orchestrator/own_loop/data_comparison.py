@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
+import pickle
 import random
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from numbers import Real
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
 from torch.utils.data import DataLoader
-
-from ripieno.orchestrator.errors import LoopError
 
 SAMPLES = 8
 TOLERANCE = 1e-4
@@ -60,15 +59,37 @@ def take_fingerprint(loader: DataLoader[Any], indices: Sequence[Any]) -> Fingerp
     return Fingerprint(samples, {name for first, second in pairs for name in _list_differences(first, second)})
 
 
-def compare_fingerprints(fingerprints: Sequence[Fingerprint], indices: Sequence[Any]) -> None:
-    """Raise LoopError if a field that is not random differs between ranks."""
+def compare_fingerprints(fingerprints: Sequence[Fingerprint], indices: Sequence[Any]) -> str:
+    """Return where a field that is not random differs between ranks, or ""."""
     random_fields = {name for fingerprint in fingerprints for name in fingerprint.random_fields}
     for rank, fingerprint in enumerate(fingerprints):
         for index, first, other in zip(indices, fingerprints[0].samples, fingerprint.samples, strict=True):
             if fields := _list_differences(first, other) - random_fields:
-                raise LoopError(
-                    f"the data sets of ranks 0 and {rank} differ in dataset[{index}]{min(fields)}. {SAME_DATA}"
-                )
+                return f"the data sets of ranks 0 and {rank} differ in dataset[{index}]{min(fields)}"
+    return ""
+
+
+def find_data_difference(
+    loader: DataLoader[Any], shards: Sequence[Sequence[Any]], gather: Callable[[str, bytes], Mapping[int, bytes]]
+) -> str:
+    """Return why one rank could not read another's batches, or "". All ranks must call it.
+
+    Args:
+        shards: The batches of every rank, as this rank's sampler has them.
+        gather: Returns every rank's message.
+    """
+    indices = select_samples([getattr(batch, "tolist", lambda batch=batch: batch)() for batch in shards[0][:SAMPLES]])
+    samples = len(cast(Sized, loader.dataset)) if hasattr(loader.dataset, "__len__") else 0
+    own = (samples, repr(indices))
+    described = {rank: pickle.loads(message) for rank, message in gather("share", pickle.dumps(own)).items()}
+    first = min(described)
+    for rank, (other_samples, order) in described.items():
+        if other_samples != described[first][0]:
+            return f"rank {first} has {described[first][0]:,} samples, but rank {rank} has {other_samples:,}"
+        if order != described[first][1]:
+            return f"the samplers of ranks {first} and {rank} shuffle with different seeds"
+    fingerprints = gather("share", pickle.dumps(take_fingerprint(loader, indices)))
+    return compare_fingerprints(list(map(pickle.loads, fingerprints.values())), indices)
 
 
 class _SeededStart:
