@@ -249,5 +249,8 @@ predicts_from_row_texts = _since(3)
 honors_message_weights = _since(4)
 """An assistant's chat message with the weight 0 is context only, and is not learned."""
 
+extends_connect_timeouts = _since(4)
+"""Forming a process group may take a multiple of the longest time so far, and twice as long after each failure."""
+
 saves_supernet_on_drain = _since(4)
 """A drain notice also snapshots the replicas of a supernet search's all-reduce."""

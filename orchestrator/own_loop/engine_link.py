@@ -80,6 +80,7 @@ class EngineLink:
         self._told: RankStatus | None = None  # the latest answer in this generation
         self._due_s = inf
         self._connect_by_s = inf
+        self._connect_s = CONNECT_S  # doubles each time that it is exceeded
         data = Path(os.environ[ENGINE_FILE]).read_bytes().partition(b"\n")[0]
         endpoint, labels = msgspec.json.decode(data, type=tuple[SessionCredentials, dict[str, str]])
         labels |= {HOST: socket.gethostname(), "process": os.environ[PROCESS_TOKEN], "world": str(state.world_size)}
@@ -154,7 +155,7 @@ class EngineLink:
         index = members.index(self._session.worker)
         store, nccl_store = open_stores(self._mailbox, terms.generation, self._session.relay, members, index)
         is_transfer = rank.lacks_state or rank.serialize is not None
-        self._connect_by_s = inf if is_transfer else perf_counter() + CONNECT_S
+        self._connect_by_s = inf if is_transfer else perf_counter() + self._connect_s
         ranks = list(map(parse_rank, members))
         on_failure = partial(self._note_failure, terms.generation)
         rank.connect(Generation(ranks, store, nccl_store, self._address, terms.admissions, on_failure))
@@ -175,7 +176,9 @@ class EngineLink:
             any_rank_saves=rank.state.is_main is not None,
         )
         if not status.is_connected and now_s > self._connect_by_s:
-            self._failures[terms.generation] = f"the ranks could not connect to each other within {CONNECT_S:g} s"
+            self._failures[terms.generation] = f"the ranks could not connect to each other within {self._connect_s:g} s"
+            self._connect_by_s = inf
+            self._connect_s *= 2
         message = "" if end else self._failures.pop(terms.generation, "")
         if end or message or status != self._told or now_s > self._due_s or len(rank.steps.records) > MAX_STEPS:
             self._told = status

@@ -86,6 +86,20 @@ def test_an_initialization_that_hangs_is_aborted():
     assert all(backend.aborted.wait(20) for backend in backends)
 
 
+def test_an_error_keeps_the_cause_that_nccl_names():
+    def fail(*_):
+        raise torch.distributed.DistBackendError(
+            "NCCL error in: NCCLUtils.cpp:94, unhandled system error\nncclSystemError: System call failed.\n"
+            "Last error:\nError while creating shared memory segment /dev/shm/nccl-x\n"
+            "Exception raised from create at NCCLUtils.cpp:94 (most recent call first):\nframe #0: c10::Error"
+        )
+
+    NCCL.eager_connect_single_device = fail
+    for future in start_groups()[1]:
+        assert "/dev/shm" in str(future.exception(20))
+        assert "frame #0" not in str(future.exception())
+
+
 def test_a_collective_without_its_peer_hangs_until_the_abort():
     group, _absent = connect()
     (waiting,) = on_each(lambda wait: wait(), [group.start_sum(torch.zeros(4, device=standin.get_device()))])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from dataclasses import replace
 from itertools import count
 from random import Random
 
@@ -291,6 +292,26 @@ def test_a_network_that_keeps_failing_ends_the_run(simulate):
 
     with pytest.raises(RunFailed, match="connection reset"):
         simulate(make_spec(), interfere=interfere).run()
+
+
+@pytest.mark.parametrize(("first_s", "later_s"), [(55.0, 55.0), (150.0, 150.0), (1.0, 100.0)])
+def test_a_process_group_may_take_minutes_to_form_again(simulate, first_s, later_s):
+    def needed_s(work):
+        return later_s if work.params["version"] else first_s
+
+    def interfere(work, metrics):
+        if work.kind == "connect" and work.params["timeout_s"] < needed_s(work):
+            retries.append(work.params["version"])
+            raise WorkFailed(Failure(Cause.NETWORK, "no answer"))
+        return metrics
+
+    retries = []
+    latency = make_latency()
+    latency = replace(latency, by_kind={**latency.by_kind, "connect": Constant(min(first_s, 100.0))})
+    faults = Faults(leaves=[((first_s if first_s < 100 else 200.0) + 8.0, "worker-1")])
+    world = simulate(make_spec(epochs=6, min_workers=1), 0, faults, interfere, latency=latency).run().require_sound()
+    assert len(world.exchange.members.hosts) == 3
+    assert any(retries) == (later_s > first_s)
 
 
 @pytest.mark.parametrize("slow_round", [7, 8, 9, 10])

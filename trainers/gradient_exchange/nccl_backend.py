@@ -20,7 +20,7 @@ import torch.distributed as dist
 ABORT_S = 30.0
 """A process whose abort takes longer exits, because only that frees its GPU. It is then restarted."""
 
-INIT_TIMEOUT, INIT_TIMEOUT_S = "TORCH_NCCL_NONBLOCKING_TIMEOUT", 60
+INIT_TIMEOUT, INIT_TIMEOUT_S = "TORCH_NCCL_NONBLOCKING_TIMEOUT", 300
 """PyTorch holds a communicator's lock while it waits for initialization, so an abort may first wait this long."""
 
 WATCHDOG_SETTINGS = {

@@ -12,6 +12,7 @@ from threading import Thread
 from time import perf_counter
 from typing import Any
 
+import psutil
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -33,6 +34,11 @@ INLINE_BYTES, HEADER_BYTES = 504, 8
 UNUSED_TAG = 1 << 30
 
 PROBE_CHUNK_BYTES = 1 << 23
+
+FILES_PER_PEER = 8
+"""A script's rank has four sockets per peer, and those of an abandoned group may still be open."""
+
+USUAL_FILES = 1024
 
 
 class Group:
@@ -68,21 +74,35 @@ class Group:
             address: The local IP address for gloo.
             nccl_store: Replaces `store` for NCCL, of whose ranks only one sets a key.
         """
+        self.connect_hosts(store, rank, size, address, nccl_store)
+        self.connect_devices()
+
+    def connect_hosts(self, store: Store, rank: int, size: int, address: str, nccl_store: Store | None = None) -> None:
+        """Do the part of `connect` that needs no NCCL. `gather` works from then on, and on CPUs all methods do."""
         self.rank, self.size, self._store = rank, size, (store, nccl_store or store)
         if size == 1:
             return
+        _raise_file_limit(USUAL_FILES + FILES_PER_PEER * size)
         with _network_errors():
             self._host = _make_gloo(PrefixStore("small", store), rank, size, address, self._timeout)
-            if self._is_nccl:  # one communicator: two that are used in different orders can deadlock
-                self._bulk = self._small = nccl_backend.create(nccl_store or store, rank, size, self._timeout)
-            else:
-                self._bulk, self._small = (
-                    _make_gloo(PrefixStore("bulk", store), rank, size, address, self._timeout),
-                    self._host,
-                )
+            if not self._is_nccl:
+                self._small = self._host
+                self._bulk = _make_gloo(PrefixStore("bulk", store), rank, size, address, self._timeout)
         if self._closed:  # closed by another thread while connecting
             self.close()
-        self.maximum(torch.zeros(1, device=self._device)).item()  # waits for NCCL's initialization
+        self.gather(b"")
+
+    def connect_devices(self) -> None:
+        """Do the rest of `connect`: create NCCL's communicator, which may take minutes."""
+        if self.size == 1 or not self._is_nccl:
+            return
+        assert self._store is not None
+        self.require_open()
+        with _network_errors():  # one communicator: two that are used in different orders can deadlock
+            self._bulk = self._small = nccl_backend.create(self._store[1], self.rank, self.size, self._timeout)
+        if self._closed:
+            self.close()
+        self.maximum(torch.zeros(1, device=self._device)).item()  # waits for the initialization
         self._is_initialized = True
         self.require_open()
 
@@ -152,11 +172,22 @@ class Group:
         """Return the message of rank 0, which must not be empty."""
         if self.size == 1:
             return message
-        size, host = torch.tensor([len(message)]), self._host
-        with self._open():
-            host.broadcast([size]).wait()
-            host.broadcast([data := _from_bytes(message.ljust(int(size)))]).wait()
-        return data.numpy().tobytes()
+        size = self.broadcast_tensor(torch.tensor([len(message)]), 0)
+        return self.broadcast_tensor(_from_bytes(message.ljust(int(size))), 0).numpy().tobytes()
+
+    def broadcast_tensor(self, tensor: Tensor, source: int) -> Tensor:
+        """Overwrite a contiguous CPU tensor with that of the member `source`, and return it."""
+        if self.size > 1:
+            with self._open_host() as host:
+                host.broadcast(_as_bytes(tensor), source).wait()
+        return tensor
+
+    def reduce_tensor(self, tensor: Tensor, operation: dist.ReduceOp.RedOpType) -> Tensor:
+        """All-reduce a contiguous CPU tensor in place, and return it."""
+        if self.size > 1:
+            with self._open_host() as host:
+                host.allreduce(tensor, operation).wait()
+        return tensor
 
     def send(self, tensors: Tensors, rank: int) -> None:
         """Send tensors to a member that calls `receive`."""
@@ -220,8 +251,8 @@ class Group:
 
     def _gather(self, values: Tensor) -> Tensor:
         """[n] on each member -> [members, n]."""
-        gathered, host, rank, size = values.new_empty(self.size, len(values)), self._host, self.rank, self.size
-        with self._open():
+        gathered, rank, size = values.new_empty(self.size, len(values)), self.rank, self.size
+        with self._open_host() as host:
             if size <= ONE_HOP_MEMBERS:
                 gathered[rank], peers = values, [peer for peer in range(size) if peer != rank]
                 received = [host.recv([gathered[peer]], peer, 0) for peer in peers]
@@ -244,6 +275,13 @@ class Group:
         with _network_errors():
             yield bulk, small
 
+    @contextmanager
+    def _open_host(self) -> Iterator[Any]:
+        if (host := self._host) is None:
+            raise ExchangeAborted("the process group is closed")
+        with _network_errors():
+            yield host
+
     def _abort(self, backends: list[Any]) -> None:
         """Runs in a thread of its own, because dropping the last reference to a blocked backend blocks."""
         for backend in sorted(backends, key=lambda backend: backend.name() == "nccl"):  # gloo tells the peers at once
@@ -262,6 +300,13 @@ def _make_gloo(store: Store, rank: int, size: int, address: str, timeout: timede
     with ThreadPoolExecutor(1, initializer=_stop_preempting) as thread:  # the device's I/O thread inherits the policy
         options._devices, options._timeout = [thread.submit(gloo.create_device, address).result()], timeout
     return gloo(store, rank, size, options)
+
+
+def _raise_file_limit(files: int) -> None:
+    with suppress(AttributeError, OSError):  # only Linux and FreeBSD have this call
+        soft, hard = psutil.Process().rlimit(psutil.RLIMIT_NOFILE)
+        if 0 <= soft < files:  # no limit is -1
+            psutil.Process().rlimit(psutil.RLIMIT_NOFILE, (files if hard < 0 else min(files, hard), hard))
 
 
 def _stop_preempting() -> None:
@@ -285,4 +330,6 @@ def _network_errors() -> Iterator[None]:
     except (torch.OutOfMemoryError, torch.AcceleratorError):
         raise
     except RuntimeError as error:
-        raise ExchangeAborted(str(error).partition("\n")[0]) from error
+        # NCCL's own message, which names the cause, is on the last lines before the C++ stack trace.
+        lines = str(error).partition("\nException raised from")[0].splitlines()
+        raise ExchangeAborted(" ".join(filter(None, map(str.strip, lines)))) from error

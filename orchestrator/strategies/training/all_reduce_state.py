@@ -52,6 +52,7 @@ class Members(Struct):
     tied: list[float] = []  # checksums without a majority, until a new step gives all members the same one
     generation: int = 0  # generation of the process group
     connected: bool = False
+    connect_s: float = 0.0  # the longest time that forming a group has taken
     measurements_due: int = 0  # remaining measurements of the links between hosts
     link_rates: dict[str, float] = {}  # host -> best bytes per second from the host before it in the ring
     probe_bytes: int = 0  # size of the next measurement, once a link is suspect

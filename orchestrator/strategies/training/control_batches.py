@@ -32,6 +32,10 @@ FIRST_TIMEOUT_S = 600.0
 MIN_TIMEOUT_S = 20.0
 TIMEOUT_FACTOR = 10.0
 
+FIRST_CONNECT_S = 120.0
+CONNECT_FACTOR = 4.0
+"""NCCL's initialization takes a minute on a large node, and each new process repeats most of it."""
+
 
 class ControlBatches:
     """Makes the work that uses the members' replicas, and handles the failures that any batch can have."""
@@ -73,6 +77,9 @@ class ControlBatches:
         timeout_s = max(MIN_TIMEOUT_S, TIMEOUT_FACTOR * exchange.longest_s)
         if not exchange.exchange_s or kind not in BLOCKING:
             timeout_s = max(timeout_s, FIRST_TIMEOUT_S if kind != "connect" else FIRST_TIMEOUT_S / 10)
+        if kind == "connect" and behaviors.extends_connect_timeouts(self._progress.settings.behavior):
+            connect_s = CONNECT_FACTOR * exchange.members.connect_s or FIRST_CONNECT_S
+            timeout_s = max(timeout_s, connect_s) * 2**exchange.failures
         params = {**params, "version": self._version, "timeout_s": timeout_s}
         work = self._progress.make_work(WorkRequest(kind, inputs, params, Place(worker), counts))
         # The member times out first; the pool's timeout kills a process that is stuck.

@@ -221,6 +221,7 @@ class Replicas:
         elif batch.kind == EXPORT:
             return self.finish_step()
         elif batch.kind == "connect":
+            exchange.members.connect_s = max(exchange.members.connect_s, exchange.now_s - batch.started_s)
             membership.take_connect(answers)
         elif batch.kind == "measure_link":
             membership.take_measurement(answers)
