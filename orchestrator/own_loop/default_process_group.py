@@ -6,7 +6,7 @@ import atexit
 import os
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from functools import partialmethod, reduce
+from functools import partial, partialmethod, reduce
 from typing import Any, NoReturn
 
 import torch
@@ -18,7 +18,7 @@ from ripieno.orchestrator.external_programs.environment import ENGINE_FILE
 from ripieno.orchestrator.own_loop.engine_link import EngineLink, claim_engine
 from ripieno.orchestrator.own_loop.rank_connections import Rank
 from ripieno.orchestrator.own_loop.rank_state import RankState, format_ranks
-from ripieno.trainers.gradient_exchange.process_group import TIMEOUT
+from ripieno.trainers.gradient_exchange.process_group import TIMEOUT, Group
 
 BACKEND = "ripieno"
 NO_GROUPS = "new_group is not supported with backup workers, since ranks come and go. Use the default group."
@@ -32,6 +32,18 @@ REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "BOR": torch.bitwise_or,
     "BXOR": torch.bitwise_xor,
 }
+GLOO_DTYPES = {
+    torch.float16,
+    torch.bfloat16,
+    torch.float32,
+    torch.float64,
+    torch.int8,
+    torch.uint8,
+    torch.int32,
+    torch.int64,
+}
+GATHER_BYTES = 1 << 16
+"""An all-reduce whose tensors together are no larger gathers them, which takes fewer hops than gloo's ring."""
 
 
 def init_process_group(*, timeout: timedelta = TIMEOUT) -> None:
@@ -80,14 +92,7 @@ def connect_rank() -> Rank | None:
 
 
 def encode_tensor(tensor: Tensor) -> bytes:
-    return (
-        torch.empty(tensor.shape, dtype=tensor.dtype)
-        .copy_(tensor.detach())
-        .view(-1)
-        .view(torch.uint8)
-        .numpy()
-        .tobytes()
-    )
+    return _copy_to_host(tensor).view(-1).view(torch.uint8).numpy().tobytes()
 
 
 def decode_tensor(data: bytes, like: Tensor) -> Tensor:
@@ -124,21 +129,44 @@ class _DefaultGroup(dist.ProcessGroup):
         return _complete([], [])
 
     def broadcast(self, tensors: Any, opts: Any) -> dist.Work:  # type: ignore[override]
-        message = encode_tensor(tensors[0]) if opts.rootRank == self.rank() else b""
-        messages = self.member.collectives.gather(_describe("broadcast", tensors[0]), message)
-        if opts.rootRank not in messages:
-            raise LoopError(f"the source of a broadcast, rank {opts.rootRank}, is absent. Use all_gather instead.")
-        if message and message != messages[opts.rootRank]:
+        tensor = tensors[0]
+        source = opts.rootRank
+        is_source = source == self.rank()
+        # Copied here, because only this thread's stream follows the kernels that write the tensor.
+        sent = _copy_to_host(tensor) if is_source else None
+
+        def receive(group: Group, ranks: Sequence[int]) -> Tensor | None:
+            if source not in ranks:
+                return None
+            buffer = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu") if sent is None else sent
+            return group.broadcast_tensor(buffer, ranks.index(source))
+
+        if not tensor.numel():
+            return _complete(tensors, [])
+        data = self.member.collectives.compute(f"{_describe('broadcast', tensor)} from rank {source}", receive)
+        if data is None and not is_source:
+            raise LoopError(f"the source of a broadcast, rank {source}, is absent. Use all_gather instead.")
+        if data is None:
+            return _complete(tensors, [])
+        if is_source and self.member.state.is_joining and encode_tensor(tensor) != encode_tensor(data):
             self.member.state.warn(
                 f"rank {self.rank()} broadcasts another value than the process that it replaces. A tensor gets the "
                 "earlier value; to restore an object, keep it in a dict that you pass to BackupWorkers"
             )
-        return _complete(tensors, [decode_tensor(messages[opts.rootRank], tensors[0])])
+        return _complete(tensors, [data.view(tensor.dtype)])
 
     def allreduce(self, tensors: Any, opts: Any = None) -> dist.Work:  # type: ignore[override]
         if (name := opts.reduceOp.op.name if opts else "SUM") not in REDUCTIONS:
             self._refuse(f"ReduceOp.{name}")
-        total = reduce(REDUCTIONS[name], self._gather("all_reduce", tensors[0]))
+        tensor = tensors[0]
+        if tensor.nbytes * self.size() <= GATHER_BYTES or tensor.dtype not in GLOO_DTYPES:
+            total = reduce(REDUCTIONS[name], self._gather("all_reduce", tensor))
+        else:
+            operation = partial(self._reduce, name, tensor.detach().cpu())
+            data = self.member.collectives.compute(f"{_describe('all_reduce', tensor)} by {name}", operation)
+            total = (
+                reduce(REDUCTIONS[name], [tensor.detach()] * self.size()) if data is None else data.view(tensor.dtype)
+            )
         return _complete(tensors, [total / self.size() if name == "AVG" else total])
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
@@ -151,24 +179,33 @@ class _DefaultGroup(dist.ProcessGroup):
         raise LoopError(f"{name} is not supported with backup workers. Use all_reduce, all_gather or broadcast.")
 
     def _gather(self, name: str, tensor: Tensor) -> list[Tensor]:
-        state, messages = (
-            self.member.state,
-            self.member.collectives.gather(_describe(name, tensor), encode_tensor(tensor)),
-        )
-        present = sorted(messages)
+        messages = self.member.collectives.gather(_describe(name, tensor), encode_tensor(tensor))
+        return [decode_tensor(messages[rank], tensor) for rank in self._choose_sources(name, sorted(messages))]
+
+    def _reduce(self, name: str, tensor: Tensor, group: Group, ranks: Sequence[int]) -> Tensor:
+        copies = self._choose_sources("all_reduce", sorted(ranks)).count(self.rank())
+        own = reduce(REDUCTIONS[name], [_copy_to_host(tensor)] * copies)
+        return group.reduce_tensor(own, getattr(dist.ReduceOp, "SUM" if name == "AVG" else name))
+
+    def _choose_sources(self, name: str, present: Sequence[int]) -> list[int]:
+        """Return for each rank the present one whose value counts for it."""
+        state = self.member.state
         if (absent := set(range(self.size())) - set(present)) and state.rank == present[0] and not state.is_joining:
             state.warn(
                 f"{name} repeats other ranks' values for the absent {format_ranks(absent)}, so a metric over "
                 "sharded data covers only part of it"
             )
-        sources = (present[rank % len(present)] if rank in absent else rank for rank in range(self.size()))
-        return [decode_tensor(messages[rank], tensor) for rank in sources]
+        return [present[rank % len(present)] if rank in absent else rank for rank in range(self.size())]
 
 
 for _name, _same in {"reduce": "allreduce", "gather": "allgather", "_allgather_base": "all_gather_single"}.items():
     setattr(_DefaultGroup, _name, getattr(_DefaultGroup, _same))
 for _name in ("send", "recv", "scatter", "alltoall", "all_to_all_single", "reduce_scatter", "reduce_scatter_single"):
     setattr(_DefaultGroup, _name, partialmethod(_DefaultGroup._refuse, _name))
+
+
+def _copy_to_host(tensor: Tensor) -> Tensor:
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach())
 
 
 def _describe(name: str, tensor: Tensor) -> str:

@@ -11,6 +11,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
+import torch
+from torch import Tensor
+
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.rank_state import RankState, format_ranks
 from ripieno.orchestrator.own_loop.script_lines import find_line
@@ -20,6 +23,9 @@ from ripieno.trainers.gradient_exchange.process_group import Group
 T = TypeVar("T")
 
 START_UP_BYTES = 1 << 20
+RESULT = -1
+"""In place of a rank, the key under which the result of `compute` is recorded."""
+
 SAME_ORDER = "Call each collective on all ranks in the same step, and count steps with `model.step`."
 
 
@@ -59,15 +65,26 @@ class Collectives:
         """Return each present rank's message. `name` describes the call, and must be equal on all ranks."""
         state = self._state
         if state.is_joining or state.world_size == 1:
-            recorded = [messages for other, messages in self.start_up if other == name][self._replayed[name] :]
-            self._replayed[name] += 1
-            return recorded[0] if recorded else {state.rank: message}
+            return self._replay(name) or {state.rank: message}
         messages = self.run(name, lambda group, ranks: dict(zip(ranks, group.gather(message), strict=True)))
-        recorded_bytes = self._recorded_bytes + sum(len(name) + len(part) for part in messages.values())
-        if not state.is_training and recorded_bytes <= START_UP_BYTES:
-            self._recorded_bytes = recorded_bytes
+        if self._reserve_record(sum(len(name) + len(part) for part in messages.values())):
             self.start_up.append((name, messages))
         return messages
+
+    def compute(self, name: str, operation: Callable[[Group, Sequence[int]], Tensor | None]) -> Tensor | None:
+        """Return the bytes of the CPU tensor that `operation` returns on all ranks; see `run`.
+
+        None if it returns that, or if this rank has no peers to ask yet and the first start has recorded no result.
+        """
+        if self._state.is_joining or self._state.world_size == 1:
+            recorded = self._replay(name)
+            return torch.frombuffer(bytearray(recorded[RESULT]), dtype=torch.uint8) if recorded else None
+        if (result := self.run(name, operation)) is None:
+            return None
+        data = result.view(-1).view(torch.uint8)
+        if self._reserve_record(len(name) + len(data)):
+            self.start_up.append((name, {RESULT: data.numpy().tobytes()}))
+        return data
 
     def run(self, name: str, operation: Callable[[Group, Sequence[int]], T]) -> T:
         """Call `operation` on all present ranks, and again if one of them is lost meanwhile. Raises LoopError."""
@@ -92,6 +109,18 @@ class Collectives:
                 assert self.connection is not None
                 tried.append(self.connection)
                 state.start_thread(partial(self._attempt, self.connection, name, operation))
+
+    def _replay(self, name: str) -> dict[int, bytes]:
+        """Return the next recorded result of a collective with this name; empty if there is none."""
+        recorded = [messages for other, messages in self.start_up if other == name][self._replayed[name] :]
+        self._replayed[name] += 1
+        return recorded[0] if recorded else {}
+
+    def _reserve_record(self, size_bytes: int) -> bool:
+        if self._state.is_training or self._recorded_bytes + size_bytes > START_UP_BYTES:
+            return False
+        self._recorded_bytes += size_bytes
+        return True
 
     def _attempt(self, connection: Connection, name: str, operation: Callable[[Group, Sequence[int]], object]) -> None:
         state = self._state

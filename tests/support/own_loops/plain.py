@@ -167,7 +167,12 @@ def call_collectives(is_ours):
     dist.all_gather_object(objects := [None, None], {"rank": "x" * 1000 * rank})
     dist.gather_object(rank, gathered := None if rank else [None, None])
     dist.reduce(total := torch.tensor(rank + 1), 0)
-    return [*results, sent.item(), table.tolist(), objects, gathered, rank or total.item()]
+    for operation in (dist.ReduceOp.SUM, dist.ReduceOp.MAX, dist.ReduceOp.BXOR):
+        dist.all_reduce(large := torch.arange(40_000) * (rank + 2), operation)
+        results.append(large.tolist())
+    dist.broadcast(large := torch.arange(40_000.0).view(2, -1) + rank, 1)
+    dist.broadcast(torch.empty(0), 0)
+    return [*results, large.tolist(), sent.item(), table.tolist(), objects, gathered, rank or total.item()]
 
 
 def train_until_told():
