@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.rank_placement import check_placement
 from ripieno.orchestrator.own_loop.rank_state import RankState
 from ripieno.orchestrator.own_loop.script_collectives import Collectives, Connection
 from ripieno.orchestrator.own_loop.step_exchange import StepExchange
@@ -148,10 +149,17 @@ class Rank:
                     torch.accelerator.set_device_index(device.index)
                     stack.enter_context(torch.get_device_module(device).stream(steps.stream))
                 group = self._form_group(generation, "gradients", device)
+                state.ranks_on_host = check_placement(group, generation.ranks, device)
+                group.connect_devices()
                 steps.run(group, generation.ranks, partial(self._require_current, generation))
         except ExchangeAborted as error:  # also the normal end, when another rank's script has finished
-            on_failure = generation.on_failure or (steps.end if self.collectives.connection else state.fail)
-            on_failure(f"another rank has exited or is unreachable: {error}")
+            if isinstance(error.__cause__, dist.DistBackendError):
+                (generation.on_failure or state.fail)(f"the all-reduce of step {steps.committed + 1} failed: {error}")
+            else:
+                on_failure = generation.on_failure or (steps.end if self.collectives.connection else state.fail)
+                on_failure(f"another rank has exited or is unreachable: {error}")
+        except LoopError as error:
+            state.fail(str(error))
         except Exception as error:
             if self._generation is generation:
                 state.fail(f"the all-reduce of step {steps.committed + 1} failed: {type(error).__name__}: {error}")
@@ -166,7 +174,8 @@ class Rank:
             self._groups.append(group := Group(device, NO_TIMEOUT))
         ranks = generation.ranks
         store = dist.PrefixStore(name, generation.store)
-        group.connect(store, ranks.index(self.state.rank), len(ranks), generation.address, generation.nccl_store)
+        member = ranks.index(self.state.rank)
+        group.connect_hosts(store, member, len(ranks), generation.address, generation.nccl_store)
         return group
 
     def _reconcile(self, generation: Generation, group: Group) -> None:

@@ -29,6 +29,7 @@ class RankState:
         is_main: The script's latest answer from `BackupWorkers.is_main`; None if it has never asked.
         obstacle: Why this rank cannot be skipped, if its position says so.
         collective_line: The line of the script's latest collective.
+        ranks_on_host: The members that share this host's memory. The exchange thread writes it.
     """
 
     def __init__(self, rank: int, world_size: int, timeout_s: float) -> None:
@@ -42,6 +43,7 @@ class RankState:
         self.is_main: bool | None = None
         self.obstacle = ""
         self.collective_line = "the script"
+        self.ranks_on_host = 1
         self.threads: list[Thread] = []
         self._warned: set[str] = set()
 

@@ -40,6 +40,12 @@ def _get_name(device: Any = None) -> str:
     return os.environ.get(MODEL_NAME, "Stand-in GPU")
 
 
+def _get_properties(device: Any = None) -> SimpleNamespace:
+    """A process's only device stands for the one that its launcher means it to select."""
+    uuid = f"{os.environ.get('CUDA_VISIBLE_DEVICES', 'all')}-{os.environ.get('LOCAL_RANK', 0)}"
+    return SimpleNamespace(name=_get_name(), total_memory=get_capacity_bytes(), uuid=uuid)
+
+
 def _seed(seed: int) -> None:
     kernels.generator.manual_seed(seed ^ SEED_OFFSET)
 
@@ -68,7 +74,7 @@ MODULE_FUNCTIONS = {
     "is_initialized": lambda: state.owner_pid != 0,
     "_is_in_bad_fork": lambda: state.owner_pid not in (0, os.getpid()),
     "get_device_name": _get_name,
-    "get_device_properties": lambda device=None: SimpleNamespace(name=_get_name(), total_memory=get_capacity_bytes()),
+    "get_device_properties": _get_properties,
     "get_amp_supported_dtype": lambda: [torch.bfloat16, torch.float16],
     "set_per_process_memory_fraction": lambda fraction: setattr(state, "memory_fraction", fraction),
     "manual_seed": _seed,
