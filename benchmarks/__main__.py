@@ -30,7 +30,7 @@ BENCHMARKS = {
     "overlap": "local SGD over slow links, with and without `overlap`: time and accuracy; --part links or accuracy",
     "stragglers": "samples/s with and without `balance`; needs the Hub; --part delays, text or planning",
     "step_hooks": "the time that an empty hook, one that uses the model, and `sparse` add to a step",
-    "step_overhead": "step time beyond the forward and backward passes, against torch DDP over gloo",
+    "step_overhead": "step time beyond the forward and backward passes, against DDP over gloo; --part tasks or scripts",
     "scheduler": "Pollux and Philly workloads under each scheduling policy, and decision time; --part NAME",
     "start_up": "time to the first round and to the end of a ten-round run, against Ray Train's TorchTrainer",
     "goodput": "goodput and time to a target loss under failures, against Ray Train restarting from checkpoints",

@@ -222,6 +222,13 @@ TABLES: Mapping[str, Callable[[], str]] = {
          "After SIGSTOP, s": "after SIGSTOP, s", "After SIGKILL, s": "after SIGKILL, s"},
         "system", lambda row: row["samples/s, straggler"] is not None,
     ),
+    "hosts_variants": Table(
+        "multi_node --part own_loop_variants", "own_loop_variants",
+        {"Script": "variant", "Step, s": "script's step, s", "DDP, s": "baseline's step, s",
+         "Step ratio": "step / DDP's", "Busiest link, MB": "script's busiest link, MB",
+         "DDP, MB": "baseline's busiest link, MB", "Byte ratio": "bytes / DDP's"},
+        "variant",
+    ),
     "hosts_traffic": Table(
         "multi_node", "multi_node",
         {"Hosts": "hosts", "Workers per host": "workers a host", "Busiest link, MB": "Ripieno's busiest link, MB",
@@ -286,6 +293,12 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Parameters": "parameters", "Workers": "processes", "Ripieno, ms": "collective, ms", "DDP, ms": "DDP, ms",
          "Ratio, exact": "collective / DDP", "Ratio, bfloat16": "bfloat16 / DDP"},
         "collective / DDP",
+    ),
+    "step_scripts": Table(
+        "step_overhead --part scripts", "script_overhead",
+        {"Parameters": "parameters", "Ranks": "processes", "Compute, ms": "compute, ms", "Script, ms": "script, ms",
+         "DDP, ms": "DDP, ms", "Ratio": "script / DDP", "Range": "script / DDP, range"},
+        "script / DDP",
     ),
     "start_up": Table(
         "start_up", "start_up",

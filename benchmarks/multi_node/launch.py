@@ -28,19 +28,25 @@ TORCHFT_REQUIREMENTS = (
     *("opentelemetry-sdk==1.39.*", "opentelemetry-exporter-otlp-proto-http==1.39.*"),  # it fails to import with 1.46
 )
 
+VARIANT_LOOP = "benchmarks.multi_node.variant_loop"
+
 WORKER_CPUS = 4
 """Ray CPUs shared by a host's workers. A host has one more, which fits the aggregator but no extra worker."""
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """The model and number of hosts. Ripieno stops after `gradients` gradients; the baselines run until killed."""
+    """The model and number of hosts. Ripieno stops after `gradients` gradients; the baselines run until killed.
+
+    With a `variant`, the script and the baseline are both `variant_loop`.
+    """
 
     hosts: int = 4
     workers_per_host: int = 1
     parameters: int = 10_000_000
     compute_s: float = 0.5
     gradients: int = SAMPLES // BATCH_SIZE
+    variant: str = ""
 
     @property
     def workers(self) -> int:
@@ -64,9 +70,14 @@ class Cluster:
         """Train with Ripieno. `overrides` are as for `--set`."""
         with self._prepare(job) as folder:
             spec = folder / "spec.json"
-            spec.write_text(json.dumps((make_script_spec if own_loop else make_spec)(job) | {"state": str(folder)}))
+            contents = make_script_spec(job) if own_loop else make_spec(job)
+            steps = folder / "steps"
+            if job.variant:  # rank 0 logs its steps at once, as DDP's does, so that their bytes are counted alike
+                contents["command"]["args"] = ["python", "-m", VARIANT_LOOP, self._describe(job, "", folder)]
+                steps = folder / "reported steps"
+            spec.write_text(json.dumps(contents | {"state": str(folder)}))
             program = [sys.executable, "-m", "benchmarks.multi_node.engine_program"]
-            command = [*program, str(spec), str(folder / "steps"), *overrides]
+            command = [*program, str(spec), str(steps), *overrides]
             yield Training(self.hosts, folder, self.hosts[0].start(command, log=folder / "log", cwd=ROOT))
 
     @contextmanager
@@ -80,11 +91,10 @@ class Cluster:
             ensure_environment("torchft", *TORCHFT_REQUIREMENTS) / "python" if system == TORCHFT else sys.executable
         )
         with self._prepare(job) as folder:
-            settings = {"system": system, "ranks": job.workers, "first": self.hosts[1].address}
-            settings |= {"parameters": job.parameters, "compute_s": job.compute_s, "steps": str(folder / "steps")}
+            program = VARIANT_LOOP if job.variant else "benchmarks.multi_node.baselines"
             ranks = [
                 self.hosts[1 + rank // job.workers_per_host].start(
-                    [python, "-m", "benchmarks.multi_node.baselines", json.dumps(settings), str(rank)],
+                    [python, "-m", program, self._describe(job, system, folder), str(rank)],
                     log=folder / "log",
                     cwd=ROOT,
                     environment={"GLOO_SOCKET_IFNAME": INTERFACE, "OMP_NUM_THREADS": "1"},
@@ -92,6 +102,11 @@ class Cluster:
                 for rank in range(job.workers)
             ]
             yield Training(self.hosts, folder, ranks[0])
+
+    def _describe(self, job: Job, system: str, folder: Path) -> str:
+        settings = {"system": system, "ranks": job.workers, "first": self.hosts[1].address, "variant": job.variant}
+        settings |= {"parameters": job.parameters, "compute_s": job.compute_s, "steps": str(folder / "steps")}
+        return json.dumps(settings)
 
     @contextmanager
     def _prepare(self, job: Job) -> Iterator[Path]:

@@ -14,7 +14,8 @@ figures are medians over their trials. Parts, of which `--part` takes one or sev
     bytes      the busiest link at 2 and 8 hosts, and with two workers a host.
     memory     the engine's peak resident set over a whole run, at 1 and 50 million parameters.
     peers      torchft and Ripieno's central exchange, in the parts step, straggler and faults.
-    own_loop   a script with `ripieno.distributed` under `ripieno run`, in the same three parts.
+    own_loop   a script with `ripieno.distributed` under `ripieno run`, in the same three parts; and the next part.
+    own_loop_variants  step time and bytes of a script that is compiled, is in bfloat16 or accumulates; two trials.
     simulate   `ripieno simulate` against the parts step and straggler.
     projection `ripieno simulate` for larger clusters, which needs no hosts.
 
@@ -53,13 +54,14 @@ from benchmarks.multi_node.fault_scenario import (
     run_trial,
 )
 from benchmarks.multi_node.launch import ALONE, DDP, OVERLAPPED, TORCHFT, Cluster, Job
+from benchmarks.multi_node.script_variants import measure_variants
 from benchmarks.multi_node.simulator_accuracy import Case
 from benchmarks.multi_node.training_monitor import TrainingStalled, read_peak_memory
 from benchmarks.testbed import Hosts, find_missing_requirement
 
 BITS_PER_S = 1e9
 PHASES = ("step", "straggler", "faults")
-PARTS = (*PHASES, "unlimited", "bytes", "memory", "peers", "own_loop", "simulate", "projection")
+PARTS = (*PHASES, "unlimited", "bytes", "memory", "peers", "own_loop", "own_loop_variants", "simulate", "projection")
 QUICK_PARTS = (*PHASES, "simulate")
 COLUMNS = {"step": (STEP, SAMPLES, LINK, ENGINE, MEMORY), "straggler": (SLOW_SAMPLES,), "faults": (FREEZE, KILL)}
 LAYOUTS = ((2, 1), (4, 2), (8, 1))  # (hosts, workers per host); in this order, only the first leaves Ray nodes unused
@@ -104,6 +106,8 @@ def measure(*, quick: bool, part: str = "") -> Report:
         rows = _compare(cluster, job, parts, repetitions, lengths)
         report.rows += rows.values()
         report.targets += _list_targets(rows, _choose_phases(parts))
+        if {"own_loop", "own_loop_variants"} & {*parts}:
+            measure_variants(report, cluster, job, min(repetitions, 2))
         if "unlimited" in parts:
             _measure_unlimited(report, cluster, job, repetitions, lengths)
         if "memory" in parts:

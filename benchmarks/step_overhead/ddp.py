@@ -11,22 +11,29 @@ from typing import Self
 
 from benchmarks.step_overhead.task import SAMPLES, WIDTHS
 from ripieno.cluster.forkserver import ForkServer
+from ripieno.orchestrator.external_programs.node_processes import find_free_port
 
 MODULES = ("benchmarks.step_overhead.peer", "torch._dynamo")
 """For the fork server. Torch's optimizers import its compiler."""
 
 
 class Ddp:
-    """One process per worker. They rendezvous in `folder` and train on `samples` samples."""
+    """One process per worker. They rendezvous in `folder` and train on `samples` samples.
 
-    def __init__(self, folder: Path, size: str, processes: int, samples: int, fork_server: ForkServer) -> None:
-        environment = {SAMPLES: str(samples), "GLOO_SOCKET_IFNAME": "lo"}
+    With `is_script`, they use `BackupWorkers` in place of DDP.
+    """
+
+    def __init__(
+        self, folder: Path, size: str, processes: int, samples: int, fork_server: ForkServer, *, is_script: bool = False
+    ) -> None:
+        environment = {SAMPLES: str(samples), "GLOO_SOCKET_IFNAME": "lo", "WORLD_SIZE": str(processes)}
+        environment |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(find_free_port())}
         answers, stdout = os.pipe()
         self._stack = ExitStack()
         self._answers, self._commands = self._stack.enter_context(os.fdopen(answers)), []
         for rank in range(processes):
             stdin, commands = os.pipe()
-            argument = json.dumps([rank, processes, WIDTHS[size], str(folder / "store")])
+            argument = json.dumps([rank, processes, WIDTHS[size], str(folder / "store"), is_script])
             streams = stdin, stdout if rank == 0 else 2, 2
             peer = fork_server.fork(
                 f"{MODULES[0]}:serve", argument, name="ddp", path=sys.path, environment=environment, streams=streams

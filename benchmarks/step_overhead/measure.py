@@ -14,6 +14,8 @@ float64 and seeding each work item.
 
 Windows are interleaved in shuffled order, and all processes stay alive but idle outside their own. `ours / DDP` is the
 median of per-repetition ratios, so that background load affects both sides.
+
+That is the part `tasks`. The part `scripts` measures the DDP loop itself with `BackupWorkers` in place of DDP.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ from benchmarks.harness import Report, Target
 from benchmarks.step_overhead.ddp import MODULES as DDP_MODULES
 from benchmarks.step_overhead.ddp import Ddp
 from benchmarks.step_overhead.ours import Ours
+from benchmarks.step_overhead.scripts import measure_scripts
 from benchmarks.step_overhead.task import BATCH_SIZE, WARM_UP, WIDTHS
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
@@ -54,13 +57,25 @@ class Servers(NamedTuple):
     ddp: ForkServer
 
 
-def measure(*, quick: bool) -> Report:
+def measure(*, quick: bool, part: str = "") -> Report:
+    if part not in ("", "tasks", "scripts"):
+        raise SystemExit(f"step_overhead has no part {part!r}. Its parts: tasks, scripts.")
     steps, repetitions = (QUICK_STEPS, QUICK_REPETITIONS) if quick else (STEPS, REPETITIONS)
     settings = {"quick": quick, "repetitions": repetitions, "steps": steps, "batch_size": BATCH_SIZE}
     report = Report("step_overhead", settings)
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())  # discard the engine's logs
     environment = build_base_environment(1, get_hash_seed())
     servers = Servers(ForkServer.new(WORKER_MODULES, environment), ForkServer.new(DDP_MODULES, environment))
+    if part != "scripts":
+        _measure_tasks(report, steps, repetitions, servers)
+    if part != "tasks":
+        with servers.ddp.acquire():
+            for processes in PROCESSES:
+                measure_scripts(report, processes, steps, repetitions, servers.ddp)
+    return report
+
+
+def _measure_tasks(report: Report, steps: Mapping[str, int], repetitions: int, servers: Servers) -> None:
     with servers.ours.acquire(), servers.ddp.acquire():
         for processes in PROCESSES:
             for size in WIDTHS:
@@ -72,7 +87,6 @@ def measure(*, quick: bool) -> Report:
                     report.targets.append(Target(name, row["ours / DDP"], TARGETS[size], "lower"))
                 name = f"all-reduce overhead / DDP's at {size} parameters, {processes} processes"
                 report.targets.append(Target(name, row["collective / DDP"], 1.5, "lower"))
-    return report
 
 
 def _side_by_side(size: str, processes: int, steps: int, repetitions: int, servers: Servers) -> tuple[Windows, float]:

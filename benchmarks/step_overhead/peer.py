@@ -7,6 +7,7 @@ the model. A window starts and ends with a barrier, so the slowest process count
 from __future__ import annotations
 
 import json
+import os
 import sys
 import time
 from itertools import count
@@ -18,6 +19,7 @@ from torch import Tensor, nn, optim
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.step_overhead.task import BATCH_SIZE, OPTIMIZER, SEED, WARM_UP, Layers
+from ripieno.distributed import BackupWorkers, init_process_group
 from ripieno.trainers import Context, Split, keep_freed_memory, make_deterministic
 from ripieno.trainers.models.model_construction import build_model
 from ripieno.trainers.rng_seeding import seed_rngs
@@ -27,15 +29,19 @@ from ripieno.trainers.training.epoch_batches import get_block
 class Peer:
     """A rank that uses Ripieno's data order: step s of rank r is block s·n + r of the epoch."""
 
-    def __init__(self, rank: int, processes: int, width: int) -> None:
+    def __init__(self, rank: int, processes: int, width: int, *, is_script: bool) -> None:
         self._rank, self._processes = rank, processes
         self._context = Context(Layers(), SEED)
         with seed_rngs(SEED, torch.device("cpu")):
             self._plain = build_model(self._context.task, {"width": width})
         with seed_rngs(SEED, torch.device("cpu")):
             model = build_model(self._context.task, {"width": width})
-        self._ddp = DistributedDataParallel(model, gradient_as_bucket_view=True)
         self._optimizer = optim.SGD(model.parameters(), **OPTIMIZER)
+        self._ddp: BackupWorkers | DistributedDataParallel
+        if is_script:
+            self._ddp = BackupWorkers(model, self._optimizer, quorum="full")
+        else:
+            self._ddp = DistributedDataParallel(model, gradient_as_bucket_view=True)
         self._blocks = count(rank, processes)
 
     def compute(self, steps: int) -> None:
@@ -62,12 +68,16 @@ class Peer:
 
 
 def serve(argument: str) -> None:
-    """Run a rank, given the JSON list [rank, processes, width, store]."""
-    rank, processes, width, store = json.loads(argument)
+    """Run a rank, given the JSON list [rank, processes, width, store, is_script]."""
+    rank, processes, width, store, is_script = json.loads(argument)
     keep_freed_memory()
     make_deterministic(threads=1)
-    dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=processes)
-    peer = Peer(rank, processes, width)
+    if is_script:
+        os.environ["RANK"] = str(rank)
+        init_process_group()
+    else:
+        dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=processes)
+    peer = Peer(rank, processes, width, is_script=is_script)
     windows = {"compute": peer.compute, "ddp": peer.ddp}
     taken_s = 0.0
     for line in sys.stdin:
