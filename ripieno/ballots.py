@@ -168,6 +168,7 @@ class Position(Struct, array_like=True, gc=False):
     joins: int = 0  # how often it has run out of data within `BackupWorkers.join`
     zeros: int = 0  # the latest step in whose mean it counts as a gradient of zero
     has_local_state: bool = False
+    max_lag: int = 0  # the most steps whose means it has the memory for
 
 
 class Ballot(Struct, array_like=True, gc=False):

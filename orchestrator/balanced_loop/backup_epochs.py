@@ -28,7 +28,7 @@ from ripieno.orchestrator.own_loop.batch_loading import Shards
 from ripieno.orchestrator.own_loop.data_comparison import SAME_DATA
 from ripieno.orchestrator.own_loop.loop_replica import LoopReplica
 from ripieno.orchestrator.own_loop.shared_loader import Drawn, SharedLoader
-from ripieno.orchestrator.own_loop.step_exchange import StepResult
+from ripieno.orchestrator.own_loop.step_averaging import StepResult
 from ripieno.orchestrator.quorum import Full, Static
 from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
 from ripieno.orchestrator.strategies.balancing.step_planning import deal_batches, plan_step

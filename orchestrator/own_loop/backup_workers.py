@@ -39,7 +39,8 @@ class BackupWorkers(nn.Module):
         module: The model, on its device. It is available as `module`.
         *state: The optimizer, and all else that a new rank must copy from a peer; see `register`.
         quorum: "dynamic", "full", or the number of gradients that each step waits for.
-        max_lag: The most steps that a rank may fall behind. It keeps one gradient in host memory for each.
+        max_lag: The most steps that a rank may fall behind. It keeps one gradient in host memory for each. The
+            limit is lower if those of a host's ranks could take more than a quarter of its memory.
 
     Raises:
         LoopError: The model is unsupported, the ranks have different models, or an argument is invalid.

@@ -70,7 +70,7 @@ class BackwardHooks:
             return forward(*args, **kwargs)
         if (outputs := self._before_forward(forward, args, kwargs, is_training, model)) is not None:
             return outputs
-        outputs = forward(*args, **kwargs)
+        outputs = self._run_forward(forward, args, kwargs)
         self._after_forward(forward, args, kwargs, is_training, outputs)
         return outputs
 
@@ -107,6 +107,9 @@ class BackwardHooks:
 
     def _begin_forward(self, forward: Call, is_training: bool) -> Any:
         """Return the outputs, or None to run the model."""
+
+    def _run_forward(self, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        return forward(*args, **kwargs)
 
     def _end_forward(self, forward: Call, is_training: bool, outputs: Any) -> None:
         """Take the outputs of a model that has run."""

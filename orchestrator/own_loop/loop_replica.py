@@ -28,10 +28,13 @@ from ripieno.orchestrator.own_loop.rank_connections import Rank
 from ripieno.orchestrator.own_loop.replica_comparison import project
 from ripieno.orchestrator.own_loop.replica_state import Progress, ReplicaState
 from ripieno.orchestrator.own_loop.script_lines import find_line
-from ripieno.orchestrator.own_loop.step_exchange import LOGGED, ExchangedModel, StepResult, average_logged
+from ripieno.orchestrator.own_loop.step_averaging import ExchangedModel, StepResult
+from ripieno.orchestrator.own_loop.step_exchange import LOGGED, average_logged
 from ripieno.orchestrator.quorum import Full
 from ripieno.trainers.devices import Stopwatch, wait_for_event
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
+from ripieno.trainers.gradient_exchange.compiled_graph_splitting import call_with_split_graphs
+from ripieno.trainers.gradient_exchange.float_buckets import choose_bucket_bytes
 from ripieno.trainers.gradient_exchange.quorum_all_reduce import Pass
 
 MAX_PREFETCH = 8
@@ -311,6 +314,10 @@ class LoopReplica(BackwardHooks):
         self._collectives = self.rank.collectives.done
         return self.missed.begin_forward(forward, is_missed=self.is_missed)
 
+    @torch.compiler.disable(recursive=False)  # type: ignore[untyped-decorator]
+    def _run_forward(self, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        return call_with_split_graphs(choose_bucket_bytes(self.tensors.size_bytes), forward, *args, **kwargs)
+
     def _end_forward(self, forward: Call, is_training: bool, outputs: Any) -> None:
         if self.is_between_passes or (not is_training and self._has_batch is None):
             return
@@ -360,11 +367,13 @@ class LoopReplica(BackwardHooks):
     # -- the other ranks' replicas ----------------------------------------------------------------------------------
 
     def _make_model(self) -> ExchangedModel:
-        return ExchangedModel(self.tensors.layout, self.tensors.device, self._quorum, self._max_lag)
+        tensors = self.tensors
+        return ExchangedModel(tensors.forms, tensors.size_bytes, tensors.device, self._quorum, self._max_lag)
 
     def _describe(self) -> list[str]:
         settings = f"model {self._number} with the quorum {self._quorum} and max_lag {self._max_lag}"
-        return [settings, *(f"{piece.name} of size {piece.size}" for piece in self.tensors.layout.pieces)]
+        forms = zip(self.tensors.names, self.tensors.forms, strict=True)
+        return [settings, *(f"{name} of size {form.size} in {form.dtype}" for name, form in forms)]
 
     def _connect_model(self, module: nn.Module) -> None:
         """Make the latest model equal to the other ranks', and take part in the steps once all are there."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial, reduce
+from functools import partial
 from itertools import zip_longest
 
 import msgspec
@@ -13,10 +13,11 @@ from torch import Tensor, nn
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.default_process_group import decode_tensor, encode_tensor
 from ripieno.orchestrator.own_loop.script_collectives import Collectives
-from ripieno.orchestrator.own_loop.step_exchange import StepResult
+from ripieno.orchestrator.own_loop.step_averaging import StepResult
+from ripieno.trainers.gradient_exchange.float_buckets import GradientForm, count_bytes
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.tensors.checksums import sum_bits
-from ripieno.trainers.weights.flat_parameter_layout import BUFFER, Layout, ParameterSlice
+from ripieno.trainers.weights.flat_parameter_layout import BUFFER
 
 UNSUPPORTED = {
     "DistributedDataParallel": "Pass the model itself: BackupWorkers replaces DDP",
@@ -68,11 +69,8 @@ class ModelTensors:
         self.names = list(named)
         self.parameters = list(named.values())
         self.device = devices.pop()
-        self._sizes = [parameter.numel() for parameter in self.parameters]
-        dtype = reduce(torch.promote_types, {parameter.dtype for parameter in self.parameters})
-        pieces = (ParameterSlice(name, (size,), size, (1,)) for name, size in zip(named, self._sizes, strict=True))
-        self.layout = Layout(tuple(pieces), dtype, {}, (), ())
-        self.size_bytes = sum(self._sizes) * dtype.itemsize
+        self.forms = [GradientForm(parameter.numel(), parameter.dtype) for parameter in self.parameters]
+        self.size_bytes = count_bytes(self.forms)
         stored = set(map(id, module.state_dict(keep_vars=True).values()))
         self._buffers = {
             f"{BUFFER}{prefix}.{name}": (part, name)
@@ -138,18 +136,18 @@ class ModelTensors:
 
     def apply(self, result: StepResult, *, is_counted: bool) -> None:
         """Replace the gradients and buffers by a step's means."""
-        if result.copied is not None:
-            result.copied.synchronize()
-        mean = result.mean
-        buffers = {key: result.buffers[key] for key in (mean.buffers if is_counted else result.buffers)}
-        for tensor in (tensor for tensor in (mean.gradient, *buffers.values()) if not tensor.is_cpu):
-            tensor.record_stream(torch.accelerator.current_stream(self.device))
-        parts = mean.gradient.to(self.device).split_with_sizes(self._sizes)
-        for number, (parameter, part) in enumerate(zip(self.parameters, parts, strict=True)):
-            gradient = part.view(parameter.shape).data  # not a view, which `zero_grad` could not detach
-            if not parameter.is_contiguous() or parameter.dtype != part.dtype:
+        buffers = {key: result.buffers[key] for key in (result.changed if is_counted else result.buffers)}
+        for buffer in (buffer for buffer in buffers.values() if not buffer.is_cpu):
+            buffer.record_stream(torch.accelerator.current_stream(self.device))
+        means = result.mean.take(self.device)
+        for number, parameter in enumerate(self.parameters):
+            if number not in means or not parameter.requires_grad:
+                parameter.grad = None
+                continue
+            gradient = means[number].view_as(parameter).data  # not a view, which `zero_grad` could not detach
+            if not parameter.is_contiguous() or parameter.dtype != gradient.dtype:
                 gradient = torch.empty_like(parameter).copy_(gradient)
-            parameter.grad = None if number in mean.unused or not parameter.requires_grad else gradient
+            parameter.grad = gradient
         self.set_buffers(buffers)
 
     def _list_all(self) -> list[tuple[str, Tensor]]:

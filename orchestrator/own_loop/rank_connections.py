@@ -150,7 +150,6 @@ class Rank:
                     stack.enter_context(torch.get_device_module(device).stream(steps.stream))
                 group = self._form_group(generation, "gradients", device)
                 state.ranks_on_host = check_placement(group, generation.ranks, device)
-                group.connect_devices()
                 steps.run(group, generation.ranks, partial(self._require_current, generation))
         except ExchangeAborted as error:  # also the normal end, when another rank's script has finished
             if isinstance(error.__cause__, dist.DistBackendError):

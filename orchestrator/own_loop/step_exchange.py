@@ -6,13 +6,12 @@ the script has not reached, and queues the results. The script's thread applies 
 
 from __future__ import annotations
 
-import weakref
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from math import inf
 from time import perf_counter, sleep
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
@@ -20,19 +19,19 @@ from ripieno.ballots import Checksum, Counted, Part, Position, Rule
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.batch_coverage import Coverage, ExtraWork, assign_missing, find_coverage
+from ripieno.orchestrator.own_loop.missed_gradients import choose_lag
 from ripieno.orchestrator.own_loop.rank_state import RankState, format_ranks
 from ripieno.orchestrator.own_loop.reasons_to_wait import Reason, ReasonsToWait
 from ripieno.orchestrator.own_loop.replica_comparison import ReplicaComparison
+from ripieno.orchestrator.own_loop.step_averaging import ExchangedModel, OpenStep, StepAveraging, StepResult
 from ripieno.orchestrator.quorum import Dynamic, Full, Static
 from ripieno.orchestrator.quorum.fixed_batch_deadline import FixedBatchDeadline
 from ripieno.orchestrator.strategies.training.script_messages import name_rank
 from ripieno.orchestrator.strategies.training.step_driver import StepClock, StepDriver, StepRecord
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
-from ripieno.trainers.gradient_exchange.gradient_averaging import MeanGradient, average
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.gradient_exchange.quorum_all_reduce import Pass, QuorumAllReduce
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
-from ripieno.trainers.weights.flat_parameter_layout import Layout
 
 MIN_POLL_S = 0.001
 MAX_POLL_S = 0.1
@@ -43,37 +42,6 @@ NO_NOISE = {"loss": 1.0, "k": 2.0, "sum_norm2": 0.0, "norm2": 0.0, "learning_rat
 """A script's loss is unknown. With these signals, `dynamic` decides by the timings alone."""
 
 FIXED_BATCH = FixedBatchDeadline()
-
-
-class ExchangedModel(NamedTuple):
-    """The settings of the model whose gradients are averaged."""
-
-    layout: Layout
-    device: torch.device
-    quorum: Quorum
-    max_lag: int
-
-
-class StepResult(NamedTuple):
-    """A step, equal on all ranks.
-
-    Attributes:
-        buffers: All buffers after the step.
-        counted: The metrics of each rank whose gradient was used.
-        begun: The ranks that were not still catching up.
-        pause: The number of the latest admission of new ranks that the engine has asked for.
-        local_states: The state of each rank's own objects.
-        copied: The end of the copy, if this rank has moved the gradient to host memory.
-    """
-
-    mean: MeanGradient
-    buffers: Tensors
-    ranks: Sequence[int]
-    counted: Mapping[int, Mapping[str, float]]
-    begun: Sequence[int]
-    pause: int
-    local_states: Mapping[int, bytes]
-    copied: torch.Event | None
 
 
 def average_logged(counted: Sequence[Mapping[str, float]]) -> dict[str, float]:
@@ -127,9 +95,8 @@ class StepExchange:
         self._extra: ExtraWork | None = None  # for `_pass`, until the script's thread takes it
         # Replaced by the exchange thread and by `disconnect`. Other threads read its latest ballots without the lock.
         self.votes = QuorumAllReduce(Group(torch.device("cpu")), changed=state.changed)
-        # Without the lock: the control thread removes old records, and any thread may free a mean.
+        # Without the lock: the control thread removes old records.
         self.records: deque[StepRecord] = deque(maxlen=MAX_RECORDS)
-        self._spare: deque[torch.Tensor] = deque(maxlen=1)
 
     @cached_property
     def stream(self) -> Any:
@@ -279,6 +246,10 @@ class StepExchange:
             votes = self.votes = QuorumAllReduce(group, self.votes, state.changed)
             votes.position = state.position
             self._ranks = ranks
+        # Only once a step begins: after another rank's script has ended, this one is about to exit too.
+        self._wait_for_first_rank(votes, ranks, require_current)
+        group.connect_devices()
+        averaging = StepAveraging(group, ranks, state.world_size, self.model.device)
         driver = None
         reasons = ReasonsToWait(state, is_automatic=False)
         while True:
@@ -293,7 +264,7 @@ class StepExchange:
             absent = frozenset(member for member, rank in enumerate(ranks) if part and rank in part.absent)
             reason = reasons.find(step, positions, lagging)
             rule = self._choose_rule(votes, driver, step, max(1, group.size - len(absent)), reason)
-            sum_counted = partial(self._average, votes, driver, require_current, part is not None)
+            sum_counted = partial(self._average, averaging, votes, driver, require_current, part is not None)
             if part is not None:
                 rule = rule._replace(backups=absent)
                 counted = self._reduce_whole_batch(votes, ranks, rule, part.total, sum_counted, require_current)
@@ -316,6 +287,7 @@ class StepExchange:
         step = self.committed + 1
         since_s = perf_counter()
         waited_for: list[int] = []
+        state.position.max_lag = choose_lag(self.model.max_lag, self.model.size_bytes, state.ranks_on_host)
         while True:
             idle_s = perf_counter() - since_s
             poll_s = min(max(self._get_usual_gap_s() - idle_s, idle_s / 2, MIN_POLL_S), MAX_POLL_S)
@@ -329,10 +301,15 @@ class StepExchange:
             positions = _read_positions(votes, ranks)
             self._compare_checksums(positions)
             if any(position.begun == step for position in positions.values()):
-                lagging = [rank for rank, position in positions.items() if step - position.applied > self.model.max_lag]
+                lagging = [rank for rank, position in positions.items() if step - position.applied > position.max_lag]
                 if not lagging:
                     return waited_for
                 waited_for = lagging
+                if state.rank in lagging and state.position.max_lag < self.model.max_lag:
+                    state.warn(
+                        f"steps wait for rank {state.rank} once it is {state.position.max_lag} steps behind, although "
+                        f"max_lag is {self.model.max_lag}, because more gradients would take too much host memory"
+                    )
 
     def _choose_rule(
         self, votes: QuorumAllReduce, driver: StepDriver, step: int, active: int, reason: Reason | None
@@ -395,56 +372,34 @@ class StepExchange:
 
     def _average(
         self,
+        averaging: StepAveraging,
         votes: QuorumAllReduce,
         driver: StepDriver,
         require_current: Callable[[], None],
         is_fixed: bool,
         counted: Counted,
     ) -> None:
-        """Average the counted gradients. The result stays unconfirmed until the next vote.
-
-        Those of a fixed global batch are weighted already, and are divided by the world size, as under DDP.
-        """
-        group = votes.group
+        """Average the counted gradients. The result stays unconfirmed until the next vote."""
         with self._state.changed:
             require_current()
-            step = self.committed + 1
-            ranks = self._ranks
-            positions = self.list_positions()
-            model = self.model
-            before = self.buffers or {}
-            own = {index: self._gradient for index, (member, _) in enumerate(counted) if member == group.rank}
-        self._compare_checksums(positions)
-        for index, gradient in own.items():
-            gradient.timeout_s = driver.choose_stall_s(counted[index][1], counted)
-        out = self._allocate(sum(piece.size for piece in model.layout.pieces), model.layout.dtype, model.device)
-        equal = [1.0] * len(counted)
-        weights = equal if is_fixed else [gradient.metrics["weight"] for _, gradient in counted]
-        if counted:
-            mean = average(model.layout, before, own, weights if any(weights) else equal, equal, group, out=out)
-        else:
-            mean = MeanGradient(out.zero_(), {}, frozenset(), {})
-        if is_fixed and len(counted) != self._state.world_size:
-            mean.gradient.mul_(len(counted) / self._state.world_size)
-        if zeros := sum(position.zeros == step for position in positions.values()):
-            mean.gradient.mul_(1 - zeros / len(positions))
-        local_states = {}
-        if any(position.has_local_state for position in positions.values()):
-            messages = zip(ranks, group.gather(self._local_state), strict=True)
-            local_states = {rank: message for rank, message in messages if message}
-        buffers = {**before, **{name: buffer.to(model.device, copy=True) for name, buffer in mean.buffers.items()}}
-        copied = None
-        if model.device.type != "cpu":
-            self.stream.synchronize()
-            if self.results:  # a backlog must not fill the GPU
-                mean = mean._replace(gradient=out.to("cpu", non_blocking=True))
-                copied = self.stream.record_event()
-        metrics = {ranks[member]: gradient.metrics for member, gradient in counted}
-        begun = [rank for rank, position in positions.items() if position.begun == step]
-        pause = max(position.pause for position in positions.values())
+            step = OpenStep(
+                number=self.committed + 1,
+                model=self.model,
+                positions=self.list_positions(),
+                buffers=self.buffers or {},
+                gradient=self._gradient,
+                local_state=self._local_state,
+                is_streamed=any(ballot.streaming for ballot in votes.ballots),
+                is_behind=bool(self.results),
+            )
+        self._compare_checksums(step.positions)
+        for member, gradient in counted:
+            if member == votes.group.rank:
+                step.gradient.timeout_s = driver.choose_stall_s(gradient, counted)
+        result = averaging.average(step, counted, is_fixed=is_fixed)
         with self._state.changed:
             require_current()
-            self._unconfirmed = StepResult(mean, buffers, ranks, metrics, begun, pause, local_states, copied)
+            self._unconfirmed = result
 
     def advance_to(self, step: int, *, is_new: bool = False) -> None:
         """Commit a step that has been confirmed, here or on another rank. A new rank only takes its number."""
@@ -496,18 +451,6 @@ class StepExchange:
         with self._state.changed:
             self.comparison.compare(positions, self._kept_checksums)
             self._state.changed.notify_all()  # the script's thread may be waiting for these positions
-
-    def _allocate(self, size: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        """Return memory for a mean. On the CPU, reuse that of one which the script has dropped, to save page faults."""
-        if device.type != "cpu":
-            return torch.empty(size, dtype=dtype, device=device)
-        with self._state.changed:
-            memory = self._spare.pop() if self._spare else None
-        if memory is None or len(memory) != size * dtype.itemsize:
-            memory = torch.empty(size * dtype.itemsize, dtype=torch.uint8)
-        array = memory.numpy()
-        weakref.finalize(array, self._spare.append, memory).atexit = False
-        return torch.from_numpy(array).view(dtype)
 
 
 def _read_positions(votes: QuorumAllReduce, ranks: Sequence[int]) -> dict[int, Position]:

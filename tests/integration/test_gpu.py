@@ -16,7 +16,9 @@ from ripieno.orchestrator.workers.local_rank_supervision import GangEnded
 from ripieno.orchestrator.workers.multi_rank_worker import Gang
 from ripieno.orchestrator.workers.worker_process_setup import GPU, TaskSettings
 from ripieno.trainers import Context, run_kind
+from tests.integration.test_own_loop_on_gpus import assert_absence_is_cheap_and_harmless
 from tests.support.gpt_task import HangingRank
+from tests.support.own_loops import launch
 from tests.unit.workers.test_gang_failures import PARAMS, TASK
 
 pytestmark = [
@@ -75,8 +77,19 @@ def test_adapters_learn_on_a_quantized_base(tmp_path, quantization):
 
 
 @two_gpus
-def test_a_straggler_is_skipped_and_a_killed_worker_is_survived():
+def test_tasks_and_scripts_skip_a_straggler_and_survive_a_kill():
     assert [finding for finding in check_cluster(None) if not finding.passed] == []
+
+
+@two_gpus
+def test_a_balanced_script_with_backup_workers_matches_the_cpu(tmp_path):
+    assert_absence_is_cheap_and_harmless(launch.train(tmp_path, "devices:train"))
+
+
+def test_a_scripts_ranks_may_not_share_a_gpu(tmp_path):
+    codes, output = launch.launch(tmp_path, "devices:train", fault="shared")
+    assert all(codes)
+    assert "--gpus" in output
 
 
 @two_gpus

@@ -47,6 +47,8 @@ class LocalGradient:
         self.withdrawn: BaseException | None = None
         self._events: dict[int, torch.Event] = {}  # accelerator events: each tensor's kernels have run
         self._end: torch.Event | None = None  # accelerator event: the whole pass has run
+        self._published: list[int] = []
+        self._awaited: set[int] = set()  # the gradients that readers still lack
         self._finished = False
         self._error: BaseException | None = None
         self._changed = Condition()
@@ -71,7 +73,11 @@ class LocalGradient:
             self._events[parameter] = torch.accelerator.current_stream(flat.device).record_event()
         with self._changed:
             self.tensors[parameter] = flat
-            self._changed.notify_all()
+            self._published.append(parameter)
+            if parameter in self._awaited:
+                self._awaited.remove(parameter)
+                if not self._awaited:  # a reader that woke earlier would only compete with backward for the GIL
+                    self._changed.notify_all()
 
     def finish(self, tensors: Iterable[Tensor | None], buffers: Tensors) -> None:
         """Make everything available that `publish` has not."""
@@ -88,6 +94,10 @@ class LocalGradient:
     def list_unused(self) -> list[int]:
         """Return the indices of the parameters without a gradient, once the pass has finished."""
         return [number for number, tensor in enumerate(self.tensors) if tensor is None]
+
+    def list_published(self) -> list[int]:
+        """Return the indices that `publish` was called with, in that order."""
+        return list(self._published)
 
     def fail(self, error: BaseException) -> None:
         """Make readers raise this error."""
@@ -122,6 +132,7 @@ class LocalGradient:
             return complete or self._finished or self._error is not None
 
         with self._changed:
+            self._awaited |= {number for number in missing or () if self.tensors[number] is None}
             is_queued = self._changed.wait_for(ready, self.timeout_s)
             if self._error is not None:
                 raise self._error

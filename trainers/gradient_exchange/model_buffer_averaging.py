@@ -34,6 +34,8 @@ class BufferMean:
         parameters: The number of trainable parameters.
         group: The members.
         device: The group's device.
+        exact: The bits do not depend on the group, at the cost of one copy of the buffers per gradient. Otherwise
+            floating-point buffers are summed in float64.
 
     Attributes:
         flags: Over all members: 0, CHANGED or RESHAPED for each buffer, then whether each parameter was used.
@@ -47,7 +49,10 @@ class BufferMean:
         parameters: int,
         group: Group,
         device: torch.device,
+        *,
+        exact: bool = True,
     ) -> None:
+        self._exact = exact
         self._before = {name: weights[name] for name in sorted(weights) if name.startswith(BUFFER)}
         self._after = {
             position: {**self._before, **({} if gradient.withdrawn else gradient.buffers)}
@@ -92,21 +97,34 @@ class BufferMean:
         return torch.full((size,), flag, dtype=torch.uint8, device=self._device)
 
     def _start_mean(self, names: Sequence[str], dtype: torch.dtype) -> Callable[[], Tensors]:
-        """Start sending these buffers, as one row per gradient whose bytes are added to the other members' zeros."""
+        """Start sending these buffers: if exact, as one row per gradient whose bytes are added to the others' zeros."""
         before = [self._before[name] for name in names]
         sizes, rows = [old.numel() for old in before], len(self._samples) if dtype.is_floating_point else 1
-        table = torch.zeros(rows, sum(sizes), dtype=dtype, device=self._device)
-        for position in self._after.keys() & range(rows):
-            pairs = zip((self._after[position][name] for name in names), before, strict=True)
-            fitting = (new if _has_same_form(new, old) else old for new, old in pairs)
-            torch.cat([tensor.to(self._device).reshape(-1) for tensor in fitting], out=table[position])
-        wait = self._group.start_sum(table.view(torch.uint8))
+        is_summed = not self._exact and rows > 1 and dtype.itemsize < torch.float64.itemsize
+        if is_summed:  # wide enough that a value which is equal on all members stays as it is
+            total = torch.zeros(sum(sizes), dtype=torch.float64, device=self._device)
+            for position in self._after:
+                total.add_(
+                    torch.cat(self._flatten(names, position)), alpha=self._samples[position] / sum(self._samples)
+                )
+            wait = self._group.start_sum(total)
+        else:
+            table = torch.zeros(rows, sum(sizes), dtype=dtype, device=self._device)
+            for position in self._after.keys() & range(rows):
+                torch.cat(self._flatten(names, position), out=table[position])
+            wait = self._group.start_sum(table.view(torch.uint8))
 
         def finish() -> Tensors:
-            parts = average_buffer(names[0], list(wait().view(dtype)), self._samples).split_with_sizes(sizes)
+            mean = wait().to(dtype) if is_summed else average_buffer(names[0], list(wait().view(dtype)), self._samples)
+            parts = mean.split_with_sizes(sizes)
             return {name: part.view(old.shape) for name, part, old in zip(names, parts, before, strict=True)}
 
         return finish
+
+    def _flatten(self, names: Sequence[str], position: int) -> list[Tensor]:
+        """Return these buffers after a pass, but the earlier value of one that it has reshaped."""
+        pairs = ((self._after[position][name], self._before[name]) for name in names)
+        return [(new if _has_same_form(new, old) else old).to(self._device).reshape(-1) for new, old in pairs]
 
     def _gather_means(self, names: Sequence[str]) -> dict[str, Tensor]:
         found = {f"{position}/{name}": after[name] for position, after in self._after.items() for name in names}
