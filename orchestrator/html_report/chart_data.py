@@ -8,7 +8,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from ripieno.orchestrator.core.event_and_action_types import CONTROL, Actions, Counts, EventBatch, Joined, Left
+from ripieno.orchestrator.core.event_and_action_types import (
+    CONTROL,
+    RANK,
+    Actions,
+    Cause,
+    Counts,
+    EventBatch,
+    Joined,
+    Left,
+)
 from ripieno.orchestrator.journal.stored_statistics import decode_statistics
 from ripieno.orchestrator.replay.live_journal_reader import JournalFollower
 from ripieno.orchestrator.replay.stored_run_reader import read_run
@@ -30,6 +39,17 @@ ENTROPY = "entropy/"
 PLOTTED_PREFIXES = (*EVALUATION_PREFIXES, ENTROPY, *HOOK_PREFIXES)
 
 MAX_POINTS = 800
+MAX_LOST_RANKS = 50
+
+
+@dataclass(slots=True)
+class LostRank:
+    """The loss of a script's rank. `returned_s` is when a step first used its replacement's gradient."""
+
+    worker: str
+    cause: Cause
+    lost_s: float
+    returned_s: float | None = None
 
 
 @dataclass(slots=True)
@@ -86,6 +106,7 @@ class History:
         curves: The loss, evaluation metrics, policy entropies and the hooks' metrics.
         newest: Latest value of each metric.
         connected: Each worker's (joined, left) intervals. `left` is inf while it is connected.
+        lost_ranks: The latest losses of a script's ranks, oldest first.
     """
 
     elapsed_s: float = 0.0
@@ -95,6 +116,7 @@ class History:
     rounds: RoundMeans = field(default_factory=RoundMeans)
     timeline: Timeline = field(default_factory=Timeline)
     connected: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
+    lost_ranks: list[LostRank] = field(default_factory=list)
     _classifier: ResultClassifier = field(default_factory=ResultClassifier)
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
@@ -111,10 +133,14 @@ class History:
             elif isinstance(event, Left) and event.worker in self.connected:
                 joined_s, _ = self.connected[event.worker].pop()
                 self.connected[event.worker].append((joined_s, now_s))
+                if event.worker.startswith(f"{RANK}-") and event.cause is not Cause.PREEMPTED:
+                    self.lost_ranks = [*self.lost_ranks, LostRank(event.worker, event.cause, now_s)][-MAX_LOST_RANKS:]
         for answer in self._classifier.answers(batch, actions):
             if answer.worker in self.connected and answer.counts not in (Counts.TRANSFER, *CONTROL):
                 end_s, results = timeline_s - answer.age_s, answer.results * (answer.counts is Counts.QUORUM)
                 self.timeline.add(answer.worker, end_s - answer.total_s, end_s, answer.verdict, results=results)
+                if results and answer.verdict is Verdict.IN_TIME:
+                    self._note_return(answer.worker, now_s - answer.age_s)
         for time_s, row in actions.time_rows(now_s):
             self.newest.update(row.metrics)
             for name, value in row.metrics.items():
@@ -122,6 +148,13 @@ class History:
                     self.curves.setdefault(name, Curve()).add(Point(time_s, value, row.step))
         for closed in actions.closed:
             self.rounds.add(closed.closed_s, closed.closed_s - closed.opened_s, closed.wait_for, closed.present)
+
+    def _note_return(self, worker: str, at_s: float) -> None:
+        if at_s < self.connected[worker][-1][0]:  # steps are reported late, so this is the lost process's
+            return
+        for lost in self.lost_ranks:
+            if lost.worker == worker and lost.returned_s is None and lost.lost_s < at_s:
+                lost.returned_s = at_s
 
 
 def read_history(folder: Path) -> JournalFollower[History]:

@@ -69,7 +69,8 @@ def chart_results(
     run: Run, history: History, tables: Mapping[str, pa.Table], *, with_learning: bool = True
 ) -> Iterator[Chart]:
     """Chart the run's metrics and tables; see `build_run_charts`."""
-    yield from chart_learning({run.name: history}) if with_learning and run.verb in SINGLE_MODEL_VERBS else ()
+    has_curves = run.verb in SINGLE_MODEL_VERBS or run.verb == "command"  # a script's come from `model.log`
+    yield from chart_learning({run.name: history}) if with_learning and has_curves else ()
     yield from chart_tables(tables)
     yield from chart_hooks(history) if run.verb in SINGLE_MODEL_VERBS else ()
     yield from chart_entropy(history)

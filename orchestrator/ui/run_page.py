@@ -18,6 +18,7 @@ from ripieno.orchestrator.html_report.run_charts_and_metrics import (
     chart_results,
     chart_tables,
     chart_timings,
+    chart_workers,
     collect_details,
     load_tables,
     select_headline_metrics,
@@ -56,7 +57,7 @@ from ripieno.orchestrator.ui.run_data_cache import READ_S, RunObserver, SharedFo
 from ripieno.orchestrator.ui.run_logs import collect_logs, explain_failure
 from ripieno.orchestrator.ui.search_trials import Trials
 from ripieno.orchestrator.ui.tables import Column, build_table, format_age
-from ripieno.orchestrator.ui.worker_tables import build_worker_sections, describe_stragglers
+from ripieno.orchestrator.ui.worker_tables import build_lost_ranks, build_worker_sections, describe_stragglers
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import TRIALS
 from ripieno.orchestrator.verbs.spec_summary import summarize_stored_spec
 
@@ -227,6 +228,8 @@ class _RunPage:
                 if follower
                 else chart_tables(tables)
             )
+            if follower and self._spec.get("command"):
+                yield from follower.read_state(lambda seen: [*chart_workers(seen.history)])
 
         sections: dict[str, object] = {}
         if follower and self._is_running:
@@ -242,6 +245,7 @@ class _RunPage:
         if follower:
             slow = follower.read_state(lambda seen: describe_stragglers(follower.spec, seen))
             sections["slow"] = slow and slow._replace(link=Link("See the workers", link_run(run.name, tab="workers")))
+            sections["lost"] = follower.read_state(build_lost_ranks)
             sections["sites"] = build_site_table(
                 follower.read_state(lambda seen: seen.sites.list_statuses(RunFolder(run.folder)))
             )

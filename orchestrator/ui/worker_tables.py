@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from statistics import median_low
 from typing import NamedTuple
 
+from ripieno.orchestrator.core.event_and_action_types import Cause
+from ripieno.orchestrator.html_report.chart_data import LostRank
 from ripieno.orchestrator.progress import WorkerStatus
 from ripieno.orchestrator.quorum import Need
 from ripieno.orchestrator.running.waiting_report import explain_waiting
@@ -97,6 +99,24 @@ def describe_waiting(spec: Spec, seen: RunObserver) -> Notice | None:
         return None
     sentences = list_waiting_sentences(waiting)
     return Notice(" ".join(sentences), "Waiting time", "warning" if waiting.remedy else "info")
+
+
+def build_lost_ranks(seen: RunObserver) -> Table | None:
+    """Build the table of a script's lost ranks, if there are any."""
+
+    def describe_return(lost: LostRank) -> str:
+        return "no" if lost.returned_s is None else f"after {format_duration(lost.returned_s - lost.lost_s)}"
+
+    columns: list[Column[LostRank]] = [
+        Column("rank", lambda lost: lost.worker),
+        Column("lost at", lambda lost: format_duration(lost.lost_s), style="number"),
+        Column("what was lost", lambda lost: "its node" if lost.cause is Cause.LOST_NODE else "its process"),
+        Column("trains again", describe_return),
+    ]
+    shown = seen.history.lost_ranks
+    total = seen.summary.faults.left
+    note = f"The latest {len(shown)} of {total:,} losses." if total > len(shown) else ""
+    return build_table("Lost ranks", columns, shown, note) if shown else None
 
 
 def build_worker_sections(url: PageUrl, spec: Spec, seen: RunObserver, *, is_running: bool) -> Mapping[str, object]:

@@ -17,6 +17,8 @@ from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from tests.e2e.test_own_loop_runs import UNTRACKED, script
+from tests.e2e.test_own_loop_runs import run as run_script
 from tests.support.forked_command import Command, start_command
 from tests.support.remote_worker import wait_until
 
@@ -66,6 +68,16 @@ def test_a_page_updates_live_from_a_runs_start_to_its_end(tmp_path: Path, url: s
     window.wait_for_selector("#results dd")
     (accuracy,) = re.findall(r"^test accuracy +(\S+)", run.read_output(), re.MULTILINE)
     assert accuracy in window.inner_text("#results")
+    assert not window.evaluate("document.documentElement.scrollWidth > innerWidth")
+
+
+def test_a_scripts_overview_has_its_timeline_and_lost_ranks(tmp_path: Path, url: str, window: Any) -> None:
+    run_script(tmp_path, 2, *UNTRACKED, *script(quorum="full", epochs=5, faults={"kill": 1}))
+    window.goto(url)
+    window.get_by_role("link", name="loop").click()
+    window.get_by_text(re.compile("worker timeline", re.IGNORECASE)).first.wait_for()
+    (row,) = window.locator("#lost tbody tr").all_inner_texts()
+    assert re.search(r"rank-1.*after \d", row, re.DOTALL)
     assert not window.evaluate("document.documentElement.scrollWidth > innerWidth")
 
 
