@@ -83,6 +83,9 @@ FIND_PORT, COMMAND, TERMINATE = "find_port", "command", "terminate"
 REPLACE_RANKS = "replace_ranks"
 """Has a command's worker restart its killed ranks one by one from now on, and kill those in the parameter `kill`."""
 
+REJECT_EXIT = "reject_exit"
+"""Makes a COMMAND fail with `message` if the rank with the token `process` exits with 0, without being told to stop."""
+
 ADDRESS = "address"
 """The label of a command's worker with the address at which the other nodes reach it."""
 

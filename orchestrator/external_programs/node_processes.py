@@ -6,9 +6,9 @@ import errno
 import re
 import signal
 import socket
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from secrets import token_hex
@@ -57,6 +57,7 @@ class NodeProcesses:
         is_abandoned: Returns True if the ranks must be killed at once.
         replaces: Returns True if a rank that a signal has ended should restart alone.
         expelled: The PROCESS_TOKEN of each rank that must be killed. Another thread adds to it.
+        rejected: By PROCESS_TOKEN, why it is an error if that rank exits with 0. Another thread adds to it.
     """
 
     settings: CommandSettings
@@ -67,6 +68,7 @@ class NodeProcesses:
     is_abandoned: Callable[[], object] = bool
     replaces: Callable[[], bool] = bool
     expelled: Container[str] = ()
+    rejected: Mapping[str, str] = field(default_factory=dict)
 
     def run(self) -> End:
         """Run the ranks, with a local copy of their checkpoints if those are in an object store."""
@@ -111,9 +113,14 @@ class NodeProcesses:
                     start(rank)
             except OSError as error:
                 return _describe_start_error(arguments[0], error)
-            return self._wait(running, replace)
+            return self._wait(running, tokens, replace)
 
-    def _wait(self, running: dict[int, SupervisedCommand], replace: Callable[[dict[int, CommandExit]], None]) -> End:
+    def _wait(
+        self,
+        running: dict[int, SupervisedCommand],
+        tokens: Mapping[int, str],
+        replace: Callable[[dict[int, CommandExit]], None],
+    ) -> End:
         end: End | None = None
         while running and not self.is_abandoned():
             next(iter(running.values())).wait(POLL_S)
@@ -126,17 +133,24 @@ class NodeProcesses:
                     key = "search.grace_s" if self.settings.parameters else "command.grace_s"
                     message = f"rank {rank} was killed {self.start[GRACE]:g} s after SIGTERM; raise {key}"
                     self.on_line(rank, "stderr", f"warning: {message} to give it more time to exit")
-            if end is None and (end := self._find_end(exits, bool(running))) is not None:
+            exited = [token for rank, token in tokens.items() if rank not in running]
+            if end is None and (end := self._find_end(exits, exited, bool(running))) is not None:
                 for command in running.values():
                     command.terminate()
         return end or ({}, Failure(Cause.PREEMPTED, "the engine disconnected") if running else None)
 
-    def _find_end(self, exits: Mapping[int, CommandExit], is_running: bool) -> End | None:
+    def _find_end(self, exits: Mapping[int, CommandExit], exited: Sequence[str], is_running: bool) -> End | None:
+        """`exits` are the new ones, and `exited` the tokens of all ranks that have exited so far."""
         stop = self.find_stop(is_running)
         for rank, found in exits.items() if stop is None or stop.cause is not Cause.PREEMPTED else ():
             if found.code:
                 return self._describe_exit(rank, found)
-        return None if stop is None else ({}, stop)
+        if stop is not None:
+            return {}, stop
+        for token in exited:
+            if token in self.rejected:
+                return {"exit_code": 1}, Failure(Cause.UNFIT, self.rejected[token])
+        return None
 
     def _describe_exit(self, rank: int, found: CommandExit) -> End:
         single = self.settings.nodes * self.settings.ranks == 1

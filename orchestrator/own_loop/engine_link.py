@@ -120,15 +120,17 @@ class EngineLink:
 
     def _take(self, received: ReceivedWork) -> None:
         work = assignment_from_proto(received.assignment, self._session.worker).work
-        if work.kind == TERMINATE:  # training ended before this replacement was ready
-            os._exit(0)
         if work.kind == JOIN and self._kind:  # the others have gone on without this process
             signal.raise_signal(signal.SIGKILL)
         if self._work is not None:
             self._answer({})
         self._work = received
         self._kind = work.kind
-        if work.kind == JOIN:
+        if work.kind == TERMINATE:  # training ended before this replacement was ready
+            self._answer({})
+            self._session.close()  # or the engine would count it as lost
+            os._exit(0)
+        elif work.kind == JOIN:
             self._take_invitation(msgspec.convert(work.params["peers"], list[str]))
         else:
             self._take_lease(msgspec.convert(work.params, RankTerms))
@@ -185,7 +187,9 @@ class EngineLink:
             report = self._encode_report() if end or terms.reports else b""
             # A group also breaks when a rank's script ends, which is no failure.
             failure = Failure(Cause.NETWORK, message) if message and terms.is_last_try else None
-            self._answer(status._replace(is_broken=bool(message), end=end).to_metrics(), failure, report)
+            reached = end.step if end else rank.state.position.submitted
+            status = status._replace(is_broken=bool(message), end=end, reached=reached)
+            self._answer(status.to_metrics(), failure, report)
         return end is not None
 
     def _answer(self, metrics: dict[str, float], failure: Failure | None = None, report: bytes = b"") -> None:

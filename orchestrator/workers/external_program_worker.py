@@ -21,6 +21,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     FIND_PORT,
     HOST,
     NODE,
+    REJECT_EXIT,
     TERMINATE,
     Cause,
     Failure,
@@ -68,6 +69,7 @@ class _Node:
         self._evicted, self._printing = Event(), Lock()
         self._is_draining = False
         self._replacing_start, self._expelled = -1, set[str]()
+        self._rejected: dict[str, str] = {}
 
     def serve(self) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the engine handles Ctrl-C
@@ -90,6 +92,8 @@ class _Node:
             params: Mapping[str, Any] = work.params
             if work.kind == TERMINATE:
                 self._terminated_start = params["start"]
+            elif work.kind == REJECT_EXIT:
+                self._rejected[params["process"]] = params["message"]
             else:
                 self._replacing_start = max(self._replacing_start, params["start"])
                 self._expelled.update(params["kill"])
@@ -120,6 +124,7 @@ class _Node:
                 lambda: self._session.ended,
                 lambda: self._replacing_start == start["start"],
                 self._expelled,
+                self._rejected,
             ).run()
 
     def _print_line(self, rank: int, stream: str, line: str) -> None:

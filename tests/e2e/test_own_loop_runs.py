@@ -102,6 +102,21 @@ def test_a_rank_with_quantized_weights_is_replaced(tmp_path):
     assert_identical(load_results(tmp_path, 2))
 
 
+@pytest.mark.parametrize("steps", [pytest.param([7, 5], id="rank 1"), pytest.param([5, 7], id="rank 0", marks=SOAK)])
+def test_a_rank_that_runs_out_of_data_fails_the_run(tmp_path, steps):
+    run(tmp_path, 2, "--retries", "1", *UNTRACKED, *script("endings:take_steps", steps=steps), code=1)
+    reason = read_status(tmp_path / "runs/loop").outcome.reason
+    assert re.search(rf"rank-{steps.index(5)} .* 5, .*rank-{steps.index(7)} .*model\.join", reason)
+    assert count_starts(tmp_path) == {0: 1, 1: 1}
+
+
+@SOAK
+def test_a_replacement_that_comes_too_late_is_no_second_loss(tmp_path):
+    run(tmp_path, 2, *UNTRACKED, *script("endings:finish_without_replacement"))
+    assert count_starts(tmp_path) == {0: 1, 1: 2}
+    assert read_status(tmp_path / "runs/loop").outcome.faults.left == 1
+
+
 @SOAK
 def test_an_error_in_the_script_fails_the_run_with_its_cause(tmp_path):
     run(tmp_path, 2, *UNTRACKED, *script("plain:err", mistake="collective"), code=1)

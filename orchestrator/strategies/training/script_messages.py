@@ -51,6 +51,7 @@ class RankStatus(NamedTuple):
         paused: The admission that it waits for, or 0.
         any_rank_saves: The script asks `BackupWorkers.is_main`, so it does not depend on rank 0.
         is_broken: Its process group has failed.
+        reached: The latest step that its script has taken or waits for. Ranks of earlier releases do not report it.
     """
 
     is_connected: bool = False
@@ -59,6 +60,7 @@ class RankStatus(NamedTuple):
     any_rank_saves: bool = False
     is_broken: bool = False
     end: ScriptEnd | None = None
+    reached: int = 0
 
     def to_metrics(self) -> dict[str, float]:
         metrics = {
@@ -67,6 +69,7 @@ class RankStatus(NamedTuple):
             "paused": float(self.paused),
             "any_rank_saves": float(self.any_rank_saves),
             "broken": float(self.is_broken),
+            "reached": float(self.reached),
         }
         if self.end is not None:
             metrics |= {STEPS: float(self.end.step), "saves": float(self.end.saves), "failed": float(self.end.failed)}
@@ -85,6 +88,7 @@ class RankStatus(NamedTuple):
             any_rank_saves=bool(metrics.get("any_rank_saves")),
             is_broken=bool(metrics.get("broken")),
             end=end,
+            reached=int(metrics.get("reached", 0)),
         )
 
 

@@ -142,6 +142,7 @@ class GangRestarts(Strategy):
                 state.finding_port, state.port = False, int(result.metrics.get("port", 0))
             elif work.kind in (JOIN, LEASE) and work.id >= state.first_id:
                 rows += self._ranks.tell(completed, self._rounds)
+                self._fail_on_early_end()
             elif work.kind == COMMAND:
                 del state.running[node := work.place.worker]
                 state.replacing = [worker for worker in state.replacing if worker != node]
@@ -149,6 +150,7 @@ class GangRestarts(Strategy):
                     state.succeeded += 1
                     state.done.append(node)
                     rows.append(Row(state.starts - 1, {FINISHED: state.succeeded}))
+                    self._fail_on_early_end()
                 elif result.failure.cause in ABSENT and not state.ended and self._ranks.lose_node(node):
                     state.absent = result.failure
                 elif result.failure.cause is Cause.USER_ERROR and self._ranks.is_unsettled:
@@ -169,6 +171,13 @@ class GangRestarts(Strategy):
         actions.closed += rounds.closed
         actions.leased += rounds.leased
         actions.step_ends += rounds.step_ends
+
+    def _fail_on_early_end(self) -> None:
+        """Fail if a node has finished with a rank that took too few steps. One that still runs gets REJECT_EXIT."""
+        state = self.state
+        for end in self._ranks.list_early_ends():
+            if end.node in state.done and not state.ended:
+                state.ended.append((Failure(Cause.UNFIT, end.message), 1))
 
     def _conclude_start(self, lasted_s: float) -> None:
         """Finish the run or allow the next start. Raises RunFailed."""

@@ -7,6 +7,7 @@ status changes, and trains on meanwhile. See `RankTerms` and `RankStatus`.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from msgspec import Struct, field
 from msgspec.structs import asdict
@@ -16,6 +17,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     LEASE,
     NODE,
     RANK,
+    REJECT_EXIT,
     REPLACE_RANKS,
     TERMINATE,
     Actions,
@@ -45,6 +47,14 @@ Request = tuple[str, str, Mapping[str, Json]]
 """The kind, worker and parameters of control work."""
 
 
+class EarlyEnd(NamedTuple):
+    """A rank whose script has ended while another went on. It is an error unless the rank was stopped or has failed."""
+
+    node: str
+    process: str
+    message: str
+
+
 class Ranks(Struct):
     """The ranks of one start of a command."""
 
@@ -69,6 +79,10 @@ class Ranks(Struct):
     is_halted: bool = False  # all ranks are about to be stopped
     any_rank_saves: bool = False
     restart: str = ""  # the reason why all ranks must start again
+    reached: int = 0  # the latest step that a rank has taken or waits for
+    leader: str = ""  # that rank
+    stopped: list[str] = []  # processes that ended because their node was stopped or lost
+    rejected: list[str] = []  # processes whose nodes were sent REJECT_EXIT
 
 
 class RankMembership:
@@ -107,9 +121,27 @@ class RankMembership:
         ranks = self._ranks
         lost = {name for name, labels in ranks.labels.items() if labels[NODE] == node}
         ranks.cut_step = max([ranks.cut_step, *(ranks.ended[name] for name in lost & ranks.ended.keys())])
+        ranks.stopped += [ranks.labels[name]["process"] for name in sorted(lost & ranks.ended.keys())]
         ranks.changed_step = ranks.step if ranks.is_training else None
         goes_on = self.is_elastic and not lost.issuperset(self._membership.list_holders())
         return ranks.is_training and not ranks.is_halted and (goes_on or self.is_complete)
+
+    def list_early_ends(self) -> list[EarlyEnd]:
+        """Return the ranks that have left with an older model than another rank's."""
+        ranks = self._ranks
+        fix = "If their data differ in length, put the loop inside `with model.join():`."
+        if ranks.changed_step is not None:
+            fix += " A new rank must continue at its peers' position: count with `model.epochs` and `model.step`."
+        return [
+            EarlyEnd(
+                ranks.labels[name][NODE],
+                ranks.labels[name]["process"],
+                f"the script of {name} ended after step {step}, but {ranks.leader} went on to step {ranks.reached}, "
+                f"so their models would differ. All ranks must take equally many steps. {fix}",
+            )
+            for name, step in ranks.ended.items()
+            if step < ranks.reached and ranks.labels[name]["process"] not in ranks.stopped
+        ]
 
     def ask(self, idle: WorkerAvailability, start: int, share: float) -> Iterator[Request]:
         """Yield new control work. `share` is the part of the world size that the start began with."""
@@ -125,6 +157,10 @@ class RankMembership:
         while ranks.kill:
             if (labels := ranks.kill.pop())[NODE] in idle.joined:
                 yield REPLACE_RANKS, labels[NODE], {"start": -1, "kill": [labels["process"]]}
+        for node, process, message in self.list_early_ends():  # only its node knows how and why a process exits
+            if process not in ranks.rejected and node in idle.joined:
+                ranks.rejected.append(process)
+                yield REJECT_EXIT, node, {"process": process, "message": message}
         holders = membership.list_holders()
         if ranks.is_halted:
             if again := [name for name in new if name in ranks.labels]:
@@ -180,6 +216,9 @@ class RankMembership:
         rows = self._take_report(result, actions) if result.report else ()
         is_current = work.params["generation"] == members.generation
         status = RankStatus.from_metrics(result.metrics)
+        if status.reached > ranks.reached:
+            ranks.reached = status.reached
+            ranks.leader = name
         if status.is_training:
             ranks.is_training = True
             ranks.paused[name] = status.paused

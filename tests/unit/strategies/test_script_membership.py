@@ -9,6 +9,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     LEASE,
     NODE,
     RANK,
+    REJECT_EXIT,
     Cause,
     EventBatch,
     Failure,
@@ -54,9 +55,8 @@ class Run:
 
     def end_rank(self, number, steps=9, failed=0):
         name, saves = f"rank-{number}", number == 0 and not failed
-        self.answer(
-            name, LEASE, then=[Left(name, Cause.PREEMPTED)], steps=steps, saves=saves, failed=failed, **TRAINING
-        )
+        end = {"steps": steps, "reached": steps, "saves": saves, "failed": failed}
+        self.answer(name, LEASE, then=[Left(name, Cause.PREEMPTED)], **end, **TRAINING)
 
     def kill_rank(self, number):
         self.answer(f"rank-{number}", LEASE, Cause.LOST_WORKER, [Left(f"rank-{number}", Cause.LOST_WORKER)])
@@ -92,6 +92,39 @@ def test_a_script_that_stops_on_all_ranks_for_one_drained_node_is_not_done(last_
     run.end_rank(0, last_step)
     run.end_node(0)
     assert run.core.finished == (last_step > 9)
+
+
+@pytest.mark.parametrize("early", [0, 1])
+@pytest.mark.parametrize("is_noticed_first", [False, True])
+def test_a_rank_that_exits_while_another_goes_on_fails_the_run(early, is_noticed_first):
+    run = Run()
+    run.end_rank(early, 21)
+    if not is_noticed_first:
+        run.end_node(early)
+    run.answer(f"rank-{1 - early}", LEASE, reached=22, **TRAINING)
+    if is_noticed_first:
+        assert [item.worker for item in run.open if item.work.kind == REJECT_EXIT] == [f"worker-{early}"]
+        run.end_node(early)
+    with pytest.raises(RunFailed, match=rf"rank-{early} .* 21, .*rank-{1 - early} .* 22.*model\.join"):
+        run.end_node(1 - early, Cause.CANCELLED)
+
+
+def test_ranks_that_end_after_different_steps_fail_the_run():
+    run = Run()
+    run.end_rank(1, 21)
+    run.end_rank(0, 30)
+    run.end_node(0)
+    with pytest.raises(RunFailed, match=r"model\.join"):
+        run.end_node(1)
+
+
+def test_a_rank_that_leaves_early_and_then_crashes_fails_with_its_own_error():
+    run = Run()
+    run.end_rank(1, 21)  # by `finally: dist.destroy_process_group()`
+    run.answer("rank-0", LEASE, reached=30, **TRAINING)
+    run.end_node(1, Cause.USER_ERROR)
+    with pytest.raises(RunFailed, match=r"^x$"):
+        run.end_node(0, Cause.CANCELLED)
 
 
 def test_a_straggler_that_is_lost_after_the_end_restarts_nothing():
