@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from ripieno.orchestrator.core.event_and_action_types import LEASE, STEPS, Cause
+from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.simulation.virtual_lease import HUNG, StepFaults
 from ripieno.orchestrator.strategies.training import lease_steps
 from ripieno.orchestrator.strategies.training.step_driver import StepClock, StepDriver
@@ -42,7 +43,7 @@ def get_spec(option, workers, snapshot_s):
 class Scenario:
     """The run of a seed. Each kind of fault is present in about half of the seeds."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, has_nan=True):
         draw = Random(seed)
 
         def sometimes(probability):
@@ -59,7 +60,7 @@ class Scenario:
             crash=sometimes(0.002),
             duplicate=sometimes(0.05),
             slow=sometimes(0.05),
-            non_finite=sometimes(0.04) if workers > 3 else 0.0,  # a run fails if its only worker returns NaN
+            non_finite=sometimes(0.04) * has_nan if workers > 3 else 0.0,
             non_finite_workers=[draw.choice(names[1:])],
             leaves=[(gone_s, name) for name in gone],
             joins=[(gone_s + draw.uniform(0.1, 2), name) for name in gone],
@@ -122,11 +123,16 @@ class WatchedDriver:
         return self.records[-1]
 
 
-def check_seed(seed, monkeypatch, make_driver=StepDriver):
-    scenario = Scenario(seed)
+def check_seed(seed, monkeypatch, make_driver=StepDriver, has_nan=True):
+    scenario = Scenario(seed, has_nan)
     groups = []
     monkeypatch.setattr(lease_steps, "StepDriver", partial(WatchedDriver, make_driver, groups))
-    world = scenario.world.run(kills=scenario.kills).require_sound()
+    try:
+        world = scenario.world.run(kills=scenario.kills).require_sound()
+    except RunFailed:
+        if not is_left_with_nan(scenario):
+            raise
+        return check_seed(seed, monkeypatch, make_driver, has_nan=False)
     require_each_batch_once(scenario)
     require_same_decisions_in_a_replay(world)
     for records in groups:
@@ -135,6 +141,14 @@ def check_seed(seed, monkeypatch, make_driver=StepDriver):
     if not scenario.step_faults.stall:
         assert not any("stalled" in warning for warning in world.exchange.warnings), "a healthy pass was skipped"
     return world
+
+
+def is_left_with_nan(scenario):
+    """A run has to fail if the only worker that is left returns NaN."""
+    state = scenario.world.core.state
+    (worker,) = scenario.faults.non_finite_workers
+    cause, _ = state.failure_tracker.latest.get(worker, (None, ""))
+    return cause == Cause.NON_FINITE and list(state.placement.ready[state.placement.workers[worker].role]) == [worker]
 
 
 def require_each_batch_once(scenario):
