@@ -390,9 +390,8 @@ class LoopReplica(BackwardHooks):
                 self.dealer = Dealer(self.state.world_size, ranks, seed)
             return
         is_last = len(self.wrappers) == peer.models
-        described = self._describe()
-        expected = peer.description if is_last else peer.description[: len(described)]
-        require_equal("its peer", expected, f"the new rank {self.state.rank}", described)
+        if is_last:
+            require_equal("its peer", peer.description, f"the new rank {self.state.rank}", self._describe())
         self.registered.shared.add(ModuleState(module))
         if is_last:
             self._peer = None
