@@ -79,7 +79,7 @@ class BackupEpochs:
         if replica.state.is_joining:
             replica.numbering.skip(replica.dealer.iterations // accumulate)
         elif not replica.state.is_training:
-            self._compare_data(shards)
+            self._compare_data()
         self._prepare()
         replica.is_balanced = replica.is_between_passes = True
         replica.describe_part = self._describe_part
@@ -112,14 +112,14 @@ class BackupEpochs:
             replica.dealer.measured_with = options
             replica.dealer.speeds = None
 
-    def _compare_data(self, shards: Shards) -> None:
+    def _compare_data(self) -> None:
         """Raise LoopError unless an index means the same sample on all ranks, and they have the same arguments."""
         samples = len(cast(Sized, self._loader.dataset))
         own = f"{samples:,} samples in {len(self._loader):,} batches, with accumulate={self._options.accumulate}"
         for rank, other in self._replica.rank.collectives.gather("balance", own.encode()).items():
             if other != own.encode():
                 raise LoopError(f"rank {self._rank} has {own}, but rank {rank} has {other.decode()}. {SAME_DATA}")
-        if difference := self._shared.find_difference(shards):
+        if difference := self._shared.find_difference():
             raise LoopError(f"{difference}. {SAME_DATA}")
 
     @property

@@ -116,7 +116,11 @@ class BackupWorkers(nn.Module):
         Raises:
             LoopError: The loader cannot read another rank's batches.
         """
-        return loader if self._replica is None else SharedLoader(self._replica, loader, whole_epochs, catch_up)
+        if self._replica is None:
+            return loader
+        shared = SharedLoader(self._replica, loader, whole_epochs, catch_up)
+        shared.compare_data()
+        return shared
 
     def epochs(self, *bounds: int) -> Iterator[int]:
         """Count epochs like `range`. A rank that joins later begins at the current one.

@@ -8,9 +8,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator, Sequence
+from threading import get_ident
+from time import sleep
 from typing import Any
 
 from ripieno.orchestrator.own_loop.script_lines import list_script_frames
+
+HEAD_START_S = 1.0
+"""The time for the loop to begin its enumeration, after it has started a thread that prefetches."""
 
 
 def list_enumerating_modules() -> list[str]:
@@ -24,6 +29,7 @@ class Numbering:
 
     def __init__(self, modules: Sequence[str] = ()) -> None:
         self._skipped = 0
+        self._thread = get_ident()
         loaded = [vars(sys.modules[name]) for name in modules if name in sys.modules]
         self._namespaces = [namespace for namespace in loaded if "enumerate" not in namespace]
         for namespace in self._namespaces:
@@ -31,6 +37,8 @@ class Numbering:
 
     def skip(self, count: int) -> None:
         """Add to the numbers of the enumerations that are waiting for the loader's next batch."""
+        if count and self._namespaces and get_ident() != self._thread:
+            sleep(HEAD_START_S)
         self._skipped += count
 
     def finish(self) -> None:

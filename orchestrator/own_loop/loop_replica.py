@@ -68,6 +68,7 @@ class LoopReplica(BackwardHooks):
 
     Attributes:
         passes_seen: The passes over a shared loader that a new rank's script has begun on its way to the current one.
+        resumes_pass: The next pass continues that of a new rank's peers.
         knows_step: The script has asked for the step's number, so a new rank may start its loop there.
         is_between_passes: A balanced loop is running, but has no batch out, so no backward pass may reach the model.
         is_balanced: A balanced loop is running.
@@ -86,6 +87,7 @@ class LoopReplica(BackwardHooks):
         self.missed.anchor.register_post_accumulate_grad_hook(partial(self._on_gradient, ANCHOR))
         self.numbering = Numbering()
         self.passes_seen = 0
+        self.resumes_pass = self.state.is_joining
         self.knows_step = False
         self.is_balanced = False
         self.is_between_passes = False
@@ -281,6 +283,7 @@ class LoopReplica(BackwardHooks):
             self.missed.forbid(f"{dealer.unshared_because}, so the loop at {find_line()} gets only this rank's batches")
         dealer.commit(result.ranks, result.counted, result.begun)
         self.numbering.finish()
+        self.resumes_pass = False
         self.registered.forget_updates()
         self.registered.local_states |= result.local_states
         self.step += 1

@@ -58,28 +58,46 @@ class SharedLoader:
         return self._iterate()
 
     def _iterate(self, epoch: int | None = None, skipped: int = 0) -> Iterator[Any]:
+        """Yield a pass's batches. One that the script drops unused, as `next(iter(loader))` does, is undone."""
         replica = self._replica
         dealer = replica.dealer
-        is_first = not (dealer.passes or replica.state.is_joining)
         if get_ident() != self._thread:
             dealer.unshared_because = "another thread takes the loader's batches"
+        is_resumed = replica.resumes_pass
+        before = deepcopy(dealer)
         shards = self._begin_pass(epoch, skipped)
         if shards is None:
             return
-        if is_first and not dealer.unshared_because and (difference := self.find_difference(shards)):
-            dealer.unshared_because = difference
-        if replica.state.is_joining:
-            replica.numbering.skip(dealer.used if dealer.unshared_because else dealer.iterations)
-        first = dealer.used
-        if not dealer.unshared_because:
-            for drawn in self._draw_batches(shards):
-                yield self._load(drawn)
-            first = dealer.iterations
-        if dealer.unshared_because:
-            yield from self._read_own_batches(shards[replica.state.rank], first)
+        position = dealer.used if dealer.unshared_because else dealer.iterations
+        replica.numbering.skip(position if is_resumed else 0)
+        unused = (dealer.passes, dealer.used, replica.step)
+        try:
+            yield from self._read_pass(shards, position)
+        except GeneratorExit:
+            if (dealer.passes, dealer.used, replica.step) == unused and len(dealer.drawn) <= 1:
+                vars(dealer).update(vars(before))
+                replica.resumes_pass = is_resumed and position > 0
+                dealer.passes -= is_resumed and position == 0  # the peers may have been in such a pass too
+            raise
 
-    def find_difference(self, shards: Shards) -> str:
+    def _read_pass(self, shards: Shards, position: int) -> Iterator[Any]:
+        dealer = self._replica.dealer
+        if not dealer.unshared_because:
+            yield from map(self._load, self._draw_batches(shards))
+            position = dealer.iterations
+        if dealer.unshared_because:
+            yield from self._read_own_batches(shards[self._replica.state.rank], position)
+
+    def compare_data(self) -> None:
+        """Share no batches if the ranks' data differ. All ranks must call it."""
+        replica = self._replica
+        if not (replica.state.is_training or replica.state.is_joining):
+            difference = self.find_difference()
+            replica.dealer.unshared_because = replica.dealer.unshared_because or difference
+
+    def find_difference(self) -> str:
         """Return how the ranks' data sets or orders differ, or "". All ranks must call it."""
+        shards = self._batches.list_shards(self._batches.sampler_epoch, self._replica.dealer.seed)
         return find_data_difference(self._loader, shards, self._replica.rank.collectives.gather)
 
     def _load(self, drawn: Drawn) -> Any:
@@ -102,15 +120,16 @@ class SharedLoader:
         replica = self._replica
         dealer = replica.dealer
         epoch = self._batches.sampler_epoch if epoch is None else epoch
-        if not replica.state.is_joining:
+        if not replica.resumes_pass:
             dealer.begin_pass(len(self), epoch, skipped, is_whole=self._is_whole)
-        elif replica.epoch is None:  # the script counts its epochs from the start
+        elif replica.epoch is None and replica.state.is_joining:  # the script counts its epochs from the start
             replica.passes_seen += 1
             if epoch < dealer.sampler_epoch if dealer.sampler_epoch else replica.passes_seen < dealer.passes:
                 if replica.state.rank == 0:  # the ends of those epochs would overwrite their checkpoints
                     raise LoopError("the new rank 0 cannot skip to the current epoch. Replace range by `model.epochs`.")
                 replica.numbering.skip(dealer.earlier if replica.passes_seen == 1 else 0)
                 return None
+        replica.resumes_pass = False
         seed = dealer.seed + (dealer.sampler_epoch or dealer.passes - 1)
         return self._batches.list_shards(dealer.sampler_epoch, seed)
 

@@ -250,6 +250,20 @@ def two_models(script):
         script.printed.append(loss.item())
 
 
+def peek_at_the_first_batch(script):
+    def peek(loader):
+        if get_rank() == 0:
+            script.printed.append(next(iter(loader))[0].sum())
+        return loader
+
+    def compute_loss(model, rows, labels):
+        loss = fit(model, rows, labels)
+        script.printed.append(loss.item())
+        return loss
+
+    script.train(Net(), compute_loss, peek)
+
+
 def unequal_streams(script, divides=True):
     net = Net()
     script.modules.append(net)
@@ -272,7 +286,7 @@ def unequal_streams_without_zeros(script):
 WAITING = [
     *(fresh_noise, accuracy, list_of_losses, sum_of_losses, teacher_in_forward, penalty_in_attribute, feature_in_hook),
     *(adaptive_weight, batch_changed_by_model, collective_in_loss, compiled_loss, prefetcher, prefetching_thread),
-    *(sampler_seeded_by_rank, data_seeded_by_rank, two_models),
+    *(sampler_seeded_by_rank, data_seeded_by_rank, two_models, peek_at_the_first_batch),
 ]
 JOINING = [unequal_streams, unequal_streams_without_zeros]
 
@@ -379,6 +393,8 @@ def train_by_position(faults, prefetches=False):
     loader = first.share(DataLoader(data, BATCH, sampler=DistributedSampler(data)), whole_epochs=False)
     positions = []
     for epoch in first.epochs(3):
+        assert len(next(iter(loader))[0]) == BATCH
+        loader.sampler.set_epoch(epoch)
         for number, (rows,) in enumerate((prefetch_in_thread if prefetches else log_every)(loader)):
             own["batches"] += 1
             positions.append(epoch * len(loader) + number)
