@@ -24,7 +24,7 @@ from ripieno.orchestrator.balanced_loop.backends import Backend
 from ripieno.orchestrator.balanced_loop.balanced_step import Step
 from ripieno.orchestrator.balanced_loop.garbage_collection import Collector
 from ripieno.orchestrator.balanced_loop.loop_options import Options
-from ripieno.orchestrator.balanced_loop.pass_checks import check_batch_norms, watch_pass
+from ripieno.orchestrator.balanced_loop.pass_checks import check_batch_norms, watch_frozen_parameters, watch_pass
 from ripieno.orchestrator.balanced_loop.rank_exchange import LEAVE_TOGETHER, Exchange, RankLeft
 from ripieno.orchestrator.balanced_loop.rank_layout import Layout, build_layout
 from ripieno.orchestrator.balanced_loop.step_clock import StepClock, Timing
@@ -36,6 +36,7 @@ from ripieno.orchestrator.own_loop.batch_loading import BatchReader
 from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
 from ripieno.orchestrator.strategies.balancing.waiting_causes import RankStep
 
+WATCHED_STEP = 2  # by then, a moving average differs from the weights that it follows
 SAME_ARGUMENTS = "Call `balance` with the same arguments on all ranks."
 REMEDIES = {
     "len(dataset)": data_comparison.SAME_DATA,
@@ -52,6 +53,7 @@ class ModelState:
     layout: Layout = field(default_factory=lambda: Layout([], 1))
     measured_with: object = None
     is_checked: bool = False
+    steps: int = 0
     collector: Collector = field(default_factory=Collector)
     report: TimeReport = field(default_factory=TimeReport)
     readers: WeakKeyDictionary[DataLoader[Any], BatchReader] = field(default_factory=WeakKeyDictionary)
@@ -292,7 +294,9 @@ class Epoch:
             check_batch_norms(model, splits=bool(options.split))
             self._has_checked_norms = True
         if self._state.is_checked:
-            return nullcontext()
+            may_run_more = options.accumulate > 1 and layout.lockstep < len(layout.replicas)
+            is_watched = may_run_more and self._state.steps == WATCHED_STEP and not is_last
+            return watch_frozen_parameters(model) if is_watched else nullcontext()
         if not regroups:
             everyone = range(self._exchange.world_size)
             return watch_pass(model, everyone, everyone)
@@ -314,6 +318,7 @@ class Epoch:
             for request in list(islice(self._requests, len(division.parts[self._replica]))):
                 del self._requests[request]
         self._index += 1
+        self._state.steps += 1
 
     def _leave(self) -> None:
         self._load = None  # ends the loader's workers, even if the script keeps a step

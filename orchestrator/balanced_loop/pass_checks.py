@@ -17,6 +17,7 @@ from torch.overrides import TorchFunctionMode
 
 from ripieno.orchestrator.balanced_loop.backends import name_wrapper
 from ripieno.orchestrator.errors import LoopError
+from ripieno.trainers.tensors.checksums import sum_bits
 
 BACKWARD = (torch.Tensor.backward, torch.autograd.backward, torch.autograd.grad)
 COLLECTIVE_MODULES = ("torch.distributed.distributed_c10d", "torch._ops._c10d_functional")
@@ -44,6 +45,24 @@ def check_batch_norms(model: nn.Module, *, splits: bool) -> None:
                     f"the layer {name!r} is a BatchNorm, whose statistics depend on the batch. Leave out `split`, or "
                     "freeze the layer with `eval()`."
                 )
+
+
+@contextmanager
+def watch_frozen_parameters(model: nn.Module) -> Iterator[None]:
+    """Raise LoopError if a pass changes a frozen parameter, which would then depend on a rank's number of passes."""
+    frozen = {
+        name: parameter
+        for name, parameter in model.named_parameters()
+        if type(parameter) is nn.Parameter and not parameter.requires_grad
+    }
+    before = {name: int(sum_bits([parameter.detach()])) for name, parameter in frozen.items()}
+    yield
+    for name, parameter in frozen.items():
+        if int(sum_bits([parameter.detach()])) != before[name]:
+            raise LoopError(
+                f"a pass changes the frozen parameter {name!r}, but ranks run different numbers of passes. Update a "
+                "moving average after `optimizer.step()`."
+            )
 
 
 @contextmanager

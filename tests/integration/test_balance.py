@@ -62,6 +62,7 @@ REFUSED = {
     "negative cost": "-1.0 for sample 7",
     "missing cost": "no number for sample 7",
     "batch norm": "BatchNorm",
+    "teacher": "frozen parameter",
     "collective": "all_reduce",
     "inner module": "DDP module",
     "own no_sync": "no_sync",

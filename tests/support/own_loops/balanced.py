@@ -265,6 +265,9 @@ def misuse(name):
     rank = get_rank()
     norms = {"batch norm": [nn.BatchNorm1d(LENGTH)], "frozen batch norm": [nn.BatchNorm1d(LENGTH).eval()]}
     inner = make_model(*norms.get(name, []), *[Block()] * (name == "stages" and rank))
+    if name == "teacher":
+        inner.teacher = nn.Parameter(torch.zeros(1), requires_grad=False)
+        inner.register_forward_pre_hook(lambda module, _: setattr(module.teacher, "data", module.teacher + 1))
     model = inner if name == "stages" else DistributedDataParallel(inner)
     loader = make_loader(48 + (name == "other length") * rank, seed=rank * (name == "other samples"))
     options = {"accumulate": 2}
