@@ -93,7 +93,7 @@ class Call(NamedTuple):
     def run(self) -> Any:
         """Call the function on fillers and plain tensors in place of `Output`s. Other subclasses stay as they are."""
         call = self.convert(Placeholder, _get_filler)
-        outputs = [tensor for tensor in call.tensors if type(tensor) is Output]
+        outputs: list[Tensor] = [tensor for tensor in call.tensors if type(tensor) is Output]
         for tensor in outputs:
             tensor.__class__ = Tensor
         try:
@@ -120,7 +120,7 @@ class _Entry(NamedTuple):
     autocast: torch.dtype | None
 
 
-_origins = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+_origins = WeakIdKeyDictionary()
 
 
 class Tape:

@@ -157,7 +157,7 @@ class MissedIterations:
         self._has_seen_backward = True
 
     def skip_backward(self) -> None:
-        self.anchor.backward()  # type: ignore[no-untyped-call]
+        self.anchor.backward()
 
     # -----------------------------------------------------------------------------------------------------------------
 
