@@ -11,6 +11,7 @@ import sys
 import zlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence, Sized
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from dataclasses import dataclass, field
 from itertools import islice
@@ -73,7 +74,11 @@ class _Message(NamedTuple):
 
 
 class Epoch:
-    """The state of one iteration over a loader. All ranks create and run theirs together."""
+    """The state of one iteration over a loader. All ranks create and run theirs together.
+
+    While a step's passes run, the planning thread owns the speed estimate, the report and the earlier steps' entries
+    of `_unmeasured`. The script's thread owns all else.
+    """
 
     def __init__(
         self, loader: DataLoader[Any], backend: Backend, options: Options, state: ModelState, start_step: int
@@ -91,6 +96,8 @@ class Epoch:
         self._request_count = 0
         self._load: Callable[[Sequence[int]], Any] | None = None
         self._unmeasured: dict[int, tuple[Division, dict[int, Timing]]] = {}
+        self._planner = ThreadPoolExecutor(1, "planning")
+        self._planning: Future[Division | None] | None = None
         self._has_checked_norms = False
         self._has_begun_step = False
         self._is_within_step = False
@@ -138,7 +145,7 @@ class Epoch:
         if not state.is_checked and not are_distinct([first[ranks[0]][0] for ranks in self._state.layout.replicas]):
             self._print(["several ranks get the same batches, so no work is moved; use a DistributedSampler"])
         for sampled in zip(*first, strict=True):
-            self._plan(sampled)
+            self._queue(self._plan(sampled))
 
     def _agree(self, steps_ahead: int) -> int:
         """Compare the ranks' arguments, and find their layout. Returns the number of steps to plan ahead."""
@@ -184,10 +191,10 @@ class Epoch:
         lists = (batch.tolist() if hasattr(batch, "tolist") else list(batch) for batch in batches)
         return [describe_batch(indices, self._options) for indices in lists]
 
-    def _plan(self, sampled: Sequence[list[Batch]]) -> None:
+    def _plan(self, sampled: Sequence[list[Batch]]) -> Division | None:
         """Plan a step from each rank's batches, unless the epoch has ended."""
         if not any(sampled):
-            return
+            return None
         for first, *others in self._state.layout.replicas:
             for rank in others:
                 if [batch.indices for batch in sampled[rank]] != [batch.indices for batch in sampled[first]]:
@@ -197,9 +204,13 @@ class Epoch:
                     )
         dealt = [sampled[ranks[0]] for ranks in self._state.layout.replicas]
         allows_empty = self._backend.allows_empty
-        division = divide_step(
+        return divide_step(
             dealt, self._state.layout, self._state.estimate, self._options, allows_empty=allows_empty
         )
+
+    def _queue(self, division: Division | None) -> None:
+        if division is None:
+            return
         self._planned.append(division)
         for batch in division.parts[self._replica]:
             self._requests[self._request_count] = batch.indices
@@ -216,10 +227,13 @@ class Epoch:
             raise LoopError(f"rank {skipping[0]} skips step {self._index}, but others do not. Skip it on all ranks.")
         if any(message.wants_collection for message in messages):
             collector.collect()
+        self._planning = self._planner.submit(self._observe_and_plan, messages)
+
+    def _observe_and_plan(self, messages: Sequence[_Message]) -> Division | None:
         for rank, message in enumerate(messages):
             for timing in message.timings:
                 self._observe(rank, timing)
-        self._plan([message.batches for message in messages])
+        return self._plan([message.batches for message in messages])
 
     def _observe(self, rank: int, timing: Timing) -> None:
         """Use a step's times once all ranks have reported them."""
@@ -317,6 +331,8 @@ class Epoch:
             self._begin_step(skips=True)
             for request in list(islice(self._requests, len(division.parts[self._replica]))):
                 del self._requests[request]
+        assert self._planning is not None
+        self._queue(self._planning.result())
         self._index += 1
         self._state.steps += 1
 
@@ -324,6 +340,7 @@ class Epoch:
         self._load = None  # ends the loader's workers, even if the script keeps a step
         if os.getpid() != self._pid or isinstance(self._failure, RankLeft):  # a forked worker may collect its copy
             return
+        self._planner.shutdown()
         reason = LEAVE_TOGETHER if self._failure is None else f"Its error: {self._failure}"
         self._exchange.leave(reason, within_step=self._is_within_step)
         if self._failure is None and self._exchange.world_size > 1:
