@@ -204,9 +204,7 @@ class Epoch:
                     )
         dealt = [sampled[ranks[0]] for ranks in self._state.layout.replicas]
         allows_empty = self._backend.allows_empty
-        return divide_step(
-            dealt, self._state.layout, self._state.estimate, self._options, allows_empty=allows_empty
-        )
+        return divide_step(dealt, self._state.layout, self._state.estimate, self._options, allows_empty=allows_empty)
 
     def _queue(self, division: Division | None) -> None:
         if division is None:

@@ -65,7 +65,9 @@ class StoreExchange:
         if self.world_size == 1:
             return [message]
         try:
-            records = io.BytesIO(self._post(message) or self._store.get(f"{self._round}/all"))
+            if not self._post(message):
+                self._store.wait([f"{self._round}/all"])
+            records = io.BytesIO(self._store.get(f"{self._round}/records"))
         except RuntimeError as error:
             raise LoopError(
                 f"rank {self.rank} has lost the other ranks: one has ended, or has not reached this step within the "
@@ -87,8 +89,8 @@ class StoreExchange:
                 arguments = (self._store.clone(), self._round, threading.get_ident(), DEADLOCK_S)
                 threading.Thread(target=self._end_deadlock, args=arguments, daemon=True).start()
 
-    def _post(self, message: object) -> bytes | None:
-        """Add to the next round. The last rank to arrive publishes all messages, and returns them."""
+    def _post(self, message: object) -> bool:
+        """Add to the next round. The last rank to arrive wakes the others, and gets True."""
         store = self._store
         self._round += 1
         record: Any = pickle.dumps((self.rank, message))
@@ -97,13 +99,12 @@ class StoreExchange:
         read_by_all = range(self._deleted, self._completed)
         self._deleted = self._completed
         if arrived == self.world_size:
-            records: Any = store.get(f"{self._round}/records")
-            store.set(f"{self._round}/all", records)
-            return bytes(records)
+            store.set(f"{self._round}/all", "1")
+            return True
         if arrived == 1:  # this rank has time to spare
             for number, name in itertools.product(read_by_all, ("records", "count", "all")):
                 store.delete_key(f"{number}/{name}")
-        return None
+        return False
 
     def _end_deadlock(self, store: dist.Store, number: int, thread: int, patience_s: float) -> None:
         """End this process if it waits for ranks that still wait for its gradient. Nothing else would free them."""
