@@ -1,4 +1,4 @@
-"""Balanced steps for a loop that uses Accelerate."""
+"""Backup workers and balanced steps for a loop that uses Accelerate."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from ripieno.lazy_exports import import_export
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.balanced_loop.accelerate_batches import balance
+    from ripieno.orchestrator.own_loop.accelerate_accelerator import BackupWorkersAccelerator
 
 _EXPORTS = {
+    "BackupWorkersAccelerator": "ripieno.orchestrator.own_loop.accelerate_accelerator",
     "balance": "ripieno.orchestrator.balanced_loop.accelerate_batches",
 }
 
-__all__ = ["balance"]
+__all__ = ["BackupWorkersAccelerator", "balance"]
 
 
 def __getattr__(name: str) -> Any:

@@ -12,6 +12,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.ray_train import is_prepared_loader
 
 
 @dataclass(frozen=True)
@@ -50,10 +51,11 @@ class Options:
 
     def check_loader(self, loader: DataLoader[Any]) -> None:
         """Raise LoopError unless another rank can read this loader's batches, and the options fit it."""
-        if not isinstance(loader, DataLoader) or type(loader).__iter__ is not DataLoader.__iter__:
+        is_plain = isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__
+        if not (is_plain or is_prepared_loader(loader)):
             raise LoopError(
                 f"`balance` needs a plain DataLoader, but got {type(loader).__name__}, whose own iteration it would "
-                "bypass. Pass the DataLoader itself; in Ray Train, use prepare_data_loader(..., move_to_device=False)."
+                "bypass. Pass the DataLoader itself."
             )
         if isinstance(loader.dataset, IterableDataset):
             raise LoopError(

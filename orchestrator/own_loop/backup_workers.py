@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from importlib import import_module
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -19,12 +21,20 @@ from ripieno.orchestrator.own_loop.default_process_group import connect_rank
 from ripieno.orchestrator.own_loop.deferred_outputs import copy_value, is_deferred
 from ripieno.orchestrator.own_loop.loop_replica import LoopReplica
 from ripieno.orchestrator.own_loop.model_tensors import require_supported
+from ripieno.orchestrator.own_loop.outer_wrappers import (
+    find_wrapper,
+    refuse_calling_wrapper,
+    refuse_wrapper,
+    watch_wrappers,
+)
 from ripieno.orchestrator.own_loop.rank_connections import Rank
+from ripieno.orchestrator.own_loop.ray_train import unwrap_prepared_model
 from ripieno.orchestrator.own_loop.shared_loader import SharedLoader
 from ripieno.orchestrator.own_loop.uneven_inputs import wait_for_longer_inputs
 from ripieno.orchestrator.quorum import Dynamic, Full, Static
 
 MAX_LAG = 16
+ACCELERATE_ADAPTER = "ripieno.orchestrator.own_loop.accelerate_accelerator"
 
 _latest = WeakValueDictionary[Rank, LoopReplica]()
 
@@ -48,7 +58,11 @@ class BackupWorkers(nn.Module):
 
     def __init__(self, module: nn.Module, *state: Any, quorum: str | int = "dynamic", max_lag: int = MAX_LAG) -> None:
         super().__init__()
+        module = unwrap_prepared_model(module)
         require_supported(module)
+        watch_wrappers(BackupWorkers)
+        if "accelerate" in sys.modules:
+            import_module(ACCELERATE_ADAPTER).adapt_accelerator()
         policy = _make_quorum(quorum)
         if type(max_lag) is not int or max_lag < 2:
             raise LoopError(f"max_lag is {max_lag!r}, but must be a number of steps, at least 2.")
@@ -57,6 +71,11 @@ class BackupWorkers(nn.Module):
         self._hooks = self._replica or BackwardHooks(module)
         self._model = len(self._hooks.wrappers) - 1
         self.register(*state)
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        if kind := find_wrapper(cls):  # `fully_shard` changes its module's class
+            refuse_wrapper(kind)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Call the model.
@@ -117,6 +136,9 @@ class BackupWorkers(nn.Module):
             LoopError: The loader cannot read another rank's batches.
         """
         if self._replica is None:
+            return loader
+        if hasattr(loader, "share_batches"):  # from `accelerator.prepare`
+            loader.share_batches(whole_epochs, catch_up)
             return loader
         shared = SharedLoader(self._replica, loader, whole_epochs, catch_up)
         shared.compare_data()
@@ -271,6 +293,10 @@ class BackupWorkers(nn.Module):
         pairs = map(msgspec.msgpack.decode, self._replica.rank.collectives.gather("average", own).values())
         total, weights = map(sum, zip(*pairs, strict=True))
         return float(total / weights) if weights else torch.nan
+
+    def _apply(self, *args: Any, **kwargs: Any) -> Any:
+        refuse_calling_wrapper()
+        return super()._apply(*args, **kwargs)  # type: ignore[no-untyped-call]
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy, such as a moving average, takes no part in the all-reduce."""

@@ -13,6 +13,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.ray_train import is_prepared_loader, move_to_device
 
 Shards: TypeAlias = Sequence[Sequence[Any]]
 """The sample indices of each batch of each rank."""
@@ -34,6 +35,7 @@ class BatchReader:
     def __init__(self, loader: DataLoader[Any]) -> None:
         self.prefetch = loader.num_workers * (loader.prefetch_factor or 0)
         self._requests = _Requests()
+        self._finish = partial(move_to_device, copy(loader)) if is_prepared_loader(loader) else lambda batch: batch
         collate, options = partial(_collate, loader.collate_fn), {name: getattr(loader, name) for name in OPTIONS}
         dataset: Any = _Batched(loader.dataset) if getattr(loader.dataset, "__getitems__", None) else loader.dataset
         self._loader = DataLoader(dataset, batch_sampler=self._requests, collate_fn=collate, **options)
@@ -52,7 +54,7 @@ class BatchReader:
             while blocks[0] not in loaded:
                 batch = next(iterator)
                 loaded[requests.sent.popleft()] = batch
-            return loaded.pop(blocks[0])
+            return self._finish(loaded.pop(blocks[0]))
 
         return load
 

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.external_programs.environment import ENGINE_FILE
+from ripieno.orchestrator.own_loop import ray_train
 from ripieno.orchestrator.own_loop.engine_link import EngineLink, claim_engine
 from ripieno.orchestrator.own_loop.rank_connections import Rank
 from ripieno.orchestrator.own_loop.rank_state import RankState, format_ranks
@@ -49,7 +50,8 @@ GATHER_BYTES = 1 << 16
 def init_process_group(*, timeout: timedelta = TIMEOUT) -> None:
     """Create the default process group, in place of `torch.distributed.init_process_group`.
 
-    It reads torchrun's variables; without them, the group has only this process. Further calls do nothing.
+    It reads torchrun's variables; without them, the group has only this process. Further calls do nothing. In a
+    worker of Ray Train, it replaces the group that Ray has created.
 
     Args:
         timeout: The longest wait for other ranks, in a step or a collective.
@@ -57,8 +59,12 @@ def init_process_group(*, timeout: timedelta = TIMEOUT) -> None:
     Raises:
         LoopError: The script has already created another default group.
     """
-    if dist.is_initialized():
-        if not isinstance(dist.group.WORLD, _DefaultGroup) and dist.get_world_size() > 1:
+    is_foreign = dist.is_initialized() and not isinstance(dist.group.WORLD, _DefaultGroup) and dist.get_world_size() > 1
+    replaces_ray_train = is_foreign and ray_train.is_train_worker()
+    if replaces_ray_train and "MASTER_PORT" not in os.environ:
+        raise LoopError('backup workers need TorchConfig(init_method="env"), which is the default of Ray Train.')
+    if dist.is_initialized() and not replaces_ray_train:
+        if is_foreign:
             raise LoopError(
                 f"the default process group uses {dist.get_backend()}, which cannot replace a lost rank. Call "
                 "ripieno.distributed.init_process_group() in place of PyTorch's, before any library creates the group."
@@ -67,7 +73,12 @@ def init_process_group(*, timeout: timedelta = TIMEOUT) -> None:
     state = RankState(int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1)), timeout.total_seconds())
     rank = Rank(state)
     atexit.register(rank.leave)
-    if state.world_size > 1 and ENGINE_FILE in os.environ and claim_engine(state.rank):
+    if replaces_ray_train:
+        rank.connect_without_engine()  # at Ray Train's store, which would end with its group
+        rank.collectives.gather("init_process_group", b"")  # no rank uses that group any more
+        dist.destroy_process_group()
+        ray_train.compare_steps_at_barriers(rank)
+    elif state.world_size > 1 and ENGINE_FILE in os.environ and claim_engine(state.rank):
         os.environ.setdefault("MASTER_ADDR", os.environ["PET_MASTER_ADDR"])  # libraries check that it is set
         EngineLink(rank)
     elif state.world_size > 1:
@@ -120,6 +131,9 @@ class _DefaultGroup(dist.ProcessGroup):
 
     def getBackendName(self) -> str:  # noqa: N802
         return BACKEND
+
+    def getGroupName(self) -> str:  # noqa: N802
+        return "0"  # PyTorch's name for the default group, which a DeviceMesh asks for
 
     def shutdown(self) -> None:
         self.member.leave()

@@ -92,6 +92,10 @@ class Rank:
         generation = self._generation
         return generation is None or generation.on_failure is not None
 
+    @property
+    def has_left(self) -> bool:
+        return self._pid == 0
+
     def connect_without_engine(self) -> None:
         """Form the only generation, at torchrun's store."""
         store, _, size = next(dist.rendezvous("env://", timeout=timedelta(seconds=self.state.timeout_s)))

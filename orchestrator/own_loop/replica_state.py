@@ -55,6 +55,10 @@ class ReplicaState:
         return [item for item in self.shared.objects if isinstance(item, Optimizer)]
 
     def register(self, item: Any) -> None:
+        if type(item).__name__ == "AcceleratedOptimizer":  # it has no hooks of its own
+            item = item.optimizer
+        if any(item is other for other in self.shared.objects):
+            return
         number = len(self.shared.objects)
         self.shared.add(item)
         if isinstance(item, Optimizer):

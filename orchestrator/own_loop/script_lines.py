@@ -7,7 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import FrameType
 
-LIBRARIES = {"ripieno", "torch", "accelerate", "transformers", "lightning", "pytorch_lightning", "tqdm", "contextlib"}
+LIBRARIES = {
+    *("ripieno", "torch", "accelerate", "transformers", "lightning", "pytorch_lightning", "deepspeed", "ray"),
+    *("tqdm", "contextlib"),
+}
 
 
 def list_script_frames() -> Iterator[FrameType]:

@@ -55,6 +55,8 @@ def count_starts(folder):
         case("plain range", SOAK, faults={"kill": 1, "at": 14}, counts_epochs=True),
         case("transformers", SOAK, entry="frameworks:train_transformers", faults={"kill": 1}),
         case("lightning", SOAK, entry="frameworks:train_lightning", faults={"kill": 1}),
+        case("accelerate", SOAK, entry="accelerated:train", faults={"kill": 1, "at": 9}),
+        case("accelerate balanced", SOAK, entry="accelerated:train", faults={"kill": 0, "at": 9}, balanced=True),
         case("collective in forward", SOAK, entry="frameworks:train_lightning", faults={"kill": 0}, on_step=True),
     ],
 )
