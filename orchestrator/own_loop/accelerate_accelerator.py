@@ -37,6 +37,8 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
         LoopError: A setting is not supported.
     """
 
+    _workers: BackupWorkers | None  # the latest
+    _training: Training
     _replace_backward: Callable[[], None] | None = None  # set by `balance`, for a step that has its mean already
 
     def __init__(self, *args: Any, quorum: str | int = "dynamic", max_lag: int = MAX_LAG, **kwargs: Any) -> None:
@@ -210,7 +212,7 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
     def _use_backup_workers(self, quorum: str | int = "dynamic", max_lag: int = MAX_LAG) -> None:
         self._rank = connect_rank()
         self._options: dict[str, Any] = {"quorum": quorum, "max_lag": max_lag}
-        self._workers: BackupWorkers | None = None
+        self._workers = None
         self._training = Training(self.project_configuration)
         self._require_supported()
         if self._rank is not None and self.init_handler is not None:

@@ -61,7 +61,7 @@ class PreparedLoader(DataLoaderShard):  # type: ignore[misc]
     """
 
     def __init__(self, loader: DataLoaderShard, training: Training, number: int) -> None:
-        vars(self).update(vars(loader))
+        self.__dict__.update(vars(loader))
         options = {name: getattr(loader, name) for name in (*OPTIONS, "collate_fn")}
         self.plain = DataLoader(loader.dataset, batch_sampler=_RepeatableBatches(self, training), **options)
         self.is_in_pass = False

@@ -35,7 +35,7 @@ class BatchReader:
     def __init__(self, loader: DataLoader[Any]) -> None:
         self.prefetch = loader.num_workers * (loader.prefetch_factor or 0)
         self._requests = _Requests()
-        self._finish = partial(move_to_device, copy(loader)) if is_prepared_loader(loader) else lambda batch: batch
+        self._prepared = copy(loader) if is_prepared_loader(loader) else None  # a copy, since it is a weak key
         collate, options = partial(_collate, loader.collate_fn), {name: getattr(loader, name) for name in OPTIONS}
         dataset: Any = _Batched(loader.dataset) if getattr(loader.dataset, "__getitems__", None) else loader.dataset
         self._loader = DataLoader(dataset, batch_sampler=self._requests, collate_fn=collate, **options)
@@ -54,7 +54,8 @@ class BatchReader:
             while blocks[0] not in loaded:
                 batch = next(iterator)
                 loaded[requests.sent.popleft()] = batch
-            return self._finish(loaded.pop(blocks[0]))
+            batch = loaded.pop(blocks[0])
+            return batch if self._prepared is None else move_to_device(self._prepared, batch)
 
         return load
 

@@ -46,11 +46,9 @@ def load_weights(folder, name):
 def test_the_models_are_those_of_ddp_also_after_a_lost_worker(tmp_path):
     cases = {
         "ddp": {"quorum": "ddp"},
-        "ddp unequal": {"quorum": "ddp", "data": [7, 10]},
         "ddp balanced": {"quorum": "ddp", "balanced": True},
         "shared": {"quorum": "full"},
         "balanced": {"quorum": "full", "balanced": True},
-        "unequal": {"quorum": "full", "data": [7, 10]},
         "straggler": {"quorum": "dynamic", "is_slow": True},
         "shard": {"quorum": "dynamic", "data": "shard"},
     }
@@ -65,7 +63,11 @@ def test_the_models_are_those_of_ddp_also_after_a_lost_worker(tmp_path):
     weights["killed"] = load_weights(tmp_path, "killed")
     for name in ("ddp balanced", "shared", "balanced", "killed"):
         torch.testing.assert_close(weights[name], weights["ddp"], rtol=1e-4, atol=1e-5)
-    torch.testing.assert_close(weights["unequal"], weights["ddp unequal"], rtol=1e-4, atol=1e-5)
+
+
+def test_unequal_shards_give_the_model_of_ddp_with_join(tmp_path):
+    fit(tmp_path, {quorum: {"quorum": quorum, "data": [7, 10]} for quorum in ("ddp", "full")})
+    torch.testing.assert_close(load_weights(tmp_path, "full"), load_weights(tmp_path, "ddp"), rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize("reports", [True, False])

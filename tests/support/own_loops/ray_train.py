@@ -34,6 +34,8 @@ def train(folder, quorum, data="loader", joins=True, reports=True, balanced=Fals
     module.norm.register_forward_hook(lambda *_: time.sleep(0.2 * (is_slow and rank == 1)))
     model = ray.train.torch.prepare_model(module, parallel_strategy_kwargs={"find_unused_parameters": True})
     optimizer = make_optimizer(model)
+    if isinstance(data, list):  # DDP's join leaves a rank's optimizer state behind
+        optimizer.param_groups[0]["momentum"] = 0
     loader = ray.train.torch.prepare_data_loader(DataLoader(make_tokens(48), 2, shuffle=True))
     if quorum != "ddp":
         model = BackupWorkers(model, optimizer, quorum=quorum)
