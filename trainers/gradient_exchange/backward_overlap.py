@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from threading import Condition
+from threading import Condition, RLock
 
 import torch
 from torch import Tensor
@@ -51,7 +51,8 @@ class LocalGradient:
         self._awaited: set[int] = set()  # the gradients that readers still lack
         self._finished = False
         self._error: BaseException | None = None
-        self._changed = Condition()
+        self._lock = RLock()  # faster to enter than its condition
+        self._changed = Condition(self._lock)
 
     def finish_from(self, layout: Layout, value: Tensors) -> None:
         """Take over the "gradient" output of a work item, without copying it.
@@ -68,10 +69,10 @@ class LocalGradient:
 
     def publish(self, parameter: int, tensor: Tensor) -> None:
         """Make one parameter's final gradient available."""
-        flat = tensor.reshape(-1)
+        flat = tensor.flatten()
         if not flat.is_cpu:
             self._events[parameter] = torch.accelerator.current_stream(flat.device).record_event()
-        with self._changed:
+        with self._lock:
             self.tensors[parameter] = flat
             self._published.append(parameter)
             if parameter in self._awaited:
@@ -81,7 +82,7 @@ class LocalGradient:
 
     def finish(self, tensors: Iterable[Tensor | None], buffers: Tensors) -> None:
         """Make everything available that `publish` has not."""
-        rest = {n: t.reshape(-1) for n, t in enumerate(tensors) if t is not None and self.tensors[n] is None}
+        rest = {n: t.flatten() for n, t in enumerate(tensors) if t is not None and self.tensors[n] is None}
         outputs = (*self.tensors, *rest.values(), *buffers.values(), *self.unread.values())
         if device := next((t.device for t in outputs if isinstance(t, Tensor) and not t.is_cpu), None):
             self._end = torch.accelerator.current_stream(device).record_event()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -160,11 +160,11 @@ class Group:
         if self.size == 1:
             return [message]
         inline = len(message).to_bytes(HEADER_BYTES) + message[:INLINE_BYTES].ljust(INLINE_BYTES)
-        table = self._gather(_from_bytes(inline)).numpy().tobytes()
+        table = self._gather_bytes(inline)
         starts = range(HEADER_BYTES, len(table), len(inline))
         sizes = [int.from_bytes(table[start - HEADER_BYTES : start]) for start in starts]
         if (longest := max(sizes)) > INLINE_BYTES:
-            table = self._gather(_from_bytes(message.ljust(longest))).numpy().tobytes()
+            table = self._gather_bytes(message.ljust(longest))
             starts = range(0, len(table), longest)
         return [table[start : start + size] for start, size in zip(starts, sizes, strict=True)]
 
@@ -249,16 +249,31 @@ class Group:
     def _is_one_hop(self) -> bool:
         return not self._is_nccl and self.size <= ONE_HOP_MEMBERS
 
+    def _gather_bytes(self, message: bytes) -> bytes:
+        """Return the concatenation of all members' messages, which have one length."""
+        table = bytearray(message * self.size)
+        rows = torch.frombuffer(table, dtype=torch.uint8)
+        if self.size > ONE_HOP_MEMBERS:
+            return self._gather(rows[: len(message)]).numpy().tobytes()
+        self._swap_rows(rows.chunk(self.size))
+        return bytes(table)
+
+    def _swap_rows(self, rows: Sequence[Tensor]) -> None:
+        """Send this member's row to all others, and receive theirs."""
+        peers = [peer for peer in range(self.size) if peer != self.rank]
+        with self._open_host() as host:
+            received = [host.recv([rows[peer]], peer, 0) for peer in peers]
+            for work in received + [host.send([rows[self.rank]], peer, 0) for peer in peers]:
+                work.wait()
+
     def _gather(self, values: Tensor) -> Tensor:
         """[n] on each member -> [members, n]."""
         gathered, rank, size = values.new_empty(self.size, len(values)), self.rank, self.size
+        if size <= ONE_HOP_MEMBERS:
+            gathered[rank] = values
+            self._swap_rows(gathered.unbind())
+            return gathered
         with self._open_host() as host:
-            if size <= ONE_HOP_MEMBERS:
-                gathered[rank], peers = values, [peer for peer in range(size) if peer != rank]
-                received = [host.recv([gathered[peer]], peer, 0) for peer in peers]
-                for work in received + [host.send([values], peer, 0) for peer in peers]:
-                    work.wait()
-                return gathered
             gathered[0], known = values, 1
             while (rows := min(known, size - known)) > 0:  # Bruck's all-gather: log₂ n hops, where gloo's ring has n
                 sent = host.send([gathered[:rows]], (rank - known) % size, 0)
