@@ -16,6 +16,7 @@ from ripieno.orchestrator.cli.doctor_test_runs import run_ripieno
 from ripieno.orchestrator.journal.code_version import VERSION
 
 WORKLOAD = "ripieno.orchestrator.cli.doctor_workload"
+SCRIPTS = "ripieno.orchestrator.cli.doctor_scripts"
 MARK = "measured:"
 SAMPLES, BATCH_SIZE, STEPS, LEARNING_RATE, SLOWDOWN = 1 << 16, 8, 60, 0.001, 5.0
 WORKER_CPUS = 0.5
@@ -64,6 +65,9 @@ class _ClusterRuns:
             "straggler": self._check_straggler,
             "killed worker": self._check_kill,
             "replay": self._check_replay,
+            "balance": self._check_balance,
+            "BackupWorkers": self._check_backup_workers,
+            "killed rank": self._check_killed_rank,
         }
         hint = " For NCCL's messages, repeat with NCCL_DEBUG=INFO." if self._on_gpus else ""
         for what, check in checks.items():
@@ -108,6 +112,29 @@ class _ClusterRuns:
             raise _CheckFailed(found["unmade"] or "the weights differ")
         return "the run with the killed worker gives identical weights"
 
+    def _check_balance(self) -> str:
+        share = float(self._run_script("balance", "share")["share"])
+        return f"steps had their global batch; a rank {SLOWDOWN:g}× slower ran {share:.0%} of its batches"
+
+    def _check_backup_workers(self) -> str:
+        found = self._run_script("backups", "straggler_s", "skipped")
+        slow = self._compare({"step_s": found["straggler_s"]}, "straggler_s")
+        text = f"{self._compare(found, 'step_s')}; {slow} with one rank {SLOWDOWN:g}× slower"
+        if not int(found["skipped"]):
+            raise _CheckFailed(f"{text}, which was never skipped")
+        return text
+
+    def _check_killed_rank(self) -> str:
+        replaced_s = float(self._run_script("kill", "replaced_s")["replaced_s"])
+        if replaced_s < 0:
+            raise _CheckFailed("1 rank was killed, but all ranks started again")
+        return f"steps kept their global batch, and its replacement trained after {replaced_s:.1f} s"
+
+    def _run_script(self, script: str, *expected: str) -> Mapping[str, Any]:
+        size = "large" if self._ddp["backend"].startswith("nccl") else "small"
+        arguments = ["python", "-m", SCRIPTS, script, "gpu" if self._on_gpus else "cpu", size]
+        return self._start(script, {"command": {"args": arguments, "workers": self._workers}}, *expected)
+
     def _train(self, name: str, steps: int, *, slows: bool = False, kills: bool = False) -> Mapping[str, Any]:
         train = {
             "workers": self._workers,
@@ -123,12 +150,13 @@ class _ClusterRuns:
         spec = {"task": f"{WORKLOAD}:Workload", "train": train, "inject": inject}
         return self._start(name, spec, "faults" if kills else "step_s")
 
-    def _start(self, name: str, spec: Mapping[str, Any], expected: str) -> Mapping[str, Any]:
+    def _start(self, name: str, spec: Mapping[str, Any], *expected: str) -> Mapping[str, Any]:
         resources = {"per_worker": {"cpu": WORKER_CPUS, "gpu": int(self._on_gpus)}, "placement": "spread"}
         spec = {**spec, "resources": resources, "tracking": {"enabled": False}}
         (self._folder / "spec.json").write_text(json.dumps(spec))
-        if expected not in (found := self._run("run", "spec.json", "--name", name)):
-            raise _CheckFailed(f"a test run finished without reporting {expected}")
+        found = self._run("run", "spec.json", "--name", name)
+        if missing := [key for key in expected if key not in found]:
+            raise _CheckFailed(f"a test run finished without reporting {missing[0]}")
         return found
 
     def _run(self, *arguments: str) -> Mapping[str, Any]:

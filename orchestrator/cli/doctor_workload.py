@@ -72,7 +72,7 @@ class Workload(Task):
         if model.training:
             _started_s.append(perf_counter())
             if worker == "worker-0" and len(_started_s) == STEPS:
-                _report(step_s=_find_step_s(_started_s))
+                report(step_s=find_step_s(_started_s))
             # A replacement has run fewer passes than there have been steps.
             if model.kills and int(model.steps.add_(1)) == FATAL_STEP <= len(_started_s) and worker == "worker-1":
                 model.first.weight.register_hook(lambda _: os.kill(os.getpid(), signal.SIGKILL))
@@ -96,7 +96,7 @@ def measure_ddp(device: torch.device) -> None:
             call()
             values[0].item()  # waits for the device
             ended_s.append(perf_counter())
-        return _find_step_s(ended_s)
+        return find_step_s(ended_s)
 
     def step(delay_s: float = 0.0) -> None:
         sleep(delay_s)
@@ -111,18 +111,18 @@ def measure_ddp(device: torch.device) -> None:
     dist.all_gather_object(hosts, socket.gethostname())
     if rank == 0:
         version = ".".join(map(str, torch.cuda.nccl.version())) if large else ""
-        _report(backend=f"{backend} {version}".strip(), device=get_device_name(device), torch=torch.__version__)
-        _report(hosts=len(set(hosts)), bus_bytes_per_s=2 * (1 - 1 / size) * values.nbytes / reduce_s)
-        _report(step_s=step_s, straggler_s=straggler_s)
+        report(backend=f"{backend} {version}".strip(), device=get_device_name(device), torch=torch.__version__)
+        report(hosts=len(set(hosts)), bus_bytes_per_s=2 * (1 - 1 / size) * values.nbytes / reduce_s)
+        report(step_s=step_s, straggler_s=straggler_s)
     dist.destroy_process_group()
 
 
-def _find_step_s(times_s: list[float]) -> float:
+def find_step_s(times_s: list[float]) -> float:
     """Return the median interval in the second half, after the warm-up."""
     return median(later - earlier for earlier, later in pairwise(times_s[len(times_s) // 2 :]))
 
 
-def _report(**values: object) -> None:
+def report(**values: object) -> None:
     for name, value in values.items():
         print(f"{MARK}{name}={value};", flush=True)
 

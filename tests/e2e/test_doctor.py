@@ -70,5 +70,6 @@ def test_the_cluster_checks_pass(tmp_path, device):
     code, findings = run_doctor(tmp_path, "--cluster", "--workers", workers, **variables)
     assert code == 0, findings
     assert device in findings["cluster"]["found"]
-    assert list(findings) == ["cluster", "all-reduce", "step time", "straggler", "killed worker", "replay"]
+    of_tasks = ["step time", "straggler", "killed worker", "replay"]
+    assert list(findings) == ["cluster", "all-reduce", *of_tasks, "balance", "BackupWorkers", "killed rank"]
     assert not any(tmp_path.iterdir())
