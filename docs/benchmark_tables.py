@@ -178,7 +178,18 @@ def format_headlines() -> str:
         pair("search_throughput_function", "trials/s", systems, {"method": "asha"})
         for systems in (("Ripieno, isolated", "Ray Tune, isolated"), ("Ripieno, reuse", "Ray Tune, reuse, function"))
     )
+
+    def balanced(text: str, case: str) -> list[str]:
+        row = find_row("stragglers", {"case": case, "backend": "DDP"})
+        shares = (f"{row[f'{name}, of the limit']:.0%}" for name in ("balanced", "unbalanced"))
+        link = f"[{text}](docs/pages/benchmarks/stragglers.md)"
+        return [link, next(shares), f"{next(shares)} (DDP)"]
+
     lines = [
+        balanced("`balance`: share of four sleeping ranks' speed that is used, all equal", "equal ranks"),
+        balanced("The same with batches of unequal cost", "log-normal cost"),
+        balanced("The same with one rank 1.5× slower", "one rank 1.5 × slower"),
+        balanced("The same with one rank 3× slower", "one rank 3 × slower"),
         line("Step time on four hosts, 1 Gbit/s links", "multi-node", *step, " s", "DDP"),
         line("Samples per second on four hosts, one 3× slower", "multi-node", *straggler, "", "DDP"),
         line("Time to the next step after a host is killed", "multi-node", *killed, " s", "torchft"),

@@ -113,7 +113,8 @@ def measure(*, quick: bool, part: str = "") -> Report:
         if "memory" in parts:
             _measure_engine_memory(report, cluster)
         if "bytes" in parts:
-            _measure_layouts(report, cluster, replace(job, compute_s=0.1, **({"parameters": 10**6} if quick else {})))
+            parameters = 10**6 if quick else job.parameters
+            _measure_layouts(report, cluster, replace(job, compute_s=0.1, parameters=parameters))
     if "simulate" in parts:
         measured = {name: {column: _number(row, column) for column in row} for name, row in rows.items()}
         cases = [

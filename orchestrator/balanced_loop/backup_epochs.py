@@ -119,7 +119,7 @@ class BackupEpochs:
         for rank, other in self._replica.rank.collectives.gather("balance", own.encode()).items():
             if other != own.encode():
                 raise LoopError(f"rank {self._rank} has {own}, but rank {rank} has {other.decode()}. {SAME_DATA}")
-        if difference := self._shared.find_difference():
+        if difference := self._shared._find_difference():
             raise LoopError(f"{difference}. {SAME_DATA}")
 
     @property

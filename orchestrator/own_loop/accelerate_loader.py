@@ -137,7 +137,7 @@ class PreparedLoader(DataLoaderShard):  # type: ignore[misc]
     def _share(self, replica: LoopReplica) -> SharedLoader:
         if self._shared is None or self._shared._replica is not replica:
             self._shared = SharedLoader(replica, self.plain, self._is_whole, self._catch_up)
-            self._shared.compare_data()
+            self._shared._compare_data()
         return self._shared
 
 

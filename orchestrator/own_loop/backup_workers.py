@@ -141,7 +141,7 @@ class BackupWorkers(nn.Module):
             loader.share_batches(whole_epochs, catch_up)
             return loader
         shared = SharedLoader(self._replica, loader, whole_epochs, catch_up)
-        shared.compare_data()
+        shared._compare_data()
         return shared
 
     def epochs(self, *bounds: int) -> Iterator[int]:

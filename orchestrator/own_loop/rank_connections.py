@@ -128,16 +128,25 @@ class Rank:
         self._pid = 0
         sleep(LINGER_S)  # the others may still be confirming the last step or collective
         has_raised = hasattr(sys, "last_value")
-        difference = self.steps.comparison.difference
+        difference = self.steps.comparison.difference or self._describe_missed_steps()
         self.on_leave(has_raised or bool(difference))
         self.connect(None)
         ends_s = monotonic() + CLOSE_S
         for thread in (*self.state.threads, *(t for t in threading.enumerate() if t.name == "close group")):
             thread.join(max(0.0, ends_s - monotonic()))
-        if difference and not (has_raised or isinstance(sys.exception(), LoopError)):
+        if difference and not (has_raised or sys.exception()):
             print(f"LoopError: {difference}", file=sys.stderr, flush=True)
             sys.stdout.flush()
             os._exit(1)  # an exception at exit would leave the exit code at 0
+
+    def _describe_missed_steps(self) -> str:
+        """Say if the others have trained on without this rank. An engine checks that itself, as it may stop a rank."""
+        if self.may_be_replaced or not self.steps.results:
+            return ""
+        return (
+            f"rank {self.state.rank} ended after step {self.state.position.applied}, but the others went on to step "
+            f"{self.steps.committed}. If their data differ in length, put the loop into `with model.join():`."
+        )
 
     def _serve(self, generation: Generation) -> None:
         state = self.state

@@ -88,14 +88,14 @@ class SharedLoader:
         if dealer.unshared_because:
             yield from self._read_own_batches(shards[self._replica.state.rank], position)
 
-    def compare_data(self) -> None:
+    def _compare_data(self) -> None:
         """Share no batches if the ranks' data differ. All ranks must call it."""
         replica = self._replica
         if not (replica.state.is_training or replica.state.is_joining):
-            difference = self.find_difference()
+            difference = self._find_difference()
             replica.dealer.unshared_because = replica.dealer.unshared_because or difference
 
-    def find_difference(self) -> str:
+    def _find_difference(self) -> str:
         """Return how the ranks' data sets or orders differ, or "". All ranks must call it."""
         shards = self._batches.list_shards(self._batches.sampler_epoch, self._replica.dealer.seed)
         return find_data_difference(self._loader, shards, self._replica.rank.collectives.gather)

@@ -260,7 +260,7 @@ class StepExchange:
             quorum = FIXED_BATCH if part and isinstance(self.model.quorum, Dynamic) else self.model.quorum
             if driver is None or driver.quorum is not quorum:
                 driver = _make_driver(quorum, ranks)
-                reasons = ReasonsToWait(state, is_automatic=isinstance(self.model.quorum, Dynamic))
+                reasons = ReasonsToWait(state, is_automatic=isinstance(quorum, Dynamic))
             absent = frozenset(member for member, rank in enumerate(ranks) if part and rank in part.absent)
             reason = reasons.find(step, positions, lagging)
             rule = self._choose_rule(votes, driver, step, max(1, group.size - len(absent)), reason)
