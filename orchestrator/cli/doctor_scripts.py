@@ -132,7 +132,7 @@ def check_kill(device: torch.device, large: bool) -> None:
         if since_s > REPLACEMENT_S:
             raise RuntimeError(f"no replacement has trained within {REPLACEMENT_S:g} s")
         if dist.get_rank() == VICTIM and not is_replacement and model.step >= FATAL_STEP and since_s > 0:
-            training.module.first.weight.register_hook(die)  # type: ignore[no-untyped-call]
+            training.module.first.weight.register_hook(die)
     if dist.get_rank() == 0:
         report(replaced_s=since_s)
 

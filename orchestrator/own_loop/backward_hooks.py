@@ -102,7 +102,7 @@ class BackwardHooks:
     def _after_forward(self, forward: Any, args: Any, kwargs: Any, is_training: bool, outputs: Any) -> None:
         for tensor in list_tensors(outputs):  # a parameter's hook may run in a checkpoint's nested backward pass
             if type(tensor) is Tensor and tensor.grad_fn is not None:  # the usual case, which is much faster
-                tensor.register_hook(self._queue_end)  # type: ignore[no-untyped-call]
+                tensor.register_hook(self._queue_end)
             elif tensor.grad_fn is not None:
                 Call(Tensor.register_hook, (tensor, self._queue_end), {}).run()
         self._end_forward(Call(forward, args, kwargs), is_training, outputs)

@@ -134,7 +134,7 @@ class Rank:
         ends_s = monotonic() + CLOSE_S
         for thread in (*self.state.threads, *(t for t in threading.enumerate() if t.name == "close group")):
             thread.join(max(0.0, ends_s - monotonic()))
-        if difference and not (has_raised or sys.exception()):
+        if difference and not (has_raised or isinstance(sys.exception(), Exception)):
             print(f"LoopError: {difference}", file=sys.stderr, flush=True)
             sys.stdout.flush()
             os._exit(1)  # an exception at exit would leave the exit code at 0

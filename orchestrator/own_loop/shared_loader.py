@@ -91,7 +91,7 @@ class SharedLoader:
     def _compare_data(self) -> None:
         """Share no batches if the ranks' data differ. All ranks must call it."""
         replica = self._replica
-        if not (replica.state.is_training or replica.state.is_joining):
+        if not (replica.step or replica.state.is_joining):
             difference = self._find_difference()
             replica.dealer.unshared_because = replica.dealer.unshared_because or difference
 
