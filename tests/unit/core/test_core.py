@@ -37,11 +37,13 @@ from tests.support.invariant_checking_core import CheckedCore, copy_by_snapshot
 class ScriptedStrategy(Strategy):
     """A strategy that requests scripted work and records its results."""
 
+    finished = False
+    model = None
+
     def __init__(self, *works: Work) -> None:
         self.pending = list(works)
         self.received: list[WorkResult] = []
-        self.finished = False
-        self.state = self.model = None
+        self.state = None
         self.pinned = False
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
