@@ -190,11 +190,11 @@ class RandomStrategy(Strategy):
     """A strategy that requests 60 work items of every kind at random, determined by its seed."""
 
     MAX_WORK_ITEMS = 60
+    finished = False
 
     def __init__(self, seed: int, endless: bool) -> None:
         self.seed, self.endless = seed, endless
         self.state = RandomStrategyState()
-        self.finished = False
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state = self.state
