@@ -25,6 +25,11 @@ class Blobs(Task):
         return data
 
 
+class Costed(Blobs):
+    def sample_costs(self, data):
+        return range(1, len(data) + 1)
+
+
 class Normalized(Blobs):
     def model(self):
         return nn.Sequential(nn.BatchNorm1d(4), nn.Dropout(0.2), nn.Linear(4, 3))
@@ -99,7 +104,7 @@ RUNS = {
     "ensemble": (Blobs, "merge", {**MERGE, "method": ["uniform", "ensemble"]}, "predict ensemble"),
 }
 OFTEN = ("gradients", "default loss of pixels", "fedlaw", "stacked with own loss", "autohas", "soup")
-SINGLE = {"compress_model", "prepare", "describe_model", "record_example", "mean_update", "receive"}
+SINGLE = {"compress_model", "prepare", "describe_model", "record_example", "mean_update", "receive", "block_costs"}
 PREDICT = {"load_predictor", "predict_rows"}  # see test_predict.py
 COLLECTIVE = {"abort", "connect", "export", "join", "load", "measure_link", "reduce", "step", "transfer", "verify"}
 """These need real workers; see test_runs_on_device.py."""
