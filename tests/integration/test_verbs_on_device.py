@@ -122,7 +122,7 @@ def test_every_operation_is_covered():
 
 def test_the_other_operations_give_the_values_of_the_cpu():
     make_deterministic(1)
-    cpu, device = Context(Blobs(), 0), Context(Blobs(), 0, standin.get_device())
+    cpu, device = Context(Costed(), 0), Context(Costed(), 0, standin.get_device())
     start = run_kind("init", {}, {"model": {}}, cpu)[0]
     simulated = {"partition": {"kind": "iid", "clients": 2, "seed": 0}, "client": 0}
     local = {**STEPS, "epochs": 1, "client": "0", "simulated": simulated}
@@ -131,6 +131,7 @@ def test_the_other_operations_give_the_values_of_the_cpu():
         "describe_model": describe_weights(start["weights"]),
         "record_example": {},
         "receive": {},
+        "block_costs": {"epoch": 0, "batch_size": 8, "drop_last": False},
         "mean_update": {"clients": [0, 1], "first_id": 1, "local": local, "equal": False},
     }.items():
         expected, found = (run_kind(kind, start, {"model": {}, **params}, context) for context in (cpu, device))
