@@ -124,6 +124,9 @@ def squared_norm(flat: Tensor, *, rough: bool = False) -> float:
         return float(sum_squares([flat]))
     if rough and flat.dtype is torch.float32 and MIN_ROUGH_NORM2 < (norm2 := _sum_squares_roughly(flat)) < inf:
         return norm2
+    if flat.numel() <= CHUNK:
+        chunk = flat.to(torch.float64, copy=True)
+        return _dot(chunk, chunk)
     ranges = map_ranges(len(flat), CHUNK, lambda start, end: _compute_chunk_norms(flat[start:end]))
     return sum(square for squares in ranges for square in squares)
 
