@@ -240,7 +240,7 @@ class Member:
             if extra_s and not occupy_stream(context.device, extra_s):
                 slowdown.start()
 
-        context = replace(self._context, interrupted=partial(self._is_interrupted, gradient)).for_work(work.id)
+        context = replace(self._context, work_id=work.id, interrupted=partial(self._is_interrupted, gradient))
         request = msgspec.convert(work.params, GradientParams)
         self._sharing = context.model(request.model)
         metrics = stream_gradient(request, weights, context, gradient, announce if overlap else None, slowdown.poll)
