@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from math import inf
 from time import perf_counter
 from typing import Any, NamedTuple
 
@@ -40,6 +41,7 @@ class _HostEvent:
 class _Intervals:
     step: int
     compute: list[tuple[Any, Any]] = field(default_factory=list)
+    until_gradient: list[tuple[Any, Any]] = field(default_factory=list)  # of each pass, if gradients are watched
     loading: list[tuple[Any, Any]] = field(default_factory=list)
     is_complete: bool = True
 
@@ -56,23 +58,24 @@ class StepClock:
         self._ended = deque[_Intervals]()
         self._current = _Intervals(0)
         self._scale = 1.0
+        self._pass_over_first_gradient = inf  # the ratio of their times, in passes that do not communicate
         self._is_in_pass = False
         self._start: Any = None
         self._end_pass: Callable[[], None] = lambda: None
 
     @contextmanager
     def watch_gradients(self, parameters: Sequence[nn.Parameter], on_gradient: Callable[[], None]) -> Iterator[None]:
-        """Count each pass up to its last gradient, for back ends that wait for other ranks only after that.
+        """Count each pass up to its last gradient, for back ends that communicate only in a step's last pass.
 
-        Only the parameter whose gradient came last keeps its hook, until a pass does not reach it.
+        Only the parameters whose gradients came first and last keep their hooks, until a pass misses one.
         """
         hooks: dict[nn.Parameter, Any] = {}
-        latest: list[Any] = []
+        reached: list[tuple[nn.Parameter, Any]] = []  # the first and the latest, each with its event
 
         def record(parameter: nn.Parameter) -> None:
             if self._is_in_pass:
                 on_gradient()
-                latest[:] = parameter, self._record_event()
+                reached[1:] = [(parameter, self._record_event())]
 
         def keep_hooks(kept: Iterable[nn.Parameter]) -> None:
             wanted = {parameter for parameter in kept if parameter.requires_grad}
@@ -82,12 +85,13 @@ class StepClock:
                 hooks[parameter] = parameter.register_post_accumulate_grad_hook(record)
 
         def end_pass() -> None:
-            if latest:
-                self._current.compute.append((self._start, latest[1]))
+            if reached:
+                self._current.until_gradient.append((self._start, reached[0][1]))
+                self._current.compute.append((self._start, reached[-1][1]))
             else:
                 self._current.is_complete = False
-            keep_hooks(latest[:1] or parameters)
-            latest.clear()
+            keep_hooks([parameter for parameter, _ in reached] if len(reached) > 1 else parameters)
+            reached.clear()
 
         self._end_pass = end_pass
         keep_hooks(parameters)
@@ -142,9 +146,22 @@ class StepClock:
         timings = []
         while self._ended and all(end.query() for _, end in self._ended[0].compute + self._ended[0].loading):
             step = self._ended.popleft()
-            compute_s = _add_seconds(step.compute) * self._scale if step.is_complete else 0.0
+            compute_s = self._measure_compute_s(step) if step.is_complete else 0.0
             timings.append(Timing(step.step, compute_s, _add_seconds(step.loading)))
         return timings
+
+    def _measure_compute_s(self, step: _Intervals) -> float:
+        """The last pass may wait for other ranks after its first gradient, as under a blocking communication hook.
+
+        From there on, it therefore counts at most as much as in the other passes.
+        """
+        if not step.until_gradient:
+            return _add_seconds(step.compute) * self._scale
+        others_s = _add_seconds(step.compute[:-1])
+        if first_gradients_s := _add_seconds(step.until_gradient[:-1]):
+            self._pass_over_first_gradient = others_s / first_gradients_s
+        expected_s = _add_seconds(step.until_gradient[-1:]) * self._pass_over_first_gradient
+        return others_s + min(_add_seconds(step.compute[-1:]), expected_s)
 
     def _record_event(self) -> Any:
         if self._device.type == "cpu":

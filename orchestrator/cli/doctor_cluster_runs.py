@@ -114,7 +114,10 @@ class _ClusterRuns:
 
     def _check_balance(self) -> str:
         share = float(self._run_script("balance", "share")["share"])
-        return f"steps had their global batch; a rank {SLOWDOWN:g}× slower ran {share:.0%} of its batches"
+        text = f"steps had their global batch; a rank {SLOWDOWN:g}× slower ran {share:.0%} of its batches"
+        if share >= 1:
+            raise _CheckFailed(f"{text}, so no work was moved")
+        return text
 
     def _check_backup_workers(self) -> str:
         found = self._run_script("backups", "straggler_s", "skipped")

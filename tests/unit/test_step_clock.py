@@ -1,0 +1,38 @@
+"""A rank's measured time is its own, wherever its last pass waits for the others."""
+
+import pytest
+import torch
+from torch import nn
+
+from ripieno.orchestrator.balanced_loop import step_clock
+
+
+@pytest.mark.parametrize("waits_in", ["a middle layer", "the end of backward"])
+@pytest.mark.parametrize("passes", [2, 5])
+def test_waiting_for_other_ranks_is_not_computation(monkeypatch, waits_in, passes):
+    now_s = [0.0]
+    monkeypatch.setattr(step_clock, "perf_counter", lambda: now_s[0])
+
+    def spend(seconds):
+        now_s[0] += seconds
+
+    layers = nn.ModuleList(nn.Linear(1, 1, bias=False) for _ in range(3))
+
+    def run_pass(size, wait_s):
+        hidden = torch.ones(1)
+        for number, layer in enumerate(layers):
+            hidden = layer(hidden)
+            spend(size)
+            backward_s = 2 * size + wait_s * (number == 1 and waits_in == "a middle layer")
+            hidden.register_hook(lambda _, seconds=backward_s: spend(seconds))
+        hidden.sum().backward()
+        spend(wait_s * (waits_in == "the end of backward"))
+
+    clock = step_clock.StepClock(torch.device("cpu"))
+    sizes = range(1, passes + 1)
+    with clock.watch_gradients(list(layers.parameters()), lambda: None), clock.time_step(0):
+        for size in sizes:
+            with clock.time_pass():
+                run_pass(size, wait_s=100 * (size == passes))
+    (timing,) = clock.take_timings()
+    assert timing.compute_s == pytest.approx(9 * sum(sizes))
