@@ -254,3 +254,6 @@ extends_connect_timeouts = _since(4)
 
 saves_supernet_on_drain = _since(4)
 """A drain notice also snapshots the replicas of a supernet search's all-reduce."""
+
+seeds_objective_import = _since(4)
+"""An objective's module is imported with the run's seed, so that all workers draw the same data."""

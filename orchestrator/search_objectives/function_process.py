@@ -11,6 +11,7 @@ import struct
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from multiprocessing.connection import Connection, Pipe
 from threading import Thread
 from time import monotonic
@@ -79,9 +80,10 @@ class FunctionProcess:
         self._command: SupervisedCommand | None = None
         if in_process:
             self._connection, other_end = Pipe()
-            Thread(target=objective_function_runner.serve, args=(other_end,), name="objective", daemon=True).start()
+            serve = partial(objective_function_runner.serve, other_end, owns_process=False)
+            Thread(target=serve, name="objective", daemon=True).start()
         else:
-            self._connection = self._spawn()
+            self._connection = self._spawn(source.seed)
         self._poll = select.poll()
         self._poll.register(self._connection, select.POLLIN)
         self._send(source)
@@ -140,7 +142,7 @@ class FunctionProcess:
         with suppress(OSError):  # `receive` reports the end of the process
             self._connection.send(message)
 
-    def _spawn(self) -> Connection:
+    def _spawn(self, seed: int | None) -> Connection:
         address = f"ripieno-{secrets.token_hex(16)}"
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(f"\0{address}")
@@ -149,6 +151,8 @@ class FunctionProcess:
             command = make_python_command(FUNCTION_MODULE, address)
             variables = {**os.environ, "PATH": build_search_path(), "PYTHONUNBUFFERED": "1", **make_pythonpath_env()}
             variables |= self.environment
+            if seed is not None:  # the order of a set of strings is the same on all workers
+                variables.setdefault("PYTHONHASHSEED", str(seed % 2**32))
             self._command = SupervisedCommand(command, env=variables, grace_s=GRACE_S, on_line=_print_line)
             while (end := self._command.wait(0)) is None:
                 with suppress(TimeoutError), listener.accept()[0] as peer:

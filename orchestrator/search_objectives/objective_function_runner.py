@@ -11,12 +11,13 @@ import re
 import sys
 import traceback
 from collections.abc import Callable, Generator, Mapping
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 from threading import Lock
 from typing import IO, Any, Literal, NamedTuple, TypeAlias
 
+from ripieno.orchestrator.search_objectives.import_seeding import ImportGenerators
 from ripieno.orchestrator.search_objectives.objective_loading import ObjectiveInvalid, load_function
 from ripieno.orchestrator.search_objectives.trial_api import (
     UNNAMED,
@@ -73,13 +74,15 @@ class Failed(NamedTuple):
     traceback: str = ""
 
 
-def serve(connection: Connection) -> None:
-    """Serve one worker until it closes the connection."""
+def serve(connection: Connection, *, owns_process: bool = True) -> None:
+    """Serve one worker until it closes the connection. In another's process, the random generators are left alone."""
     with connection, suppress(EOFError, ConnectionError):
         source = connection.recv()
-        forks = TrialForks() if source.isolate else None
+        generators = ImportGenerators(source.seed)
+        forks = TrialForks(generators.reseed) if source.isolate else None
         try:
-            function = load_function(source)
+            with generators.seed_import() if owns_process else nullcontext():
+                function = load_function(source)
         except BaseException as error:
             failed = _describe_error(error)
             frames = re.findall(r'File "([^<].*)", (line \d+)', failed.traceback)[:1]
@@ -95,6 +98,8 @@ def serve(connection: Connection) -> None:
         if forks and not loaded.obstacle:
             forks.serve(run_trial, connection.send)
             return
+        if owns_process:
+            generators.reseed()
         folder = Path.cwd()
         while True:
             result = run_trial()

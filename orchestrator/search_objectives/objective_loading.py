@@ -20,12 +20,14 @@ class FunctionSource(NamedTuple):
     Attributes:
         isolate: Run each trial in a process of its own.
         sampler: The sampler of an Optuna objective; otherwise "".
+        seed: The seed of the random generators during the import.
     """
 
     name: str
     pickled: bytes = b""
     isolate: bool = False
     sampler: str = ""
+    seed: int | None = None
 
 
 class ObjectiveInvalid(Exception):

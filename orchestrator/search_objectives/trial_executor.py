@@ -58,7 +58,7 @@ class ObjectiveSettings:
         folders: Folders that the worker adds to its import path, which a function's process inherits.
         folder: The working directory, if it exists on the worker's host.
         trials_folder: The parent of the trials' own folders.
-        sampler: See `FunctionSource`.
+        sampler, import_seed: See `FunctionSource`.
     """
 
     function: str
@@ -73,6 +73,7 @@ class ObjectiveSettings:
     sampler: str
     grace_s: float
     prefetch: int
+    import_seed: int | None = None
 
 
 @dataclass(slots=True)
@@ -189,7 +190,7 @@ class ObjectiveExecutor:
     def _start_function(self, work: Work, environment: Mapping[str, str]) -> FunctionProcess:
         settings, pickled = self._settings, self._read(work.inputs[PICKLE]) if PICKLE in work.inputs else b""
         isolate = not (settings.reuse_processes or self._in_process)
-        source = FunctionSource(settings.function, pickled, isolate, settings.sampler)
+        source = FunctionSource(settings.function, pickled, isolate, settings.sampler, settings.import_seed)
         process = FunctionProcess(source, environment, in_process=self._in_process)
         if process.obstacle:
             _explain_slow_start(process.obstacle)

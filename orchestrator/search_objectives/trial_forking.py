@@ -11,7 +11,6 @@ import io
 import mmap
 import multiprocessing.util
 import os
-import random
 import re
 import signal
 import sys
@@ -35,20 +34,17 @@ _FILE_TYPES = frozenset((io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 class TrialForks:
     """Create it before the objective is imported, so that it can tell what the import changed."""
 
-    def __init__(self) -> None:
+    def __init__(self, reseed: Callable[[], None]) -> None:
         os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # torch.cuda.is_available() then leaves CUDA alone
         os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")  # it would start threads
-        random.random()  # the state's words now change only with a seed, or after hundreds of draws
-        self._random_words, self._descriptors = random.getstate()[1][:-1], _list_descriptors()
-        self._entropy: set[str] = set()  # the seeds that NumPy takes from the system
-        vars(random)["_urandom"] = self._draw_entropy
+        self._reseed = reseed
+        self._descriptors = _list_descriptors()
 
     def prepare(self) -> str:
         """Prepare for forks after the import. Return what the import did that a fork would break or share, or ""."""
         if "torch" in sys.modules:
             with suppress(Exception):
                 importlib.import_module("torch._dynamo")  # each trial's first optimizer would, for over a second
-        vars(random)["_urandom"] = os.urandom
         mappings = [line.split(maxsplit=5) for line in Path("/proc/self/maps").read_text().splitlines()]
         opened = dict(_list_descriptors().items() - self._descriptors.items())
         if any(target.startswith("socket:") for target in opened.values()):
@@ -60,15 +56,12 @@ class TrialForks:
             return "starts a process"
         if not _end_thread_pools({fields[-1] for fields in mappings if re.search("/lib[gi]?omp", fields[-1])}):
             return "starts a thread or initializes a GPU"
-        self._files, bits = _list_files(), getattr(sys.modules.get("numpy.random"), "BitGenerator", ())
-        generators = (item for item in gc.get_objects() if issubclass(type(item), bits))
-        self._unseeded = [item for item in generators if str(getattr(item.seed_seq, "entropy", "")) in self._entropy]
+        self._files = _list_files()
         self._offsets = {}
         for descriptor in opened:
             with suppress(OSError):
                 if not Path(f"/proc/self/fd/{descriptor}").lstat().st_mode & 0o200:  # open for reading only
                     self._offsets[descriptor] = os.lseek(descriptor, 0, os.SEEK_CUR)
-        self._random_state = None if random.getstate()[1][:-1] == self._random_words else random.getstate()
         return ""
 
     def serve(self, run_trial: Callable[[], object], send: Callable[[object], None]) -> None:
@@ -100,27 +93,17 @@ class TrialForks:
             if outcome[0] == crashed:
                 _exit_with(code)
 
-    def _draw_entropy(self, size: int) -> bytes:
-        drawn = os.urandom(size)
-        self._entropy.add(str(int.from_bytes(drawn)))
-        return drawn
-
     def _flush_files(self) -> None:
         for file in (*self._files, *_list_files()):
             with suppress(OSError, ValueError):
                 file.flush()
 
     def _restore_state(self) -> None:
-        """Make a fork like a new process: a generator continues from the module's seed, or gets a new one."""
+        """Make a fork like a new process."""
         atexit._clear()  # the import's handlers, such as the deletion of a temporary folder, run with the server's end
         for descriptor, offset in self._offsets.items():
             os.lseek(descriptor, offset, os.SEEK_SET)
-        if self._random_state is not None:
-            random.setstate(self._random_state)
-        for generator in self._unseeded:
-            generator.state = type(generator)().state
-        if (torch := sys.modules.get("torch")) and torch.initial_seed() >> 32:
-            torch.default_generator.seed()
+        self._reseed()
 
 
 def _list_files() -> list[io.IOBase]:

@@ -65,6 +65,7 @@ def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str
         search.sampler if search.is_optuna else "",
         search.grace_s,
         search.prefetch,
+        import_seed=spec.seed if behaviors.seeds_objective_import(spec.behavior) else None,
     )
 
 

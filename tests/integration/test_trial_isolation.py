@@ -123,3 +123,33 @@ def test_a_process_is_reused_on_request_until_a_trial_fails(run_trials):
     source = "calls = []\ndef objective(config):\n    calls.append(1)\n    return len(calls) / config['x']"
     results = run_trials(source, [{"x": x} for x in (1, 1, 0, 1, 1)], reuse_processes=True)
     assert [result and result["loss"] for result in results] == [1, 2, None, 1, 2]
+
+
+DRAWS_AT_IMPORT = """
+import importlib.util, random, threading
+assert importlib.util.find_spec("torch")
+import numpy as np, torch
+generator = np.random.default_rng()
+def draw():
+    many = [random.random() for _ in range(1000)]
+    return dict(python=many[-1], numpy=np.random.rand(), generator=generator.random(), torch=torch.rand(1, dtype=float))
+drawn = {f"import_{name}": value for name, value in draw().items()} | {"import_hash": hash("a")}
+def objective(config):
+    return {"loss": 0, **drawn, **{f"trial_{name}": value for name, value in draw().items()}}
+threading.Thread(target=threading.Event().wait, daemon=True).start()
+"""
+
+
+@pytest.mark.slow
+def test_all_workers_import_the_same_module_and_trials_draw_their_own_values(run_trials, monkeypatch):
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    forkable = DRAWS_AT_IMPORT.rpartition("threading.Thread")[0]
+    results = run_trials(forkable, [{}, {}])
+    results += run_trials(forkable, [{}], reuse_processes=True)
+    results += run_trials(DRAWS_AT_IMPORT, [{}])
+    (other_seed,) = run_trials(forkable, [{}], reuse_processes=True, import_seed=1)
+    for name in ("python", "numpy", "generator", "torch"):
+        assert len({result[f"trial_{name}"] for result in results}) == len(results)
+    for name in ("python", "numpy", "generator", "torch", "hash"):
+        assert len({result[f"import_{name}"] for result in results}) == 1
+        assert other_seed[f"import_{name}"] != results[0][f"import_{name}"]
