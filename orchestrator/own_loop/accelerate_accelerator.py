@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, wraps
 from pathlib import Path
+from types import MethodType
 from typing import Any
 
 from accelerate import Accelerator, DistributedDataParallelKwargs
@@ -39,6 +40,7 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
 
     _workers: BackupWorkers | None  # the latest
     _training: Training
+    _awaits_update = False  # the gradients are averaged, and no optimizer has stepped since
     _replace_backward: Callable[[], None] | None = None  # set by `balance`, for a step that has its mean already
 
     def __init__(self, *args: Any, quorum: str | int = "dynamic", max_lag: int = MAX_LAG, **kwargs: Any) -> None:
@@ -48,7 +50,7 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
 
     @property
     def completed_steps(self) -> int:
-        """`BackupWorkers.step`, plus the steps before the checkpoint that `load_state` has loaded. It can be set.
+        """The optimizer steps whose gradients are complete, also before a checkpoint from `load_state`. It can be set.
 
         Raises:
             LoopError: Another accelerator saved that checkpoint, and the number has not been set.
@@ -104,6 +106,28 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
         self._register_state()
         return self._workers
 
+    def prepare_optimizer(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        """Prepare an optimizer like `Accelerator`, and count its steps.
+
+        Args:
+            optimizer: The optimizer.
+            *args: As for `Accelerator`.
+            **kwargs: As for `Accelerator`.
+
+        Returns:
+            The optimizer to call.
+        """
+        prepared = super().prepare_optimizer(optimizer, *args, **kwargs)
+        take_step = prepared.step
+
+        def step(_: Any, *args: Any, **kwargs: Any) -> Any:  # a hook would miss the steps that a GradScaler skips
+            self._awaits_update = False
+            return take_step(*args, **kwargs)
+
+        prepared.step = MethodType(step, prepared)  # schedulers expect a bound method
+        self._register_state()
+        return prepared
+
     def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         """Prepare a loader like `Accelerator`, so that other ranks can read its batches.
 
@@ -155,7 +179,11 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
                 f"the loader of the loop at {find_line()} is not shared, so a skipped rank's batches are not trained "
                 "on, and a lost rank restarts the script. Iterate over `model.share(loader, whole_epochs=False)`"
             )
+        steps = self._count_steps()
         super().backward(loss, **kwargs)
+        if self._optimizers and self._count_steps() > steps:
+            self._training.surplus_steps += self._awaits_update
+            self._awaits_update = True
         if replica is not None and replica.is_balanced and replica.is_open:
             self.sync_gradients = False
 
@@ -207,7 +235,7 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
         return self._rank is not None and self._rank.state.is_joining
 
     def _count_steps(self) -> int:
-        return 0 if self._workers is None else self._workers.step
+        return 0 if self._workers is None else self._workers.step - self._training.surplus_steps
 
     def _use_backup_workers(self, quorum: str | int = "dynamic", max_lag: int = MAX_LAG) -> None:
         self._rank = connect_rank()
@@ -219,7 +247,7 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
             self._rank.state.timeout_s = self.init_handler.timeout.total_seconds()
         self.register_save_state_pre_hook(self._save_steps)
         self.register_load_state_pre_hook(self._load_steps)
-        for name in ("prepare_optimizer", "prepare_scheduler", "register_for_checkpointing"):
+        for name in ("prepare_scheduler", "register_for_checkpointing"):
             setattr(self, name, self._register_after(getattr(self, name)))
 
     def _require_supported(self) -> None:

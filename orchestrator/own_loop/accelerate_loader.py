@@ -25,20 +25,28 @@ class Training:
         replica: None until a model is prepared, and in a single process.
         orders: By the number of a loader, the state of its sampler's generator when its latest pass began.
         earlier_steps: Those before the checkpoint that was loaded; None if it did not say.
+        surplus_steps: The all-reduces beyond one for each optimizer step, from accumulation without `no_sync`.
     """
 
     def __init__(self, project: Any) -> None:
         self.replica: LoopReplica | None = None
         self.orders: dict[int, torch.Tensor] = {}
         self.earlier_steps: int | None = 0
+        self.surplus_steps = 0
         self._project = project
 
     def state_dict(self) -> dict[str, Any]:
-        return {"orders": self.orders, "earlier_steps": self.earlier_steps, "checkpoints": self._project.iteration}
+        return {
+            "orders": self.orders,
+            "earlier_steps": self.earlier_steps,
+            "surplus_steps": self.surplus_steps,
+            "checkpoints": self._project.iteration,
+        }
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         self.orders = saved["orders"]
         self.earlier_steps = saved["earlier_steps"]
+        self.surplus_steps = saved["surplus_steps"]
         self._project.iteration = saved["checkpoints"]
 
 

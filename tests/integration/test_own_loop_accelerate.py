@@ -13,6 +13,7 @@ DDP_CASES = {
     "seedable": {"seedable": True, "accumulate": 1},
     "bfloat16": {"precision": "bf16"},
     "resumed": {"resume": "3", "folder": "usual"},
+    "accumulation without no_sync": {"accumulate": 1, "passes": 2},
     "four": {"accumulate": 4, "epochs": 3},
 }
 EQUAL_CASES = {

@@ -24,9 +24,12 @@ def train_cases(cases):
 
 def train(
     quorum, accumulate=2, epochs=2, faults=(), balanced=False, wraps=False, seedable=False, precision="no", resume="",
-    stall=0, peeks=False, reads_loss=True, batch_norm=False, folder="out",
+    stall=0, peeks=False, reads_loss=True, batch_norm=False, folder="out", passes=1,
 ):  # fmt: skip
-    """With `wraps`, the script uses the plain `Accelerator`. Rank 1 sleeps in the step `stall`."""
+    """With `wraps`, the script uses the plain `Accelerator`. Rank 1 sleeps in the step `stall`.
+
+    A batch has this many `passes`, of which each averages the gradients.
+    """
     from accelerate import Accelerator, DataLoaderConfiguration, DistributedDataParallelKwargs
 
     from ripieno.accelerate import BackupWorkersAccelerator, balance
@@ -72,8 +75,9 @@ def train(
             if stall and step + 1 == stall and get_rank() == 1:
                 time.sleep(2)
             with accelerator.accumulate(model):
-                loss = model(batch[:, :-1], batch[:, 1:])[1]
-                accelerator.backward(loss)
+                for part in batch.chunk(passes):
+                    loss = model(part[:, :-1], part[:, 1:])[1]
+                    accelerator.backward(loss)
                 if accelerator.sync_gradients:
                     accelerator.clip_grad_norm_(model.parameters(), 0.5)
                 optimizer.step()
