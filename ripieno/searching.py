@@ -71,6 +71,17 @@ class SearchResult:
         folder = RunFolder(self.outcome.folder).locate_trial_checkpoint(int(self.outcome.tags["ripieno.chosen_trial"]))
         return folder if folder.is_dir() else None
 
+    @property
+    def best_folder(self) -> Path | None:
+        """The best trial's own folder in this run, if it has one. It is a Hydra application's output folder."""
+        folder = self.outcome.folder / "trials" / self.outcome.tags["ripieno.chosen_trial"]
+        return folder if folder.is_dir() else None
+
+    @property
+    def failed_leaders(self) -> list[int]:
+        """The trials that were ahead of the best one, but failed after a promotion or a restart."""
+        return list(json.loads(self.outcome.tags.get("ripieno.failed_leaders", "[]")))
+
     def to_optuna(self, storage: str | None = None, study_name: str | None = None) -> optuna.Study:
         """Convert the trials to an Optuna study, for Optuna's plots and dashboard.
 
@@ -137,8 +148,9 @@ def search(
         else:
             section |= {"objective": objective} if isinstance(objective, str) else {"command": list(objective)}
         result = _read_result(run({**shared, "search": section}, ray_address=None if address == "local" else address))
-    if warning := dict(result.outcome.rows).get("warning"):
-        warnings.warn(warning, stacklevel=2)
+    for label, text in result.outcome.rows:
+        if label == "warning":
+            warnings.warn(text, stacklevel=2)
     return replace(result, best_config=values.decode_config(result.best_config))
 
 

@@ -33,6 +33,7 @@ def build_arguments(
     Args:
         names: All parameters of the space. An argument that names one which `config` lacks is left out.
         style: See `search.argument_style`. "verbatim" is for searches of behavior 2, which know no scripts.
+            "none" appends nothing.
 
     Raises:
         ValueError: A value cannot stand at its placeholder.
@@ -48,7 +49,7 @@ def build_arguments(
             arguments.append(_fill_script(argument, known, texts))
         else:
             arguments += _fill_argument(argument, known, texts)
-    placed = list_placed_names(command)
+    placed = config.keys() if style == "none" else list_placed_names(command)
     appended = [word for name in config if name not in placed for word in _format_option(name, config[name], style)]
     if appended and script == len(command) - 1 and not re.search(r"\$\{?0", command[-1]):
         arguments.append("sh")  # the shell takes the first argument after its script as $0
@@ -72,19 +73,19 @@ def split_value(placeholder: Placeholder, text: str) -> list[str]:
 
 def _format_option(name: str, value: Any, style: str) -> Iterator[str]:
     if style == "hydra" or name.startswith("+") or "/" in name:
-        yield f"{name}={_format_for_hydra(value)}"
+        yield f"{name}={format_for_hydra(value)}"
     elif style != "flags" or not isinstance(value, bool):
         yield f"--{name}={format_value(value)}"
     elif value:
         yield f"--{name}"
 
 
-def _format_for_hydra(value: Any) -> str:
+def format_for_hydra(value: Any) -> str:
     """Format a value in Hydra's override grammar, in which a bare comma means a sweep and keys have no quotes."""
     if isinstance(value, Mapping):
-        return "{" + ",".join(f"{key}:{_format_for_hydra(item)}" for key, item in value.items()) + "}"
+        return "{" + ",".join(f"{key}:{format_for_hydra(item)}" for key, item in value.items()) + "}"
     if isinstance(value, list):
-        return f"[{','.join(map(_format_for_hydra, value))}]"
+        return f"[{','.join(map(format_for_hydra, value))}]"
     if isinstance(value, str) and not _HYDRA_STRING.fullmatch(value):
         return "'" + re.sub(r"(\\+)(?='|\Z)", r"\1\1", value).replace("'", r"\'") + "'"
     return format_value(value)

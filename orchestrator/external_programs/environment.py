@@ -18,6 +18,7 @@ from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV, find_interface
 from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV, build_search_path
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.external_programs.arguments import build_arguments
+from ripieno.orchestrator.external_programs.script_hooks import HOOKS
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_command_checkpoints
 
 ENGINE_FILE, PROCESS_TOKEN = "RIPIENO_ENGINE_FILE", "RIPIENO_PROCESS"
@@ -25,6 +26,7 @@ ENGINE_FILE, PROCESS_TOKEN = "RIPIENO_ENGINE_FILE", "RIPIENO_PROCESS"
 
 INTERNAL_VARIABLES = (
     ENGINE_FILE,
+    HOOKS,
     FORK_SERVER_ENV,
     PEER_HOSTS_ENV,
     "RIPIENO_ENGINE_OF",

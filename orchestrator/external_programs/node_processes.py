@@ -28,7 +28,7 @@ from ripieno.orchestrator.external_programs.environment import (
     build_environments,
     expand_arguments,
 )
-from ripieno.orchestrator.external_programs.mlflow_startup import add_mlflow_startup
+from ripieno.orchestrator.external_programs.script_hooks import add_script_hooks
 
 POLL_S = 0.05
 MAX_REPLACEMENTS, HEALTHY_S = 10, 600.0
@@ -91,7 +91,7 @@ class NodeProcesses:
 
         def start(rank: int) -> None:
             tokens[rank], starts_s[rank] = token_hex(8), [*starts_s.get(rank, ()), monotonic()]
-            variables = add_mlflow_startup(environments[rank], settings.tracking) | {PROCESS_TOKEN: tokens[rank]}
+            variables = add_script_hooks(environments[rank], settings.tracking) | {PROCESS_TOKEN: tokens[rank]}
             on_line = partial(self.on_line, rank)
             running[rank] = stack.enter_context(
                 SupervisedCommand(arguments, env=variables, grace_s=grace_s, on_line=on_line)

@@ -26,7 +26,7 @@ from ripieno.orchestrator.external_programs.environment import (
     build_environments,
     expand_arguments,
 )
-from ripieno.orchestrator.external_programs.mlflow_startup import add_mlflow_startup
+from ripieno.orchestrator.external_programs.script_hooks import add_script_hooks
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.check_environment import check_user_code, check_without_task
@@ -219,7 +219,7 @@ def make_command_executor(started: Started, spec: Spec, stopped: Callable[[], bo
             with socket.create_server((LOOPBACK, 0)) as listener:
                 return {}, {"port": listener.getsockname()[1]}
         (environment,) = build_environments(settings, work.params, LOOPBACK).values()
-        environment = add_mlflow_startup(environment, settings.tracking)
+        environment = add_script_hooks(environment, settings.tracking)
         arguments = expand_arguments(settings)
         try:
             code = subprocess.run(arguments, env=environment, check=False).returncode

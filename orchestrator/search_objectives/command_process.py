@@ -8,6 +8,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from functools import cache
 from math import inf
 from multiprocessing import AuthenticationError
 from multiprocessing.connection import Connection
@@ -20,9 +21,13 @@ import msgspec
 
 from ripieno.cluster.peer_host_connections import connect_to_peer, get_local_address, get_peer_hosts
 from ripieno.orchestrator.core.event_and_action_types import GRACE, Cause, Failure
-from ripieno.orchestrator.external_programs.environment import CommandSettings
+from ripieno.orchestrator.external_programs.arguments import format_for_hydra
+from ripieno.orchestrator.external_programs.environment import CommandSettings, expand_arguments
 from ripieno.orchestrator.external_programs.node_processes import POLL_S, NodeProcesses, find_free_port
+from ripieno.orchestrator.external_programs.script_hooks import HOOKS
+from ripieno.orchestrator.search_objectives import wandb_agent
 from ripieno.orchestrator.search_objectives.objective_function_runner import Failed, Returned
+from ripieno.orchestrator.search_objectives.shared_paths import RECORD, describe_shared_paths, record_named_files
 from ripieno.orchestrator.search_objectives.trial_api import (
     FOLDER_VARIABLE,
     METRICS_PREFIX,
@@ -31,22 +36,34 @@ from ripieno.orchestrator.search_objectives.trial_api import (
     Trial,
     parse_report,
 )
+from ripieno.orchestrator.spec.wandb_options import NO_METRIC
 from ripieno.orchestrator.storage.uris import join_uri
+from ripieno.run_logging.script_startup import ripieno_script_wandb
+from ripieno.run_logging.script_startup.ripieno_script_writes import WriteRecorder
 
 PENDING_REPORTS = 1000  # a command that is further ahead of the search blocks
+EARLY_TRIALS = 20  # trials after each of which a worker looks for shared paths; the summary covers all
 RUN_TAGS = "MLFLOW_RUN_CONTEXT"  # MLflow adds these tags to each run that a process starts
 STOPPED = Failure(Cause.CANCELLED, "the trial was stopped")
 _TERMINAL_CODES = re.compile(r"\x1b\[[\d;?]*[A-Za-z]")
 
 
 class CommandTrial(msgspec.Struct, frozen=True):
-    """The settings of one trial that all its hosts share. `variables` confine it to its cores and GPUs."""
+    """The settings of one trial that all its hosts share.
+
+    Attributes:
+        variables: They confine it to its cores and GPUs.
+        separates_outputs: Give Hydra the trial's folder, and record the files that the trial writes elsewhere.
+        sweep: Set if the command is the program of a W&B sweep.
+    """
 
     number: int
     config: dict[str, Any]
     variables: Mapping[str, str]
     ranks: int
     grace_s: float
+    separates_outputs: bool = False
+    sweep: wandb_agent.SweepSettings | None = None
 
 
 class CommandProcess:
@@ -66,6 +83,7 @@ class CommandProcess:
         self._messages: Queue[Report | Returned | Failed | Failure] = Queue(PENDING_REPORTS)
         self._failures: list[Failure] = []  # in the order of their arrival
         self._stopped = False
+        self._prints_metrics = False
         self._file = Path(trials_folder, f".reports-{trial.number}")
         self._earlier: Sequence[Report] | None = _merge_reports(self._file, journaled)
         self._thread = Thread(target=self._run, name="command trial", daemon=True)
@@ -94,7 +112,8 @@ class CommandProcess:
         if not self._failures:
             self._continue_at(inf)
         lost = [failure for failure in self._failures if failure.cause is Cause.LOST_NODE]
-        self._put((lost or self._failures)[0] if self._failures else Returned({}))
+        lacks_metric = self._trial.sweep and self._trial.sweep.metric == NO_METRIC
+        self._put((lost or self._failures)[0] if self._failures else Returned({NO_METRIC: 1.0} if lacks_metric else {}))
 
     def _run_on_hosts(self) -> None:
         settings = _prepare_trial(self._node, self._trials_folder, self._trial)
@@ -109,8 +128,12 @@ class CommandProcess:
             start = {"node": 0, "start": 0, "address": address, "port": find_free_port(), GRACE: self._trial.grace_s}
             for node, peer in enumerate(peers, start=1):
                 threads.submit(self._run_on_peer, peer, {**start, "node": node})
-            _, failure = NodeProcesses(settings, start, address, self._read_line, self._find_stop).run()
+            recorder = WriteRecorder(**_describe_writes(settings, self._trials_folder, self._trial))
+            with record_named_files(expand_arguments(settings) if self._trial.separates_outputs else (), recorder):
+                _, failure = NodeProcesses(settings, start, address, self._read_line, self._find_stop).run()
             self._failures += [failure] if failure else []
+        if self._trial.number < EARLY_TRIALS and describe_shared_paths(Path(self._trials_folder), settings.folder):
+            _warn_of_shared_paths(self._trials_folder, settings.folder)
 
     def _run_on_peer(self, peer: Connection, start: Mapping[str, Any]) -> None:
         try:
@@ -129,10 +152,14 @@ class CommandProcess:
 
     def _read_line(self, rank: int, stream: str, line: str) -> None:
         """Pass on a line. A report may follow a progress bar, but other text may mention its prefix."""
-        before, prefix, text = line.rpartition(METRICS_PREFIX)
+        is_logged = self._trial.sweep is not None and line.startswith(ripieno_script_wandb.PREFIX)
+        if is_logged and (rank or self._prints_metrics):  # a program that does both would count each step twice
+            return
+        before, prefix, text = line.rpartition(ripieno_script_wandb.PREFIX if is_logged else METRICS_PREFIX)
         if prefix and stream == "stdout" and not rank:
             try:
                 report = parse_report(json.loads(_TERMINAL_CODES.sub("", text)))
+                self._prints_metrics = not is_logged
                 self._continue_at(report.step or 0.0)
                 self._deliver([report], "a")
                 line = before
@@ -192,7 +219,7 @@ def _prepare_trial(node: CommandSettings, trials_folder: str, trial: CommandTria
     if parent := tracking.pop("MLFLOW_RUN_ID", ""):
         tracking[RUN_TAGS] = json.dumps({"mlflow.parentRunId": parent, "ripieno.trial": str(trial.number)})
     folder = Trial(trial.number, f"{trials_folder}/{trial.number}").folder
-    return msgspec.structs.replace(
+    settings = msgspec.structs.replace(
         node,
         ranks=trial.ranks,
         checkpoints=checkpoints,
@@ -200,6 +227,39 @@ def _prepare_trial(node: CommandSettings, trials_folder: str, trial: CommandTria
         config=trial.config,
         variables={**trial.variables, TRIAL_VARIABLE: str(trial.number), FOLDER_VARIABLE: str(folder)},
     )
+    hooks: dict[str, Any] = {}
+    if trial.separates_outputs:
+        hooks["hydra"] = {"folder": format_for_hydra(str(folder))}
+        hooks["writes"] = _describe_writes(settings, trials_folder, trial)
+    if trial.sweep:
+        hooks["wandb"] = {"metric": trial.sweep.metric, "mode": wandb_agent.get_mode()}
+        settings = _prepare_sweep(settings, trial.sweep, folder)
+    return msgspec.structs.replace(settings, variables={**settings.variables, HOOKS: json.dumps(hooks)})
+
+
+def _prepare_sweep(settings: CommandSettings, sweep: wandb_agent.SweepSettings, folder: Path) -> CommandSettings:
+    """Pass the hyperparameters as W&B's agent does, instead of appending them."""
+    return msgspec.structs.replace(
+        settings,
+        args=wandb_agent.expand_macros(settings.args, sweep, settings.config, folder),
+        argument_style="none",
+        variables={
+            **settings.variables,
+            **wandb_agent.write_config(sweep, settings.config, folder, settings.endpoint.run),
+        },
+    )
+
+
+def _describe_writes(settings: CommandSettings, trials_folder: str, trial: CommandTrial) -> dict[str, Any]:
+    """Return the arguments of a trial's `WriteRecorder`."""
+    own = [trials_folder, settings.checkpoints]
+    return {"file": str(Path(trials_folder, RECORD)), "trial": trial.number, "own": own}
+
+
+@cache
+def _warn_of_shared_paths(trials_folder: str, working_directory: str) -> None:
+    with suppress(OSError, ValueError):
+        sys.stderr.write(f"warning: {describe_shared_paths(Path(trials_folder), working_directory)}\n")
 
 
 def _print_line(trial: int, rank: int, line: str) -> None:

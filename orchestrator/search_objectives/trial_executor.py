@@ -28,6 +28,7 @@ from ripieno.orchestrator.search_objectives.function_process import FunctionProc
 from ripieno.orchestrator.search_objectives.objective_function_runner import Details, Failed, Restored, Returned, Start
 from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
 from ripieno.orchestrator.search_objectives.trial_api import METRICS_PREFIX, UNNAMED, Report, Trial
+from ripieno.orchestrator.search_objectives.wandb_agent import SweepSettings
 from ripieno.orchestrator.searching.objective_function_trial_requests import (
     ENDED,
     METRIC,
@@ -59,6 +60,7 @@ class ObjectiveSettings:
         folder: The working directory, if it exists on the worker's host.
         trials_folder: The parent of the trials' own folders.
         sampler, import_seed: See `FunctionSource`.
+        separates_outputs, sweep: See `CommandTrial`.
     """
 
     function: str
@@ -74,6 +76,8 @@ class ObjectiveSettings:
     grace_s: float
     prefetch: int
     import_seed: int | None = None
+    separates_outputs: bool = False
+    sweep: SweepSettings | None = None
 
 
 @dataclass(slots=True)
@@ -169,7 +173,10 @@ class ObjectiveExecutor:
         settings, number, config = self._settings, params["trial"], dict(params["config"])
         if settings.command:
             ranks = settings.command.ranks or len(params.get("gpus", ())) or 1
-            launch = CommandTrial(number, config, _build_environment(params, ranks), ranks, settings.grace_s)
+            variables = _build_environment(params, ranks)
+            launch = CommandTrial(
+                number, config, variables, ranks, settings.grace_s, settings.separates_outputs, settings.sweep
+            )
             journaled = [Report(*params["reported"])] if "reported" in params else []
             self._commands.add(command := CommandProcess(settings.command, settings.trials_folder, launch, journaled))
             return _Running(number, command)
@@ -308,7 +315,10 @@ class ObjectiveExecutor:
         metric = self._settings.metric
         if metric in trial.metrics:
             return None
-        if trial.metrics:
+        if self._settings.sweep:
+            logged = ", ".join(sorted(trial.metrics)) or "no number"
+            fix = f"Pass it to wandb.log, or correct the sweep's metric.name. The program logged: {logged}"
+        elif trial.metrics:
             fix = (
                 "Set search.metric to one of the metrics that the objective reported: "
                 f"{', '.join(sorted(trial.metrics))}"

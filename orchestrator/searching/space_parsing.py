@@ -38,12 +38,13 @@ class SpaceProblem(NamedTuple):
     why: str
 
 
-def read_space(declaration: Mapping[str, object]) -> tuple[Space, tuple[SpaceProblem, ...]]:
+def read_space(declaration: Mapping[str, object], *, is_flat: bool = False) -> tuple[Space, tuple[SpaceProblem, ...]]:
     """Parse a declaration. Return the space without its invalid parameters, and all errors.
 
     Args:
         declaration: Maps each name to one of `FORMS`, or to a Float, Int or Choice. An option of a choice may be a key
             whose value declares its conditional parameters; a non-string option is written {value: …, then: {…}}.
+        is_flat: Names are not paths, so one may contain another, as a config group of Hydra contains its keys.
     """
     faults: list[SpaceProblem] = []
     if not declaration:
@@ -54,7 +55,7 @@ def read_space(declaration: Mapping[str, object]) -> tuple[Space, tuple[SpacePro
     if (count := sum(1 for _ in walk_parameters(space))) > MAX_PARAMETERS:
         why = f"has {count:,} parameters, including conditional ones; the maximum is {MAX_PARAMETERS:,}. Remove some."
         return Space(()), (SpaceProblem((), why),)
-    faults.extend(_find_name_conflicts(space))
+    faults.extend(_find_name_conflicts(space, is_flat=is_flat))
     return space, tuple(faults)
 
 
@@ -213,7 +214,7 @@ def _iterate_options(value: Sequence[Any] | Mapping[Any, Any]) -> Iterator[tuple
         yield (number, option["value"], option["then"]) if is_long_form else (number, option, {})
 
 
-def _find_name_conflicts(space: Space) -> Iterator[SpaceProblem]:
+def _find_name_conflicts(space: Space, *, is_flat: bool) -> Iterator[SpaceProblem]:
     """Find parameters that can be active together although their names are equal or nested."""
     for (keys, first), (other_keys, second) in combinations(walk_parameters(space), 2):
         name, other = first.name, second.name
@@ -229,7 +230,7 @@ def _find_name_conflicts(space: Space) -> Iterator[SpaceProblem]:
                 other_keys,
                 f"is declared twice, so a trial could get two values for {name}. Remove one of the declarations.",
             )
-        else:
+        elif not is_flat:
             yield SpaceProblem(
                 other_keys,
                 f"cannot be searched together with {name}, because one of these keys contains the other. Remove one "

@@ -19,6 +19,7 @@ from ripieno.orchestrator.spec.distributed_backend_options import TRAINER, Train
 from ripieno.orchestrator.spec.schema_generation import TrainSection, add_choices
 from ripieno.orchestrator.spec.shared_sections import ByMetric, OneOf, Optimizer, Section, VerbSection, Workers
 from ripieno.orchestrator.spec.train_section import Schedule
+from ripieno.orchestrator.spec.wandb_options import NO_METRIC, WandbOptions
 
 MAX_TRIALS_PER_WORKER = 64
 """Limit on the trials that share a worker by `trial_resources`."""
@@ -288,6 +289,11 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
     grace_s: float = Field(
         default=5.0, ge=0, le=540, description="seconds from SIGTERM to SIGKILL when search.command is stopped"
     )
+    wandb: WandbOptions | None = Field(
+        default=None,
+        description="if set, search.command reads wandb.config and reports by wandb.log, and gets arguments only at "
+        "W&B's macros, such as ${args}. A W&B sweep file sets it",
+    )
 
     @model_validator(mode="before")
     @classmethod
@@ -309,6 +315,8 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         """Let an objective's bare number count as the metric, which `mode` allows, if the user named either of them."""
         if not (value.get("objective") or value.get("command")):
             return value
+        if "metric" not in value and "mode" not in value and value.get("wandb") is not None:
+            return {**value, "metric": NO_METRIC, "mode": "max"}
         if "metric" not in value:
             return {**value, "metric": "value"} if value.get("mode") else value
         inferred = "mode" not in value and isinstance(value["metric"], str) and infer_direction(value["metric"])
@@ -320,6 +328,11 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         if self.confirm is None:
             return 0, 0
         return (1, 1) if self.folds else (self.confirm.top, self.confirm.seeds)
+
+    @property
+    def has_metric(self) -> bool:
+        """False for a sweep without a metric, which has no winner."""
+        return self.wandb is None or self.metric != NO_METRIC
 
     @property
     def pickled(self) -> bool:

@@ -10,15 +10,26 @@ from typing import Any
 from ripieno.orchestrator.spec.validation_errors import Keys, format_keys, format_value
 
 KEYS = ("program", "command", "method", "metric", "parameters", "early_terminate", "run_cap", "project")
-COMMENTS = ("name", "description")
+WITHOUT_EFFECT = ("name", "description", "entity", "controller")
 METHODS = {"grid": "grid", "random": "random", "bayes": "tpe"}
 GOALS = {"minimize": "min", "maximize": "max"}
-STYLES = {"${args}": "options", "${args_no_boolean_flags}": "flags", "${args_no_hyphens}": "hydra"}
-RANGES = {"uniform": "float", "int_uniform": "int", "log_uniform_values": "log", "log_uniform": "log", "q_uniform": ""}
+ARGUMENT_MACROS = (
+    *("${args}", "${args_no_boolean_flags}", "${args_no_equals}", "${args_json}", "${args_json_file}"),
+    *("${args_no_hyphens}", "${args_append_hydra}", "${args_override_hydra}"),
+)
+RANGES = {
+    "int_uniform": "int",
+    **dict.fromkeys(("uniform", "q_uniform"), "float"),
+    **dict.fromkeys(("log_uniform", "log_uniform_values", "q_log_uniform", "q_log_uniform_values"), "log"),
+}
 MAX_GRID_VALUES = 1000
 
 LOCATIONS = {"space": "parameters", "trials": "run_cap", "command": "command", "metric": "metric", "method": "method"}
 """The sweep's key from which each key of `search` comes."""
+
+
+def _join_names(keys: Keys) -> str:
+    return ".".join(map(str, keys[1::2]))
 
 
 def is_sweep(data: Mapping[str, Any]) -> bool:
@@ -35,18 +46,16 @@ class SweepReader:
 
     def __init__(self, sweep: Mapping[str, Any]) -> None:
         self.problems: list[tuple[Keys, str]] = []
-        self._read_mapping(sweep, (), (*KEYS, *COMMENTS))
-        metric = self._read_mapping(sweep.get("metric"), ("metric",), ("name", "goal"))
+        self._options: dict[str, Any] = {"nested": [], "q": {}}  # of `search.wandb`
+        self._read_mapping(sweep, (), (*KEYS, *WITHOUT_EFFECT))
         self._method = self._look_up(sweep.get("method"), ("method",), METHODS)
-        command, self._style = self._read_command(sweep)
         search = {
-            "command": command,
-            "argument_style": self._style,
+            "command": self._read_command(sweep),
             "workers": 1,
-            "metric": metric.get("name"),
-            "mode": self._look_up(metric.get("goal", "minimize"), ("metric", "goal"), GOALS),
+            **self._read_metric(sweep),
             "method": self._read_method(sweep.get("early_terminate")),
             "space": dict(self._read_parameters(sweep["parameters"], ("parameters",))),
+            "wandb": self._options,
             **({"trials": sweep["run_cap"]} if "run_cap" in sweep else {}),
         }
         self.spec = {"search": search, **({"tracking": {"experiment": sweep["project"]}} if "project" in sweep else {})}
@@ -67,34 +76,44 @@ class SweepReader:
             self._reject(keys, f"is {'missing' if value is None else format_value(value)}. Use {' or '.join(table)}.")
         return found
 
-    def _read_command(self, sweep: Mapping[str, Any]) -> tuple[list[str], str | None]:
+    def _read_metric(self, sweep: Mapping[str, Any]) -> dict[str, Any]:
+        if sweep.get("metric") is None:
+            if self._method == "tpe" or sweep.get("early_terminate"):
+                self._reject(("metric",), "is missing, but bayes and early_terminate compare trials. Name a metric.")
+            return {}
+        metric = self._read_mapping(sweep["metric"], ("metric",), ("name", "goal", "target"))
+        self._options["target"] = metric.get("target")
+        mode = self._look_up(metric.get("goal", "minimize"), ("metric", "goal"), GOALS)
+        return {"metric": metric.get("name"), "mode": mode}
+
+    def _read_command(self, sweep: Mapping[str, Any]) -> list[str]:
         words = sweep.get("command", ["${env}", "${interpreter}", "${program}", "${args}"])
-        words = [*map(str, words)] if isinstance(words, list) else []
+        if not isinstance(words, list) or not words:
+            self._reject(("command",), f"is {format_value(words)}, but must be a list of arguments.")
+            return []
         macros = {"${env}": "env", "${interpreter}": "python", "${program}": str(sweep.get("program"))}
         if "${program}" in words and not sweep.get("program"):
             self._reject(("program",), "is missing. Name the script, such as train.py.")
-        for number, word in enumerate(words):
-            if "${" in word and word not in (*macros, *STYLES):
-                self._reject(
-                    ("command", number), f"Ripieno does not support {word}. Use {', '.join([*macros, *STYLES])}."
-                )
-        styles = [STYLES[word] for word in words if word in STYLES]
-        if len(styles) != 1 or words[-1] not in STYLES:
-            self._reject(("command",), f"must be a list that ends with one of {', '.join(STYLES)}.")
-        return [macros.get(word, word) for word in words if word not in STYLES], next(iter(styles), None)
+        known = [*macros, *ARGUMENT_MACROS]
+        for number, word in enumerate(map(str, words)):
+            if word.startswith("${") and word.endswith("}") and word not in known and "${envvar:" not in word:
+                self._reject(("command", number), f"Ripieno does not support {word}. Use {', '.join(known)}.")
+        return [macros.get(word, word) for word in map(str, words)]
 
     def _read_method(self, early: Any) -> Any:
+        method = {"grid": {"values": MAX_GRID_VALUES}} if self._method == "grid" else self._method
         if early is None:
-            return {"grid": {"values": MAX_GRID_VALUES}} if self._method == "grid" else self._method
+            return method
         keys = ("early_terminate",)
         early = self._read_mapping(early, keys, ("type", "min_iter", "max_iter", "s", "eta"))
         self._look_up(early.get("type"), (*keys, "type"), {"hyperband": "asha"})
-        if self._method == "grid":
-            self._reject(keys, "is not supported with method grid. Remove it, or use random or bayes.")
         with suppress(KeyError, TypeError, ValueError, ArithmeticError):
             eta = float(early.get("eta", 3))
-            first = early.get("min_iter") or early["max_iter"] / eta ** early["s"]
-            return {"asha": {"eta": eta, "first": first, "propose": "tpe" if self._method == "tpe" else "evenly"}}
+            rungs = {"eta": eta, "first": early.get("min_iter") or early["max_iter"] / eta ** early["s"]}
+            if self._method != "grid":
+                return {"asha": {**rungs, "propose": "tpe" if self._method == "tpe" else "evenly"}}
+            self._options["early_terminate"] = rungs
+            return method
         return self._reject(keys, "needs the number min_iter, or the numbers max_iter and s.")
 
     def _read_parameters(self, parameters: Any, above: Keys) -> Iterator[tuple[str, Any]]:
@@ -102,10 +121,11 @@ class SweepReader:
             keys = (*above, name)
             if isinstance(given, Mapping) and "parameters" in given:
                 self._read_mapping(given, keys, ("parameters",))
+                self._options["nested"].append(_join_names(keys))
                 yield from self._read_parameters(given["parameters"], (*keys, "parameters"))
             elif isinstance(given, Mapping):
                 read = self._read_choice if "value" in given or "values" in given else self._read_range
-                yield ".".join(map(str, keys[1::2])), read(given, keys)
+                yield _join_names(keys), read(given, keys)
             else:
                 self._read_mapping(given, keys)
 
@@ -113,26 +133,25 @@ class SweepReader:
         key, kind = ("values", "categorical") if "values" in given else ("value", "constant")
         self._read_mapping(given, keys, (key, "distribution"))
         self._look_up(given.get("distribution", kind), (*keys, "distribution"), {kind: kind})
-        values = given[key] if key == "values" else [given[key]]
-        if isinstance(values, list) and self._style != "hydra":  # W&B's agent passes True, False and None
-            as_text = (type(None), *([bool] if self._style == "options" else []))
-            values = [str(value) if isinstance(value, as_text) else value for value in values]
-        return {"choice": values}
+        return {"choice": given[key] if key == "values" else [given[key]]}
 
     def _read_range(self, given: Mapping[str, Any], keys: Keys) -> Any:
         ends: list[Any] = [given.get("min"), given.get("max")]
         name = given.get("distribution", "int_uniform" if all(type(end) is int for end in ends) else "uniform")
         if (kind := self._look_up(name, (*keys, "distribution"), RANGES)) is None:
             return None
-        self._read_mapping(given, keys, ("distribution", "min", "max", *(() if kind else ("q",))))
+        is_rounded = name.startswith("q_")
+        self._read_mapping(given, keys, ("distribution", "min", "max", *(("q",) if is_rounded else ())))
         with suppress(TypeError, ValueError, ArithmeticError):
             low, high = map(float, ends)
-            if self._method == "grid" and kind and (kind != "int" or high - low >= MAX_GRID_VALUES):
-                self._reject(keys, "has too many values for method grid. List them under `values`.")
-            if kind:
-                return {kind: [exp(low), exp(high)] if name == "log_uniform" else [low, high]}
             step = given.get("q", 1)
-            if len(multiples := range(round(low / step), round(high / step) + 1)) > MAX_GRID_VALUES:
-                return self._reject((*keys, "q"), f"gives more than {MAX_GRID_VALUES:,} values. Raise it.")
-            return {"choice": [round(multiple * step, 12) for multiple in multiples]}
+            if name == "q_uniform":
+                multiples = range(round(low / step), round(high / step) + 1)
+                if len(multiples) <= MAX_GRID_VALUES:
+                    return {"choice": [round(multiple * step, 12) for multiple in multiples]}
+            if self._method == "grid" and (kind != "int" or high - low >= MAX_GRID_VALUES):
+                self._reject(keys, "has too many values for method grid. List them under `values`.")
+            if is_rounded:
+                self._options["q"][_join_names(keys)] = step
+            return {kind: [exp(low), exp(high)] if name.endswith("log_uniform") else [low, high]}
         return self._reject(keys, "needs `value`, `values`, or the numbers `min` and `max`.")

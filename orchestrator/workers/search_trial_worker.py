@@ -32,6 +32,7 @@ from ripieno.orchestrator.external_programs.environment import CommandSettings, 
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.search_objectives.command_process import run_for_first_host
 from ripieno.orchestrator.search_objectives.trial_executor import ObjectiveExecutor, ObjectiveSettings
+from ripieno.orchestrator.search_objectives.wandb_agent import SweepSettings
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.spec.external_program_section import find_launcher
@@ -66,6 +67,8 @@ def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str
         search.grace_s,
         search.prefetch,
         import_seed=spec.seed if behaviors.seeds_objective_import(spec.behavior) else None,
+        separates_outputs=behaviors.separates_trial_outputs(spec.behavior),
+        sweep=SweepSettings(search.metric, search.wandb.nested) if search.wandb else None,
     )
 
 

@@ -10,7 +10,7 @@ import mlflow
 import pytest
 from mlflow import MlflowClient
 
-from ripieno.orchestrator.external_programs.mlflow_startup import add_mlflow_startup
+from ripieno.orchestrator.external_programs.script_hooks import add_script_hooks
 from tests.support.forked_command import start_command
 from tests.support.tracked_runs import only_run, sqlite_uri
 
@@ -85,7 +85,7 @@ def list_trials(client):
 
 
 def run_script(text, tracking, *arguments, options=(), **variables):
-    environment = add_mlflow_startup({**os.environ, **tracking, **variables}, tracking)
+    environment = add_script_hooks({**os.environ, **tracking, **variables}, tracking)
     command = [sys.executable, *options, "-c", f"import os, sys\n{text}", *arguments]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

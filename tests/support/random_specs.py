@@ -219,7 +219,7 @@ NOT_VARIED = {
     *("compile", "tf32", "activation_checkpointing", "profile"),  # see tests/integration/test_compute_options.py
     *("sparse", "watch"),  # see tests/integration/test_step_hooks.py
     *("objective", "command", "trial_resources"),  # without a task
-    *("reuse_processes", "argument_style", "processes", "grace_s"),  # likewise
+    *("reuse_processes", "argument_style", "processes", "grace_s", "wandb"),  # likewise
     *("extends", "inherited_trials"),  # see tests/integration/test_search_api.py
     *("weighting", "client_state", "target"),  # see tests/integration/test_federated_experiments.py
     "balance",  # needs leases; see tests/simulation/test_balanced_tasks.py

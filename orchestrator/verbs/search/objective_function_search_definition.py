@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
@@ -12,6 +12,7 @@ from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.core.event_and_action_types import GIVEN, Ref
 from ripieno.orchestrator.quorum import First
 from ripieno.orchestrator.result_files.result_writer_interface import Pairs
+from ripieno.orchestrator.search_objectives.wandb_agent import get_mode
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.objective_function_trial_requests import PICKLE
 from ripieno.orchestrator.searching.pruners import HalvingPruner, MedianPruner, Pruner
@@ -65,6 +66,8 @@ def _build_strategy(spec: Spec) -> ObjectiveTrials:
         keep=search.keep,
         needs_checkpoints=search.method.name == "pbt",
         behavior=spec.behavior,
+        multiples=search.wandb.q if search.wandb else {},
+        target=search.wandb.target if search.wandb else None,
         **build_limits(spec),
     )
     pruner, first = _build_pruner(search), len(settings.earlier)
@@ -73,7 +76,7 @@ def _build_strategy(spec: Spec) -> ObjectiveTrials:
         sampler = {"name": search.sampler, **options}
         study = OptunaStudy(build_scope(spec), sampler, search.direction, search.objectives, first)
         return ObjectiveTrials(settings, study, pruner)
-    searcher = build_searcher(spec) if pruner is None else _build_sampler(spec)
+    searcher = build_searcher(spec) if pruner is None or search.method.name == "grid" else _build_sampler(spec)
     return ObjectiveTrials(settings, adapt_searcher(searcher, first), pruner)
 
 
@@ -84,6 +87,8 @@ def _build_pruner(search: Search) -> Pruner | None:
         case "asha":
             first = options.first or (steps / options.eta**2 if steps < inf else 1.0)
             return HalvingPruner(options.eta, [first], [1.0], steps)
+        case "grid" if search.wandb and (early := search.wandb.early_terminate):
+            return HalvingPruner(early.eta, [early.first], [1.0], steps)
         case "hyperband":
             return HalvingPruner(options.eta, *plan_brackets(steps, options.eta, options.brackets), steps)
         case "median":
@@ -116,13 +121,31 @@ def _describe(spec: Spec) -> Pairs:
     search = get_search_section(spec)
     command = sanitize_text(redact_credentials(shlex.join(search.command or ())), 1000)
     steps = f" of {format_count(search.epochs, 'steps')}" if search.max_step < inf else ""
+    criterion = f"{'highest' if search.direction == 'max' else 'lowest'} {search.metric}"
     return [
         ("command", command) if command else ("objective", format_task(spec.model_dump())),
         ("workers", f"{search.workers}"),
         ("search", f"{search.method}, {describe_trial_count(spec, steps)}"),
-        ("chosen by", f"{'highest' if search.direction == 'max' else 'lowest'} {search.metric}"),
+        ("chosen by", criterion if search.has_metric else "nothing, because the sweep has no metric"),
         *describe_space(search),
+        *_describe_sweep(spec),
     ]
+
+
+def _describe_sweep(spec: Spec) -> Iterator[tuple[str, str]]:
+    search = get_search_section(spec)
+    if (sweep := search.wandb) is None:
+        return
+    for name, multiple in sweep.q.items():
+        yield "", f"{name} is rounded to multiples of {multiple:g}"
+    if early := sweep.early_terminate:
+        yield "early stopping", f"asha (first {early.first:g}, eta {early.eta:g})"
+    if sweep.target is not None:
+        yield "target", f"the search ends once a trial finishes with {search.metric} {sweep.target:g} or better"
+    yield "W&B", f"the program gets wandb.config and reports by wandb.log; its runs are {get_mode()}"
+    if search.method.name != "grid" and not search.extends:
+        fix = f"pass --set seed={spec.seed + 1} or --set search.extends=RUN"
+        yield "seed", f"{spec.seed}, so each run of this sweep draws the same random values. For new ones, {fix}"
 
 
 def _plan_dry_run(spec: Spec) -> NoReturn:

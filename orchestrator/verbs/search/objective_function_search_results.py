@@ -6,6 +6,7 @@ import io
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from shutil import rmtree
 from typing import TYPE_CHECKING
 from zipfile import ZipFile
@@ -13,10 +14,16 @@ from zipfile import ZipFile
 from ripieno.cluster.zip_archives import extract_files
 from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.search_objectives.shared_paths import describe_shared_paths
 from ripieno.orchestrator.searching.objective_function_trial_requests import SECONDS
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import ChildRun
+from ripieno.orchestrator.verbs.search.failed_leaders import (
+    find_failed_leaders,
+    summarize_failed_leaders,
+    tag_failed_leaders,
+)
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
     TRIALS,
     TrialRow,
@@ -73,11 +80,22 @@ def write_objective_results(finished: FinishedRun) -> Results:
     objectives = SearchObjectives(search.metric, search.direction, search.objectives)
     write_trial_files(rows, objectives, best[0].trial if best else -1, folder)
     write_importance(estimate_importance(search, list(state.trials.values())), folder)
-    tags = {"ripieno.chosen_trial": str(best[0].trial), "ripieno.chosen": json.dumps(best[0].config)} if best else {}
     children = [_build_child_run(row, search.metric) for row in best]
-    return Results(
-        children, tags, [*_summarize(strategy, rows, best), ("table", f"results/{TRIALS} in the run's folder")]
-    )
+    trials_folder = finished.files.path / "trials"
+    tags: dict[str, str] = {}
+    summary = [*_summarize_trials(strategy, rows)]
+    if not search.has_metric:
+        summary.append(("chosen", "none, because the sweep has no metric. The table has the logged metrics"))
+    elif best:
+        chosen = best[0]
+        leaders = find_failed_leaders(state.trials, chosen.trial, search.direction)
+        tags = {"ripieno.chosen_trial": str(chosen.trial), "ripieno.chosen": json.dumps(chosen.config)}
+        tags |= tag_failed_leaders(leaders)
+        summary += _summarize_choice(rows, chosen, search.metric, trials_folder / str(chosen.trial))
+        summary += summarize_failed_leaders(leaders)
+    if shared := describe_shared_paths(trials_folder, str(Path.cwd())):
+        summary.append(("warning", shared))
+    return Results(children, tags, [*summary, ("table", f"results/{TRIALS} in the run's folder")])
 
 
 def _build_rows(strategy: ObjectiveTrials, keep: int) -> list[TrialRow]:
@@ -120,29 +138,25 @@ def _build_child_run(row: TrialRow, metric: str) -> ChildRun:
     return ChildRun(f"trial-{row.trial}", f"trial {row.trial}", params, metrics, row.began_s, row.ended_s)
 
 
-def _summarize(strategy: ObjectiveTrials, rows: Sequence[TrialRow], best: Sequence[TrialRow]) -> Pairs:
-    state, metric = strategy.progress, strategy.settings.metric
+def _summarize_trials(strategy: ObjectiveTrials, rows: Sequence[TrialRow]) -> Pairs:
+    state = strategy.progress
     counts = ", ".join(f"{count:,} {status}" for status, count in sorted(Counter(row.status for row in rows).items()))
     causes = count_causes(state.trials.values(), (Status.FAILED, Status.DIVERGED))
-    chosen = [
-        pair
-        for row in best[:1]
-        for pair in (("chosen", f"trial {row.trial}, {metric} {row.value:.4g}"), ("", format_config(row.config)))
-    ]
-    values = [row.value for row in rows if row.value is not None]
-    if len(values) > 1 and len(set(values)) == 1:
-        chosen.append(
-            (
-                "warning",
-                f"all {len(values):,} trials have the same {metric}; check that the hyperparameters reach your code",
-            )
-        )
     if strategy.settings.earlier:
         counts += f"; {len(rows) - len(strategy.settings.earlier):,} of them new"
     return [
         ("trials", f"{len(rows):,}: {counts}{f'; ended by {state.ended_by}' if state.ended_by else ''}"),
         *(("" if number else "failed trials", cause) for number, cause in enumerate(causes)),
         *warn_of_failed_majority([row.status for row in rows]),
-        *chosen,
-        *summarize_front(rows, metric),
     ]
+
+
+def _summarize_choice(rows: Sequence[TrialRow], chosen: TrialRow, metric: str, folder: Path) -> Pairs:
+    summary = [("chosen", f"trial {chosen.trial}, {metric} {chosen.value:.4g}"), ("", format_config(chosen.config))]
+    if any(folder.glob("*")):
+        summary.append(("its files", f"trials/{chosen.trial} in the run's folder"))
+    values = [row.value for row in rows if row.value is not None]
+    if len(values) > 1 and len(set(values)) == 1:
+        why = f"all {len(values):,} trials have the same {metric}; check that the hyperparameters reach your code"
+        summary.append(("warning", why))
+    return [*summary, *summarize_front(rows, metric)]

@@ -17,7 +17,7 @@ from ripieno.orchestrator.external_programs.arguments import READS_ARGUMENTS
 from ripieno.orchestrator.external_programs.placeholders import BUILT_IN, PLACEHOLDER, find_script, list_placed_names
 from ripieno.orchestrator.search_objectives.function_process import FunctionProcess, LoadFailed
 from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
-from ripieno.orchestrator.searching.search_space import Space
+from ripieno.orchestrator.searching.search_space import Float, Space
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.spec import Search, Spec
@@ -85,6 +85,7 @@ def validate_objective_search(spec: Spec) -> Iterator[Violation]:
         if getattr(search, key):
             yield reject(("search", key), f"needs search.space, which an Optuna objective lacks. {fix}.")
     yield from _validate_launch(spec, search, space) if search.command else ()
+    yield from _validate_sweep(search, space) if search.command else ()
     yield from _validate_method(search)
     yield from _validate_trial_resources(spec, search, space)
 
@@ -124,7 +125,7 @@ def _validate_launch(spec: Spec, search: Search, space: Space) -> Iterator[Viola
     command, hosts = search.command or [], ("resources", "per_worker", "hosts")
     unplaced = sorted({parameter.name for _, parameter in walk_parameters(space)} - list_placed_names(command))
     script = find_script(command) if behaviors.formats_command_arguments(spec.behavior) else None
-    if script is not None and unplaced and not READS_ARGUMENTS.search(command[script]):
+    if script is not None and unplaced and not search.wandb and not READS_ARGUMENTS.search(command[script]):
         why = (
             f"is a shell script that would never receive {', '.join(unplaced)}. Write {{{unplaced[0]}}} where its "
             'value belongs, or "$@" for all values as options.'
@@ -137,6 +138,24 @@ def _validate_launch(spec: Spec, search: Search, space: Space) -> Iterator[Viola
         yield reject(
             COMMAND, f"uses {launcher}, which cannot find the other hosts. Start the script with python.", hosts
         )
+
+
+def _validate_sweep(search: Search, space: Space) -> Iterator[Violation]:
+    if (sweep := search.wandb) is None:
+        return
+    keys: Keys = ("search", "wandb")
+    if search.argument_style != "options":
+        why = "does not apply to a W&B sweep. Use a macro such as ${args_no_hyphens} in its command."
+        yield reject(("search", "argument_style"), why, keys)
+    if sweep.early_terminate and (search.method.name != "grid" or search.prefetch > 1):
+        why = "needs method grid, without search.prefetch. For other searches, use method asha."
+        yield reject((*keys, "early_terminate"), why, METHOD)
+    if not search.has_metric and (search.method.name not in ("grid", "random", "sobol") or sweep.early_terminate):
+        yield reject(("search", "metric"), "is missing, but the search method compares trials. Name a metric.", METHOD)
+    ranges = [parameter.name for _, parameter in walk_parameters(space) if isinstance(parameter.domain, Float)]
+    for name in sweep.q:
+        if name not in ranges:
+            yield reject((*keys, "q", name), "is not a float or log range of search.space. Remove it.")
 
 
 def _validate_method(search: Search) -> Iterator[Violation]:
@@ -199,7 +218,7 @@ def _validate_trial_resources(spec: Spec, search: Search, space: Space) -> Itera
 def check_objective_search(spec: Spec) -> Iterator[Violation]:
     """Load the function in a child process, or look up the command's program."""
     search = get_search_section(spec)
-    space, faults = read_space(search.space)
+    space, faults = read_space(search.space, is_flat=bool(search.command))
     if not faults:
         space = apply_constraints(spec, space)
         warn_of_unknown_choices(space)

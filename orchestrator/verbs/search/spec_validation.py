@@ -33,7 +33,7 @@ SPACE: Keys = ("search", "space")
 SHORT_RUN_OPTIONS = ("updates", "late", "renew", "share_steps", "group_by", "warm_up", "confident")
 """Options that apply only to short runs, not to a supernet."""
 
-COMMAND_KEYS = ("argument_style", "processes", "grace_s")
+COMMAND_KEYS = ("argument_style", "processes", "grace_s", "wandb")
 
 NO_WARM_START = ("grid", "pbt", "autohas")
 
@@ -82,7 +82,7 @@ def validate_sampling(spec: Spec) -> Iterator[Violation]:
     """Apply the rules that hold for a task, a function and a command alike."""
     search = spec.search
     assert search is not None
-    space, faults = read_space(search.space)
+    space, faults = read_space(search.space, is_flat=bool(search.command))
     if not search.is_optuna and "space" not in search.model_fields_set:
         yield Violation((SPACE,), "search.space: missing")
     elif not search.is_optuna:

@@ -32,6 +32,11 @@ from ripieno.orchestrator.verbs.search.earlier_search import (
     list_extended_trials,
     resolve_earlier_search,
 )
+from ripieno.orchestrator.verbs.search.failed_leaders import (
+    find_failed_leaders,
+    summarize_failed_leaders,
+    tag_failed_leaders,
+)
 from ripieno.orchestrator.verbs.search.preflight_checks import check_search, get_trial_defaults, plan_dry_run
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import TrialRow, format_config_value
 from ripieno.orchestrator.verbs.search.spec_validation import uses_supernet, validate_search
@@ -153,17 +158,36 @@ def _write_results(finished: FinishedRun) -> Results:
     shares = estimate_importance(get_search_section(finished.spec), list(trials.table.trials.values()))
     write_importance(shares, finished.files.results)
     lineage = build_start_lineage(finished, get_search_section(finished.spec).start)
+    leaders = _find_failed_leaders(trials)
     tags = {
         "ripieno.chosen_trial": str(chosen.trial),
         "ripieno.chosen": json.dumps(chosen.config),
+        **tag_failed_leaders(leaders),
         **lineage.tags,
     }
     return Results(
         children=kept.children,
         tags=tags,
-        rows=[*_summarize_trials(trials, rows, get_unit(finished.spec)), *kept.rows, *_write_table(finished, trials)],
+        rows=[
+            *_summarize_trials(trials, rows, get_unit(finished.spec)),
+            *summarize_failed_leaders(leaders),
+            *kept.rows,
+            *_write_table(finished, trials),
+        ],
         parents=lineage.parents,
     )
+
+
+def _find_failed_leaders(trials: TrialSearch) -> dict[int, str]:
+    """Describe the trials that failed while they led, and the finalists that lost because a retraining failed."""
+    chosen, plan = trials.chosen.trial, trials.settings.plan
+    leaders = find_failed_leaders(trials.table.trials, chosen, plan.mode)
+    for run in trials.confirmation.runs:
+        number = trials.candidates[run.candidate]
+        score = trials.table.trials[number].score
+        if run.cause and number != chosen and score >= trials.table.trials[chosen].score:
+            leaders.setdefault(number, f"led with {plan.to_metric(score):.4g}, but its retraining failed: {run.cause}")
+    return leaders
 
 
 def _write_table(finished: FinishedRun, trials: TrialSearch) -> Pairs:

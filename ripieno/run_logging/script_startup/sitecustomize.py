@@ -1,6 +1,9 @@
-"""Adapts MLflow once a command's script imports it, and then runs the `sitecustomize` that this one hides."""
+"""Installs the hooks of a command's script, and then runs the `sitecustomize` that this one hides."""
 
+import json
+import os
 import sys
+from functools import partial
 from importlib import import_module
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
@@ -8,7 +11,15 @@ from os.path import dirname
 
 
 def _start() -> None:
-    import_module("ripieno_import_hook").call_after_import("mlflow", import_module("ripieno_script_mlflow").install)
+    call_after_import = import_module("ripieno_import_hook").call_after_import
+    for name, arguments in json.loads(os.environ.get("RIPIENO_SCRIPT_HOOKS", "{}")).items():
+        module = import_module(f"ripieno_script_{name}")
+        if name == "writes":
+            recorder = module.WriteRecorder(**arguments)
+            sys.addaudithook(recorder.audit)
+            call_after_import("torch", recorder.wrap_torch_save)
+        else:
+            call_after_import(name, partial(module.install, **arguments))
     sys.path[:] = [folder for folder in sys.path if folder != dirname(__file__)]  # noqa: PTH120  # imports less
     spec = PathFinder.find_spec(__name__)
     if spec is not None and spec.loader is not None:

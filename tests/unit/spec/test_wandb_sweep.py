@@ -34,22 +34,32 @@ def test_a_sweep_becomes_a_search_over_its_program(read):
         "dropout": {"float": [0, 0.5]},
         "optimizer.lr": {"log": [math.exp(-3), 1]},
         "batch-size": {"choice": [16, 32, 48]},
-        "augment": {"choice": ["True"]},
+        "augment": {"choice": [True]},
     }
-    assert (search.command[-2:], search.trials, search.workers, search.mode) == (["python", "train.py"], 50, 3, "min")
+    assert (search.trials, search.workers, search.mode) == (50, 3, "min")
+    assert search.command == ["env", "python", "train.py", "${args}"]
+    assert search.wandb.nested == ["optimizer"]
     assert (search.method.name, search.method.options.first, search.sampler) == ("asha", 3, "tpe")
-    assert read(command=["./fit", "${args_no_hyphens}"]).argument_style == "hydra"
+
+
+def test_keys_that_change_no_trial_are_accepted(read):
+    assert read(entity="team", name="first", description="text", controller={"type": "local"}) == read()
+
+
+def test_a_config_group_is_searched_with_a_key_inside_it(read):
+    parameters = {"solver": {"values": ["sgd", "adam"]}, "solver.rate": {"min": 0.01, "max": 0.1}}
+    assert list(read(parameters=parameters).space) == ["solver", "solver.rate"]
 
 
 @pytest.mark.parametrize(
     ("changes", "keys"),
     [
-        ({"entity": "team"}, ("entity",)),
+        ({"scheduler": {"job": "a"}}, ("scheduler",)),
         ({"method": ["bayes"]}, ("method",)),
-        ({"metric": {"name": "score", "target": 1}}, ("metric", "target")),
+        ({"metric": {"name": "score", "impute": "worst"}}, ("metric", "impute")),
         ({"metric": None}, ("metric",)),
-        ({"command": ["fit", "${args_json}", "${args}"]}, ("command", 1)),
-        ({"command": ["tool", "${args}", "fit"]}, ("command",)),
+        ({"command": ["fit", "${args_yaml}", "${args}"]}, ("command", 1)),
+        ({"command": "tool ${args}"}, ("command",)),
         ({"early_terminate": {"type": "hyperband"}}, ("early_terminate",)),
         ({"parameters": [1]}, ("parameters",)),
         ({"parameters": {"x": 1}}, ("parameters", "x")),

@@ -24,12 +24,13 @@ from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training impo
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial, TrialTable
 
 
-class Run(Struct):
+class Run(Struct, omit_defaults=True):
     """One retraining of a candidate. `score` is None until it ends, and WORST if it diverged or failed."""
 
     candidate: int
     weights: Ref = NONE
     score: float | None = None
+    cause: str = ""  # why it failed
 
 
 class RankedCandidate(NamedTuple):
@@ -83,6 +84,7 @@ class Confirmation(Struct):
         if chain.is_finished:
             run = self.runs[chain.key]
             run.weights, run.score = chain.weights, plan.score(plan.value(completed))
+            run.cause = completed.result.failure.message if completed.result.failure else ""
         return chain
 
     @property

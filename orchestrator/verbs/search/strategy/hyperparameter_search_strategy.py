@@ -325,6 +325,8 @@ class TrialSearch(Strategy):
             )
             trial.cause = text or self._state.metric_error
             trial.status = status
+            if trial.points:
+                trial.continued_at = trial.points[-1][0], plan.score(trial.points[-1][1])
             self._count_failed(chain.key, failure)
             self.searcher.failed(chain.key)
         else:

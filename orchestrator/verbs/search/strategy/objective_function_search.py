@@ -219,6 +219,7 @@ class ObjectiveTrials(Strategy):
             if not resources.allocate(active.allocation, others):
                 return False
         active.worker, active.seconds, active.progressed_s = worker, 0.0, 0.0
+        state.trials[state.queued[0]].note_continuation()
         placed.append(state.queued.pop(0))
         items.append(self._make_work(RUN_TRIAL, placed[-1], worker, start=True))
         return True
@@ -233,14 +234,14 @@ class ObjectiveTrials(Strategy):
             )
         continues = source.trial == number if source else not self.settings.needs_checkpoints
         if (trial := state.trials.get(number)) is None:
-            state.trials[number] = Trial(dict(segment.config), state.now_s)
+            state.trials[number] = Trial(self.settings.round_config(segment.config), state.now_s)
         elif continues and (trial.status is Status.DONE or trial.epochs >= segment.end * (1 - BUDGET_TOLERANCE)):
             self.searcher.told(number, trial.score)
             return
         else:
             self._reopen(trial)
             if behaviors.updates_continued_config(self.settings.behavior):
-                trial.config = dict(segment.config)
+                trial.config = self.settings.round_config(segment.config)
             if source and not continues:
                 trial.points = list(state.trials[source.trial].points)
         end = segment.end * (1 - BUDGET_TOLERANCE) if segment.end < self.settings.max_step < inf else None
@@ -454,6 +455,8 @@ class ObjectiveTrials(Strategy):
         if status is Status.DONE:
             state.longest_s = max(state.longest_s or 0.0, trial.seconds)
             state.last_step = max(state.last_step, trial.epochs)
+            if settings.target is not None and trial.score >= to_score(settings.target, settings.mode):
+                state.ended_by = state.ended_by or f"its target of {settings.target:g}"
         else:
             state.stopped += 1
         if settings.objectives:

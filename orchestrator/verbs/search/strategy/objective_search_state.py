@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import inf
+from typing import Any
 
 from msgspec import Struct
 
@@ -34,6 +35,8 @@ class ObjectiveSearchSettings(SearchLimits):
         keep: The number of best trials whose last checkpoints are kept.
         needs_checkpoints: Trials continue from each other's checkpoints, so each pauses only at one.
         behavior: The run's behavior version; see `ripieno.behaviors`.
+        multiples: Parameters whose sampled values are rounded, each to multiples of this number.
+        target: The search ends once a trial has finished with this value or a better one.
     """
 
     metric: str
@@ -47,6 +50,17 @@ class ObjectiveSearchSettings(SearchLimits):
     keep: int = 8
     needs_checkpoints: bool = False
     behavior: int = behaviors.BEHAVIOR
+    multiples: Mapping[str, float] = field(default_factory=dict)
+    target: float | None = None
+
+    def round_config(self, config: Mapping[str, Any]) -> dict[str, Json]:
+        """Return a copy of a configuration with `multiples` applied. An integer multiple gives integers."""
+        rounded = dict(config)
+        for name in self.multiples.keys() & config.keys():
+            multiple = self.multiples[name]
+            value = round(config[name] / multiple) * multiple
+            rounded[name] = int(value) if multiple.is_integer() else float(f"{value:.12g}")
+        return rounded
 
 
 class SavedCheckpoint(Struct):

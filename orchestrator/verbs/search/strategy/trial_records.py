@@ -49,6 +49,7 @@ class Trial(Struct, omit_defaults=True):
         others: Values of the additional objectives.
         distributions, attributes: For an Optuna objective; see `TrialDetails`.
         traffic, final: For a federation, the bytes sent up to each point, and the metrics after the last round.
+        continued_at: The highest step or epoch after which it was promoted or started again, and its score there.
     """
 
     config: dict[str, Json]
@@ -67,6 +68,12 @@ class Trial(Struct, omit_defaults=True):
     attributes: dict[str, str] = {}
     traffic: list[float] = []
     final: dict[str, float] = {}
+    continued_at: tuple[float, float] | None = None
+
+    def note_continuation(self) -> None:
+        """Remember the score so far, if there is one, before a new attempt can replace it."""
+        if self.score > WORST and (self.continued_at is None or self.epochs >= self.continued_at[0]):
+            self.continued_at = self.epochs, self.score
 
     def score_objectives(self, objectives: Mapping[str, Mode]) -> tuple[float, ...]:
         """Return the scores of the additional objectives, or nothing if the trial has no score."""
