@@ -252,6 +252,9 @@ honors_message_weights = _since(4)
 extends_connect_timeouts = _since(4)
 """Forming a process group may take a multiple of the longest time so far, and twice as long after each failure."""
 
+slices_packed_weights = _since(4)
+"""AutoHAS slices each block of a packed weight, such as a gate, by itself, and rejects a layer that hides them."""
+
 separates_trial_outputs = _since(4)
 """A command's trial is given its own folder as Hydra's output folder, and the files that it overwrites are recorded."""
 

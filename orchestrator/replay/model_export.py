@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from shutil import copyfile, move, rmtree
 from zipfile import BadZipFile
@@ -20,12 +21,15 @@ from ripieno.orchestrator.workers.model_loading import load_trained_model
 from ripieno.trainers import Task
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.models.flat_parameters import unflatten
+from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.standalone_predictor import GRAPH_FILE
 from ripieno.trainers.tasks.example_model_inputs import load_call
 from ripieno.trainers.tasks.huggingface_export import save_pretrained
 from ripieno.trainers.weights.exported_model import copy_predictor, save_interface, save_traced
 from ripieno.trainers.weights.flat_parameter_layout import Layout
 from ripieno.trainers.weights.personalized_parameters import personalize
+
+ARGUMENTS_FILE = "arguments.json"
 
 
 class NotExported(BadInput):
@@ -90,6 +94,8 @@ def _load_with_task(
 def export(run: str, state: Path, folder: Path, checkpoint: Path | None = None) -> None:
     """Export a model with its `save_pretrained` method, or trace a table's model. The folder is created atomically.
 
+    A search's winner also gets its arguments of `Task.model`, and is a plain state dict if neither way suits it.
+
     Args:
         checkpoint: A model file of the run, to use instead of its final model. It is moved into the folder if the model
             has no `save_pretrained`.
@@ -107,7 +113,9 @@ def export(run: str, state: Path, folder: Path, checkpoint: Path | None = None) 
         raise NotExported(run, str(error)) from error
     is_pretrained = callable(getattr(model, "save_pretrained", None))
     interface, trained = task._trained, RunFolder(_find_model_run(run, state))
-    if not is_pretrained and checkpoint is None and (interface.kind != "table" or interface.prepared_by):
+    is_winner = checkpoint is None and read_run(trained.path).spec.search is not None
+    is_plain = not is_pretrained and (interface.kind != "table" or bool(interface.prepared_by))
+    if is_plain and checkpoint is None and not is_winner:
         problem = f"the model has no save_pretrained() method. {interface.input_warning}"
         raise NotExported(run, f"{problem} Use its weights file instead: {trained.model}")
     temporary = folder.with_name(f".{folder.name}.tmp")
@@ -118,8 +126,13 @@ def export(run: str, state: Path, folder: Path, checkpoint: Path | None = None) 
             move(checkpoint, temporary / "model.safetensors")
         elif is_pretrained:
             save_pretrained(task, model, temporary)
+        elif is_plain:
+            temporary.mkdir(parents=True)
+            copyfile(trained.model, temporary / trained.model.name)
         else:
             _save_table_model(model, trained, temporary)
+        if is_winner:
+            _save_arguments(trained, temporary)
         if interface.task and (is_pretrained or checkpoint is None):
             save_interface(interface, temporary)
         if interface.prepared_by:
@@ -127,6 +140,11 @@ def export(run: str, state: Path, folder: Path, checkpoint: Path | None = None) 
         temporary.rename(folder)
     finally:
         rmtree(temporary, ignore_errors=True)
+
+
+def _save_arguments(files: RunFolder, folder: Path) -> None:
+    found = find_models(f"run:{files.path.name}", files.path.parent, with_base=False)[0]
+    (folder / ARGUMENTS_FILE).write_text(json.dumps(strip_freeze_patterns(found.arguments or {}), indent=2) + "\n")
 
 
 def _save_table_model(model: nn.Module, files: RunFolder, folder: Path) -> None:

@@ -98,6 +98,8 @@ class SweepReader:
         for number, word in enumerate(map(str, words)):
             if word.startswith("${") and word.endswith("}") and word not in known and "${envvar:" not in word:
                 self._reject(("command", number), f"Ripieno does not support {word}. Use {', '.join(known)}.")
+        if words[:2] in (["${env}", "${interpreter}"], ["${env}", "python"]):  # the run is named after its program
+            words = words[1:]
         return [macros.get(word, word) for word in map(str, words)]
 
     def _read_method(self, early: Any) -> Any:

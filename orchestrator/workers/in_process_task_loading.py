@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, LEASE, RESIDENT, Ref, Work, make_resident_ref
@@ -89,9 +90,9 @@ class LocalTask:
         return describe_task(self._context, None)
 
     @isolate_user_code()
-    def parameters(self) -> int:
-        """Return the model's parameter count."""
-        return self._context.outline(self._spec.section.pick_example_model()).layout.parameters
+    def parameters(self, arguments: Mapping[str, Any] | None = None) -> int:
+        """Return the parameter count of the model with these arguments, by default the spec's."""
+        return self._context.outline(arguments or self._spec.section.pick_example_model()).layout.parameters
 
 
 def with_resident_outputs(execute: Execute, values: Values) -> Execute:

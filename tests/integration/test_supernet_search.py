@@ -1,6 +1,8 @@
 """AutoHAS with one supernet: shared gradients, budgets, both exchanges, resume, and schedules in searches."""
 
-from math import exp
+import json
+import re
+from math import exp, prod
 from pathlib import Path
 
 import pytest
@@ -11,9 +13,10 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
-from ripieno import Task
+from ripieno import SearchResult, Task
 from ripieno.orchestrator.core.event_and_action_types import EventBatch
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
+from ripieno.orchestrator.replay.model_export import export
 from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.searching.autohas_policy import Policy, rank
 from ripieno.orchestrator.searching.space_discretization import Category
@@ -362,3 +365,17 @@ def test_the_examples_nested_model_arguments_are_built_as_mappings(example, argu
     assert len(arguments[argument]) == 3
     assert not list(validate_spec(spec))
     assert isinstance(load_task(spec.task).model(**arguments), nn.Module)
+
+
+@pytest.mark.slow
+def test_the_plan_is_what_runs_and_the_winner_is_exported_with_its_arguments(tmp_path):
+    spec = make_spec(tmp_path, {"trainings": 2}, epochs=1, workers=1)
+    plan = dict(SEARCH.plan(spec, LocalTask(spec)))
+    outcome, recorder = search(spec)
+    result = SearchResult.load("last", state=tmp_path)
+    assert f"{sum('subnet' in one.work.params for one in recorder.results)} gradients" in plan["supernet"]
+    assert prod(map(int, re.findall(r"\d+", plan["confirmation"]))) == len(result.trials) == 1
+    export(outcome.run, tmp_path, tmp_path / "winner")
+    arguments = json.loads((tmp_path / "winner/arguments.json").read_text())
+    assert {f"model.{name}": value for name, value in arguments.items()} == result.best_config
+    Xor().model(**arguments).load_state_dict(load_file(tmp_path / "winner/model.safetensors"))

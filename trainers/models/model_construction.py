@@ -41,7 +41,7 @@ def build_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
         largest = {name: value for name, value in arguments.items() if name != COVERING}
         changed = (({**largest, **changes}, removed) for changes, removed in arguments[COVERING])
         others = [{name: value for name, value in given.items() if name not in removed} for given, removed in changed]
-        return Supernet(partial(build_model, task), [*others, largest])
+        return Supernet(partial(build_model, task), [*others, largest], task._compute.behavior)
     if MEMBERS in arguments:
         members = [build_model(task, member) for member in arguments[MEMBERS]]
         is_regression = bool(arguments.get(VALUES))

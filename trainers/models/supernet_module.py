@@ -14,7 +14,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from ripieno.trainers.models.supernet_weight_slicing import find_region, is_kernel, make_sharing_key
+from ripieno import behaviors
+from ripieno.trainers.models.packed_weights import Packing
+from ripieno.trainers.models.supernet_weight_slicing import Share
 from ripieno.trainers.rng_seeding import seed_rngs
 
 
@@ -24,7 +26,7 @@ class _Use(NamedTuple):
     owner: nn.Module
     name: str
     parameter: nn.Parameter
-    key: str
+    share: Share
 
 
 class Supernet(nn.Module):
@@ -35,26 +37,38 @@ class Supernet(nn.Module):
     Args:
         build: Builds the model with these arguments.
         covering: Arguments of architectures that together have every parameter in its largest shape, the largest last.
+        behavior: The run's behavior version.
     """
 
-    def __init__(self, build: Callable[[Mapping[str, Any]], nn.Module], covering: Sequence[Mapping[str, Any]]) -> None:
+    def __init__(
+        self,
+        build: Callable[[Mapping[str, Any]], nn.Module],
+        covering: Sequence[Mapping[str, Any]],
+        behavior: int = behaviors.BEHAVIOR,
+    ) -> None:
         super().__init__()
+        self._behavior = behavior
         self._build, self._largest, self._seed = build, covering[-1], torch.initial_seed()
         self._selected: list[tuple[nn.Module, list[_Use]]] = []  # in a list, so that it is not a submodule
         self._names: dict[str, str] = {}  # sharing key -> name of the shared parameter
+        self._shapes: dict[str, tuple[int, ...]] = {}  # sharing key -> its unpacked shape
         initial: dict[str, Tensor] = {}
+        packings: dict[str, Packing] = {}
         for arguments in reversed(covering):
-            for use in _list_uses(build(arguments)):
-                name = self._names.setdefault(use.key, _make_unique(use.name, initial))
+            for use in _list_uses(build(arguments), behavior):
+                key = use.share.find_key(self._shapes)
+                name = self._names.setdefault(key, _make_unique(use.name, initial))
                 initial[name] = _pad_to_union(initial.get(name), use)
+                self._shapes[key] = tuple(initial[name].shape)
+                packings[name] = use.share.packing
         for name, tensor in initial.items():
-            self._register(name, nn.Parameter(tensor))
+            self._register(name, nn.Parameter(tensor.reshape(packings[name].pack(tensor.shape))))
 
     def select(self, arguments: Mapping[str, Any]) -> None:
         """Make this architecture the one that `bind` returns. Cost: builds the model."""
         with seed_rngs(self._seed, torch.device("cpu")):
             model = self._build(arguments)
-        uses = list(_list_uses(model))
+        uses = list(_list_uses(model, self._behavior))
         for use in uses:
             if not isinstance(use.owner, torch.jit.ScriptModule):  # where None would remove the parameter
                 use.owner._parameters[use.name.rpartition(".")[2]] = None
@@ -81,11 +95,16 @@ class Supernet(nn.Module):
         return model if model.training == self.training else model.train(self.training)
 
     def _slice(self, use: _Use) -> Tensor:
-        name, shape = self._names.get(use.key), use.parameter.shape
-        whole: Tensor | None = None if name is None else self.get_parameter(name)
-        if whole is not None and all(map(int.__le__, shape, whole.shape)):
-            kernel = is_kernel(use.name, use.owner)
-            return whole if whole.shape == shape else whole[find_region(shape, whole.shape, kernel)]
+        share = use.share
+        shape = use.parameter.shape
+        key = share.find_key(self._shapes)
+        if key in self._names and all(map(int.__le__, share.shape, full := self._shapes[key])):
+            whole = self.get_parameter(self._names[key])
+            if share.shape == full:
+                return whole
+            unpacked = whole.reshape(full) if share.packing.blocks else whole
+            part = unpacked[share.locate(share.shape, full)]
+            return part.reshape(shape) if share.packing.blocks else part
         warnings.warn(
             f"some architectures in search.space will score too low: their parameter {use.name} of shape {list(shape)} "
             "is missing from the shared weights (supernet) and stays untrained. Give alternative layers different "
@@ -120,20 +139,20 @@ def _make_unique(name: str, taken: Mapping[str, Tensor]) -> str:
     return f"{path}.variant{len(taken)}.{leaf}".lstrip(".") if name in taken else name
 
 
-def _list_uses(model: nn.Module) -> Iterator[_Use]:
+def _list_uses(model: nn.Module, behavior: int) -> Iterator[_Use]:
     for path, owner in model.named_modules():
         for leaf, parameter in owner._parameters.items():
             if parameter is not None and parameter.requires_grad:
                 name = f"{path}.{leaf}".lstrip(".")
-                yield _Use(owner, name, parameter, make_sharing_key(name, parameter.shape, owner))
+                yield _Use(owner, name, parameter, Share.create(name, parameter.shape, owner, behavior))
 
 
 def _pad_to_union(known: Tensor | None, use: _Use) -> Tensor:
     """Return initial values that cover both shapes. The known values win, as they come from larger architectures."""
-    own = use.parameter.detach()
+    own = use.parameter.detach().reshape(use.share.shape)
     if known is None or (shape := tuple(map(max, known.shape, own.shape))) == known.shape:
         return own.clone() if known is None else known
     whole = own.new_zeros(shape)
     for part in (own, known):
-        whole[find_region(part.shape, shape, is_kernel(use.name, use.owner))] = part
+        whole[use.share.locate(part.shape, shape)] = part
     return whole

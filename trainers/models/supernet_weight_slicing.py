@@ -2,7 +2,8 @@
 
 The "shared" value has one tensor, in the largest shape, for each parameter that any architecture has. Variable width,
 variable depth and block choices therefore work with ordinary modules. Different layer types of the same name get
-separate tensors.
+separate tensors. A packed weight is shared in its unpacked shape, so that each of its blocks is sliced; see
+`packed_weights`.
 
 With sharing groups, each group that has trained has its own tensors "<group>|<name>" besides the common initial ones.
 """
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import count
 from math import nan
 from typing import TypeAlias
 
@@ -18,7 +20,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
+from ripieno import behaviors
 from ripieno.trainers.models.flat_parameters import FlatModel
+from ripieno.trainers.models.packed_weights import GROUPED, Packing, find_packing
 from ripieno.trainers.tensors.float64_downcasting import round_to_dtype
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS, Layout
@@ -27,64 +31,97 @@ Region: TypeAlias = tuple[slice, ...]
 
 
 @dataclass(frozen=True, slots=True)
+class Share:
+    """The part of a shared tensor that one parameter of an architecture uses.
+
+    Attributes:
+        key: The shared tensor: name, layer type, number of dimensions, the parity of a kernel's sizes, and the packing.
+        shape: The parameter's unpacked shape.
+        spatial: The number of last dimensions that are a convolution's kernel.
+    """
+
+    key: str
+    shape: tuple[int, ...]
+    spatial: int
+    packing: Packing
+
+    @classmethod
+    def create(cls, name: str, shape: Sequence[int], owner: nn.Module | None, behavior: int) -> Share:
+        kernel = shape[2:] if isinstance(owner, _ConvNd) and name.endswith("weight") else ()
+        unpacks = behaviors.slices_packed_weights(behavior)
+        packing = find_packing(owner, name.rpartition(".")[2], shape) if unpacks else Packing()
+        parity = ("odd" if size % 2 else "even" for size in kernel)
+        key = " ".join(filter(None, [name, type(owner).__name__, str(len(shape)), *parity, packing.kind]))
+        return cls(key, packing.unpack(shape), len(kernel), packing)
+
+    def find_key(self, shapes: Mapping[str, Sequence[int]]) -> str:
+        """Return the key of its shared tensor, given the shapes of those that exist.
+
+        Many small groups and few large ones would need a huge common tensor. A grouped convolution therefore takes the
+        first that covers it, or a new one.
+        """
+        if self.packing.kind != GROUPED:
+            return self.key
+        keys = (f"{self.key} {number}" for number in count())
+        return next(key for key in keys if all(map(int.__le__, self.shape, shapes.get(key, self.shape))))
+
+    def locate(self, shape: Sequence[int], full_shape: Sequence[int]) -> Region:
+        """Return the leading slice of one unpacked shape in another. A kernel is centered."""
+        sizes = enumerate(zip(shape, full_shape, strict=True))
+        first_spatial = len(shape) - self.spatial
+        starts = [(available - size) // 2 if number >= first_spatial else 0 for number, (size, available) in sizes]
+        return tuple(slice(start, start + size) for start, size in zip(starts, shape, strict=True))
+
+
+@dataclass(frozen=True, slots=True)
 class SubnetMapping:
     """The mapping of an architecture's parameters to shared tensors.
 
     Attributes:
         layout: The architecture's layout.
-        keys: The shared tensor for each parameter in the layout; see `make_sharing_key`.
-        kernels: The keys of convolution weights, whose spatial dimensions are center-cropped.
+        shares: The part of the shared weights for each parameter in the layout.
     """
 
     layout: Layout
-    keys: tuple[str, ...]
-    kernels: frozenset[str]
+    shares: tuple[Share, ...]
 
     @classmethod
-    def from_model(cls, model: FlatModel) -> SubnetMapping:
+    def from_model(cls, model: FlatModel, behavior: int = behaviors.BEHAVIOR) -> SubnetMapping:
         owners = dict(model.module.named_modules())
         owned = [(piece, owners.get(piece.name.rpartition(".")[0])) for piece in model.layout.pieces]
-        keys = tuple(make_sharing_key(piece.name, piece.shape, owner) for piece, owner in owned)
-        kernels = (key for key, (piece, owner) in zip(keys, owned, strict=True) if is_kernel(piece.name, owner))
-        return cls(model.layout, keys, frozenset(kernels))
+        return cls(
+            model.layout, tuple(Share.create(piece.name, piece.shape, owner, behavior) for piece, owner in owned)
+        )
 
     def regions(self, shapes: Mapping[str, Sequence[int]]) -> dict[str, Region]:
-        """Return each parameter's slice of its shared tensor, given the shared tensors' shapes.
+        """Return each parameter's slice of its shared tensor, given the shared tensors' shapes."""
+        keyed = {share.find_key(shapes): share for share in self.shares}
+        return {key: share.locate(share.shape, shapes[key]) for key, share in keyed.items()}
 
-        Slices start at 0, except that convolution kernels are centered.
-        """
-        pieces = zip(self.keys, self.layout.pieces, strict=True)
-        return {key: self.region(key, piece.shape, shapes[key]) for key, piece in pieces}
-
-    def region(self, key: str, shape: Sequence[int], full_shape: Sequence[int]) -> Region:
-        """Return the slice for one parameter of this shape in a shared tensor of shape `full_shape`."""
-        return find_region(shape, full_shape, key in self.kernels)
+    def split(self, flat: Tensor) -> list[Tensor]:
+        """Return the parameters in a flat tensor [P], each in its unpacked shape."""
+        return [view.reshape(share.shape) for share, view in zip(self.shares, self.layout.views(flat), strict=True)]
 
 
-def find_region(shape: Sequence[int], full_shape: Sequence[int], kernel: bool) -> Region:
-    """Return the leading slice of this shape in a tensor of shape `full_shape`. A kernel is centered spatially."""
-    sizes = enumerate(zip(shape, full_shape, strict=True))
-    starts = [(available - size) // 2 if kernel and number >= 2 else 0 for number, (size, available) in sizes]
-    return tuple(slice(start, start + size) for start, size in zip(starts, shape, strict=True))
-
-
-def grow_supernet(shared: Tensors, model: FlatModel) -> Tensors:
+def grow_supernet(shared: Tensors, model: FlatModel, behavior: int = behaviors.BEHAVIOR) -> Tensors:
     """Extend the shared weights to cover the model, initializing new elements from the model's weights.
 
     Start with {} and the largest model, so that narrow architectures inherit the widest one's smaller initial scale.
     Elements that no architecture has used yet are NaN.
     """
-    outline = SubnetMapping.from_model(model)
+    outline = SubnetMapping.from_model(model, behavior)
     grown = dict(shared)
-    for key, own in zip(outline.keys, outline.layout.views(model.weights()[PARAMETERS]), strict=True):
+    shapes = _get_shapes(shared)
+    for share, own in zip(outline.shares, outline.split(model.weights()[PARAMETERS]), strict=True):
+        key = share.find_key(shapes)
         known = shared.get(key, own)
         shape = tuple(map(max, known.shape, own.shape))
-        region = outline.region(key, own.shape, shape)
+        region = share.locate(own.shape, shape)
         if key in shared and shape == known.shape and not known[region].isnan().any():
             continue
         whole = torch.full(shape, nan, dtype=own.dtype)
         whole[region] = own
-        before = whole[outline.region(key, known.shape, shape)]
+        before = whole[share.locate(known.shape, shape)]
         before.copy_(torch.where(known.isnan(), before, known))
         grown[key] = whole
     return grown
@@ -112,7 +149,7 @@ def scatter_subnets(shared: Tensors, parts: Sequence[tuple[SubnetMapping, Tensor
     sums = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()}
     users = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()}
     for outline, flat in parts:
-        for (name, region), view in zip(outline.regions(shapes).items(), outline.layout.views(flat), strict=True):
+        for (name, region), view in zip(outline.regions(shapes).items(), outline.split(flat), strict=True):
             sums[name][region] += view
             users[name][region] += 1
     return {
@@ -133,16 +170,6 @@ def get_group_weights(shared: Tensors, group: str) -> Tensors:
 def replace_group_weights(shared: Tensors, group: str, own: Tensors) -> Tensors:
     """Return `shared` with this group's tensors replaced by `own`."""
     return {**shared, **{f"{group}|{name}" if group else name: tensor for name, tensor in own.items()}}
-
-
-def make_sharing_key(name: str, shape: Sequence[int], owner: nn.Module | None) -> str:
-    """Return the sharing key: name, layer type, number of dimensions and, for kernels, the parity of each size."""
-    parity = ("odd" if size % 2 else "even" for size in shape[2:] if is_kernel(name, owner))
-    return " ".join([name, type(owner).__name__, str(len(shape)), *parity])
-
-
-def is_kernel(name: str, owner: nn.Module | None) -> bool:
-    return isinstance(owner, _ConvNd) and name.endswith("weight")
 
 
 def _get_shapes(shared: Tensors) -> dict[str, tuple[int, ...]]:

@@ -158,7 +158,8 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, upda
     ranking = autohas.final_selection.confirmation.ranking()
     best = ranking[0]
     runs = len(rows) // len(autohas.final_selection.confirmation.configs)
-    tags, compared = {"ripieno.chosen": json.dumps(best.config)}, []
+    tags = {"ripieno.chosen": json.dumps(best.config), "ripieno.chosen_trial": str(autohas.final_selection.chosen)}
+    compared = []
     if len(ranking) >= MIN_COMPARED:
         tau = compute_rank_agreement([ranked.candidate for ranked in ranking])
         tags["ripieno.kendall_tau"] = f"{tau:.3f}"

@@ -29,6 +29,7 @@ from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.search.earlier_search import build_scope, count_trials, resolve_earlier_search
 from ripieno.orchestrator.verbs.search.objective_function_search_results import (
     build_objective_tables,
+    describe_sweep_seed,
     list_warnings,
     write_objective_results,
 )
@@ -143,9 +144,7 @@ def _describe_sweep(spec: Spec) -> Iterator[tuple[str, str]]:
     if sweep.target is not None:
         yield "target", f"the search ends once a trial finishes with {search.metric} {sweep.target:g} or better"
     yield "W&B", f"the program gets wandb.config and reports by wandb.log; its runs are {get_mode()}"
-    if search.method.name != "grid" and not search.extends:
-        fix = f"pass --set seed={spec.seed + 1} or --set search.extends=RUN"
-        yield "seed", f"{spec.seed}, so each run of this sweep draws the same random values. For new ones, {fix}"
+    yield from describe_sweep_seed(spec)
 
 
 def _plan_dry_run(spec: Spec) -> NoReturn:

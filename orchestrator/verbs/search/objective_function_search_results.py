@@ -95,7 +95,20 @@ def write_objective_results(finished: FinishedRun) -> Results:
         summary += summarize_failed_leaders(leaders)
     if shared := describe_shared_paths(trials_folder, str(Path.cwd())):
         summary.append(("warning", shared))
-    return Results(children, tags, [*summary, ("table", f"results/{TRIALS} in the run's folder")])
+    return Results(
+        children,
+        tags,
+        [*summary, *describe_sweep_seed(finished.spec), ("table", f"results/{TRIALS} in the run's folder")],
+    )
+
+
+def describe_sweep_seed(spec: Spec) -> Pairs:
+    """Return a row on how to get new values, which W&B draws for each sweep."""
+    search = get_search_section(spec)
+    if search.wandb is None or search.method.name == "grid" or search.extends:
+        return []
+    fix = f"pass --set seed={spec.seed + 1} or --set search.extends=RUN"
+    return [("seed", f"{spec.seed}, so each run of this sweep draws the same random values. For new ones, {fix}")]
 
 
 def _build_rows(strategy: ObjectiveTrials, keep: int) -> list[TrialRow]:

@@ -9,7 +9,9 @@ from dataclasses import replace
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
+from ripieno import behaviors
 from ripieno.orchestrator.errors import RipienoError
+from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.searching.search_space import Space
 from ripieno.orchestrator.searching.space_discretization import cover_options, discretize
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
@@ -26,7 +28,8 @@ from ripieno.orchestrator.verbs.search.autohas_warnings import warn_of_short_tra
 from ripieno.orchestrator.verbs.search.constraint_validation import apply_constraints, warn_of_unknown_choices
 from ripieno.orchestrator.verbs.search.earlier_search import build_scope, count_trials, resolve_earlier_search
 from ripieno.orchestrator.verbs.search.federated.spec_validation import check_federated_search, plan_federated_dry_run
-from ripieno.orchestrator.verbs.search.spec_validation import is_valid_value, validate_sampling
+from ripieno.orchestrator.verbs.search.spec_validation import is_valid_value, uses_supernet, validate_sampling
+from ripieno.orchestrator.verbs.search.weight_sharing_checks import check_sliceable
 from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
@@ -96,11 +99,20 @@ def check_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
     if context is not None:
         warn_of_short_trainings(search, space, context)
         yield from check_search_models(context.task, get_trial_defaults(search), space)
+        yield from _check_weight_sharing(spec, search, space, context.task)
     if spec.federate is not None:
         yield from check_federated_search(spec, context)
     yield from check_earlier_search(spec, search)
     if search.start is not None:
         yield from check_start(spec, search.start, context)
+
+
+def _check_weight_sharing(spec: Spec, search: Search, space: Space, task: Task) -> Iterator[Violation]:
+    if (options := search.autohas) is None or not behaviors.slices_packed_weights(spec.behavior):
+        return
+    decisions = discretize(space, options.values)
+    if uses_supernet(spec) or options.resolve_weights(decisions) != "fresh":
+        yield from check_sliceable(task, list_covering_architectures(decisions, get_trial_defaults(search)))
 
 
 def check_earlier_search(spec: Spec, search: Search) -> Iterator[Violation]:

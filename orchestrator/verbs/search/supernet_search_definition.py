@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from math import prod
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from ripieno import behaviors
+from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.spec import Search, Spec, Train
+from ripieno.orchestrator.spec.validation_errors import Violation
+from ripieno.orchestrator.strategies.batch_assignment import Blocks, count_blocks_per_epoch
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.strategies.training.sync_training import SyncTraining
+from ripieno.orchestrator.text_formatting import format_count
 from ripieno.orchestrator.verbs.search import autohas_search_definition
 from ripieno.orchestrator.verbs.search.strategy.supernet_search import (
     DEFAULT_STEPS,
+    FORWARD_COST,
+    Plan,
     SupernetSearch,
     SupernetSettings,
+    count_training_cost,
+    divide_budget,
     split_decisions,
 )
 from ripieno.orchestrator.verbs.search.trial_settings_and_results import Method, get_search_section
@@ -27,6 +36,7 @@ from ripieno.trainers.training.training_loop_options import TrainOptions
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+    from ripieno.trainers import Context
 
 SHARED_KEYS = {
     *("workers", "min_workers", "optimizer", "learning_rate_schedule"),
@@ -46,17 +56,20 @@ def _make_train_spec(spec: Spec) -> Spec:
     return spec.model_copy(update={"search": None, "train": train})
 
 
+def _build_supernet_arguments(spec: Spec) -> dict[str, Any]:
+    short = autohas_search_definition.build_settings(spec)
+    *others, largest = list_covering_architectures(split_decisions(short.decisions)[0], short.final.plan.training)
+    changes = [{name: value for name, value in other.items() if largest.get(name) != value} for other in others]
+    removed = [[name for name in largest if name not in other] for other in others]
+    return {**largest, COVERING: list(zip(changes, removed, strict=True))}
+
+
 def _build_strategy(spec: Spec) -> SupernetSearch:
     search, short = get_search_section(spec), autohas_search_definition.build_settings(spec)
     options, training = autohas_search_definition.get_options(search), TRAIN.strategy(_make_train_spec(spec))
     assert isinstance(training, SyncTraining)
     architecture, tuning = split_decisions(short.decisions)
-    *others, largest = list_covering_architectures(architecture, short.final.plan.training)
-    changes = [{name: value for name, value in other.items() if largest.get(name) != value} for other in others]
-    removed = [[name for name in largest if name not in other] for other in others]
-    training.settings = replace(
-        training.settings, model={**largest, COVERING: list(zip(changes, removed, strict=True))}
-    )
+    training.settings = replace(training.settings, model=_build_supernet_arguments(spec))
     settings = SupernetSettings(
         architecture,
         tuning,
@@ -83,7 +96,26 @@ def _format_budget(search: Search) -> str:
         "steps": search.budget_steps,
         "GPU-seconds": search.budget_gpu_s,
     }
-    return " and ".join(f"{value:,g} {unit}" for unit, value in limits.items() if value) or "no budget"
+    return " and ".join(f"{value:,g} {unit}" for unit, value in limits.items() if value)
+
+
+def _divide_budget(spec: Spec, train: int, validation: int) -> Plan:
+    """Divide the budget as the strategy will, before it has timed any step. Raises RunFailed."""
+    search = get_search_section(spec)
+    settings = _build_strategy(spec).settings
+    blocks = Blocks(count_blocks_per_epoch(train, search.batch_size, search.drop_last))
+    total = count_training_cost(settings.final, blocks, validation, search.batch_size)
+    limits = [limit for limit in (settings.trainings and settings.trainings * total, settings.steps) if limit]
+    scoring = FORWARD_COST * min(settings.validation, validation) / search.batch_size
+    return divide_budget(settings, total, limits, scoring)
+
+
+def check_supernet_budget(spec: Spec, context: Context) -> Iterator[Violation]:
+    """Reject a budget that the strategy would find too small."""
+    try:
+        _divide_budget(spec, context.samples(Split.TRAIN), context.samples(Split.VALIDATION))
+    except RunFailed as error:
+        yield Violation((("search", "method"),), f"search.method: {error.reason}.")
 
 
 def _plan(spec: Spec, local: LocalTask) -> Pairs:
@@ -94,12 +126,19 @@ def _plan(spec: Spec, local: LocalTask) -> Pairs:
             f"1 full training for the search (at least {DEFAULT_STEPS:,} steps), plus {prod(search.retraining)} for "
             "retraining"
         )
-    return [("data", f"{local.samples(Split.TRAIN):,} samples"), ("cost", budget)]
+    rows = [("data", f"{local.samples(Split.TRAIN):,} samples"), ("cost", budget)]
+    plan = _divide_budget(spec, local.samples(Split.TRAIN), local.samples(Split.VALIDATION))
+    retraining = f"the best {plan.top} on {format_count(plan.seeds, 'seeds')} each"
+    supernet = f"{local.parameters(_build_supernet_arguments(spec)):,} parameters"
+    if search.budget_gpu_s:
+        return [*rows, ("supernet", supernet), ("confirmation", f"at most {retraining}, as the GPU-seconds allow")]
+    return [*rows, ("supernet", f"{supernet}, about {plan.gradients:,} gradients"), ("confirmation", retraining)]
 
 
 def _describe(spec: Spec) -> str:
     search = get_search_section(spec)
-    return f" (one supernet, {_format_budget(search)}, quorum {autohas_search_definition.get_options(search).quorum})"
+    budget = _format_budget(search) if search.has_autohas_budget else "default budget"
+    return f" (one supernet, {budget}, quorum {autohas_search_definition.get_options(search).quorum})"
 
 
 def _write_results(finished: FinishedRun) -> Results:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from math import inf, prod
 from typing import TYPE_CHECKING, Any
@@ -21,6 +21,7 @@ from ripieno.orchestrator.searching.searchers.population_based_training import P
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.search_section import MAX_TRIALS, Search
+from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_amount, format_count, format_progress
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
@@ -42,7 +43,7 @@ from ripieno.orchestrator.verbs.search.results.trial_table_rows import TrialRow,
 from ripieno.orchestrator.verbs.search.spec_validation import uses_supernet, validate_search
 from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.search_limits import BUDGET_USED, warn_of_failed_majority
-from ripieno.orchestrator.verbs.search.supernet_search_definition import SUPERNET
+from ripieno.orchestrator.verbs.search.supernet_search_definition import SUPERNET, check_supernet_budget
 from ripieno.orchestrator.verbs.search.trial_settings_and_results import (
     Method,
     build_live_tables,
@@ -58,6 +59,7 @@ from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+    from ripieno.trainers import Context
 
 
 def build_limits(spec: Spec) -> dict[str, Any]:
@@ -279,7 +281,7 @@ def _describe(spec: Spec) -> Pairs:
         ("chosen by", criterion),
         *start,
         *describe_space(search),
-        ("confirmation", confirm_note),
+        *([] if uses_supernet(spec) else [("confirmation", confirm_note)]),  # a supernet's depends on its budget
     ]
 
 
@@ -324,6 +326,13 @@ def get_search_method(spec: Spec) -> Method:
     return SUPERNET if uses_supernet(spec) else METHODS[search.method.name]
 
 
+def _check(spec: Spec, context: Context | None) -> Iterator[Violation]:
+    violations = list(check_search(spec, context))
+    yield from violations
+    if context is not None and not violations and not any(validate_search(spec)) and uses_supernet(spec):
+        yield from check_supernet_budget(spec, context)
+
+
 SEARCH = Verb(
     strategy=lambda spec: get_search_method(spec).strategy(spec),
     quorum=lambda spec: get_search_method(spec).quorum(spec),
@@ -336,6 +345,6 @@ SEARCH = Verb(
     preparation=_build_preparation,
     resolved=lambda spec: resolve_earlier_search(resolve_start(spec)),
     validate=validate_search,
-    preflight=check_search,
+    preflight=_check,
     dry_run=plan_dry_run,
 )

@@ -37,7 +37,7 @@ def test_a_sweep_becomes_a_search_over_its_program(read):
         "augment": {"choice": [True]},
     }
     assert (search.trials, search.workers, search.mode) == (50, 3, "min")
-    assert search.command == ["env", "python", "train.py", "${args}"]
+    assert search.command == ["python", "train.py", "${args}"]
     assert search.wandb.nested == ["optimizer"]
     assert (search.method.name, search.method.options.first, search.sampler) == ("asha", 3, "tpe")
 

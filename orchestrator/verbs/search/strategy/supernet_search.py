@@ -30,6 +30,7 @@ from ripieno.orchestrator.searching.autohas_policy_metrics import compute_policy
 from ripieno.orchestrator.searching.model_cost_limits import ModelCosts
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.space_discretization import Category, build_config
+from ripieno.orchestrator.strategies.batch_assignment import Blocks
 from ripieno.orchestrator.strategies.training.sync_training import SyncTraining
 from ripieno.orchestrator.strategies.training.training_state import State as TrainingState
 from ripieno.orchestrator.verbs.search.strategy.autohas_base_strategy import FORWARD_COST, PolicySearch, compute_reward
@@ -88,6 +89,36 @@ class Plan(Struct):
     horizon: int
     top: int
     seeds: int
+
+
+def count_training_cost(final: FinalSelectionSettings, blocks: Blocks, validation: int, batch_size: int) -> float:
+    """Return the cost in gradients of one ordinary training with its validations, of `validation` samples at most."""
+    validations = ceil(final.epochs / final.plan.every) * (final.plan.validation or validation)
+    return blocks.count_in_epochs(final.epochs) + FORWARD_COST * validations / batch_size
+
+
+def divide_budget(settings: SupernetSettings, total: float, limits: Sequence[float], scoring: float) -> Plan:
+    """Divide the smallest of `limits`, given the costs of one training and of one reward. Raises RunFailed."""
+    final = settings.final
+    runs = final.top * final.seeds
+    budget = min(limits, default=max(total, DEFAULT_STEPS) + runs * total)
+    runs = min(runs, max(1, int(budget / total / 3))) if limits else runs
+    top = min(final.top, runs)
+    search = budget - top * (runs // top) * total
+    updates, horizon = 0, settings.horizon
+    if settings.tuning:
+        per_update = TUNING_SHARE * search / settings.candidates
+        updates = max(1, min(TUNING_UPDATES, int(per_update / (horizon + scoring))))
+        horizon = max(horizon, int(per_update / updates - scoring))
+        search -= updates * settings.candidates * (horizon + scoring)
+    gradients = int(search / (1 + (1 - WARM_UP) * scoring))
+    if gradients < settings.candidates * (updates + 2):
+        raise RunFailed(
+            f"the budget of {budget:,.0f} steps is too small to both search and train the chosen model "
+            f"({total:,.0f} steps). Raise the budget (search.method.autohas.trainings, search.budget_steps or "
+            "search.budget_gpu_s), or set search.method to asha"
+        )
+    return Plan(gradients, updates, horizon, top, runs // top)
 
 
 class Rewards(Struct):
@@ -252,10 +283,10 @@ class SupernetSearch(PolicySearch):
         return FORWARD_COST * samples / self._base.batch_size
 
     def _count_training(self) -> float:
-        """Return the cost of one ordinary training with its validations."""
-        final, plan, training = self.settings.final, self.settings.final.plan, self._training.state
-        validations = ceil(final.epochs / plan.every) * (plan.validation or training.samples["validation"])
-        return training.blocks.count_in_epochs(final.epochs) + self._count_forward(validations)
+        training = self._training.state
+        return count_training_cost(
+            self.settings.final, training.blocks, training.samples["validation"], self._base.batch_size
+        )
 
     def _list_budgets(self) -> list[float]:
         """Return each budget in steps. Until gradients have been timed, GPU-seconds count as no budget."""
@@ -269,33 +300,13 @@ class SupernetSearch(PolicySearch):
 
     def _make_plan(self) -> Plan:
         """Divide the budget."""
-        settings, final = self.settings, self.settings.final
         if not self._training.state.samples["validation"]:
             raise RunFailed(
                 "the search scores its candidates on validation samples, but Task.data returned none. Return a "
                 "validation split from Task.data"
             )
-        total, limits = self._count_training(), self._list_budgets()
-        runs = final.top * final.seeds
-        budget = min(limits, default=max(total, DEFAULT_STEPS) + runs * total)
-        runs = min(runs, max(1, int(budget / total / 3))) if limits else runs
-        top = min(final.top, runs)
-        search = budget - top * (runs // top) * total
         scoring = self._count_forward(self.validation_samples)
-        updates, horizon = 0, settings.horizon
-        if settings.tuning:
-            per_update = TUNING_SHARE * search / settings.candidates
-            updates = max(1, min(TUNING_UPDATES, int(per_update / (horizon + scoring))))
-            horizon = max(horizon, int(per_update / updates - scoring))
-            search -= updates * settings.candidates * (horizon + scoring)
-        gradients = int(search / (1 + (1 - WARM_UP) * scoring))
-        if gradients < settings.candidates * (updates + 2):
-            raise RunFailed(
-                f"the budget of {budget:,.0f} steps is too small to both search and train the chosen model "
-                f"({total:,.0f} steps). Raise the budget (search.method.autohas.trainings, search.budget_steps or "
-                "search.budget_gpu_s), or set search.method to asha"
-            )
-        return Plan(gradients, updates, horizon, top, runs // top)
+        return divide_budget(self.settings, self._count_training(), self._list_budgets(), scoring)
 
     def _spend(self, share: float) -> None:
         """Count a gradient's share of the GPU-seconds, and now and then fit the plan to the rest."""
