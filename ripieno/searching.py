@@ -108,6 +108,7 @@ def search(
     objective: Callable[[Any], Any] | str | Sequence[str],
     space: Mapping[str, Any] | None = None,
     *,
+    study: optuna.Study | None = None,
     ray_address: str | None = None,
     **options: Any,
 ) -> SearchResult:
@@ -119,6 +120,8 @@ def search(
             the values that it uses, and stored with the run.
         space: The range of each parameter, as in `search.space`. For a function, it may also hold any Python values,
             constants, nested dicts and Ray Tune's ranges. Without it, the function receives an Optuna trial.
+        study: An Optuna study, whose sampler, pruner, directions and trials an Optuna objective uses. The search's
+            trials are added to it at the end.
         ray_address: host:port of a Ray cluster, or "local" for this machine. Default: `RAY_ADDRESS`, if it is set.
         **options: Other keys of the `search` section, such as `metric`, `trials`, `method` and `workers` (default: 1),
             and top-level keys of a spec, such as `resources`, `seed` and `tracking`.
@@ -128,9 +131,11 @@ def search(
 
     Raises:
         SpecInvalid: An option or the objective is invalid. Nothing was started.
-        BadInput: The function cannot be pickled.
+        BadInput: The function cannot be pickled, or an option contradicts `study`.
         RunFailed: No trial is usable, or more failed than `max_failed_trials` or `fail_early` allows.
     """
+    if study is not None:
+        return _search_study(objective, study, {**options, "space": space, "ray_address": ray_address})
     from ripieno.orchestrator.search_objectives.python_values import DecodingObjective, PythonValues
     from ripieno.orchestrator.spec import Spec
 
@@ -154,16 +159,33 @@ def search(
     return replace(result, best_config=values.decode_config(result.best_config))
 
 
+def _search_study(objective: Any, study: optuna.Study, options: Mapping[str, Any]) -> SearchResult:
+    import optuna
+
+    from ripieno.orchestrator.errors import BadInput
+    from ripieno.orchestrator.search_objectives.optuna_user_study import add_trials, attach_study
+
+    if not isinstance(study, optuna.Study):
+        raise BadInput(f"study is {study!r:.80}, but must be the result of optuna.create_study or optuna.load_study.")
+    if not callable(objective):
+        raise BadInput(f"the objective is {objective!r:.80}, but a study needs the function itself.")
+    attached, section = attach_study(objective, study)
+    if clashes := [key for key in (*section, "space", "extends") if options.get(key) is not None]:
+        raise BadInput(f"{clashes[0]} cannot be combined with study, which decides it. Remove {clashes[0]}.")
+    result = search(attached, **{**options, **section})
+    add_trials(study, result.to_optuna().trials, result.trials.to_pylist())
+    return result
+
+
 def _pickle_function(function: Callable[..., Any], name: str, folder: Path) -> str:
     """Write a function to a file and return its path. One that workers can import is stored as a reference."""
-    import cloudpickle
-
     from ripieno.orchestrator.errors import ObjectiveNotPicklable
+    from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
 
     name = re.sub(r"\W", "", name)
     file = folder / f"{name[:100] or 'objective'}.pkl"
     try:
-        file.write_bytes(cloudpickle.dumps(function))
+        file.write_bytes(dump_bytes(function))
     except OSError:
         raise
     except Exception as error:  # the user's objects may raise anything

@@ -20,7 +20,6 @@ from typing import IO, Any, Literal, NamedTuple, TypeAlias
 from ripieno.orchestrator.search_objectives.import_seeding import ImportGenerators
 from ripieno.orchestrator.search_objectives.objective_loading import ObjectiveInvalid, load_function
 from ripieno.orchestrator.search_objectives.trial_api import (
-    UNNAMED,
     Report,
     Trial,
     TrialLink,
@@ -116,7 +115,7 @@ class _RunningTrial:
         self._is_running, self._has_logged = True, False
 
     def run(self, function: Callable[[Any], Any]) -> Returned | Failed:
-        link = TrialLink(self._start.trial, self._deliver, self._restore)
+        link = TrialLink(self._start.trial, self._deliver, self._restore, self._record)
         thread_link.set(link)
         process_links.append(link)
         try:
@@ -144,22 +143,14 @@ class _RunningTrial:
             process_links.remove(link)
 
     def _call_optuna(self, function: Callable[[Any], Any], link: TrialLink) -> Any:
-        from ripieno.orchestrator.search_objectives.optuna_trial import LinkedTrial
-
-        def record(fields: dict[str, dict[str, Any]]) -> None:
-            self._config |= fields.get("config", {})
-            self._send(Details(fields))
+        from ripieno.orchestrator.search_objectives.optuna_trial import call_objective
 
         assert self._start.study is not None
-        result = function(LinkedTrial(link, self._start.study, self._start.config, record))
-        if not isinstance(result, list | tuple):
-            return result
-        if len(result) != len(names := [UNNAMED, *self._start.study["objectives"]]):
-            raise ObjectiveInvalid(
-                f"the objective returned {len(result)} values instead of {len(names)}. The first is search.metric; "
-                "name the others in search.objectives"
-            )
-        return dict(zip(names, result, strict=True))
+        return call_objective(function, link, self._start.study, self._start.config)
+
+    def _record(self, fields: dict[str, dict[str, Any]]) -> None:
+        self._config = fields.get("chosen") or self._config | fields.get("config", {})
+        self._send(Details(fields))
 
     def _enter_scope(self) -> None:
         self._scope.close()

@@ -10,6 +10,13 @@ from typing import Any, NamedTuple
 
 from ripieno.orchestrator.text_formatting import did_you_mean
 
+SAMPLER_IMPORTS = {
+    **dict.fromkeys(("gp", "GPSampler"), ("torch", "scipy.stats")),
+    **dict.fromkeys(("sobol", "QMCSampler"), ("scipy.stats",)),
+    **dict.fromkeys(("cma_es", "CmaEsSampler"), ("cmaes",)),
+}
+"""The slow imports that a sampler makes on first use."""
+
 loading: list[str] = []
 """The module that this process is importing for its objective, if any."""
 
@@ -55,7 +62,7 @@ def load_function(source: FunctionSource) -> Callable[[Any], Any]:
         argument = ""
     _check_argument(function, argument, is_optuna=bool(source.sampler))
     if source.sampler:  # once, instead of in each fork
-        for module in (f"{__package__}.optuna_trial", *(("torch", "scipy.stats") if source.sampler == "gp" else ())):
+        for module in (f"{__package__}.optuna_trial", *SAMPLER_IMPORTS.get(source.sampler, ())):
             importlib.import_module(module)
     return function
 

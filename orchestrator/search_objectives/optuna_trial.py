@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from math import ceil, isnan
 from typing import Any
 
 import optuna
@@ -13,44 +14,109 @@ from optuna.distributions import (
     CategoricalDistribution,
     check_distribution_compatibility,
     distribution_to_json,
-    json_to_distribution,
 )
-from optuna.samplers import BaseSampler
 from optuna.trial import FrozenTrial, TrialState
 
+from ripieno.orchestrator.search_objectives.objective_loading import ObjectiveInvalid
+from ripieno.orchestrator.search_objectives.objective_pickling import dump_text
+from ripieno.orchestrator.search_objectives.optuna_local_study import LocalStudy
+from ripieno.orchestrator.search_objectives.optuna_user_study import StudyObjective
 from ripieno.orchestrator.search_objectives.python_values import PythonValues
-from ripieno.orchestrator.search_objectives.trial_api import UNNAMED, Report, TrialLink
-from ripieno.orchestrator.searching.nsga2_sampler import SteadyStateNsga2
-from ripieno.orchestrator.searching.optuna_adapter import HistoryStorage, silence_optuna, to_scalar, use_scipy_cdfs
+from ripieno.orchestrator.search_objectives.trial_api import UNNAMED, Report, TrialLink, parse_report
+from ripieno.orchestrator.searching.optuna_adapter import to_scalar, use_scipy_cdfs
 
 MAX_ATTRIBUTE_CHARS = 1 << 20
+MAX_INTERMEDIATE_VALUES = 10_000  # of a trial, for the pruner of later ones
+
+
+def call_objective(
+    function: Callable[[Any], Any], link: TrialLink, study: Mapping[str, Any], given: dict[str, Any]
+) -> Any:
+    """Run one trial as `Study.optimize` would, and return its result with names for several values."""
+    trial = LinkedTrial(link, study, given, function if isinstance(function, StudyObjective) else None)
+    try:
+        result = function(trial)
+        if isinstance(result, list | tuple):
+            if len(result) != len(names := [UNNAMED, *study["objectives"]]):
+                raise ObjectiveInvalid(
+                    f"the objective returned {len(result)} values instead of {len(names)}. The first is search.metric; "
+                    "name the others in search.objectives"
+                )
+            result = dict(zip(names, result, strict=True))
+        if isinstance(result, Mapping) or hasattr(result, "__float__"):
+            trial.complete(parse_report(result).metrics)
+    except Exception as error:
+        trial.finish(TrialState.PRUNED if isinstance(error, optuna.TrialPruned) else TrialState.FAIL)
+        raise
+    return result
 
 
 class LinkedTrial(optuna.Trial):
-    """A trial that samples in this process, and leaves pruning to the search.
+    """A trial that samples in this process, and sends what happens to the search.
 
     Args:
         study: The parameter `study` of the work item; see `optuna_objective_study`.
-        fixed: Values from `search.enqueue`, or from an earlier attempt at this trial.
-        record: Sends additions to the trial's `TrialDetails`.
+        given: Values from `search.enqueue`, or from an earlier attempt at this trial.
+        user_study: See `LocalStudy`.
     """
 
     def __init__(
-        self,
-        link: TrialLink,
-        study: Mapping[str, Any],
-        fixed: dict[str, Any],
-        record: Callable[[dict[str, dict[str, Any]]], None],
+        self, link: TrialLink, study: Mapping[str, Any], given: dict[str, Any], user_study: StudyObjective | None
     ) -> None:
-        self._link, self._record, self._values, self._is_pruned = link, record, PythonValues(), False
-        self._history, self._attribute_chars = _build_history(study), dict[str, int]()
-        storage, sampler = HistoryStorage(self._history), _make_sampler(study["sampler"], study["seed"])
-        with silence_optuna():
-            local = optuna.create_study(storage=storage, sampler=sampler, directions=study["directions"])
-        self._given = fixed
-        super().__init__(local, storage.create_new_trial(storage.get_study_id_from_name(local.study_name)))
-        self._cached_frozen_trial.number = link.trial.number
-        local.stop = lambda: record({"requests": {"stop": True}})  # type: ignore[method-assign]
+        self._link = link
+        self._record = link.record
+        self._given = given
+        self._objectives: Sequence[str] = study["objectives"]
+        self._sequence: Mapping[str, Any] = study.get("sequence", {})
+        self._has_user_study = user_study is not None
+        self._values = PythonValues()
+        self._is_pruned = False
+        self._is_finished = False
+        self._attribute_chars: dict[str, int] = {}
+        self._pickled_choices: dict[str, str] = {}
+        self._local = LocalStudy(study, link.trial.number, user_study)
+        self._local.study.stop = lambda: link.record({"requests": {"stop": True}})  # type: ignore[method-assign]
+        if queued := {name: to_scalar(given[name]) for name in self._sequence.get("queued", ()) if name in given}:
+            self._local.study._storage.set_trial_system_attr(self._local.trial_id, "fixed_params", queued)
+        super().__init__(self._local.study, self._local.trial_id)
+        if user_study and link.trial.number < len(user_study.queued_attributes):
+            for key, value in user_study.queued_attributes[link.trial.number].items():
+                self.set_user_attr(key, value)
+
+    def complete(self, metrics: Mapping[str, float]) -> None:
+        """End the trial with these metrics, if they include all values of the study."""
+        names = [UNNAMED if UNNAMED in metrics else self._sequence.get("metric", UNNAMED), *self._objectives]
+        if all(name in metrics for name in names):
+            values = [metrics[name] for name in names]
+            if any(map(isnan, values)):
+                self.finish(TrialState.FAIL)
+            else:
+                self.finish(TrialState.COMPLETE, values)
+
+    def finish(self, state: TrialState, values: Sequence[float] | None = None) -> None:
+        """Tell the sampler how the trial ended, and send what later trials need. Only the first call counts."""
+        if self._is_finished or not self._sequence:
+            return
+        self._is_finished = True
+        ended = self.study.tell(self, values, state)
+        details = self._local.describe_changes()
+        details.setdefault("optuna", {})["record"] = self._encode_record(ended)
+        if violated := [name for name, value in ended.constraints.items() if value > 0]:
+            details["optuna"]["violated"] = violated[0]
+        self._record(details)
+
+    def _encode_record(self, ended: FrozenTrial) -> str:
+        points = list(ended.intermediate_values.items())
+        if points and not (self._local.has_pruner or self._has_user_study):
+            points = [max(points)]  # TPE ranks pruned trials by their last value
+        record = {
+            "state": ended.state.name,
+            "values": ended.values,
+            "intermediate_values": points[::-1][:: ceil(len(points) / MAX_INTERMEDIATE_VALUES) or 1][::-1],
+            "system_attrs": _to_plain(ended.system_attrs),
+            "choices": self._pickled_choices,
+        }
+        return json.dumps(record, default=repr)
 
     @property
     def params(self) -> dict[str, Any]:
@@ -63,7 +129,7 @@ class LinkedTrial(optuna.Trial):
             self._is_pruned |= self._link.deliver(Report({UNNAMED: float(value)}, float(int(step))))
 
     def should_prune(self) -> bool:
-        return self._is_pruned
+        return super().should_prune() if self._local.has_pruner else self._is_pruned
 
     def set_user_attr(self, key: str, value: Any) -> None:
         text = json.dumps(_to_plain(value), default=repr)
@@ -74,23 +140,37 @@ class LinkedTrial(optuna.Trial):
         self._record({"attributes": {str(key): text}})
 
     def set_constraint(self, key: str, value: float) -> None:
-        raise NotImplementedError("Ripieno does not support Trial.set_constraint. Raise optuna.TrialPruned instead")
+        if not self._sequence:
+            raise NotImplementedError("a search that an earlier release started has no constraints. Start a new one")
+        super().set_constraint(key, value)
 
     def _suggest(self, name: str, distribution: BaseDistribution) -> Any:
         """Sample a value for any of the `suggest_*` methods."""
         if isinstance(distribution, CategoricalDistribution):
-            options = (self._values.encode_value(name, option) for option in distribution.choices)
-            distribution = CategoricalDistribution([*map(to_scalar, options)])
+            distribution = self._label_choices(name, distribution.choices)
         if name in self._cached_frozen_trial.params:
             return self._decode(name, super()._suggest(name, distribution))
         self._adapt_history(name, distribution)
-        if name in self._given:
-            self._fixed_params[name] = to_scalar(self._given[name])
-        with use_scipy_cdfs():
+        if name in self._given and name not in self._fixed_params:
+            self._repeat_draw(name, distribution)
+            self._fixed_params = {**self._fixed_params, name: to_scalar(self._given[name])}
+        with nullcontext() if self._sequence else use_scipy_cdfs():
             value = super()._suggest(name, distribution)
         plain = value.item() if hasattr(value, "item") else value
         self._record({"config": {name: plain}, "distributions": {name: distribution_to_json(distribution)}})
         return self._decode(name, value)
+
+    def _label_choices(self, name: str, choices: Sequence[Any]) -> CategoricalDistribution:
+        """Return a distribution that the journal can hold."""
+        labels = [to_scalar(self._values.encode_value(name, option)) for option in choices]
+        if self._has_user_study and [*map(type, labels)] != [*map(type, choices)]:
+            self._pickled_choices[name] = dump_text(choices)
+        return CategoricalDistribution(labels)
+
+    def _repeat_draw(self, name: str, distribution: BaseDistribution) -> None:
+        """Advance the sampler as the interrupted attempt at this trial did, which keeps the sequence."""
+        if self._sequence and not distribution.single() and not self._is_relative_param(name, distribution):
+            self.study.sampler.sample_independent(self.study, self._get_latest_trial(), name, distribution)
 
     def _decode(self, name: str, value: Any) -> Any:
         options = self._values.originals.get(name, {})
@@ -98,7 +178,7 @@ class LinkedTrial(optuna.Trial):
 
     def _adapt_history(self, name: str, distribution: BaseDistribution) -> None:
         """Fit earlier trials to a parameter whose choices or scale have changed, which Optuna would reject."""
-        for trial in self._history:
+        for trial in self._local.history:
             try:
                 check_distribution_compatibility(trial.distributions.get(name, distribution), distribution)
             except ValueError:
@@ -117,36 +197,3 @@ def _to_plain(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [*map(_to_plain, value)]
     return value.tolist() if hasattr(type(value), "tolist") else value
-
-
-def _make_sampler(options: Mapping[str, Any], seed: int) -> BaseSampler:
-    match options["name"]:
-        case "tpe":
-            candidates = {"n_ei_candidates": options["candidates"]} if "candidates" in options else {}
-            return optuna.samplers.TPESampler(seed=seed, n_startup_trials=options["startup"], **candidates)
-        case "gp":
-            return optuna.samplers.GPSampler(seed=seed, n_startup_trials=options["startup"])
-        case "nsga2":
-            return SteadyStateNsga2(population_size=options["population"], seed=seed)
-    return optuna.samplers.RandomSampler(seed)
-
-
-def _build_history(study: Mapping[str, Any]) -> Sequence[FrozenTrial]:
-    distributions = [json_to_distribution(text) for text in study["distributions"]]
-    return [
-        FrozenTrial(
-            number=number,
-            trial_id=number + 1,
-            state=TrialState[state],
-            value=None,
-            values=values or None,
-            datetime_start=None,
-            datetime_complete=None,
-            params={name: value for name, (value, _) in params.items()},
-            distributions={name: distributions[index] for name, (_, index) in params.items()},
-            user_attrs={},
-            system_attrs={},
-            intermediate_values={int(step): values[0]} if state == "PRUNED" and values else {},
-        )
-        for number, state, values, step, params in study["trials"]
-    ]

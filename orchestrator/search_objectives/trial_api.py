@@ -56,11 +56,17 @@ class Report(NamedTuple):
 
 
 class TrialLink(NamedTuple):
-    """A function's trial. `deliver` sends a report, and returns True if an Optuna objective should be pruned."""
+    """A function's trial.
+
+    Attributes:
+        deliver: Sends a report, and returns True if an Optuna objective should be pruned.
+        record: Sends additions to the fields of the trial's `TrialDetails`.
+    """
 
     trial: Trial
     deliver: Callable[[Report], bool]
     restore: Callable[[], Path | None]
+    record: Callable[[dict[str, dict[str, Any]]], None]
 
 
 thread_link: ContextVar[TrialLink | None] = ContextVar("trial", default=None)

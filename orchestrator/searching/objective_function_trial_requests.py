@@ -43,12 +43,24 @@ MAX_POINTS = 1000
 
 
 class TrialDetails(Struct):
-    """The `Result.report` of an Optuna objective: new parameters, and distributions and user attributes as JSON."""
+    """The `Result.report` of an objective that chooses its own configuration.
+
+    Attributes:
+        config: New parameters.
+        chosen: The whole configuration, which replaces the searcher's.
+        distributions, attributes, study_attrs: Optuna's distributions, user attributes, and system attributes of the
+            study, as JSON.
+        optuna: At the trial's end: its "record" as JSON, the pickled "sampler", and a constraint that it "violated".
+        requests: "stop" after `trial.study.stop()`, and "last" if the trial ends after its next report.
+    """
 
     config: dict[str, Any] = {}
     distributions: dict[str, str] = {}
     attributes: dict[str, str] = {}
-    requests: dict[str, bool] = {}  # "stop" after `trial.study.stop()`
+    requests: dict[str, bool] = {}
+    chosen: dict[str, Any] = {}
+    study_attrs: dict[str, str] = {}
+    optuna: dict[str, str] = {}
 
 
 def thin_points(points: list[tuple[float, float]]) -> None:

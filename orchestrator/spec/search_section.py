@@ -115,6 +115,13 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         "model.depth <= 64",
     )
     method: Method = Field(default=Method.model_validate("asha"), description="search method")
+    optuna_sampler: str | None = Field(
+        default=None,
+        min_length=1,
+        max_length=200,
+        description="class of the Optuna sampler that is pickled with the objective. `ripieno.search(objective, "
+        "study=…)` sets it",
+    )
     objectives: dict[str, Mode] = Field(
         default={},
         max_length=5,
@@ -347,7 +354,8 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
     @property
     def sampler(self) -> str:
         """The name of the method's way to choose configurations."""
-        return str(getattr(self.method.options, "propose", self.method.name)).replace("evenly", "random")
+        named = str(getattr(self.method.options, "propose", self.method.name)).replace("evenly", "random")
+        return self.optuna_sampler or named
 
     @property
     def max_step(self) -> float:

@@ -3,7 +3,6 @@
 import json
 from functools import partial
 from pathlib import Path
-from statistics import median
 
 import numpy as np
 import optuna
@@ -62,11 +61,20 @@ def test_an_objective_gives_the_same_results_under_optuna(search_in_processes, l
     assert optuna.visualization.plot_slice(ours).data
 
 
-@pytest.mark.parametrize("method", ["tpe", {"nsga2": {"population": 6}}])
-def test_the_sampler_of_an_optuna_objective_learns_within_ranges_that_depend_on_each_other(method):
+@pytest.mark.parametrize(
+    ("method", "sampler"),
+    [
+        ("tpe", optuna.samplers.TPESampler(seed=0)),
+        ({"nsga2": {"population": 6}}, optuna.samplers.NSGAIISampler(population_size=6, seed=0)),
+    ],
+    ids=["tpe", "nsga2"],
+)
+def test_an_optuna_objective_is_sampled_as_by_optuna_in_ranges_that_depend_on_each_other(method, sampler):
     result = search(optuna_objectives.bowl, trials=60, method=method)
     values = result.trials["value"].to_pylist()
-    assert median(values[40:]) < median(values[:10]) / 2
+    oracle = optuna.create_study(sampler=sampler)
+    oracle.optimize(optuna_objectives.bowl, 60)
+    assert values == [trial.value for trial in oracle.trials]
     assert all(abs(config["x"] - config["y"]) <= 5 for config in list_configs(result))
     assert replay(result.outcome.folder).same
 

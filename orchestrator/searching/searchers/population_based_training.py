@@ -141,6 +141,10 @@ class Pbt:
         member.running, member.score = False, WORST
         member.failures += 1
 
+    def retire(self, trial: int) -> None:
+        """Let a member that has ended by itself neither train nor donate again."""
+        self.state.members[trial].epochs = self._scope.epochs
+
     @property
     def epochs(self) -> float:
         return self._scope.trials * self._scope.epochs

@@ -208,6 +208,8 @@ def _parse_trial(row: Mapping[str, Any], search: Search, parameters: Sequence[Pa
         others=others,
         distributions=split_json("distributions"),
         attributes=split_json("user_attrs"),
+        optuna=row.get("optuna", ""),
+        is_infeasible=not row.get("feasible", True),
     )
 
 

@@ -8,6 +8,7 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
+from ripieno import behaviors
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.core.event_and_action_types import GIVEN, Ref
 from ripieno.orchestrator.quorum import First
@@ -38,7 +39,7 @@ from ripieno.orchestrator.verbs.search.strategy.objective_function_search import
     ObjectiveTrials,
 )
 from ripieno.orchestrator.verbs.search.strategy.objective_search_state import ObjectiveSearchSettings
-from ripieno.orchestrator.verbs.search.strategy.optuna_objective_study import OptunaStudy
+from ripieno.orchestrator.verbs.search.strategy.optuna_objective_study import OptunaStudy, SequenceSettings
 from ripieno.orchestrator.verbs.search.trial_settings_and_results import get_search_section
 from ripieno.orchestrator.verbs.search.verb_definition import (
     build_limits,
@@ -75,10 +76,24 @@ def _build_strategy(spec: Spec) -> ObjectiveTrials:
     if search.is_optuna:
         options = search.method.options.model_dump(include={"startup", "candidates", "population"})
         sampler = {"name": search.sampler, **options}
-        study = OptunaStudy(build_scope(spec), sampler, search.direction, search.objectives, first)
-        return ObjectiveTrials(settings, study, pruner)
+        sequence = _build_sequence_settings(search) if behaviors.follows_optuna_sequence(spec.behavior) else None
+        study = OptunaStudy(build_scope(spec), sampler, search.direction, search.objectives, first, sequence)
+        return ObjectiveTrials(settings, study, None if sequence and sequence.median_pruner else pruner)
     searcher = build_searcher(spec) if pruner is None or search.method.name == "grid" else _build_sampler(spec)
     return ObjectiveTrials(settings, adapt_searcher(searcher, first), pruner)
+
+
+def _build_sequence_settings(search: Search) -> SequenceSettings:
+    median_pruner = None
+    if search.method.name == "median" and not search.optuna_sampler:
+        interval = max(1, round(_find_median_interval(search)))
+        median_pruner = {"n_startup_trials": search.method.options.compared, "interval_steps": interval}
+    is_sequential = search.max_worker_count * search.trials_per_worker == 1
+    return SequenceSettings(search.metric, is_sequential, bool(search.optuna_sampler), median_pruner)
+
+
+def _find_median_interval(search: Search) -> float:
+    return float(search.method.options.interval or (search.max_step / 10 if search.max_step < inf else 1.0))
 
 
 def _build_pruner(search: Search) -> Pruner | None:
@@ -93,7 +108,7 @@ def _build_pruner(search: Search) -> Pruner | None:
         case "hyperband":
             return HalvingPruner(options.eta, *plan_brackets(steps, options.eta, options.brackets), steps)
         case "median":
-            return MedianPruner(options.interval or (steps / 10 if steps < inf else 1.0), options.compared, steps)
+            return MedianPruner(_find_median_interval(search), options.compared, steps)
     return None
 
 
@@ -126,7 +141,7 @@ def _describe(spec: Spec) -> Pairs:
     return [
         ("command", command) if command else ("objective", format_task(spec.model_dump())),
         ("workers", f"{search.workers}"),
-        ("search", f"{search.method}, {describe_trial_count(spec, steps)}"),
+        ("search", f"{search.optuna_sampler or search.method}, {describe_trial_count(spec, steps)}"),
         ("chosen by", criterion if search.has_metric else "nothing, because the sweep has no metric"),
         *describe_space(search),
         *_describe_sweep(spec),

@@ -135,6 +135,8 @@ def _build_rows(strategy: ObjectiveTrials, keep: int) -> list[TrialRow]:
             metrics=trial.others,
             distributions=trial.distributions,
             attributes=trial.attributes,
+            optuna=trial.optuna,
+            is_infeasible=trial.is_infeasible,
         )
         for number, trial in state.trials.items()
     ]
@@ -155,6 +157,8 @@ def _summarize_trials(strategy: ObjectiveTrials, rows: Sequence[TrialRow]) -> Pa
     state = strategy.progress
     counts = ", ".join(f"{count:,} {status}" for status, count in sorted(Counter(row.status for row in rows).items()))
     causes = count_causes(state.trials.values(), (Status.FAILED, Status.DIVERGED))
+    if infeasible := sum(row.is_infeasible for row in rows):
+        counts += f"; {infeasible:,} violate a constraint"
     if strategy.settings.earlier:
         counts += f"; {len(rows) - len(strategy.settings.earlier):,} of them new"
     return [

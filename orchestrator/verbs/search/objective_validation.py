@@ -51,7 +51,7 @@ SEARCH_KEYS = frozenset((
     "objective", "command", "space", "constraints", "method", "metric", "mode", "objectives", "trials", "epochs",
     "budget_s", "budget_steps", "budget_gpu_s", "patience", "max_failed_trials", "start_from", "known", "keep",
     "workers", "min_workers", "prefetch", "trial_resources", "extends", "enqueue", "inherited_trials",
-    "reuse_processes", "fail_early", *COMMAND_KEYS,
+    "reuse_processes", "fail_early", "optuna_sampler", *COMMAND_KEYS,
 ))
 # fmt: on
 """The keys that apply without a Task. All others must keep their defaults."""
@@ -160,7 +160,7 @@ def _validate_sweep(search: Search, space: Space) -> Iterator[Violation]:
 
 def _validate_method(search: Search) -> Iterator[Violation]:
     name = search.method.name
-    if search.is_optuna and search.sampler not in SAMPLERS:
+    if search.is_optuna and not search.optuna_sampler and search.sampler not in SAMPLERS:
         why = (
             f"uses {search.sampler}, which needs search.space. An Optuna objective works with {', '.join(SAMPLERS)}, "
             "asha, hyperband and median."

@@ -89,6 +89,9 @@ def validate_sampling(spec: Spec) -> Iterator[Violation]:
         yield from (reject((*SPACE, *fault.keys), fault.why) for fault in faults)
         yield from validate_constraints(spec, space)
     yield from _validate_growth(spec, search, None if faults else space)
+    if search.optuna_sampler and not (search.is_optuna and search.pickled):
+        why = "is set by ripieno.search(objective, study=…), and needs an objective without a space. Use search.method."
+        yield reject(("search", "optuna_sampler"), why)
     if search.target is not None and not (spec.federate and search.method.name == "grid"):
         why = "applies only to the table of a grid search over a federation. Remove it."
         yield reject(("search", "target"), why, ("search", "method"))

@@ -44,13 +44,18 @@ def convert_to_study(search: Search, trials: Sequence[Trial], started: datetime,
             params={name: to_scalar(value) for name, value in trial.config.items()},
             distributions={name: ranges[name] for name in trial.config},
             user_attrs={**trial.others, **{name: json.loads(text) for name, text in trial.attributes.items()}},
-            system_attrs={"fail_reason": trial.cause} if state == "FAIL" else None,
+            system_attrs={"fail_reason": trial.cause} if state == "FAIL" else _read_constraints(trial),
             intermediate_values={int(x) if whole_steps else n: y for n, (x, y) in enumerate(trial.points, start=1)},
         )
         frozen.datetime_start = started + timedelta(seconds=trial.began_s)
         frozen.datetime_complete = started + timedelta(seconds=max(trial.began_s, trial.ended_s))
         study.add_trial(frozen)
     return study
+
+
+def _read_constraints(trial: Trial) -> dict[str, Any]:
+    attributes = json.loads(trial.optuna)["system_attrs"] if trial.optuna else {}
+    return {key: value for key, value in attributes.items() if key.startswith("constraints")}
 
 
 def infer_space(search: Search, trials: Sequence[Trial]) -> Space:

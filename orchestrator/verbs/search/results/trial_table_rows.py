@@ -33,7 +33,7 @@ class TrialRow:
         objectives: Values of the additional objectives by name, None where missing.
         on_front: True if the trial is on the Pareto front of the metric and the objectives.
         metrics: The latest values of the other metrics of a function or command.
-        distributions, attributes: For an Optuna objective; see `TrialDetails`.
+        distributions, attributes, optuna, is_infeasible: For an Optuna objective; see `Trial`.
     """
 
     trial: int
@@ -53,6 +53,8 @@ class TrialRow:
     metrics: Mapping[str, float] = field(default_factory=dict)
     distributions: Mapping[str, str] = field(default_factory=dict)
     attributes: Mapping[str, str] = field(default_factory=dict)
+    optuna: str = ""
+    is_infeasible: bool = False
 
 
 def build_trial_table(rows: Sequence[TrialRow]) -> pa.Table:
@@ -60,8 +62,8 @@ def build_trial_table(rows: Sequence[TrialRow]) -> pa.Table:
 
     A `config.<name>` column is null for trials without that parameter, and holds JSON strings if its values have mixed
     types. A multi-objective search adds `objective.<name>` and `on_front`, and a function or command adds
-    `metric.<name>`. `params` has the exact configuration as JSON, and an Optuna objective adds `distributions` and
-    `user_attrs`.
+    `metric.<name>`. `params` has the exact configuration as JSON, and an Optuna objective adds `distributions`,
+    `user_attrs`, `optuna` and `feasible`.
     """
     import pyarrow as pa  # validation imports this module, and need not wait for pyarrow
 
@@ -93,6 +95,9 @@ def build_trial_table(rows: Sequence[TrialRow]) -> pa.Table:
     if any(row.distributions or row.attributes for row in rows):
         columns["distributions"] = [_join_json(row.distributions) for row in rows]
         columns["user_attrs"] = [_join_json(row.attributes) for row in rows]
+    if any(row.optuna for row in rows):
+        columns["optuna"] = [row.optuna for row in rows]
+        columns["feasible"] = [not row.is_infeasible for row in rows]
     return pa.table(columns)
 
 

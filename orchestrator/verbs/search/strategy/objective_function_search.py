@@ -40,6 +40,7 @@ from ripieno.orchestrator.searching.objective_function_trial_requests import (
 )
 from ripieno.orchestrator.searching.pruners import Comparisons, Pruner
 from ripieno.orchestrator.searching.searcher_interface import Searcher, Segment
+from ripieno.orchestrator.searching.searchers import Pbt
 from ripieno.orchestrator.searching.successive_halving_brackets import BUDGET_TOLERANCE
 from ripieno.orchestrator.searching.trial_score import WORST, add_to_front, to_score
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import MIN_TIMEOUT_S, PATIENCE
@@ -315,7 +316,7 @@ class ObjectiveTrials(Strategy):
     def _handle_result(self, number: int, result: Result) -> None:
         state, failure = self._state, result.failure
         trial, active = state.trials[number], state.active[number]
-        value = self._record_metrics(trial, active, result)
+        value = self._record_metrics(number, result)
         if failure is not None and failure.cause not in (Cause.USER_ERROR, Cause.UNFIT):
             if trial.epochs > active.lost_at and behaviors.resets_losses_on_progress(self.settings.behavior):
                 active.losses, active.lost_at = 0, trial.epochs
@@ -338,9 +339,11 @@ class ObjectiveTrials(Strategy):
             self._mark_interrupted(trial)
             self._end_trial(number, active, Status.STOPPED, None, value)
 
-    def _record_metrics(self, trial: Trial, active: ActiveTrial, result: Result) -> float | None:
+    def _record_metrics(self, number: int, result: Result) -> float | None:
         """Record a result's values. Return the latest value of the main metric, or None if there is none yet."""
         state, metrics = self._state, result.metrics
+        trial = state.trials[number]
+        active = state.active[number]
         trial.ended_s, trial.worker = result.received_s, result.worker
         if SECONDS not in metrics:
             return None
@@ -348,12 +351,7 @@ class ObjectiveTrials(Strategy):
             trial.epochs = active.checkpoint.step if active.checkpoint else 0.0
             trial.points = [point for point in trial.points if active.checkpoint and point[0] <= trial.epochs]
         if result.report:
-            details = msgspec.msgpack.decode(result.report, type=TrialDetails)
-            trial.config = trial.config | details.config
-            trial.distributions |= {name: intern(text) for name, text in details.distributions.items()}
-            trial.attributes |= details.attributes
-            if details.requests and isinstance(self.searcher, OptunaStudy):
-                self.searcher.stop()
+            self._record_details(number, msgspec.msgpack.decode(result.report, type=TrialDetails))
         elapsed_s, active.seconds = metrics[SECONDS] - active.seconds, metrics[SECONDS]
         trial.seconds += elapsed_s
         state.gpu_s += elapsed_s * (active.allocation.gpu if active.allocation else self.settings.gpus)
@@ -374,9 +372,22 @@ class ObjectiveTrials(Strategy):
         trial.score = WORST if value is None else to_score(value, self.settings.mode)
         return value
 
+    def _record_details(self, number: int, details: TrialDetails) -> None:
+        trial = self._state.trials[number]
+        trial.config = details.chosen or trial.config | details.config
+        trial.distributions |= {name: intern(text) for name, text in details.distributions.items()}
+        trial.attributes |= details.attributes
+        trial.optuna = details.optuna.get("record", trial.optuna)
+        if "violated" in details.optuna:
+            trial.is_infeasible = True
+            trial.cause = f"violates the constraint {details.optuna['violated']}"
+        self._state.active[number].is_ending |= "last" in details.requests
+        if isinstance(self.searcher, OptunaStudy):
+            self.searcher.record_details(number, details)
+
     def _should_continue(self, trial: Trial, active: ActiveTrial, value: float | None, *, has_saved: bool) -> bool:
         state = self._state
-        if value is None:
+        if value is None or active.is_ending:
             return True
         may_pause = not self.settings.needs_checkpoints or (has_saved and trial.epochs < self.settings.max_step)
         if (state.ended_by and not active.is_repeated) or (trial.epochs >= (active.end or inf) and may_pause):
@@ -425,6 +436,8 @@ class ObjectiveTrials(Strategy):
             self.searcher.failed(number)
         elif not active.is_repeated:
             self.searcher.told(number, trial.score, *trial.score_objectives(settings.objectives))
+        if active.is_ending and isinstance(self.searcher, Pbt):
+            self.searcher.retire(number)
         if active.checkpoint:
             saved = state.checkpoints | {number: active.checkpoint}
             kept = {*self.list_best(settings.keep, saved), *(needed.trial for needed in self.searcher.needed())}
@@ -459,6 +472,8 @@ class ObjectiveTrials(Strategy):
                 state.ended_by = state.ended_by or f"its target of {settings.target:g}"
         else:
             state.stopped += 1
+        if trial.is_infeasible:
+            return
         if settings.objectives:
             add_to_front(state.front, number, (trial.score, *trial.score_objectives(settings.objectives)))
         if state.best < 0 or self._rank(number) <= self._rank(state.best):
@@ -509,5 +524,7 @@ class ObjectiveTrials(Strategy):
     def _fail_unusable(self) -> None:
         state = self._state
         causes = "; ".join(count_causes(state.trials.values(), (Status.FAILED, Status.DIVERGED))) or state.ended_by
+        if infeasible := sum(trial.is_infeasible for trial in state.trials.values()):
+            causes = f"{infeasible} × violates a constraint; {causes}".rstrip("; ")
         causes = causes or "all were pruned before they reported a value"
         raise RunFailed(f"none of the {state.ended} trials is usable: {causes}", traceback=state.traceback)

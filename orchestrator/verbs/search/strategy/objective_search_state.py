@@ -83,6 +83,7 @@ class ActiveTrial(Struct):
         checkpoint: The one that it continues from if it starts again.
         is_pruned: It is an Optuna objective that should end, which is its own decision.
         is_repeated: The searcher already has a score for it.
+        is_ending: It has announced its end, so it is neither paused nor continued afterwards.
         progressed_s: The value of `seconds` at its latest step; inf after a warning about its silence.
     """
 
@@ -97,6 +98,7 @@ class ActiveTrial(Struct):
     is_pruned: bool = False
     is_repeated: bool = False
     progressed_s: float = 0.0
+    is_ending: bool = False
 
 
 class State(Struct):

@@ -48,6 +48,8 @@ class Trial(Struct, omit_defaults=True):
         cause: Why it failed or was interrupted, or "".
         others: Values of the additional objectives.
         distributions, attributes: For an Optuna objective; see `TrialDetails`.
+        optuna: The record with which such a trial ended, as JSON.
+        is_infeasible: It violates a constraint, which `cause` names, and so cannot win.
         traffic, final: For a federation, the bytes sent up to each point, and the metrics after the last round.
         continued_at: The highest step or epoch after which it was promoted or started again, and its score there.
     """
@@ -68,6 +70,8 @@ class Trial(Struct, omit_defaults=True):
     attributes: dict[str, str] = {}
     traffic: list[float] = []
     final: dict[str, float] = {}
+    optuna: str = ""
+    is_infeasible: bool = False
     continued_at: tuple[float, float] | None = None
 
     def note_continuation(self) -> None:
@@ -86,7 +90,8 @@ class Trial(Struct, omit_defaults=True):
 def find_front(trials: Sequence[Trial], objectives: Mapping[str, Mode]) -> dict[int, Scores]:
     """Return the scores of the Pareto-optimal trials, or nothing without additional objectives."""
     scores = {number: (trial.score, *trial.score_objectives(objectives)) for number, trial in enumerate(trials)}
-    return dict(compute_pareto_front({number: found for number, found in scores.items() if len(found) > 1}))
+    usable = {number: found for number, found in scores.items() if len(found) > 1 and not trials[number].is_infeasible}
+    return dict(compute_pareto_front(usable))
 
 
 def count_causes(trials: Iterable[Trial], statuses: Sequence[Status]) -> list[str]:
