@@ -22,7 +22,7 @@ BENCHMARKS = {
     "scalability": "cost per item of every loop whose size users control, at 100 to 10,000 items; --part NAME",
     "search_quality": "architecture search at equal cost, with real training; --part 'MNIST-1D long'",
     "search_tables": "searchers on published training results, against Optuna and Syne Tune; --part METHOD",
-    "search_throughput": "trials/s with no-op trials, against Ray Tune and Optuna; --part function or NAME",
+    "search_throughput": "trials/s with no-op trials, against Ray Tune and Optuna; --part function, tune or NAME",
     "merge_quality": "accuracy of each merge method on models fine-tuned for different Fashion-MNIST tasks",
     "merge_speed": "file-to-file merges against mergekit: time, memory and exactness; --part 4 for 4 GB models",
     "model_compression": "file size and accuracy after `compress`, for an MLP and MiniLM; --part mlp or minilm",

@@ -123,6 +123,7 @@ _SUBMODULES = (
     "lightning",
     "merging",
     "results",
+    "tune",
     "typing",
 )
 

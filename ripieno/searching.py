@@ -140,8 +140,10 @@ def search(
     from ripieno.orchestrator.spec import Spec
 
     shared = {key: options.pop(key) for key in Spec.model_fields if key in options and key not in ("search", "command")}
-    values, address = PythonValues(), ray_address or os.environ.get("RAY_ADDRESS") or "local"
+    values = PythonValues()
     section = {"workers": 1, **options, "space": values.encode_space({} if space is None else space)}
+    if values.grid_points > 1:
+        section = {"trials": values.count_grid(section["space"]), **section}
     if isinstance(queued := options.get("enqueue"), list | tuple):
         section["enqueue"] = [values.encode_config(item) if isinstance(item, Mapping) else item for item in queued]
     with TemporaryDirectory(prefix="ripieno-") as folder:
@@ -152,11 +154,17 @@ def search(
             section["objective"] = _pickle_function(function, name, Path(folder))
         else:
             section |= {"objective": objective} if isinstance(objective, str) else {"command": list(objective)}
-        result = _read_result(run({**shared, "search": section}, ray_address=None if address == "local" else address))
+        result = _read_result(run({**shared, "search": section}, ray_address=find_ray_address(ray_address)))
     for label, text in result.outcome.rows:
         if label == "warning":
             warnings.warn(text, stacklevel=2)
     return replace(result, best_config=values.decode_config(result.best_config))
+
+
+def find_ray_address(given: str | None) -> str | None:
+    """Return the cluster on which a search from Python runs, or None for this machine."""
+    address = given or os.environ.get("RAY_ADDRESS") or "local"
+    return None if address == "local" else address
 
 
 def _search_study(objective: Any, study: optuna.Study, options: Mapping[str, Any]) -> SearchResult:

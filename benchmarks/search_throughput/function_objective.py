@@ -42,16 +42,16 @@ def measure_function(*, quick: bool) -> Report:
     ]
     report = Report("search_throughput", {"quick": quick, "part": "function", "workers": WORKERS, "steps": STEPS})
     for system, method, trials in cases:
-        run = _run_program(system, method, trials)
+        run = run_program(PROGRAM, system, method, trials)
         metrics = {name: run.get(name, nan) for name in COLUMNS}
         report.rows.append({"system": system, "method": method, "trials": trials, **metrics, "why": run.get("why", "")})
     report.targets = list(_list_targets(report.rows))
     return report
 
 
-def _run_program(system: str, method: str, trials: int) -> Mapping[str, Any]:
+def run_program(program: Path, *arguments: object) -> Mapping[str, Any]:
     with TemporaryDirectory() as folder:
-        command, started_s = [sys.executable, str(PROGRAM), system, method, str(trials)], time.monotonic()
+        command, started_s = [sys.executable, str(program), *map(str, arguments)], time.monotonic()
         try:
             subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True, timeout=WITHIN_S)
         except subprocess.SubprocessError as error:

@@ -20,9 +20,11 @@ from typing import Any, TypeAlias
 from benchmarks.harness import REFERENCE_LOOPS_PER_S, Report, Target, loops_per_s
 from benchmarks.search_throughput.function_objective import measure_function
 from benchmarks.search_throughput.ripieno_search import time_search
+from benchmarks.search_throughput.tune_script import measure_tune_script
 
 WORKERS = 4
 SLOTS = 8
+PARTS = {"function": measure_function, "tune": measure_tune_script}
 SIZES = (100, 1_000, 10_000)
 WITHIN_S = 900.0
 PEER = Path(__file__).with_name("baseline_program.py")
@@ -77,9 +79,9 @@ SYSTEMS: Mapping[tuple[str, str, int], tuple[Measure, int]] = {
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
-    """Measure the systems whose name or method contains `part`, or with "function" those of `function_objective.py`."""
-    if part == "function":
-        return measure_function(quick=quick)
+    """Measure the systems whose name or method contains `part`, or one of the `PARTS`."""
+    if part in PARTS:
+        return PARTS[part](quick=quick)
     sizes = SIZES[:2] if quick else SIZES
     report = Report("search_throughput", {"quick": quick, "sizes": sizes, "workers": WORKERS})
     selected = [

@@ -128,7 +128,7 @@ def _start_bare_node(actors: int, options: Mapping[str, Any]) -> None:
         _init(NEW_INSTANCE, **options)
         return
     with bare_nodes():
-        _init(NEW_INSTANCE, _system_config=CONFIG, **options)
+        _init(NEW_INSTANCE, _system_config=dict(CONFIG), **options)  # Ray adds to the dict
     if actors:
         with suppress(Exception):  # only an optimization
             prestart_actors(actors)

@@ -30,8 +30,11 @@ from ripieno.orchestrator.search_objectives.trial_api import (
     thread_link,
 )
 from ripieno.orchestrator.search_objectives.trial_forking import TrialForks
+from ripieno.orchestrator.search_objectives.tune_session import connect_tune
 from ripieno.run_logging.log_functions import write_strings
 from ripieno.run_logging.scope import get_scope, log_to
+
+OWN_MODULES = (str(__package__), "ripieno.orchestrator.ray_tune", "importlib")
 
 Verdict: TypeAlias = Literal["continue", "prune", "stop"]
 
@@ -120,6 +123,7 @@ class _RunningTrial:
         process_links.append(link)
         try:
             self._enter_scope()
+            connect_tune()
             result = function(self._start.config) if self._start.study is None else self._call_optuna(function, link)
             if isinstance(result, Generator):
                 result = _report_all(result)
@@ -204,7 +208,7 @@ def _describe_error(error: BaseException) -> Failed:
     if isinstance(error, ObjectiveInvalid):
         return Failed(str(error))
     frames = error.__traceback__
-    while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith((__package__, "importlib")):
+    while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith(OWN_MODULES):
         frames = frames.tb_next
     lines = traceback.format_exception(type(error), error, frames) if frames else []
     return Failed(f"{type(error).__name__}: {error}".rstrip(": "), "".join(lines))

@@ -50,7 +50,7 @@ def load_function(source: FunctionSource) -> Callable[[Any], Any]:
     if isinstance(function, type) or not callable(function) or inspect.iscoroutinefunction(function):
         raise ObjectiveInvalid(
             "the objective must be a function, and not a class or an async function. Write def objective(config), "
-            "which returns metrics"
+            "which returns metrics, or pass a tune.Trainable to ripieno.tune.Tuner"
         )
     try:
         argument = next(iter(inspect.signature(function).bind({}).arguments))

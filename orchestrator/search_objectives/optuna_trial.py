@@ -21,7 +21,7 @@ from ripieno.orchestrator.search_objectives.objective_loading import ObjectiveIn
 from ripieno.orchestrator.search_objectives.objective_pickling import dump_text
 from ripieno.orchestrator.search_objectives.optuna_local_study import LocalStudy
 from ripieno.orchestrator.search_objectives.optuna_user_study import StudyObjective
-from ripieno.orchestrator.search_objectives.python_values import PythonValues
+from ripieno.orchestrator.search_objectives.python_values import PythonValues, to_plain
 from ripieno.orchestrator.search_objectives.trial_api import UNNAMED, Report, TrialLink, parse_report
 from ripieno.orchestrator.searching.optuna_adapter import to_scalar, use_scipy_cdfs
 
@@ -113,7 +113,7 @@ class LinkedTrial(optuna.Trial):
             "state": ended.state.name,
             "values": ended.values,
             "intermediate_values": points[::-1][:: ceil(len(points) / MAX_INTERMEDIATE_VALUES) or 1][::-1],
-            "system_attrs": _to_plain(ended.system_attrs),
+            "system_attrs": to_plain(ended.system_attrs),
             "choices": self._pickled_choices,
         }
         return json.dumps(record, default=repr)
@@ -132,7 +132,7 @@ class LinkedTrial(optuna.Trial):
         return super().should_prune() if self._local.has_pruner else self._is_pruned
 
     def set_user_attr(self, key: str, value: Any) -> None:
-        text = json.dumps(_to_plain(value), default=repr)
+        text = json.dumps(to_plain(value), default=repr)
         self._attribute_chars[key] = len(text)
         if sum(self._attribute_chars.values()) > MAX_ATTRIBUTE_CHARS:
             raise ValueError(f"with {key!r}, the user attributes exceed 1 MiB. Save it in ripieno.get_trial().folder")
@@ -188,12 +188,3 @@ class LinkedTrial(optuna.Trial):
                 with suppress(ValueError):
                     if distribution._contains(distribution.to_internal_repr(value)):
                         trial.params[name], trial.distributions[name] = value, distribution
-
-
-def _to_plain(value: Any) -> Any:
-    """Convert arrays, tensors and the keys of dicts for JSON."""
-    if isinstance(value, Mapping):
-        return {str(_to_plain(key)): _to_plain(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [*map(_to_plain, value)]
-    return value.tolist() if hasattr(type(value), "tolist") else value

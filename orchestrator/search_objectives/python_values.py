@@ -20,7 +20,7 @@ from typing import Any
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.search_objectives.objective_loading import import_function
 from ripieno.orchestrator.searching.search_space import Choice, Float, Int
-from ripieno.orchestrator.searching.space_parsing import KINDS, to_plain_declaration
+from ripieno.orchestrator.searching.space_parsing import KINDS, read_space, to_plain_declaration
 
 MAX_LABEL_CHARS = 80
 ADDRESS = re.compile(r" (object )?at 0x\w+")
@@ -33,16 +33,27 @@ class PythonValues:
     Attributes:
         originals: By parameter, each option under the JSON text of the value that stands for it.
         paths: The keys of each parameter of a nested dict.
+        grid_points: The number of combinations of the parameters that are Ray Tune's `grid_search`.
         is_needed: Some configuration differs from its JSON form.
     """
 
     originals: dict[str, dict[str, Any]] = field(default_factory=dict)
     paths: dict[str, tuple[str, ...]] = field(default_factory=dict)
     is_needed: bool = False
+    grid_points = 1
 
     def encode_space(self, space: Any, above: tuple[str, ...] = ()) -> Any:
         """Return a space as `search.space`. Anything that is not understood is left for validation to reject."""
         return dict(self._encode_parameters(space, above)) if isinstance(space, Mapping) else space
+
+    def count_grid(self, encoded: Mapping[str, Any]) -> int:
+        """Return the size of an encoded space with `grid_search`. Raises BadInput if it has other ranges."""
+        space, faults = read_space(encoded)
+        if not faults and space.size > self.grid_points:
+            raise BadInput(
+                "the space has tune.grid_search beside other ranges. Use ripieno.tune.Tuner, or write tune.choice."
+            )
+        return self.grid_points
 
     def encode_config(self, config: Mapping[str, Any], above: str = "") -> dict[str, Any]:
         """Return a hand-picked configuration in its JSON form."""
@@ -83,7 +94,10 @@ class PythonValues:
                 continue
             if above:
                 self.paths[name], self.is_needed = (*above, key), True
-            if _is_from_tune(value):
+            if _is_grid(value):
+                value = {"choice": list(value["grid_search"])}
+                self.grid_points *= len(value["choice"])
+            elif _is_from_tune(value):
                 value = _convert_tune_range(name, value)
             elif not isinstance(value, Mapping | list | tuple | range) and not _is_foreign_range(value):
                 value = {"choice": [value]}
@@ -146,6 +160,15 @@ def to_json_value(value: Any) -> Any:
     return f"{ADDRESS.sub('', label)[:MAX_LABEL_CHARS]} {digest[:6]}"
 
 
+def to_plain(value: Any) -> Any:
+    """Convert arrays, tensors and the keys of dicts for JSON."""
+    if isinstance(value, Mapping):
+        return {str(to_plain(key)): to_plain(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [*map(to_plain, value)]
+    return value.tolist() if hasattr(type(value), "tolist") else value
+
+
 def _list_contents(value: Any) -> Any:
     if isinstance(value, CodeType):
         return value.co_code, value.co_names, [*map(_list_contents, value.co_consts)]
@@ -167,7 +190,11 @@ def _is_same(first: Any, second: Any) -> bool:
 
 def _is_range(value: Any) -> bool:
     is_declared = isinstance(value, Mapping) and bool(value) and value.keys() <= set(KINDS)
-    return is_declared or isinstance(value, Float | Int | Choice) or _is_from_tune(value)
+    return is_declared or isinstance(value, Float | Int | Choice) or _is_from_tune(value) or _is_grid(value)
+
+
+def _is_grid(value: Any) -> bool:
+    return isinstance(value, Mapping) and value.keys() == {"grid_search"}
 
 
 def _has_range(value: Any) -> bool:
@@ -193,5 +220,5 @@ def _convert_tune_range(name: str, domain: Any) -> dict[str, Any]:
             return {"int": [domain.lower, domain.upper - 1], "log": scale == "LogUniform"}
     raise BadInput(
         f"the space's parameter {name} has a Ray Tune distribution that Ripieno lacks. Use tune.uniform, loguniform, "
-        "randint, lograndint or choice, and compute derived values in the objective."
+        "randint, lograndint or choice, or run the search with ripieno.tune.Tuner."
     )

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from math import isfinite
-from pathlib import Path
+from pathlib import Path, PosixPath
+from shutil import copytree
 from typing import Any, NamedTuple, SupportsFloat, TypeAlias
 
 METRICS_PREFIX = "RIPIENO_METRICS"
@@ -76,6 +78,23 @@ process_links: list[TrialLink] = []
 """The trials that this process runs, for the threads that an objective starts."""
 
 
+class _CheckpointFolder(PosixPath):
+    """A path with the methods by which code for Ray Tune reads a checkpoint."""
+
+    @property
+    def path(self) -> str:
+        return str(self)
+
+    def as_directory(self) -> AbstractContextManager[str]:
+        return nullcontext(str(self))
+
+    def to_directory(self, path: str | os.PathLike[str] | None = None) -> str:
+        return str(copytree(self, path, dirs_exist_ok=True) if path else self)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Path, (str(self),)
+
+
 def report(metrics: Metrics, step: float | None = None, *, checkpoint: str | os.PathLike[str] | None = None) -> None:
     """Report intermediate metrics of the running trial, which may stop it early. Outside a search, do nothing.
 
@@ -91,7 +110,7 @@ def report(metrics: Metrics, step: float | None = None, *, checkpoint: str | os.
         ValueError: A metric or the step is not a number, or the checkpoint is not a folder.
     """
     parsed = parse_report(metrics, step)
-    if link := _find_link():
+    if link := find_link():
         folder = getattr(checkpoint, "path", checkpoint)  # Ray Tune's Checkpoint has a path
         if folder is not None and not (isinstance(folder, str | os.PathLike) and folder and Path(folder).is_dir()):
             raise ValueError(
@@ -111,7 +130,8 @@ def get_checkpoint() -> Path | None:
         A copy of the last folder that the trial passed to `report` before it was interrupted or paused or, with `pbt`,
         of a better trial's. None if the trial starts from scratch.
     """
-    return link.restore() if (link := _find_link()) else None
+    folder = link.restore() if (link := find_link()) else None
+    return _CheckpointFolder(folder) if folder else None
 
 
 def get_trial() -> Trial | None:
@@ -120,14 +140,15 @@ def get_trial() -> Trial | None:
     Returns:
         The trial, with its `number` and `folder`; None outside a search.
     """
-    if link := _find_link():
+    if link := find_link():
         return link.trial
     if TRIAL_VARIABLE in os.environ:
         return Trial(int(os.environ[TRIAL_VARIABLE]), os.environ[FOLDER_VARIABLE])
     return None
 
 
-def _find_link() -> TrialLink | None:
+def find_link() -> TrialLink | None:
+    """Return the trial of a function that this code runs in."""
     return thread_link.get() or (process_links[-1] if process_links else None)
 
 

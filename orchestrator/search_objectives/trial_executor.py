@@ -27,7 +27,7 @@ from ripieno.orchestrator.search_objectives.command_process import CommandProces
 from ripieno.orchestrator.search_objectives.function_process import FunctionProcess, LoadFailed
 from ripieno.orchestrator.search_objectives.objective_function_runner import Details, Failed, Restored, Returned, Start
 from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
-from ripieno.orchestrator.search_objectives.trial_api import METRICS_PREFIX, UNNAMED, Report, Trial
+from ripieno.orchestrator.search_objectives.trial_api import METRICS_PREFIX, STEP, UNNAMED, Report, Trial
 from ripieno.orchestrator.search_objectives.wandb_agent import SweepSettings
 from ripieno.orchestrator.searching.objective_function_trial_requests import (
     ENDED,
@@ -318,6 +318,8 @@ class ObjectiveExecutor:
         if self._settings.sweep:
             logged = ", ".join(sorted(trial.metrics)) or "no number"
             fix = f"Pass it to wandb.log, or correct the sweep's metric.name. The program logged: {logged}"
+        elif metric == STEP:
+            fix = "In a report, that name is the trial's progress. Rename the metric"
         elif trial.metrics:
             fix = (
                 "Set search.metric to one of the metrics that the objective reported: "
