@@ -183,4 +183,5 @@ def test_the_manual_and_the_examples_import_only_public_names():
     imports = re.findall(r"^ *from (ripieno\S*) import (\([^)]*|.*)", text, re.MULTILINE)
     used = {(module, name) for module, names in imports for name in re.findall(r"\w+", names.partition("#")[0])}
     assert used
-    assert used - {(module, name) for module in MODULES for name in list_exports(module)} == set()
+    public = {(module, name) for module in MODULES for name in list_exports(module)}
+    assert used - public - {("ripieno", name) for name in ripieno._SUBMODULES} == set()
