@@ -174,10 +174,7 @@ def format_headlines() -> str:
     step = pair("multi_node", "step, s", ("Ripieno", "DDP, overlapped"), {})
     straggler = pair("multi_node", "samples/s, straggler", ("Ripieno", "DDP, overlapped"), {})
     killed = pair("multi_node", "after SIGKILL, s", ("Ripieno", "torchft"), {})
-    isolated, reused = (
-        pair("search_throughput_function", "trials/s", systems, {"method": "asha"})
-        for systems in (("Ripieno, isolated", "Ray Tune, isolated"), ("Ripieno, reuse", "Ray Tune, reuse, function"))
-    )
+    tuned = pair("search_throughput_tune", "trials/s", ("Ripieno", "Ray Tune"), {"trial, s": 0})
 
     def balanced(text: str, case: str) -> list[str]:
         row = find_row("stragglers", {"case": case, "backend": "DDP"})
@@ -193,8 +190,7 @@ def format_headlines() -> str:
         line("Step time on four hosts, 1 Gbit/s links", "multi-node", *step, " s", "DDP"),
         line("Samples per second on four hosts, one 3× slower", "multi-node", *straggler, "", "DDP"),
         line("Time to the next step after a host is killed", "multi-node", *killed, " s", "torchft"),
-        line("Trivial ASHA trials per second, each in a new process (default)", "search", *isolated, "", "Ray Tune"),
-        line("The same with reused processes", "search", *reused, "", "Ray Tune"),
+        line("Trivial trials per second of one Tune script with reused actors", "search", *tuned, "", "Ray Tune"),
     ]
     return format_table(["Benchmark", "Ripieno", "Baseline"], lines)
 
@@ -439,6 +435,11 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "function_throughput": Table(
         "search_throughput --part function", "search_throughput_function",
         {"System": "system", "Method": "method", "Trials": "trials", "Trials/s": "trials/s", "Process, s": "whole, s"},
+    ),
+    "tune_throughput": Table(
+        "search_throughput --part tune", "search_throughput_tune",
+        {"System": "system", "Trial, s": "trial, s", "Trials": "trials", "Trials/s": "trials/s",
+         "Process, s": "whole, s"},
     ),
     "controller_load": Table(
         "controller_load", "controller_load",
