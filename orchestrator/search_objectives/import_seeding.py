@@ -104,8 +104,8 @@ class _ImportHook:
 
         def execute_and_call(module: ModuleType) -> None:
             execute(module)
-            if module.__name__ == name and self._waiting.pop(name, None):
-                function(module)
+            if module.__name__ == name and name in self._waiting:
+                self._waiting.pop(name)(module)
 
         spec.loader.exec_module = execute_and_call  # type: ignore[method-assign]
         return spec

@@ -18,8 +18,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, obj: Any) -> Any:
         """Store a lazy module, such as `optuna.integration`, by name like any other module."""
         is_lazy = issubclass(type(obj), ModuleType) and type(obj) is not ModuleType
-        if is_lazy and sys.modules.get(obj.__name__) is obj:
-            return import_module, (obj.__name__,)
+        if is_lazy and sys.modules.get(name := obj.__name__) is obj:
+            return import_module, (name,)
         return super().reducer_override(obj)
 
 

@@ -15,7 +15,7 @@ from hashlib import sha256
 from itertools import count
 from math import isfinite
 from types import CodeType, FunctionType
-from typing import Any
+from typing import Any, cast
 
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.search_objectives.objective_loading import import_function
@@ -95,8 +95,9 @@ class PythonValues:
             if above:
                 self.paths[name], self.is_needed = (*above, key), True
             if _is_grid(value):
-                value = {"choice": list(value["grid_search"])}
-                self.grid_points *= len(value["choice"])
+                (options,) = map(list, cast("Mapping[str, Any]", value).values())
+                value = {"choice": options}
+                self.grid_points *= len(options)
             elif _is_from_tune(value):
                 value = _convert_tune_range(name, value)
             elif not isinstance(value, Mapping | list | tuple | range) and not _is_foreign_range(value):
