@@ -116,6 +116,18 @@ def test_an_objective_without_the_metric_fails_the_search_early(function, hint):
         run(section)
 
 
+def test_the_first_trial_without_the_metric_is_warned_of():
+    warnings = {}
+
+    def note_warnings(core, batch):
+        warnings[core.strategy.progress.failed] = core.strategy.progress.warnings
+
+    with pytest.raises(RunFailed):
+        run(describe("plain", metric="accuracy", workers=1), note_warnings)
+    assert not warnings[0]
+    assert "accuracy" in warnings[1][0]
+
+
 def test_a_trial_restarts_after_preemptions_and_fails_after_three_lost_workers():
     core = build_core(Spec.model_validate({"search": describe(workers=1, trials=2)}))
     trials = []

@@ -491,6 +491,8 @@ class ObjectiveTrials(Strategy):
         state = self._state
         state.failed += 1
         state.unusable += failure.cause is Cause.UNFIT
+        if failure.cause is Cause.UNFIT and state.unusable == 1:  # the program itself has printed no error
+            state.warnings = [f"trial {number} failed: {failure.message}"]
         state.traceback = failure.traceback or state.traceback
         self.settings.check_failure(state.failed, number, failure.message, failure.traceback)
         if state.best < 0 and state.unusable >= MAX_UNUSABLE_TRIALS:
