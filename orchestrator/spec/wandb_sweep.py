@@ -8,9 +8,11 @@ from math import exp
 from typing import Any
 
 from ripieno.orchestrator.spec.validation_errors import Keys, format_keys, format_value
+from ripieno.orchestrator.text_formatting import did_you_mean
 
 KEYS = ("program", "command", "method", "metric", "parameters", "early_terminate", "run_cap", "project")
-WITHOUT_EFFECT = ("name", "description", "entity", "controller")
+WITHOUT_EFFECT = ("name", "description", "entity", "controller", "apiVersion", "kind")
+LAUNCH_KEYS = ("job", "scheduler", "image_uri", "docker_image_uri")  # of W&B Launch, which Ripieno does not support
 METHODS = {"grid": "grid", "random": "random", "bayes": "tpe"}
 GOALS = {"minimize": "min", "maximize": "max"}
 ARGUMENT_MACROS = (
@@ -42,12 +44,14 @@ class SweepReader:
     Attributes:
         spec: The data of a spec. It is incomplete if there are problems.
         problems: The path of each unsupported or invalid key, with a message.
+        warnings: The same for each top-level key that W&B does not know. It runs such a sweep with a warning too.
     """
 
     def __init__(self, sweep: Mapping[str, Any]) -> None:
         self.problems: list[tuple[Keys, str]] = []
+        self.warnings: list[tuple[Keys, str]] = []
         self._options: dict[str, Any] = {"nested": [], "q": {}}  # of `search.wandb`
-        self._read_mapping(sweep, (), (*KEYS, *WITHOUT_EFFECT))
+        self._check_top_level(sweep)
         self._method = self._look_up(sweep.get("method"), ("method",), METHODS)
         search = {
             "command": self._read_command(sweep),
@@ -62,6 +66,14 @@ class SweepReader:
 
     def _reject(self, keys: Keys, why: str) -> None:
         self.problems.append((keys, f"{format_keys(keys)}: {why}"))
+
+    def _check_top_level(self, sweep: Mapping[str, Any]) -> None:
+        for key in sweep:
+            if key in LAUNCH_KEYS:
+                self._reject((key,), "Ripieno does not support W&B Launch. Remove this key, and set `program`.")
+            elif key not in (*KEYS, *WITHOUT_EFFECT):
+                why = f"is not a key of a W&B sweep and has no effect{did_you_mean(str(key), KEYS)}"
+                self.warnings.append(((key,), f"{format_keys((key,))}: {why} To set a key of Ripieno, use --set."))
 
     def _read_mapping(self, value: Any, keys: Keys, allowed: Sequence[str] = ()) -> Mapping[str, Any]:
         if not isinstance(value, Mapping):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -86,6 +87,8 @@ def read_file(file: Path) -> Source:
 
 def _translate_sweep(sweep: Source) -> Source:
     reader = SweepReader(sweep.data)
+    for keys, message in reader.warnings:
+        logging.getLogger("ripieno").warning("warning: %s %s", sweep.place(keys), collapse_lines(message))
     if problems := [Problem(sweep.place(keys), keys, collapse_lines(message)) for keys, message in reader.problems]:
         raise SpecInvalid(sweep.sort_problems(problems))
     locations: dict[Keys, str] = {("search", ours): sweep.place((theirs,)) for ours, theirs in LOCATIONS.items()}

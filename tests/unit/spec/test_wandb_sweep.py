@@ -46,6 +46,13 @@ def test_keys_that_change_no_trial_are_accepted(read):
     assert read(entity="team", name="first", description="text", controller={"type": "local"}) == read()
 
 
+def test_a_key_that_wandb_does_not_know_is_named_in_a_warning(read, caplog):
+    assert read(RUN=10, runcap=5) == read()
+    unknown, misspelled = caplog.messages
+    assert "RUN" in unknown
+    assert "run_cap" in misspelled
+
+
 def test_a_config_group_is_searched_with_a_key_inside_it(read):
     parameters = {"solver": {"values": ["sgd", "adam"]}, "solver.rate": {"min": 0.01, "max": 0.1}}
     assert list(read(parameters=parameters).space) == ["solver", "solver.rate"]
