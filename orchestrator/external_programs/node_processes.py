@@ -36,6 +36,7 @@ MAX_REPLACEMENTS, HEALTHY_S = 10, 600.0
 NOT_EXECUTABLE, NOT_FOUND, SIGNALED = 126, 127, 128
 """Exit codes as a shell reports them."""
 
+HYDRA_HINT = "Set the environment variable HYDRA_FULL_ERROR=1"  # follows each error of a Hydra application
 WORLD_SIZE_MENTION = re.compile(r"^\S*(Error|Exception)\b.*world[ _]size", re.IGNORECASE | re.MULTILINE)
 
 End: TypeAlias = tuple[Mapping[str, float], Failure | None]
@@ -157,8 +158,8 @@ class NodeProcesses:
         message = f"{'the command' if single else f'rank {rank} on {socket.gethostname()}'} {found.describe()}"
         if found.code == -signal.SIGKILL:
             message += ", perhaps because the node ran out of memory"
-        elif found.tail:
-            message += f": {found.tail[-1].strip()}"
+        elif lines := [line.strip() for line in found.tail if line.strip() and not line.startswith(HYDRA_HINT)]:
+            message += f": {lines[-1]}"
         if advice := _advise_on_launch(self.settings, "\n".join(found.tail)):
             message = f"{message.rstrip('.')}. {advice}"
         code = found.code if found.code > 0 else SIGNALED - found.code

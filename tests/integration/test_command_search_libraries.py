@@ -75,6 +75,12 @@ def test_each_hydra_trial_has_its_own_folder_unless_the_command_names_one():
         search([sys.executable, "app.py", "hydra.run.dir=mine"], space, **options)
 
 
+def test_the_cause_of_a_failure_is_the_error_before_hydras_hint():
+    output = "ValueError: no solver\n\nSet the environment variable HYDRA_FULL_ERROR=1 for a complete stack trace."
+    outcome = run_sweep(f"raise SystemExit({output!r})", parameters={"a": {"value": 1}})
+    assert "no solver" in outcome.reason
+
+
 def test_a_program_with_hydras_argument_style_gets_only_its_hyperparameters():
     command = [sys.executable, "-c", "import sys; print('RIPIENO_METRICS', len(sys.argv))"]
     assert search(command, {"a": {"choice": [1]}}, metric="loss", method="grid", argument_style="hydra").best_value == 2
@@ -91,6 +97,7 @@ def test_a_program_with_hydras_argument_style_gets_only_its_hyperparameters():
         ),
         ("echo {a} >> model.bin; echo > model{a}.bin; echo > $RIPIENO_TRIAL_DIR/model.bin; echo > /dev/null", False),
         (f"{sys.executable} -c \"open('model' + '.bin', 'a'); open('/dev/null', 'w'); open('.cache', 'w')\"", False),
+        ("mkdir -p wandb; echo > wandb/debug.log", False),
     ],
 )
 def test_trials_that_overwrite_one_path_are_warned_of(script, is_shared):

@@ -13,6 +13,7 @@ from typing import Any
 MAX_PATHS = 200  # for each process
 SYSTEM_FOLDERS = ("/dev/", "/proc/", "/sys/")
 TEMPORARY_ENDINGS = (".lock", ".tmp", ".pyc")
+WANDB_LINKS = ("/wandb/debug.log", "/wandb/debug-internal.log", "/wandb/latest-run")  # to the files of its latest run
 
 
 class WriteRecorder:
@@ -62,7 +63,7 @@ class WriteRecorder:
         torch.save = save
 
     def _is_output(self, path: str) -> bool:
-        if path.startswith(self._ignored) or path.endswith(TEMPORARY_ENDINGS):
+        if path.startswith(self._ignored) or path.endswith((*TEMPORARY_ENDINGS, *WANDB_LINKS)):
             return False
         parts = path.replace(self._working_directory, "", 1).split(os.sep)  # noqa: PTH206
         return not any(part.startswith((".", "__pycache__", "torchinductor_")) for part in parts)
