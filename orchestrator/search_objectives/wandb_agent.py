@@ -6,8 +6,10 @@ import json
 import os
 import re
 from collections.abc import Mapping, Sequence
+from netrc import NetrcParseError, netrc
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import msgspec
 import yaml
@@ -29,8 +31,20 @@ class SweepSettings(msgspec.Struct, frozen=True):
 
 
 def get_mode() -> str:
-    """Return the mode of a trial's W&B run. A disabled one would log nothing."""
-    return "online" if os.environ.get(MODE_VARIABLE) == "online" else "offline"
+    """Return the mode of a trial's W&B run, which is online only with an account. A disabled one would log nothing."""
+    mode = os.environ.get(MODE_VARIABLE) or ("online" if _has_account() else "offline")
+    return "online" if mode == "online" else "offline"
+
+
+def _has_account() -> bool:
+    """Return whether W&B would find an API key, in its variable or where `wandb login` stores it."""
+    if os.environ.get("WANDB_API_KEY"):
+        return True
+    server = urlsplit(os.environ.get("WANDB_BASE_URL", "https://api.wandb.ai")).netloc
+    try:
+        return server in netrc(os.path.expanduser(os.environ.get("NETRC", "~/.netrc"))).hosts
+    except (OSError, NetrcParseError, UnicodeError):
+        return False
 
 
 def write_config(sweep: SweepSettings, config: Mapping[str, Any], folder: Path, run: str) -> dict[str, str]:

@@ -12,7 +12,7 @@ import ripieno
 from ripieno.orchestrator.preflight.validate_spec import check_statically
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.search_objectives.wandb_agent import SweepSettings, expand_macros
+from ripieno.orchestrator.search_objectives.wandb_agent import SweepSettings, expand_macros, get_mode
 from tests.integration.test_objective_processes import open_pool
 from tests.integration.test_objective_processes import search as search_in_processes  # noqa: F401
 from tests.integration.test_search_api import addresses, list_configs, search  # noqa: F401
@@ -43,6 +43,30 @@ with wandb.init(project="p", mode="online", config={"width": 0, "augment": True,
     run.log({f"layer{number}/{'x' * 100}": number for number in range(300)})
     run.summary["total"] = 7
 """
+
+
+@pytest.fixture(autouse=True)
+def without_account(monkeypatch, tmp_path):
+    monkeypatch.setenv("NETRC", str(tmp_path / "netrc"))
+    for name in ("WANDB_API_KEY", "WANDB_BASE_URL", "WANDB_MODE"):
+        monkeypatch.delenv(name, raising=False)
+
+
+@pytest.mark.parametrize(
+    ("variables", "machine", "expected"),
+    [
+        ({}, "example.org", "offline"),
+        ({}, "api.wandb.ai", "online"),
+        ({"WANDB_API_KEY": "key"}, "example.org", "online"),
+        ({"WANDB_BASE_URL": "http://localhost:8080"}, "localhost:8080", "online"),
+        ({"WANDB_MODE": "disabled"}, "api.wandb.ai", "offline"),
+    ],
+)
+def test_runs_are_uploaded_only_with_an_account(monkeypatch, tmp_path, variables, machine, expected):
+    (tmp_path / "netrc").write_text(f"machine {machine} login user password key")
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert get_mode() == expected
 
 
 def list_warnings(outcome):

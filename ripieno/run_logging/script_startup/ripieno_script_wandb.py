@@ -81,7 +81,7 @@ class _Reporter:
 
 
 def install(metric: str, mode: str) -> None:
-    """Wrap W&B's public functions, and make every run use `mode`. Another package of that name stays as it is."""
+    """Wrap W&B's public functions, and keep runs offline if `mode` is. Another package of that name is left alone."""
     wandb: Any = sys.modules["wandb"]
     reporter = _Reporter(metric)
 
@@ -120,7 +120,8 @@ def _wrap_init(original: Callable[..., Any], mode: str, reporter: _Reporter) -> 
     def init(*arguments: Any, **keywords: Any) -> Any:
         if keywords.get("sync_tensorboard") or keywords.get("tensorboard"):
             reporter.syncs_tensorboard = True
-        return original(*arguments, **{**keywords, "mode": mode})
+        is_local = mode == "offline" or keywords.get("mode") in ("offline", "dryrun", "disabled")
+        return original(*arguments, **{**keywords, "mode": "offline" if is_local else mode})
 
     return init
 
