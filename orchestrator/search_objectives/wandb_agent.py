@@ -42,7 +42,7 @@ def _has_account() -> bool:
         return True
     server = urlsplit(os.environ.get("WANDB_BASE_URL", "https://api.wandb.ai")).netloc
     try:
-        return server in netrc(os.path.expanduser(os.environ.get("NETRC", "~/.netrc"))).hosts
+        return server in netrc(Path(os.environ.get("NETRC", "~/.netrc")).expanduser()).hosts
     except (OSError, NetrcParseError, UnicodeError):
         return False
 
