@@ -18,9 +18,9 @@ from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.strategies.training.sync_training import SyncTraining
 from ripieno.orchestrator.text_formatting import format_count
 from ripieno.orchestrator.verbs.search import autohas_search_definition
+from ripieno.orchestrator.verbs.search.strategy.autohas_base_strategy import FORWARD_COST
 from ripieno.orchestrator.verbs.search.strategy.supernet_search import (
     DEFAULT_STEPS,
-    FORWARD_COST,
     Plan,
     SupernetSearch,
     SupernetSettings,
