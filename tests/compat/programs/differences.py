@@ -74,6 +74,11 @@ NOT_PROMISED = (
         "DID NOT RAISE SpecInvalid",
         "It expects the refusal of a spec that 5b17cb43 ran.",
     ),
+    Difference(
+        r"5829c4c8 .*test_wandb_sweep.py::test_an_unsupported_key_is_rejected_by_name\[changes[0245]-",
+        "DID NOT RAISE SpecInvalid",
+        "It expects the refusal of a sweep's entity, target and argument macros, which now work.",
+    ),
 )
 """Tests that were extracted as public, but rely on internals, on wording, or on a feature's absence."""
 
