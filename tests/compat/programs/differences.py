@@ -79,6 +79,11 @@ NOT_PROMISED = (
         "DID NOT RAISE SpecInvalid",
         "It expects the refusal of a sweep's entity, target and argument macros, which now work.",
     ),
+    Difference(
+        "5829c4c8 .*test_wandb_sweep.py::test_a_sweep_becomes_a_search_over_its_program",
+        r"'choice': \[True\]}} != .*'choice': \['True'\]",
+        "It reads a sweep's translation, in which booleans were text. The program still gets --augment=True.",
+    ),
 )
 """Tests that were extracted as public, but rely on internals, on wording, or on a feature's absence."""
 
