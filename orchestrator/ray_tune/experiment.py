@@ -1,4 +1,4 @@
-"""What the trials and the results of a Tune experiment need to know about it. It is pickled with the objective."""
+"""The settings of a Tune experiment that its trials and results need. They are pickled with the objective."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What W&B's agent gives a sweep's program: its arguments, its configuration file and its variables."""
+"""The arguments, configuration file and environment variables of a sweep program, as under W&B's agent."""
 
 from __future__ import annotations
 

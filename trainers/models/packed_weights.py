@@ -17,7 +17,7 @@ _PACKING_TYPES = ("MultiheadAttention", "LSTM", "GRU", "RNN", "LSTMCell", "GRUCe
 
 
 class Packing(NamedTuple):
-    """How a parameter is divided into blocks, each of which is sliced by itself.
+    """The division of a parameter into blocks, each of which is sliced by itself.
 
     Attributes:
         blocks: The number of blocks along each of its first dimensions.

@@ -35,7 +35,7 @@ STATES = {Status.DONE: "COMPLETE", Status.STOPPED: "PRUNED", Status.RUNNING: "RU
 
 @dataclass(frozen=True, slots=True)
 class SequenceSettings:
-    """What a search needs to draw the values that Optuna would.
+    """The state with which a search draws the same values as Optuna.
 
     Attributes:
         is_sequential: One trial runs at a time, so each continues with the sampler of the one before.
