@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,8 @@ search: {boost: 0.2}
 """
 SHARED_FROM = 4
 """An argument that at least this many commands share is described once, at the top."""
+REPEATED_FROM = 3
+"""A command that repeats at least this many other arguments of an earlier command links to that one."""
 
 
 def walk_commands(command: Any, path: str) -> Iterator[tuple[str, Any]]:
@@ -50,20 +52,32 @@ def list_parameters(command: Any) -> list[Any]:
     return [parameter for parameter in command.params if not parameter.hidden]
 
 
+def format_arguments(command: Any, shared: Sequence[str], earlier: Mapping[str, Any]) -> str:
+    """List a command's arguments. Those in `shared`, or repeated from an `earlier` command, are only named."""
+    own = {format_item(parameter): format_name(parameter) for parameter in list_parameters(command)}
+    common = [own.pop(item) for item in list(own) if item in shared]
+    links = {}
+    for name, other in earlier.items():
+        repeated = [item for item in map(format_item, list_parameters(other)) if item in own]
+        if len(repeated) >= REPEATED_FROM:
+            links[f"As for [`{name}`](#{name.replace(' ', '-')})"] = [own.pop(item) for item in repeated]
+    links["[Common](#common-arguments)"] = common
+    named = [f"- {link}: {', '.join(f'`{name}`' for name in names)}" for link, names in links.items() if names]
+    return "\n".join([*own, *named])
+
+
 def format_page() -> str:
     root = get_command(app)
     commands = dict(walk_commands(root, "ripieno"))
     items = [format_item(parameter) for command in commands.values() for parameter in list_parameters(command)]
     shared = [item for item in dict.fromkeys(items) if items.count(item) >= SHARED_FROM]
     parts = [HEAD.rstrip(), "## Common arguments", "\n".join(shared)]
+    earlier: dict[str, Any] = {}
     for name, command in commands.items():
-        names = {format_item(parameter): f"`{format_name(parameter)}`" for parameter in list_parameters(command)}
-        own = [item for item in names if item not in shared]
-        common = [names[item] for item in names if item in shared]
-        if common:
-            own.append(f"- [Common](#common-arguments): {', '.join(common)}")
         example = (command.epilog or "").removeprefix("Example: ").strip()
-        parts += [f"## {name}", command.help, f"```text\n{example}\n```" if example else "", "\n".join(own)]
+        arguments = format_arguments(command, shared, earlier)
+        parts += [f"## {name}", command.help, f"```text\n{example}\n```" if example else "", arguments]
+        earlier[name] = command
     return "\n\n".join(filter(None, parts)) + "\n"
 
 

@@ -6,7 +6,7 @@ import json
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from ripieno.orchestrator.spec import json_schema
 from ripieno.orchestrator.spec.json_schema_lookup import LARGE_BOUND
@@ -29,6 +29,9 @@ values.
 - `--set train.workers=8` overrides a key on the command line.
 - `ripieno explain train.quorum` describes one key.
 - `ripieno schema` prints the JSON Schema for editor completion.
+
+A key whose default is `null` also accepts that value. A choice takes its options as `{name: {…}}`, as in
+`quorum: {static: {k: 3}}`. A key that works alike in several sections is described only in the first.
 """
 TABLE_HEAD = "| Key | Values | Default | Meaning |\n|---|---|---|---|\n"
 OTHER_KEYS = "Other keys"
@@ -43,18 +46,66 @@ TYPES = {
 }
 
 
+class Row(NamedTuple):
+    """One key of the spec, with the cells of its table row."""
+
+    key: str
+    values: str
+    default: str
+    meaning: str
+
+    @property
+    def parent(self) -> str:
+        return self.key.rpartition(".")[0]
+
+    @property
+    def section(self) -> str:
+        verb = self.key.partition(".")[0]
+        return verb if verb in VERBS else OTHER_KEYS
+
+
 def format_page(schema: Mapping[str, Any]) -> str:
-    """Format the whole page: a table for each verb, then one for all other keys."""
-    tables: dict[str, list[str]] = {title: [] for title in (*VERBS, OTHER_KEYS)}
-    for key, *cells in _list_rows(schema, schema, "", {}):
-        section = key.partition(".")[0]
-        tables[section if section in VERBS else OTHER_KEYS].append(f"| `{key}` | {' | '.join(cells)} |\n")
-    return HEAD + "".join(f"\n## {title}\n\n{TABLE_HEAD}{''.join(rows)}" for title, rows in tables.items())
+    """Format the whole page: a section for each verb, then one for all other keys."""
+    rows = list(_list_rows(schema, schema, "", {}))
+    originals = _find_originals(rows)
+    sections = (
+        _format_section(title, [row for row in rows if row.section == title], originals)
+        for title in (*VERBS, OTHER_KEYS)
+    )
+    return HEAD + "".join(sections)
 
 
-def _list_rows(
-    schema: Mapping[str, Any], given: Mapping[str, Any], path: str, listed: dict[str, str]
-) -> Iterator[tuple[str, ...]]:
+def _find_originals(rows: Sequence[Row]) -> dict[Row, Row]:
+    """Map each row that repeats an earlier one to that row. A key never refers to a more deeply nested one."""
+    originals: dict[Row, Row] = {}
+    described: dict[Row, Row] = {}
+    for row in rows:
+        content = row._replace(key=row.key.rpartition(".")[2])
+        earlier = described.get(content)
+        if earlier and earlier.key.count(".") <= row.key.count("."):
+            originals[row] = earlier
+        else:
+            described[content] = row
+    return originals
+
+
+def _format_section(title: str, rows: Sequence[Row], originals: Mapping[Row, Row]) -> str:
+    """Format a list of the keys that an earlier section describes, and a table of the others."""
+    table = TABLE_HEAD
+    elsewhere: dict[str, list[str]] = {}
+    for row in rows:
+        original = originals.get(row)
+        if original is None:
+            table += f"| `{row.key}` | {row.values} | {row.default} | {row.meaning} |\n"
+        elif original.section == title:
+            table += f"| `{row.key}` | {row.values} | {row.default} | as `{original.key}` |\n"
+        else:
+            elsewhere.setdefault(f"[`{original.parent}`](#{original.section})", []).append(f"`{row.key}`")
+    lists = "".join(f"These keys work as under {link}: {', '.join(keys)}.\n\n" for link, keys in elsewhere.items())
+    return f"\n## {title}\n\n{lists}{table}"
+
+
+def _list_rows(schema: Mapping[str, Any], given: Mapping[str, Any], path: str, listed: dict[str, str]) -> Iterator[Row]:
     """Yield a row for each key of the mapping `given`, followed by the rows of its subkeys.
 
     `listed` maps each set of subkeys to the first key that had it. Later keys refer to that one.
@@ -70,11 +121,12 @@ def _list_rows(
         non_null = [branch for branch in branches if branch.get("type") != "null"]
         if len(inner) == len(non_null) == 1 and not inner[0].get("additionalProperties"):
             if subkeys and meaning:
-                yield key, "mapping", "", meaning
+                yield Row(key, "mapping", "", meaning)
         else:
-            values = _format_choices(schema, branches) or " or ".join(_format_type(schema, one) for one in branches)
             default = "required" if name in given.get("required", ()) else f"`{json.dumps(value.get('default'))}`"
-            yield key, values, default, meaning
+            shown = non_null if default == "`null`" else branches
+            values = _format_choices(schema, shown) or " or ".join(_format_type(schema, one) for one in shown)
+            yield Row(key, values, default, meaning)
         if subkeys and first == key:
             yield from _list_rows(schema, inner[0], f"{key}.", listed)
 
@@ -90,7 +142,7 @@ def _format_choices(schema: Mapping[str, Any], branches: Sequence[Mapping[str, A
         for name in spelled_out
     ]
     null = " or null" if any(branch.get("type") == "null" for branch in branches) else ""
-    return f"{', '.join(f'`{name}`' for name in names)}{null}; options as `{{name: {{…}}}}`"
+    return f"{', '.join(f'`{name}`' for name in names)}{null}"
 
 
 def _list_branches(schema: Mapping[str, Any], value: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
