@@ -52,6 +52,12 @@ def list_parameters(command: Any) -> list[Any]:
     return [parameter for parameter in command.params if not parameter.hidden]
 
 
+def format_example(name: str, command: Any) -> str:
+    """Format a command's example, unless it only repeats the command's name, at most with a run."""
+    example = (command.epilog or "").removeprefix("Example: ").strip()
+    return "" if example in ("", name, f"{name} last", f"{name} r-7f3a2c") else f"```text\n{example}\n```"
+
+
 def format_arguments(command: Any, shared: Sequence[str], earlier: Mapping[str, Any]) -> str:
     """List a command's arguments. Those in `shared`, or repeated from an `earlier` command, are only named."""
     own = {format_item(parameter): format_name(parameter) for parameter in list_parameters(command)}
@@ -74,9 +80,8 @@ def format_page() -> str:
     parts = [HEAD.rstrip(), "## Common arguments", "\n".join(shared)]
     earlier: dict[str, Any] = {}
     for name, command in commands.items():
-        example = (command.epilog or "").removeprefix("Example: ").strip()
         arguments = format_arguments(command, shared, earlier)
-        parts += [f"## {name}", command.help, f"```text\n{example}\n```" if example else "", arguments]
+        parts += [f"## {name}", command.help, format_example(name, command), arguments]
         earlier[name] = command
     return "\n\n".join(filter(None, parts)) + "\n"
 

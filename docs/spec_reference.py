@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -30,11 +31,14 @@ values.
 - `ripieno explain train.quorum` describes one key.
 - `ripieno schema` prints the JSON Schema for editor completion.
 
-A key whose default is `null` also accepts that value. A choice takes its options as `{name: {…}}`, as in
+A default that is `null` or given in words can be written as `null`. A choice takes its options as `{name: {…}}`, as in
 `quorum: {static: {k: 3}}`. A key that works alike in several sections is described only in the first.
 """
 TABLE_HEAD = "| Key | Values | Default | Meaning |\n|---|---|---|---|\n"
 OTHER_KEYS = "Other keys"
+SUBKEYS = ". Subkeys as for "
+SHORT_DEFAULT = re.compile(r"\. Default: ((?:[^\s;,]+ ){0,7}[^\s;,]+)$")
+"""The end of a description, if it says in a few words what the key's absence means."""
 SIGNS = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
 TYPES = {
     "integer": "integer",
@@ -76,13 +80,13 @@ def format_page(schema: Mapping[str, Any]) -> str:
 
 
 def _find_originals(rows: Sequence[Row]) -> dict[Row, Row]:
-    """Map each row that repeats an earlier one to that row. A key never refers to a more deeply nested one."""
+    """Map each row that repeats an earlier one to it, unless that is nested more deeply in another section."""
     originals: dict[Row, Row] = {}
     described: dict[Row, Row] = {}
     for row in rows:
-        content = row._replace(key=row.key.rpartition(".")[2])
+        content = row._replace(key=row.key.rpartition(".")[2], meaning=row.meaning.partition(SUBKEYS)[0])
         earlier = described.get(content)
-        if earlier and earlier.key.count(".") <= row.key.count("."):
+        if earlier and (earlier.section == row.section or earlier.key.count(".") <= row.key.count(".")):
             originals[row] = earlier
         else:
             described[content] = row
@@ -111,22 +115,27 @@ def _list_rows(schema: Mapping[str, Any], given: Mapping[str, Any], path: str, l
     `listed` maps each set of subkeys to the first key that had it. Later keys refer to that one.
     """
     for name, value in given.get("properties", {}).items():
-        key, meaning = path + name, value.get("description", "")
+        key = path + name
+        meaning = value.get("description", "")
+        in_words = ""
+        if value.get("default", "") is None and (found := SHORT_DEFAULT.search(meaning)):
+            meaning = meaning[: found.start()]
+            in_words = found[1]
         branches = list(_list_branches(schema, value))
         inner = [branch for branch in branches if "properties" in branch]
         subkeys = inner[0]["properties"] if len(inner) == 1 else {}
         first = listed.setdefault(json.dumps(subkeys), key) if subkeys and meaning else key
         if first != key:
-            meaning += f". Subkeys as for `{first}`"
+            meaning += f"{SUBKEYS}`{first}`"
         non_null = [branch for branch in branches if branch.get("type") != "null"]
         if len(inner) == len(non_null) == 1 and not inner[0].get("additionalProperties"):
             if subkeys and meaning:
-                yield Row(key, "mapping", "", meaning)
+                yield Row(key, "mapping", in_words, meaning)
         else:
             default = "required" if name in given.get("required", ()) else f"`{json.dumps(value.get('default'))}`"
             shown = non_null if default == "`null`" else branches
             values = _format_choices(schema, shown) or " or ".join(_format_type(schema, one) for one in shown)
-            yield Row(key, values, default, meaning)
+            yield Row(key, values, in_words or default, meaning)
         if subkeys and first == key:
             yield from _list_rows(schema, inner[0], f"{key}.", listed)
 
