@@ -22,7 +22,7 @@ search: {boost: 0.2}
 
 `ripieno COMMAND --help` prints the same information. See also the [exit codes](troubleshooting.md#exit-codes).
 """
-SHARED_FROM = 4
+SHARED_FROM = 3
 """An argument that at least this many commands share is described once, at the top."""
 REPEATED_FROM = 3
 """A command that repeats at least this many other arguments of an earlier command links to that one."""

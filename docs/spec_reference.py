@@ -94,19 +94,22 @@ def _find_originals(rows: Sequence[Row]) -> dict[Row, Row]:
 
 
 def _format_section(title: str, rows: Sequence[Row], originals: Mapping[Row, Row]) -> str:
-    """Format a list of the keys that an earlier section describes, and a table of the others."""
+    """Format a verb's description, a list of its keys that an earlier section describes, and a table of the others."""
+    introduction = ""
     table = TABLE_HEAD
     elsewhere: dict[str, list[str]] = {}
     for row in rows:
         original = originals.get(row)
-        if original is None:
+        if row.key == title:
+            introduction = f"{row.meaning[0].upper()}{row.meaning[1:]}.\n\n"
+        elif original is None:
             table += f"| `{row.key}` | {row.values} | {row.default} | {row.meaning} |\n"
         elif original.section == title:
             table += f"| `{row.key}` | {row.values} | {row.default} | as `{original.key}` |\n"
         else:
             elsewhere.setdefault(f"[`{original.parent}`](#{original.section})", []).append(f"`{row.key}`")
     lists = "".join(f"These keys work as under {link}: {', '.join(keys)}.\n\n" for link, keys in elsewhere.items())
-    return f"\n## {title}\n\n{lists}{table}"
+    return f"\n## {title}\n\n{introduction}{lists}{table}"
 
 
 def _list_rows(schema: Mapping[str, Any], given: Mapping[str, Any], path: str, listed: dict[str, str]) -> Iterator[Row]:
