@@ -317,8 +317,8 @@ def _format_time_saved(saved: TimeSaved) -> str:
         )
     if same_data < 0.005:  # would be shown as 0%
         return (
-            f"none: computing the gradients took {actual}, vs. {prefix}{full} if every round had waited for all "
-            f"workers; {source}"
+            f"none: skipping gradients gained nothing ({actual}, vs. {prefix}{full} if every round had waited for all "
+            f"workers; {source})"
         )
     return (
         f"{prefix}{same_data:.0%} vs. waiting for all workers ({actual} instead of {full} for the same data; "

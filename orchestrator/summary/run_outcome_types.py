@@ -46,7 +46,7 @@ class Waiting:
         causes_s: Seconds by cause: `slow_ranks`, `unequal_batches`, `data_loading` and `pauses`. A cause that was not
             measured is missing, and its time is part of the others.
         remedy: The remedy for the largest cause, or "" if that is small.
-        balance: The estimated gain from `train.balance`: what it saved, or how to set it. "" if there is none.
+        balance: The estimated gain from balancing: what it saved, or how to set `train.balance`. "" if there is none.
     """
 
     steps_s: float

@@ -8,13 +8,13 @@ from ripieno.orchestrator.text_formatting import format_duration
 
 def list_waiting_rows(waiting: Waiting) -> list[tuple[str, str]]:
     """Return the (label, text) rows of a summary."""
-    rows = [("waiting", _format_causes(waiting)), ("remedy", waiting.remedy), ("train.balance", waiting.balance)]
+    rows = [("waiting", _format_causes(waiting)), ("remedy", waiting.remedy), ("balancing", waiting.balance)]
     return [(label, text) for label, text in rows if text]
 
 
 def list_waiting_sentences(waiting: Waiting) -> list[str]:
     """Return the same as sentences."""
-    balance = waiting.balance and f"train.balance {waiting.balance.removesuffix('.')}."
+    balance = waiting.balance and f"Balancing {waiting.balance.removesuffix('.')}."
     return [text for text in (f"Waiting took {_format_causes(waiting)}.", waiting.remedy, balance) if text]
 
 

@@ -36,12 +36,14 @@ class WorkerSpeed:
     Attributes:
         paces: The compute time per cost of the latest.
         seen: The number of the run's steps when it was last timed.
+        cost: The total cost of its gradients under leases; 0 if they have none.
     """
 
     paces: list[float] = field(default_factory=list)
     gradients: int = 0
     busy_s: float = 0.0
     seen: int = 0
+    cost: float = 0.0
 
 
 @dataclass(slots=True)
@@ -102,7 +104,7 @@ class WaitingStatistics:
         for end in self._pending:
             last = RankStep(end.cost, end.compute_s, end.loading_s)
             mean = RankStep(end.mean_cost, end.mean_compute_s)
-            total += attribute_step(last, mean, lasting.get(end.worker, usual), usual)
+            total += attribute_step(last, mean, lasting.get(end.worker, usual), usual, has_slow=bool(lasting))
         return total
 
     def find_paces(self) -> tuple[float, Mapping[str, float]]:
@@ -157,6 +159,7 @@ class WaitingStatistics:
             times.worker, times.duration_s * stretch + times.backward_s, times.cost, times.loading_s
         )
         worker.gradients += times.gradients
+        worker.cost += times.gradients * times.cost
         worker.busy_s += times.total_s * stretch + times.after_count_s
 
     def _add_pace(self, name: str, busy_s: float, cost: float, loading_s: float) -> WorkerSpeed:

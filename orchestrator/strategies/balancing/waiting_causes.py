@@ -10,9 +10,11 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import asdict, astuple
 
+from ripieno.orchestrator.strategies.balancing.speed_estimation import TOLERANCE
+
 REMEDIES = {
-    "slow_ranks": "balance the steps, with more micro-batches in each or with split batches, or replace the slow host",
-    "unequal_batches": "balance the steps by each sample's cost, with more micro-batches in each, or pack the samples",
+    "slow_ranks": "put more micro-batches in each step, split the batches, or replace the slow host",
+    "unequal_batches": "give each sample's cost, put more micro-batches in each step, or pack the samples",
     "data_loading": "give the loader more workers, or prepare the samples in advance",
     "pauses": "give each sample's cost if batches differ; otherwise look for other processes on the hosts",
 }
@@ -69,7 +71,7 @@ def _find_pace(parts: Sequence[RankStep]) -> float:
 
 def _attribute_step(step: Sequence[RankStep], paces: Sequence[float], usual: float) -> WaitingTime:
     last, mean = summarize_step(step)
-    return attribute_step(step[last], mean, paces[last], usual)
+    return attribute_step(step[last], mean, paces[last], usual, has_slow=max(paces) > TOLERANCE * usual)
 
 
 def summarize_step(step: Sequence[RankStep]) -> tuple[int, RankStep]:
@@ -78,12 +80,24 @@ def summarize_step(step: Sequence[RankStep]) -> tuple[int, RankStep]:
     return last, RankStep(*(fsum(values) / len(step) for values in zip(*step, strict=True)))
 
 
-def attribute_step(last: RankStep, mean: RankStep, pace: float, usual: float) -> WaitingTime:
-    """Explain one step. `pace` is the last rank's lasting time per cost, and `usual` that of the median rank."""
+def attribute_step(last: RankStep, mean: RankStep, pace: float, usual: float, *, has_slow: bool) -> WaitingTime:
+    """Explain one step.
+
+    Args:
+        last: The part of the rank that ended last.
+        mean: The mean of all parts.
+        pace: The last rank's lasting time per cost.
+        usual: That of the median rank.
+        has_slow: Some rank is lastingly slow.
+    """
     cost, compute_s, loading_s = last
     excess_s = compute_s - mean.compute_s
     slow = max(cost * (pace - usual), 0.0)
     unequal = max((cost - mean.cost) * usual, 0.0)
+    if has_slow and not slow:  # the last rank may have more work because it relieves a slow one
+        relief = min(unequal, max(mean.compute_s - mean.cost * usual, 0.0))
+        slow += relief
+        unequal -= relief
     paused = max(compute_s - cost * pace, 0.0)
     explained = slow + unequal + paused
     if excess_s <= 0 or not explained:

@@ -1,9 +1,10 @@
-"""The time that `train.balance` saved a run, or would have saved it."""
+"""The time that balancing saved a run, or would have saved it."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from math import ceil
+from statistics import fmean
 
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.quorum_options import Quorum
@@ -20,22 +21,40 @@ OVERHEAD_S = 0.002  # of each additional gradient, whatever its size
 
 
 def describe_balance(spec: Spec, observed: WaitingStatistics) -> str:
-    """Return what `train.balance` saved, or a recommendation to set it. "" if it makes little difference."""
+    """Return what balancing saved, or a recommendation to set `train.balance`. "" if it makes little difference."""
     train = spec.train
-    if train is None or not (observed.used and observed.steps_s):
+    if not (observed.used and observed.steps_s):
         return ""
+    if train is None:
+        return _describe_saving(observed, _predict_equal_shares_s(observed))
     times_s = observed.list_gradient_times(train.max_worker_count)
     if len(times_s) < max(train.max_worker_count, 2) or not all(times_s):
         return ""
-    return _describe_saving(train, observed, times_s) if train.balance else _recommend(spec, train, observed, times_s)
+    if not train.balance:
+        return _recommend(spec, train, observed, times_s)
+    return _describe_saving(observed, observed.steps * max(times_s) * ceil(train.fixed_gradients / len(times_s)))
 
 
-def _describe_saving(train: Train, observed: WaitingStatistics, times_s: Sequence[float]) -> str:
-    equal_s = observed.steps * max(times_s) * ceil(train.fixed_gradients / len(times_s))
+def _predict_equal_shares_s(observed: WaitingStatistics) -> float:
+    """Return the time that a script's slowest rank would take for an equal share of the work. 0 if that is unknown."""
+    ranks = observed.workers.values()
+    if not all(rank.cost for rank in ranks) or _measure_discarded(observed) >= MIN_DISCARDED:
+        return 0.0  # the script does not balance, or its quorum skips ranks
+    share = fmean(rank.cost for rank in ranks)
+    return share * max(rank.busy_s / rank.cost for rank in ranks)
+
+
+def _measure_discarded(observed: WaitingStatistics) -> float:
+    return 1 - observed.used / sum(worker.gradients for worker in observed.workers.values())
+
+
+def _describe_saving(observed: WaitingStatistics, equal_s: float) -> str:
+    if not equal_s:
+        return ""
     saving = 1 - observed.steps_s / (equal_s + max(observed.steps_s - observed.busy_s, 0.0))
     if saving < MIN_SAVING:
         return ""
-    return f"saved about {saving:.0%} of the steps' time, vs. equally many of these gradients on every worker"
+    return f"saved about {saving:.0%} of the steps' time, vs. an equal share of the work on every worker"
 
 
 def _recommend(spec: Spec, train: Train, observed: WaitingStatistics, times_s: Sequence[float]) -> str:
@@ -53,7 +72,7 @@ def _recommend(spec: Spec, train: Train, observed: WaitingStatistics, times_s: S
     full_s = max(times_s) * ceil(gradients / len(times_s)) + (unchanged_s + waited.unequal_batches) / observed.steps
     saving = 1 - balanced_s / min(observed.steps_s / observed.used * gradients, full_s)
     settings = _list_settings(spec, train, gradients * parts, train.batch_size // parts)
-    discarded = 1 - observed.used / sum(worker.gradients for worker in observed.workers.values())
+    discarded = _measure_discarded(observed)
     if gradients * parts <= len(times_s) or not settings:
         return ""
     if saving >= MIN_SAVING:

@@ -188,3 +188,10 @@ def test_waiting_is_attributed_to_its_cause(cause, odd_part):
     lost_s = sum(max(p.compute_s + p.loading_s for p in step) - mean(p.compute_s for p in step) for step in steps)
     assert getattr(waiting, cause) == pytest.approx(lost_s) == waiting.total_s
     assert waiting.remedy == REMEDIES[cause]
+
+
+def test_work_that_relieves_a_slow_rank_is_not_blamed_on_the_batches():
+    relieving = [[RankStep(5, 5), RankStep(5, 5), RankStep(5, 5), RankStep(1, 4)]] * 10
+    assert attribute_waiting(relieving).largest_cause == "slow_ranks"
+    long_batch = [[RankStep(4, 4), RankStep(1, 1), RankStep(1, 1), RankStep(1, 1.5)]] * 10
+    assert attribute_waiting(long_batch).largest_cause == "unequal_batches"
