@@ -13,6 +13,7 @@ theme:
 nav:
   - Get started:
       - index.md
+      - choosing.md
       - installation.md
       - quickstart.md
       - tutorial-script.md
