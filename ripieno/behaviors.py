@@ -246,6 +246,12 @@ predicts_from_row_texts = _since(3)
 
 # -- Version 4 ---------------------------------------------------------------------------------------------------------
 
+checks_fedlaw_by_loss = _since(4)
+"""FedLAW's guard is one held-out check of the task's loss, instead of safeguards that read the metric `accuracy`."""
+
+detects_shifted_proxy = _since(4)
+"""The first round of a simulation tests whether the proxy set comes from the distribution of the clients' data."""
+
 honors_message_weights = _since(4)
 """An assistant's chat message with the weight 0 is context only, and is not learned."""
 

@@ -22,7 +22,7 @@ from random import Random
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
-from benchmarks.fedlaw import imbalanced_data, pfllib_reproduction
+from benchmarks.fedlaw import default_rule, imbalanced_data, pfllib_reproduction
 from benchmarks.harness import Report, Target
 from benchmarks.method_accuracy.fedlaw import CLIENTS, DECAY, LR, MLP, OPTIMIZER
 from ripieno.testing.federated_rounds import Federation
@@ -163,8 +163,16 @@ def measure(*, quick: bool, part: str = "") -> Report:
     """
     if part == imbalanced_data.PART:
         return imbalanced_data.compare(quick)
+    if part == default_rule.PART:
+        return default_rule.compare(quick)
     size = QUICK if quick else WHOLE
-    parts = (imbalanced_data.PART, pfllib_reproduction.PART, *(case.part for case in PLACES), *METHODS)
+    parts = (
+        default_rule.PART,
+        imbalanced_data.PART,
+        pfllib_reproduction.PART,
+        *(case.part for case in PLACES),
+        *METHODS,
+    )
     if part not in ("", *parts):
         raise ValueError(f"no part {part!r}: {'; '.join(parts)}")
     cells = [(method, case) for case in PLACES for method in METHODS if part in ("", case.part, method)]

@@ -28,7 +28,7 @@ from ripieno.trainers.training.privacy_accounting import compute_sampling
 Sites: TypeAlias = Annotated[Literal["sites"], WithJsonSchema({"enum": ["sites"]})]
 
 
-PROXY_RULES = " and ".join(name for name, rule in RULES.items() if rule.uses_proxy)
+PROXY_RULES = ", ".join(name for name, rule in RULES.items() if rule.uses_proxy)
 BUFFERED_RULES = " and ".join(name for name, rule in RULES.items() if rule.is_buffered)
 
 

@@ -16,7 +16,11 @@ from ripieno.trainers.aggregation import RULES, make_rule
 from ripieno.trainers.errors import RuleUnknown, WeightsMismatch
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
-WITHOUT_LEARNING: Mapping[str, Mapping[str, Any]] = {"fedlaw": {"epochs": 0}, "fine_tuning": {"epochs": 0}}
+WITHOUT_LEARNING: Mapping[str, Mapping[str, Any]] = {
+    "fedlaw": {"epochs": 0},
+    "fine_tuning": {"epochs": 0},
+    "server_steps": {"steps": 0},
+}
 """Options that reduce a rule that learns on the proxy set to plain averaging."""
 
 Sent = dict[int, tuple[str, float, Tensors]]
@@ -94,9 +98,9 @@ def test_inputs_are_not_modified_and_outputs_are_not_aliased(name: str) -> None:
 def test_float_buffers_stay_in_the_clients_range_and_integers_are_copied(name: str) -> None:
     federation = Federation(rule(name), architecture="batch norm")
     sent, extra_inputs = train_clients(federation, 4)
-    outputs, _ = federation.combine(sent, extra_inputs)
+    outputs, metrics = federation.combine(sent, extra_inputs)
     tracked = "buffer.2.num_batches_tracked"
-    if name == "fine_tuning":
+    if name in ("fine_tuning", "server_steps") or metrics.get("fine_tuned"):
         assert outputs["weights"][tracked] > sent[2][2][tracked]  # the server trains further
         return
     for buffer in ("buffer.2.running_mean", "buffer.2.running_var"):

@@ -30,7 +30,7 @@ from ripieno.trainers.aggregation.feddyn import FedDyn
 from ripieno.trainers.aggregation.fedlaw import FedLaw
 from ripieno.trainers.aggregation.fednova import FedNova
 from ripieno.trainers.aggregation.scaffold import Scaffold
-from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
+from ripieno.trainers.aggregation.server_fine_tuning import FineTuning, ServerSteps
 from ripieno.trainers.errors import RuleUnknown
 
 __all__ = [
@@ -62,7 +62,7 @@ RULES: Mapping[str, type[Rule]] = Registry(
         "scaffold": Scaffold,
         "fedbuff": FedBuff,
     },
-    replaceable={"fedprox": FedProx},
+    replaceable={"fedprox": FedProx, "server_steps": ServerSteps},
 )
 """Aggregation rules, by their name in a spec."""
 

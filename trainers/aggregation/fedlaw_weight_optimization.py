@@ -14,6 +14,7 @@ from ripieno.trainers.aggregation.model_averaging import add_mean_buffers
 from ripieno.trainers.optimizing.merge_coefficient_learning import CoefficientSettings, learn_coefficients
 from ripieno.trainers.tensors.deterministic_sums import weighted_mean, weighted_sum
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.federated_server_data import Proxy
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 if TYPE_CHECKING:
@@ -117,4 +118,5 @@ class ProxyObjective:
         return self.proxy.loss_and_gradient({PARAMETERS: weights, **self.buffers}, batch)
 
     def score(self, weights: Tensor) -> float:
-        return self.proxy.judge({PARAMETERS: weights, **self.buffers}).loss
+        model = {PARAMETERS: weights, **self.buffers}
+        return self.proxy.compute_loss(model) if isinstance(self.proxy, Proxy) else self.proxy.judge(model).loss

@@ -17,12 +17,14 @@ class ProxySamples:
 
     Attributes:
         indices: int64 [N], grouped by class if there are weights.
+        labels: The class of each sample, int64 [N]; all 0 without classes.
         weights: The number of the split's samples that each one stands for, float64 [N]. None for a class-balanced set.
         missing: The classes of the training data that have no sample here.
         majority: The share of the split's largest class; 1 without labels.
     """
 
     indices: Tensor
+    labels: Tensor
     weights: Tensor | None = None
     missing: tuple[int, ...] = ()
     majority: float = 1.0
@@ -36,12 +38,13 @@ class ProxySamples:
         return self.indices[torch.searchsorted(self.weights.cumsum(0), (torch.arange(count) + 0.5) * total / count)]
 
     def split(self, parts: int) -> list[ProxySamples]:
-        """Deal weighted samples into at most `parts` disjoint, stratified parts."""
-        assert self.weights is not None
-        return [
-            replace(self, indices=self.indices[first::parts], weights=self.weights[first::parts])
-            for first in range(min(parts, len(self.indices)))
-        ]
+        """Deal the samples into at most `parts` disjoint, stratified parts, each in the order of the whole."""
+        by_class = self.labels.argsort(stable=True)
+        return [self._select(by_class[first::parts].sort().values) for first in range(min(parts, len(by_class)))]
+
+    def _select(self, positions: Tensor) -> ProxySamples:
+        weights = None if self.weights is None else self.weights[positions]
+        return replace(self, indices=self.indices[positions], labels=self.labels[positions], weights=weights)
 
 
 def weigh_samples(indices: Tensor, labels: Tensor, training_classes: set[int]) -> ProxySamples:
@@ -54,7 +57,8 @@ def weigh_samples(indices: Tensor, labels: Tensor, training_classes: set[int]) -
     missing = tuple(sorted(training_classes - set(labels[indices].tolist())))
     distance = len(sizes) * (sizes / len(labels)).square().sum() - 1
     if not missing and len(sizes) > 1 and distance <= min(0.1, (len(sizes) - 1) / len(indices)):
-        return ProxySamples(indices)
+        return ProxySamples(indices, labels[indices])
     majority = max(sizes.tolist(), default=0) / max(len(labels), 1)
     drawn, order = classes[indices].sort(stable=True)
-    return ProxySamples(indices[order], sizes[drawn].double() / drawn.bincount()[drawn], missing, majority)
+    weights = sizes[drawn].double() / drawn.bincount()[drawn]
+    return ProxySamples(indices[order], labels[indices[order]], weights, missing, majority)

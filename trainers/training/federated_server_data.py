@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from math import isfinite, nan, sqrt
 from typing import Any, NamedTuple, TypeGuard
 
 import torch
 from torch import Tensor
 
+from ripieno import behaviors
 from ripieno.trainers.data.proxy_sampling import ProxySamples
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -24,7 +26,7 @@ from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 FOLDS = 10
-STANDARD_ERRORS = 2.0
+SAMPLES_PER_COMPARISON = 32
 
 
 class ProxyScore(NamedTuple):
@@ -32,7 +34,7 @@ class ProxyScore(NamedTuple):
 
     Attributes:
         loss: Mean loss.
-        accuracy: Mean accuracy, or NaN if the task has no such metric.
+        accuracy: Mean of the task's metric named `accuracy`, or NaN if it has none.
         samples: Number of samples.
     """
 
@@ -95,6 +97,10 @@ class Proxy:
                 collected.add(task.metrics(model.module, batch), size)
         return ProxyScore(loss, collected.means().get("accuracy", nan), len(self.drawn.indices))
 
+    def compute_loss(self, weights: Tensors) -> float:
+        """Return the loss of `judge`, without calling `Task.metrics`."""
+        return self._compute_losses(weights, [self._mix(self.drawn)])[0]
+
     def batches(self, batch_size: int, epochs: int) -> Iterator[Any]:
         """Yield the batches of all epochs."""
         data, epochs = self._make_loader(batch_size, epochs)
@@ -106,34 +112,55 @@ class Proxy:
         optimizer, (data, epochs) = model.optimizer(plan.optimizer), self._make_loader(batch_size, plan.epochs)
         step = TrainingStep(model, TrainOptions(), self.context, optimizer, split=self.split, proximal=plan.proximal)
         step.step_optimizer = plan.step
+        batches = (Batch(indices) for epoch in range(epochs) for indices in data.steps(epoch))
         with self.context.randomness():
-            seen = combine_results(step.run(Batch(indices) for epoch in range(epochs) for indices in data.steps(epoch)))
+            seen = combine_results(step.run(islice(batches, plan.max_steps)))
         return model.weights() if isfinite(seen.loss) else {**weights, PARAMETERS: weights[PARAMETERS] * nan}
 
+    def fit_batch_size(self, batch_size: int) -> int:
+        """Return the nearest larger size that leaves no batch of one sample, on which BatchNorm cannot train."""
+        samples = len(self.drawn.indices)
+        return next((size for size in range(max(batch_size, 2), samples) if samples % size != 1), samples)
+
     def halve(self) -> list[Proxy]:
-        """Return two stratified halves of weighted samples, which are the same in every round."""
+        """Return two stratified halves, which are the same in every round."""
         return [replace(self, part=half) for half in self.drawn.split(2)]
 
-    def beats_majority(self, weights: Tensors) -> bool:
-        """Return whether the accuracy is known to be significantly above that of predicting the largest class."""
-        score = self.judge(weights)
-        return score.accuracy <= 1 and score._replace(accuracy=self.drawn.majority).is_below(score)
-
-    def is_better(self, weights: Tensors, baseline: Tensors) -> bool:
+    def is_better(self, weights: Tensors, baseline: Tensors, standard_errors: float) -> bool:
         """Return whether the loss is significantly below the baseline's, in a paired t-test over stratified folds."""
-        folds = self.drawn.split(FOLDS)
-        gains = self._compute_losses(baseline, folds) - self._compute_losses(weights, folds)
-        return len(folds) == FOLDS and bool(gains.mean() > STANDARD_ERRORS * gains.std() / sqrt(FOLDS))
+        folds = [self._mix(fold) for fold in self.drawn.split(FOLDS)]
+        gains = torch.tensor(self._compute_losses(baseline, folds)) - torch.tensor(self._compute_losses(weights, folds))
+        return len(folds) == FOLDS and bool(gains.mean() > standard_errors * gains.std() / sqrt(FOLDS))
+
+    def has_worse_samples(self, weights: Tensors, baseline: Tensors, count: int) -> bool:
+        """Return whether at least `count` samples have a higher loss than with the baseline.
+
+        Cost: up to two forward passes per sample, because `Task.loss` returns only a batch's mean.
+        """
+        for part in self.drawn.indices.split(SAMPLES_PER_COMPARISON):
+            singles = part.split(1)
+            pairs = zip(self._compute_losses(weights, singles), self._compute_losses(baseline, singles), strict=True)
+            count -= sum(loss > reference for loss, reference in pairs)
+            if count <= 0:
+                return True
+        return False
 
     @property
     def drawn(self) -> ProxySamples:
         return self.part or self.context.draw_proxy(self.split, self.samples, self.balanced, self.simulated)
 
-    def _compute_losses(self, weights: Tensors, folds: list[ProxySamples]) -> Tensor:
+    @property
+    def behavior(self) -> int:
+        return self.context.task._compute.behavior
+
+    def _compute_losses(self, weights: Tensors, groups: Sequence[Tensor]) -> list[float]:
+        """Return the mean loss of each group of sample indices."""
+        if behaviors.checks_fedlaw_by_loss(self.behavior):  # a loss that calls squeeze() fails on one sample
+            groups = [group.repeat(2) if len(group) == 1 else group for group in groups]
         module = self._load_model(weights).module.eval()
         with self.context.evaluation_mode():
-            batches = (self.context.batches(self.split, self._mix(fold)) for fold in folds)
-            return torch.tensor([compute_mean_loss(self.context.task, module, fold) for fold in batches])
+            batches = (self.context.batches(self.split, group) for group in groups)
+            return [compute_mean_loss(self.context.task, module, group) for group in batches]
 
     def _mix(self, samples: ProxySamples) -> Tensor:
         """Return the indices to evaluate. Classes are mixed, because a loss may depend on a batch's composition."""

@@ -21,12 +21,14 @@ class TrainingPlan:
         optimizer: The optimizer's name and options. It starts without state.
         proximal: FedProx's μ: each gradient gets μ times the parameter's distance from its start added.
         step: Takes one optimizer step.
+        max_steps: If set, fine-tuning on the proxy set ends after this many steps.
     """
 
     epochs: int
     optimizer: Mapping[str, Any]
     proximal: float = 0.0
     step: Callable[[torch.optim.Optimizer], None] = step_once
+    max_steps: int | None = None
 
 
 class TrainingResult(NamedTuple):

@@ -298,7 +298,7 @@ class Context:
                 elif labels.unique().tolist() in ([0], [1]):
                     known = {0, 1}
             drawn = weigh_samples(indices := sample_balanced(labels, samples, self.seed), labels, known)
-            return ProxySamples(indices, None, drawn.missing) if balanced else drawn
+            return ProxySamples(indices, labels[indices], None, drawn.missing) if balanced else drawn
 
         return self._proxies.get((self.seed, split, samples, balanced, simulated), draw)
 

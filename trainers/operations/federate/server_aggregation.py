@@ -8,8 +8,10 @@ from typing import Any
 
 import msgspec
 
+from ripieno import behaviors
 from ripieno.trainers.aggregation import AggregationResult, Cohort, Rule, Update, make_rule
 from ripieno.trainers.aggregation.dp_fedavg import Privacy, compute_private_mean
+from ripieno.trainers.aggregation.proxy_distribution_shift import is_shifted
 from ripieno.trainers.aggregation.update_statistics import measure_updates
 from ripieno.trainers.hooks.step_hooks import HOOK, FlatStep, has_step_hooks, step_with_hooks
 from ripieno.trainers.operations.operation_interface import Json, Outputs
@@ -90,7 +92,8 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     Outputs: "weights", and "server" and "step_state" unless they are empty.
 
     Metrics: counted, dropped, samples, update_norm (‖new - old weights‖), sum_norm2, mean_norm2, coherence (for at
-    least two clients; see `Spread`), proxy_lacks.CLASS (for at most 20 classes), and the rule's own.
+    least two clients; see `Spread`), proxy_lacks.CLASS (for at most 20 classes), proxy_shifted (in round 1, if set;
+    see `is_shifted`), and the rule's own.
 
     Raises:
         WeightsMismatch, RuleUnknown, and the errors of `Proxy`.
@@ -119,6 +122,9 @@ def combine(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
             if rule.uses_proxy and not proxy.balanced:
                 lacking = {f"proxy_lacks.{label}": 1.0 for label in proxy.drawn.missing[:20]}
                 combined = combined._replace(metrics={**combined.metrics, **lacking})
+            is_tested = request.round == 1 and proxy.simulated and behaviors.detects_shifted_proxy(proxy.behavior)
+            if rule.uses_proxy and is_tested and is_shifted(proxy, weights):
+                combined = combined._replace(metrics={**combined.metrics, "proxy_shifted": 1.0})
     if updates and (request.optimizer is not None or has_step_hooks(context.task)):
         combined = _take_server_step(request, weights, combined, server, context)
     by_id = {info.id: info for info in request.updates}

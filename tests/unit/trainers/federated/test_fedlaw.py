@@ -190,7 +190,9 @@ def test_gamma_converges_to_the_loss_minimum() -> None:
 
 @pytest.mark.parametrize("epochs", [1, 20])
 def test_batch_norm_buffers_are_averaged_by_client_weight_and_not_scaled(epochs: int) -> None:
-    federation = Federation({**FEDLAW, "epochs": epochs, "lr": 0.1}, architecture="batch norm", alpha=0.3)
+    federation = Federation(
+        {**FEDLAW, "epochs": epochs, "lr": 0.1, "guard": False}, architecture="batch norm", alpha=0.3
+    )
     sent: dict[int, tuple[str, float, Tensors]] = {}
     for client in range(4):
         outputs, metrics = federation.local_update(client)

@@ -68,14 +68,14 @@ def test_rare_binary_targets_are_all_drawn_and_shared_between_disjoint_halves() 
 
 def test_fedlaw_favors_the_calibrated_client_and_does_not_scale_up_a_constant_predictor() -> None:
     updates = [Update(n, str(n), 1.0, predicting(share), predicting(0.5)) for n, share in enumerate((0.05, 0.5))]
-    metrics = FedLaw().combine(Cohort(predicting(0.5), updates, 2), make_proxy(Prior())).metrics
+    metrics = FedLaw(fine_tune=True).combine(Cohort(predicting(0.5), updates, 2), make_proxy(Prior())).metrics
     assert metrics["lambda.0"] > 0.55
     assert metrics["gamma"] == 1
 
 
 @pytest.mark.parametrize(("counts", "confirmed"), [((9900, 100), True), ((198, 2), False)])
 def test_a_gain_that_depends_on_two_samples_is_not_confirmed(counts: tuple[int, int], confirmed: bool) -> None:
-    assert make_proxy(Prior(counts)).is_better(predicting(0.01), predicting(0.02)) is confirmed
+    assert make_proxy(Prior(counts)).is_better(predicting(0.01), predicting(0.02), 2.0) is confirmed
 
 
 def train(rule: str, counts: tuple[int, ...], **options: Any) -> str:
@@ -85,10 +85,12 @@ def train(rule: str, counts: tuple[int, ...], **options: Any) -> str:
 
 
 def test_a_nearly_balanced_split_is_not_weighted() -> None:
-    assert train("fedlaw", (52, 48)) == train("fedlaw", (52, 48), proxy_balanced=True) != train("fedavg", (52, 48))
+    assert make_proxy(Prior((52, 48))).drawn.weights is None
+    tuned = train("fine_tuning", (52, 48))
+    assert tuned == train("fine_tuning", (52, 48), proxy_balanced=True) != train("fedavg", (52, 48))
 
 
-@pytest.mark.parametrize("rule", ["fedlaw", "fine_tuning"])
+@pytest.mark.parametrize("rule", ["fedlaw", "fine_tuning", "server_steps"])
 @pytest.mark.parametrize("counts", [(50, 0, 50, 0), (1, 0)])
 def test_a_missing_class_gives_fedavg(rule: str, counts: tuple[int, ...]) -> None:
     assert train(rule, counts) == train("fedavg", counts)

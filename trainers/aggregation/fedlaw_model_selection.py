@@ -1,0 +1,105 @@
+"""FedLAW's choice of a round's model: FedAvg's, the learned mixture, or a fine-tuned one.
+
+The guard uses only the task's loss, and keeps no state. The proxy set is dealt into two fixed, stratified halves. The
+server learns the mixture on the first, and then fine-tunes on it. Each of the two results replaces the best model so
+far if the second half confirms it.
+
+γ compounds over the rounds, and only samples whose loss rises with γ bound it. So γ > 1 needs MIN_OBJECTIONS of them.
+It also needs balanced classes: scaling up a model that knows only the class shares slows later rounds.
+"""
+
+from __future__ import annotations
+
+from math import isclose, log
+from typing import TYPE_CHECKING, NamedTuple
+
+from ripieno.trainers.aggregation.aggregation_rule_interface import AggregationResult, Cohort
+from ripieno.trainers.aggregation.fedavg import average_cohort
+from ripieno.trainers.aggregation.fedlaw_weight_optimization import Mixture, learn_mixture
+from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.federated_server_data import FOLDS, Proxy, is_weighted
+from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
+
+if TYPE_CHECKING:
+    from ripieno.trainers.aggregation.fedlaw import FedLaw
+
+STANDARD_ERRORS = 3.0
+"""The held-out gain that confirms a model. It is large because the same samples decide in every round."""
+
+MIN_OBJECTIONS = 10
+
+
+class Candidate(NamedTuple):
+    """A model and its origin. `is_learned` is false for FedAvg's mixture, and `is_unscaled` if γ was reset to 1."""
+
+    weights: Tensors
+    mixture: Mixture
+    is_learned: bool = False
+    is_unscaled: bool = False
+    is_tuned: bool = False
+
+
+def select_model(rule: FedLaw, cohort: Cohort, proxy: Proxy) -> AggregationResult:
+    """Return the round's model, with the metrics that `FedLaw` lists."""
+    samples = [update.weight for update in cohort.updates]
+    fedavg = Candidate(average_cohort(cohort), Mixture(1.0, [count / sum(samples) for count in samples]))
+    if not rule.epochs:
+        return AggregationResult(fedavg.weights, {}, fedavg.mixture.metrics(cohort))
+    is_too_small = rule.guard and len(proxy.drawn.indices) < 2 * FOLDS
+    if not rule.guard:
+        kept = _select_unchecked(rule, cohort, proxy, fedavg)
+    elif is_too_small or (is_weighted(proxy) and proxy.drawn.missing):
+        kept = fedavg
+    else:
+        kept = _select_confirmed(rule, cohort, proxy, fedavg)
+    loss_before = proxy.compute_loss(fedavg.weights)
+    metrics = {
+        **kept.mixture.metrics(cohort),
+        "proxy_loss_before": loss_before,
+        "proxy_loss_after": loss_before if kept is fedavg else proxy.compute_loss(kept.weights),
+        "fedlaw_kept": float(kept.is_learned),
+        "fine_tuned": float(kept.is_tuned),
+        "guarded": float(kept.is_unscaled or not kept.is_learned),
+        "clamped": float(abs(log(kept.mixture.scale)) > rule.limit - 1e-9),
+        **({"proxy_too_small": 1.0} if is_too_small else {}),
+    }
+    return AggregationResult(kept.weights, {}, metrics)
+
+
+def _select_unchecked(rule: FedLaw, cohort: Cohort, proxy: Proxy, fedavg: Candidate) -> Candidate:
+    """Learn on all samples, as the paper does. FedAvg's model stays only if learning failed."""
+    kept = _mix(cohort, learn_mixture(rule, cohort, proxy, fedavg.weights, rule.learn))
+    if not proxy.compute_loss(kept.weights) < proxy.compute_loss(fedavg.weights):
+        kept = fedavg
+    if not rule.fine_tune:
+        return kept
+    tuned = FineTuning().fine_tune(kept.weights, proxy)
+    return kept._replace(weights=tuned, is_tuned=True) if tuned[PARAMETERS].isfinite().all() else kept
+
+
+def _select_confirmed(rule: FedLaw, cohort: Cohort, proxy: Proxy, fedavg: Candidate) -> Candidate:
+    learning, held_out = proxy.halve()
+
+    def confirm(learned: Candidate) -> Candidate:
+        is_new = not _are_close(learned.mixture, fedavg.mixture)  # rounding errors can pass a test
+        return learned if is_new and held_out.is_better(learned.weights, fedavg.weights, STANDARD_ERRORS) else fedavg
+
+    kept = confirm(_mix(cohort, learn_mixture(rule, cohort, learning, fedavg.weights, rule.learn)))
+    if kept.mixture.scale > 1:
+        unscaled = _mix(cohort, Mixture(1.0, kept.mixture.shares))._replace(is_unscaled=True)
+        if is_weighted(proxy) or not proxy.has_worse_samples(kept.weights, unscaled.weights, MIN_OBJECTIONS):
+            kept = confirm(unscaled)
+    start = kept if rule.fine_tune else fedavg
+    tuned = FineTuning(batch_size=learning.fit_batch_size(rule.batch_size)).fine_tune(start.weights, learning)
+    if held_out.is_better(tuned, kept.weights, STANDARD_ERRORS):
+        return start._replace(weights=tuned, is_tuned=True)
+    return kept
+
+
+def _mix(cohort: Cohort, mixture: Mixture) -> Candidate:
+    return Candidate(mixture.combine([update.weights for update in cohort.updates]), mixture, is_learned=True)
+
+
+def _are_close(first: Mixture, second: Mixture) -> bool:
+    return isclose(first.scale, second.scale) and all(map(isclose, first.shares, second.shares))
