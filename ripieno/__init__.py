@@ -118,6 +118,7 @@ _SUBMODULES = (
     "distributed",
     "errors",
     "extending",
+    "flower",
     "huggingface",
     "layers",
     "lightning",

@@ -270,5 +270,8 @@ saves_supernet_on_drain = _since(4)
 seeds_objective_import = _since(4)
 """An objective's module is imported with the run's seed, so that all workers draw the same data."""
 
+calls_fit_client = _since(4)
+"""A task's method `fit_client` replaces the local training of its federated clients."""
+
 follows_optuna_sequence = _since(4)
 """An Optuna objective gets Optuna's own NSGA-II and median pruner, and one sampler for consecutive trials."""

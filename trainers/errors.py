@@ -263,6 +263,36 @@ class ClientTooSmall(TrainersError):
         return f"client {self.client} cannot take part: {self.problem}"
 
 
+class ClientResultInvalid(TrainersError):
+    """A client's own training or evaluation returned something unusable, which `returned` describes."""
+
+    def __init__(self, returned: str) -> None:
+        super().__init__(returned)
+        self.returned = returned
+
+    def __str__(self) -> str:
+        return f"the client returned {self.returned}"
+
+
+class ClientCannotEvaluate(TrainersError):
+    """A Flower client has no evaluation."""
+
+    def __str__(self) -> str:
+        return "the client has no `evaluate`"
+
+
+class FlowerAppInvalid(TrainersError, ValueError):
+    """A setting of a Flower app is invalid."""
+
+    def __init__(self, setting: str, problem: str) -> None:
+        super().__init__(setting, problem)
+        self.setting = setting
+        self.problem = problem
+
+    def __str__(self) -> str:
+        return f"{self.setting} {self.problem}"
+
+
 class AccountantMissing(TrainersError):
     """The privacy accountant (dp-accounting) is not installed."""
 

@@ -17,6 +17,7 @@ from pydantic import ValidationError
 
 from ripieno.orchestrator.errors import BadInput, StorageInvalid, StorageUnavailable
 from ripieno.orchestrator.preflight.exception_conversion import run_guarded
+from ripieno.orchestrator.preflight.fallback_values import apply_fallback
 from ripieno.orchestrator.spec.multi_stage_specs import UNFINISHED, extract_stage, preview_stage, resolve_stage
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
@@ -25,6 +26,7 @@ from ripieno.orchestrator.storage.uris import is_object_store, join_uri, redact_
 from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.orchestrator.tracking.mlflow_preflight import describe_file_store
 from ripieno.orchestrator.user_code.callback_loading import check_callbacks
+from ripieno.orchestrator.verbs.federate.own_training_checks import choose_task_defaults
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.trainers.distributed.backend_config import build_deepspeed_config, drop_placeholders
 
@@ -94,7 +96,7 @@ def _check_stages(spec: Spec, *, use_gpu: bool = False, loads_task: bool = True)
         yield reject(("previous",), f"{str(error).rstrip('.')}.")
         return
     contexts: dict[str, Context | None] = {}
-    unnamed = False
+    skips_dry_run = False
     for number in range(len(spec.then) + 1):
         stage = preview_stage(spec, number)
         prefix: Keys = ("then", number - 1) if number else ()
@@ -105,12 +107,17 @@ def _check_stages(spec: Spec, *, use_gpu: bool = False, loads_task: bool = True)
         if len(stage.given) != 1:
             continue
         context = contexts[stage.task]
+        for default in () if context is None else [*choose_task_defaults(stage, context)]:
+            located = default._replace(paths=((*prefix, *default.paths[0]),))
+            yield located
+            spec = apply_fallback(spec, located)
+            stage = preview_stage(spec, number)
         arguments = (
             []
             if context is None
             else [*_check_model_arguments(context.task, stage), *check_booleans(context.task, stage)]
         )
-        unnamed |= bool(arguments)
+        skips_dry_run |= bool(arguments)
         if stage.previous == UNFINISHED:  # the task's code needs what the previous stage has yet to produce
             context = None
         with nullcontext() if context is None else context.randomness():  # the checks construct models
@@ -121,11 +128,12 @@ def _check_stages(spec: Spec, *, use_gpu: bool = False, loads_task: bool = True)
             ]
             if context is not None and not arguments and not others:
                 yield from check_sparse_sources(spec, stage, context)
+        skips_dry_run |= bool(others and stage.federate and stage.federate.own_training)  # it would repeat them
         for found in (*arguments, *others):
             message = f"{format_keys(prefix)}.{found.message}" if prefix else found.message
             yield Violation(tuple((*prefix, *keys) if keys != ("task",) else keys for keys in found.paths), message)
     loaded = {task: context for task, context in contexts.items() if context is not None}
-    if len(loaded) == len(contexts) and not unnamed:
+    if len(loaded) == len(contexts) and not skips_dry_run:
         yield from dry_run_stages(spec, loaded, find_accelerator() if use_gpu else None)
 
 
@@ -217,7 +225,7 @@ def _check_shared_root() -> Iterator[Violation]:
 
 
 def _find_folder_error(folder: Path) -> str:
-    """Describe why a folder cannot be created or written, or return "". Probes with an unnamed temporary file."""
+    """Describe why a folder cannot be created or written, or return "". Probes with an skips_dry_run temporary file."""
     if folder.parts[:1] == ("~",):
         return f"starts with ~, which only a shell expands. Write {folder.expanduser()}."
     try:

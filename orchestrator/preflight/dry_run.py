@@ -109,7 +109,9 @@ def _dry_run_stage(stage: _Stage, planned: StageDryRun, context: Context) -> Ite
     )
     split = Split.TRAIN if stage.spec.search and stage.spec.search.folds else Split.VALIDATION
     known = metrics.get(split)
-    if known is None and not findings and not context.samples(split):
+    federate = stage.spec.federate
+    clients_validate = federate and federate.own_training and federate.evaluate_clients
+    if known is None and not findings and not context.samples(split) and not clients_validate:
         known = frozenset()
     yield from _check_metrics(stage, planned, type(context.task).__name__, known)
     for label, plan in planned.extra_plans.items() if not findings else ():

@@ -12,6 +12,7 @@ from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.environment.environment_activation import activate_environment
 from ripieno.orchestrator.preflight.check_environment import check_environment, check_user_code, move_job_state
 from ripieno.orchestrator.preflight.exception_conversion import run_guarded
+from ripieno.orchestrator.preflight.fallback_values import apply_fallback
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.preflight.user_code_checks import check_in_child, check_on_worker
 from ripieno.orchestrator.spec.field_validation import validate_fields
@@ -91,7 +92,7 @@ def _report(source: Source, spec: Spec, broken: Sequence[Problem], violations: I
     problems = [*source.problems, *broken]
     for violation in violations:
         if violation.fallback:
-            spec = _replace_value(spec, violation.paths[0], violation.fallback)
+            spec = apply_fallback(spec, violation)
             continue
         if not any(_overlaps(keys, problem.keys) for keys in violation.paths for problem in broken):
             keys = violation.paths[0]
@@ -99,16 +100,6 @@ def _report(source: Source, spec: Spec, broken: Sequence[Problem], violations: I
     if problems:
         raise SpecInvalid(source.sort_problems(problems))
     return spec
-
-
-def _replace_value(within: Any, keys: Keys, value: str) -> Any:
-    """Return a copy of a section, or a list of sections, with `value` at `keys`."""
-    if not keys:
-        return value
-    first, *rest = keys
-    if isinstance(first, int):
-        return [_replace_value(item, tuple(rest), value) if n == first else item for n, item in enumerate(within)]
-    return within.model_copy(update={first: _replace_value(getattr(within, first), tuple(rest), value)})
 
 
 def read_source(spec_input: SpecInput) -> Source:

@@ -48,6 +48,7 @@ from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
 from ripieno.orchestrator.tracking.mlflow_variables import adopt_registry
 from ripieno.orchestrator.user_code.callback_api import Callback
+from ripieno.orchestrator.verbs.federate.own_training_checks import detects_own_training
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
@@ -104,14 +105,29 @@ def check_for_debugging(spec_input: SpecInput, overrides: Sequence[str] = ()) ->
 
 
 def _check_without_dry_run(spec: Spec) -> Sequence[Violation]:
-    """Check the spec's inputs. Make a silent dry run only if it must decide between accuracy and loss as the metric."""
-    stages = (preview_stage(spec, number) for number in range(len(spec.then) + 1))
+    """Check the spec's inputs. Make a silent dry run only to choose the metric, or for `Task.fit_client`."""
+    stages = [preview_stage(spec, number) for number in range(len(spec.then) + 1)]
+    has_own_training = any(map(_has_own_training, stages))
     plans = filter(None, (get_verb(stage).dry_run(stage) for stage in stages))
     chosen = (metric for plan in plans for _, metric in plan.metrics)
-    if all("metric" in metric.model_fields_set for metric in chosen):
+    if all("metric" in metric.model_fields_set for metric in chosen) and not has_own_training:
         return check_without_task(spec)
     with patch("sys.breakpointhook"), redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
-        return [*check_without_task(spec), *(violation for violation in check_user_code(spec) if violation.fallback)]
+        found = check_user_code(spec)
+        if has_own_training:  # errors of the task's code are left for the debugger
+            return [violation for violation in found if violation.paths[0][-1] not in ("task", "model")]
+        return [*check_without_task(spec), *(violation for violation in found if violation.fallback)]
+
+
+def _has_own_training(stage: Spec) -> bool:
+    from ripieno.trainers import load_task
+
+    if stage.federate is None or stage.federate.own_training is not None:
+        return bool(stage.federate and stage.federate.own_training)
+    try:
+        return detects_own_training(stage, load_task(stage.task))
+    except (Exception, SystemExit):  # the run raises it again, in the debugger
+        return False
 
 
 def _fit_into_one_process(stage: _Stage) -> _Stage:

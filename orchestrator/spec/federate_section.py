@@ -386,6 +386,11 @@ class Federate(VerbSection):
         default=Partition.model_validate("iid"), description="how the training data is split among simulated clients"
     )
     local: Local = Field(default=Local(), description="local training of each client")
+    own_training: bool | None = Field(
+        default=None,
+        description="if true, Task.fit_client or a Flower app replaces federate.local. Default: true if the task has "
+        "that method",
+    )
     aggregation: Aggregation = Field(
         default=Aggregation.model_validate("fedlaw"), description="rule that combines the clients' models"
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from ripieno.orchestrator.errors import BadInput
 
@@ -37,12 +37,12 @@ class Violation(NamedTuple):
         paths: Paths of the values involved, starting with the one to fix. The error is suppressed if any of them is
             itself invalid.
         message: The key, the given value and the fix.
-        fallback: A fallback value. If the user did not set the key, it is used and no error is reported.
+        fallback: A fallback value, as plain data. If the user did not set the key, it is used and no error is reported.
     """
 
     paths: tuple[Keys, ...]
     message: str
-    fallback: str = ""
+    fallback: Any = ""
 
 
 class SpecInvalid(BadInput):

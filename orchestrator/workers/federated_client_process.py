@@ -22,7 +22,7 @@ from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from ripieno.trainers.tasks.task_base_class import Task
 
 if TYPE_CHECKING:
-    from ripieno.trainers import Context
+    from ripieno.trainers import Context, Tensors
 
 CONNECT_TIMEOUT_S = 600.0
 """Time to keep retrying an unreachable server, before a run and between runs."""
@@ -109,12 +109,14 @@ def join(site: SiteConfig, notify: Callable[[str], None]) -> None:
     memory = Path("/dev/shm") if Path("/dev/shm").is_dir() else Path(gettempdir())
     credentials = make_site_credentials(address, identity, memory / f"{SHARED_PREFIX}site")
     released = False
+    states: dict[str, dict[int, Tensors]] = {}  # of the latest run; it outlasts a session, for a resume
     while True:
         try:
             with WorkerSession(credentials, identity.name, patience_s=site.patience_s, report=notify) as session:
-                if session.welcome() is not None:
+                if (welcome := session.welcome()) is not None:
                     released = False
-                    _serve_session(site, identity.name, session, notify)
+                    states = {welcome.run: states.get(welcome.run, {})}
+                    _serve_session(site, identity.name, session, notify, states[welcome.run])
         except Refused as refused:
             raise SiteRejected(identity.name, str(address), refused.reason) from None
         except EngineGone as error:
@@ -160,14 +162,16 @@ def _check_config(site: SiteConfig) -> tuple[Identity, Address]:
     return identity, address
 
 
-def _serve_session(site: SiteConfig, name: str, session: WorkerSession, notify: Callable[[str], None]) -> None:
+def _serve_session(
+    site: SiteConfig, name: str, session: WorkerSession, notify: Callable[[str], None], states: dict[int, Tensors]
+) -> None:
     """Work for one session. On CannotJoin, send the reason to the server before raising."""
     welcome = session.welcome()
     assert welcome is not None
     try:
         training = TaskSettings.from_engine(welcome.settings)
         notify(f"joined run {welcome.run} at {site.address} as {name}: {training.task}, data {site.data}")
-        execute = _make_executor(site, training, session)
+        execute = _make_executor(site, training, session, states)
     except (CannotJoin, ValueError) as error:
         session.close(f"the site cannot take part: {error}")
         raise CannotJoin(str(error)) from error
@@ -181,7 +185,9 @@ def _serve_session(site: SiteConfig, name: str, session: WorkerSession, notify: 
             )
 
 
-def _make_executor(site: SiteConfig, training: TaskSettings, session: WorkerSession) -> Execute:
+def _make_executor(
+    site: SiteConfig, training: TaskSettings, session: WorkerSession, states: dict[int, Tensors]
+) -> Execute:
     """Build the executor for this run on the site's data. Raises CannotJoin."""
     import torch
 
@@ -211,8 +217,12 @@ def _make_executor(site: SiteConfig, training: TaskSettings, session: WorkerSess
             "the run uses `sparse` or Task.after_step, and neither is supported on a site with several processes. "
             "Join with --processes 1"
         )
+    if site.processes > 1 and task._defines_client_method("fit_client"):
+        raise CannotJoin("the task trains its own clients (Task.fit_client), in one process. Join with --processes 1")
     set_data_folder(task, training.task, site.data)
-    context = Context(task, training.seed, torch.device(site.device), interrupted=session.interrupted)
+    context = Context(
+        task, training.seed, torch.device(site.device), interrupted=session.interrupted, site_states=states
+    )
     _require_server_interface(context)
     if site.processes == 1:
         return make_executor(SharedValues(session.folder), context)

@@ -8,7 +8,7 @@ from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.event_and_action_types import PREPARE, Json, Result, Work
 from ripieno.trainers.errors import ValueDamaged
 from ripieno.trainers.operations.federate.client_evaluation import MAX_METRICS, METRIC
-from ripieno.trainers.operations.federate.local_client_training import get_update_schema
+from ripieno.trainers.operations.federate.local_client_training import OWN_TRAINING, get_update_schema
 from ripieno.trainers.operations.federate.secure_aggregation import RESULT_SCHEMAS
 from ripieno.trainers.operations.model_update_compression import compress_schema
 from ripieno.trainers.operations.operation_interface import ResultSchema
@@ -60,12 +60,12 @@ def make_result_validator(folder: SharedFolder) -> Callable[[Work, Result], str]
 
 def _check_fields(work: Work, result: Result) -> str:
     expected = EXPECTED_RESULTS[work.kind](work.params)
+    named = {name for name in result.metrics if OWN_TRAINING in work.params and _is_task_metric(name, METRIC)}
+    optional = expected.optional_metrics | (named if len(named) <= MAX_METRICS else set())
     missing = [*(expected.outputs.keys() - result.outputs.keys()), *(expected.metrics - result.metrics.keys())]
     if missing:
         return f"it is missing {', '.join(sorted(missing))}"
-    unexpected = (result.outputs.keys() - expected.outputs) | (
-        result.metrics.keys() - expected.metrics - expected.optional_metrics
-    )
+    unexpected = (result.outputs.keys() - expected.outputs) | (result.metrics.keys() - expected.metrics - optional)
     if unexpected:
         return (
             f"the site's result has {len(unexpected)} unexpected outputs or metrics, "
@@ -87,9 +87,7 @@ def _check_evaluation(result: Result) -> str:
             "Check the site's Task.metrics and Ripieno version"
         )
     for key, value in result.metrics.items():
-        name = key.partition(".")[2]
-        is_named = key.startswith((METRIC, WEIGHT)) and name.isprintable() and 0 < len(name) <= MAX_NAME_LENGTH
-        if key != SAMPLES and not is_named:
+        if key != SAMPLES and not _is_task_metric(key, METRIC, WEIGHT):
             return (
                 f"the site's evaluation has the unexpected metric {key[:SHOWN_CHARACTERS]!r}. "
                 "Use short, printable metric names"
@@ -98,6 +96,11 @@ def _check_evaluation(result: Result) -> str:
         if not minimum <= value <= MAX_METRIC:  # also catches NaN
             return f"metric {key[:SHOWN_CHARACTERS]!r} is {value:g}"
     return ""
+
+
+def _is_task_metric(key: str, *prefixes: str) -> bool:
+    name = key.partition(".")[2]
+    return key.startswith(prefixes) and name.isprintable() and 0 < len(name) <= MAX_NAME_LENGTH
 
 
 def _check_outputs(work: Work, result: Result, folder: SharedFolder) -> str:

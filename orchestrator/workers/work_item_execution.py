@@ -36,6 +36,8 @@ from ripieno.trainers import Context, Tensors, run_kind
 from ripieno.trainers.determinism import explain_nondeterminism, get_determinism, machine
 from ripieno.trainers.errors import (
     BackwardTimeout,
+    ClientCannotEvaluate,
+    ClientResultInvalid,
     ClientTooSmall,
     ExchangeAborted,
     Interrupted,
@@ -153,13 +155,20 @@ def _match_error(error: BaseException) -> Failure:
             return Failure(Cause.NETWORK, str(error))
         case BackwardTimeout():
             return Failure(Cause.TIMEOUT, str(error))
-        case ClientTooSmall() | OverlapUnsafe():
+        case ClientTooSmall() | ClientCannotEvaluate() | OverlapUnsafe():
             return Failure(Cause.UNFIT, str(error))
         case Interrupted():
             return Failure(Cause.CANCELLED, str(error))
         case MemoryError() | torch.OutOfMemoryError():
             return Failure(Cause.OUT_OF_MEMORY, message)
-        case ValueMissing() | ValueConflict() | ValueDamaged() | WeightsMismatch() | ShardMissing():
+        case (
+            ValueMissing()
+            | ValueConflict()
+            | ValueDamaged()
+            | WeightsMismatch()
+            | ShardMissing()
+            | ClientResultInvalid()
+        ):
             return Failure(Cause.BAD_REPLY, str(error))
         case _:
             return Failure(Cause.USER_ERROR, message, _format_user_traceback(error))

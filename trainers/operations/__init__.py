@@ -16,6 +16,11 @@ from ripieno.trainers.operations.federate.client_data_partition import describe_
 from ripieno.trainers.operations.federate.client_evaluation import evaluate_client
 from ripieno.trainers.operations.federate.grouped_client_updates import with_stacked_updates, with_summed_updates
 from ripieno.trainers.operations.federate.local_client_training import run_local_update
+from ripieno.trainers.operations.federate.own_client_training import (
+    run_own_evaluation,
+    run_own_update,
+    with_own_training,
+)
 from ripieno.trainers.operations.federate.personalization import with_personal_parameters
 from ripieno.trainers.operations.federate.secure_aggregation import (
     compute_secure_sum,
@@ -61,14 +66,16 @@ KINDS: Mapping[str, Kind] = {
     "describe_model": describe_model,
     "ensemble": build_ensemble,
     "evaluate": evaluate,
-    "evaluate_client": evaluate_client,
+    "evaluate_client": with_own_training(evaluate_client, run_own_evaluation),
     "fisher": run_fisher,
     "git_re_basin": run_git_re_basin,
     "gradient": with_compression(compute_gradient, "gradient"),
     "init": initialize,
     "load_predictor": load_predictor,
     "local_steps": with_compression(run_local_steps, "gradient"),
-    "local_update": with_compression(with_personal_parameters(run_local_update), "update"),
+    "local_update": with_compression(
+        with_own_training(with_personal_parameters(run_local_update), run_own_update), "update"
+    ),
     "local_updates": run_local_updates,
     "mean_update": run_mean_update,
     "merge": merge_models,

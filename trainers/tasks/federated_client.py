@@ -6,10 +6,19 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
 from types import MappingProxyType
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
 _getters: list[Callable[[], FederatedClient]] = []  # not per thread: a backward pass may repeat a forward pass
+
+
+class ClientPlace(NamedTuple):
+    """A client's number from 0, the number of clients, and the arguments of `Task.model`."""
+
+    number: int
+    population: int
+    model: Mapping[str, Any]
 
 
 class FederatedClient:
@@ -24,6 +33,7 @@ class FederatedClient:
     round: int
     _load_weights: Callable[[], dict[str, Tensor]]
     _stored: dict[str, Tensor] | None
+    _place: ClientPlace  # only in `Task.fit_client` and `Task.evaluate_client`
 
     @cached_property
     def start_weights(self) -> Mapping[str, Tensor]:
@@ -48,7 +58,7 @@ class FederatedClient:
 
 
 def get_federated_client() -> FederatedClient | None:
-    """Get the client on whose data `Task.loss`, `Task.metrics` or `Task.after_step` is running.
+    """Get the client on whose data a method of the task, such as `loss` or `fit_client`, is running.
 
     Returns:
         The client, or None on the server, in the dry run and outside federated learning.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -56,7 +57,7 @@ class Task(ABC):
     def __init_subclass__(cls, **arguments: Any) -> None:
         """Keep the empty hooks from hiding attributes of the same names in a base class that is listed after Task."""
         super().__init_subclass__(**arguments)
-        for name in HOOK_ARGUMENTS:
+        for name in (*HOOK_ARGUMENTS, "fit_client", "evaluate_client"):
             owners = [base for base in cls.__mro__ if name in vars(base)]
             if owners[0] is Task and len(owners) > 1:
                 setattr(cls, name, vars(owners[1])[name])
@@ -281,6 +282,39 @@ class Task(ABC):
             `HuggingFaceTask`, and otherwise the columns of the `ArrowData` that `data` returns for the test split.
         """
         return None
+
+    def fit_client(self, model: nn.Module, data: Dataset[Any]) -> tuple[Mapping[str, Tensor], int, Mapping[str, Any]]:
+        """Train one federated client for one round. Define this to replace Ripieno's local training.
+
+        The global RNGs are seeded by the client and the round. `get_federated_client` gives its ID, round and state.
+
+        Args:
+            model: The model with the global weights. It may be trained in place.
+            data: The client's share of the training split, which is empty if clients load their own data.
+
+        Returns:
+            The trained state dict, the number of samples that weights it, and metrics by name.
+        """
+        raise NotImplementedError
+
+    def evaluate_client(self, model: nn.Module, data: Dataset[Any]) -> tuple[int, Mapping[str, Any]]:
+        """Evaluate the global model on one client. With `fit_client`, define this to replace `metrics` on clients.
+
+        Args:
+            model: The model with the global weights, in train mode.
+            data: The client's held-out samples, if the task has data.
+
+        Returns:
+            The number of samples, and metrics by name.
+        """
+        raise NotImplementedError
+
+    def _defines_client_method(self, name: str) -> bool:
+        """Return whether the task has its own `fit_client` or `evaluate_client`, and not a mere namesake."""
+        method = getattr(self, name)
+        if not inspect.isroutine(method) or getattr(method, "__func__", None) is getattr(Task, name):
+            return False
+        return [argument.strip("_") for argument in inspect.signature(method).parameters] == ["model", "data"]
 
     @property
     def _has_custom_metrics(self) -> bool:

@@ -15,6 +15,7 @@ from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.model_interface import ModelInterface
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tasks.class_import_by_name import CPU, PATH_SEPARATOR, ImportPathError, import_object
+from ripieno.trainers.tasks.flower.flower_task import is_flower_app, wrap_flower_app
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.user_code_exit_guard import intercept_exits
 
@@ -23,7 +24,7 @@ def load_task(given: str, folders: Sequence[Path] = (), compute: ComputeOptions 
     """Import and instantiate a task, with the RNGs seeded identically in every process.
 
     Args:
-        given: `package.module:Class`, importable from `sys.path`.
+        given: `package.module:Class`, importable from `sys.path`. It may also name a Flower app.
         folders: Folders to search first, in order. They stay on `sys.path`, since the task may import more later.
         compute: How the task loads data and runs training passes. Its TF32 setting applies to the whole process.
     Returns:
@@ -37,7 +38,9 @@ def load_task(given: str, folders: Sequence[Path] = (), compute: ComputeOptions 
         task_class = import_object(given)
     except ImportPathError as error:
         raise TaskInvalid(given, str(error)) from error
-    class_name = given.partition(PATH_SEPARATOR)[2]
+    module_name, _, class_name = given.partition(PATH_SEPARATOR)
+    if is_flower_app(task_class):
+        task_class = wrap_flower_app(task_class, module_name)
     if not _is_task(task_class):
         raise TaskInvalid(given, f"{class_name} is not a subclass of ripieno.Task")
     missing = inspect.getattr_static(task_class, "__abstractmethods__", frozenset())

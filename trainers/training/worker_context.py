@@ -126,6 +126,7 @@ class Context:
     evaluation_precision: Precision = "float32"
     split_step: Callable[[Tensor, int | None], Sequence[Tensor]] = split_into_micro_batches
     parties: dict[str, Party] = field(default_factory=dict)  # secure aggregation state, by site
+    site_states: dict[int, Tensors] = field(default_factory=dict)  # a site's client state after its latest rounds
     loaded: LoadedBatches = field(default_factory=LoadedBatches)
     _run_seed: int | None = None  # set if `seed` differs from the run's seed
     _models: SingleItemCache[FlatModel] = field(default_factory=SingleItemCache)

@@ -17,6 +17,7 @@ from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
 from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section, check_scheduler
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun
 from ripieno.orchestrator.verbs.federate.inherited_privacy_loss import list_events, load_prior_record
+from ripieno.orchestrator.verbs.federate.own_training_checks import check_own_training
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
@@ -35,7 +36,9 @@ def check_federate(spec: Spec, context: Context | None) -> Iterator[Violation]:
         yield from check_scheduler("federate.local", schedule, federate.local.optimizer, federate.rounds - 1)
     if federate.server_optimizer is not None:
         yield from check_optimizer_section(("federate", "server_optimizer"), federate.server_optimizer)
-    if context is not None:
+    if context is not None and federate.own_training and (conflicts := [*check_own_training(spec, context)]):
+        yield from conflicts
+    elif context is not None:
         yield from _check_data(context, federate)
         if behaviors.matches_proxy_to_split(spec.behavior) and federate.aggregation.rule.uses_proxy:
             _warn_of_missing_classes(context, federate)
@@ -48,8 +51,8 @@ def check_federate(spec: Spec, context: Context | None) -> Iterator[Violation]:
 
 def _check_data(context: Context, federate: Federate) -> Iterator[Violation]:
     """Check the partition and the proxy set, loading only the splits that they need."""
-
-    if not federate.has_real_sites and (train := _load_split(context, Split.TRAIN)) is not None:
+    train = None if federate.has_real_sites else _load_split(context, Split.TRAIN)
+    if train is not None and (_count_samples(train) or not federate.own_training):
         samples = _count_samples(train)
         minimum = federate.partition.min_samples
         if samples < (needed := federate.population * minimum):
@@ -67,7 +70,7 @@ def _check_data(context: Context, federate: Federate) -> Iterator[Violation]:
     validation = _load_split(context, Split.VALIDATION) if federate.aggregation.rule.uses_proxy else None
     if validation is not None:
         yield from _check_labels(("federate", "aggregation"), validation, "fedavg", needed=False)
-        if _count_samples(validation) and not federate.has_real_sites:  # an empty split is reported elsewhere
+        if _count_samples(validation) and train is not None:  # an empty split is reported elsewhere
             yield from _check_proxy_disjoint(context, federate.proxy.samples)
 
 
@@ -276,15 +279,15 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
 
     assert spec.federate is not None
     federate = spec.federate
-    stepping: dict[str, tuple[Optimizer, Keys]] = {
-        "optimizer": (federate.local.optimizer, ("federate", "local", "optimizer"))
-    }
+    stepping: dict[str, tuple[Optimizer, Keys]] = {}
+    if not federate.own_training:
+        stepping["optimizer"] = (federate.local.optimizer, ("federate", "local", "optimizer"))
     if federate.server_optimizer is not None:
         stepping["server_optimizer"] = (federate.server_optimizer, ("federate", "server_optimizer"))
     plan = DryRunPlan(
         model=federate.build_arguments,
         trained_splits=(
-            *(() if federate.has_real_sites else (Split.TRAIN,)),
+            *(() if federate.has_real_sites or federate.own_training else (Split.TRAIN,)),
             *((Split.VALIDATION,) if federate.aggregation.rule.uses_proxy else ()),
         ),
         batch_size=min(federate.local.micro_batch_size or federate.local.batch_size, federate.local.batch_size),

@@ -103,6 +103,8 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
         on_workers=spec.passes_on_workers,
         combines_on_workers=spec.passes_on_workers and aggregation.rule.uses_proxy,
         client_evaluation=_build_client_evaluation(spec, federate),
+        own_training=bool(federate.own_training),
+        sites=spec.served.sites if spec.served else (),
     )
     if aggregation.rule.is_buffered:
         return BufferedFederation(settings, aggregation.options.max_staleness)
@@ -123,7 +125,7 @@ def _build_client_evaluation(spec: Spec, federate: Federate) -> ClientEvaluation
 def _needs_only_mean(federate: Federate) -> bool:
     """Return whether simulated clients may be averaged on their workers, because nothing needs a single update."""
     per_client = federate.keeps_client_values or federate.privacy or federate.local.privacy or federate.has_real_sites
-    return federate.aggregation.rule.of_mean and federate.waits_for_all and not per_client
+    return federate.aggregation.rule.of_mean and federate.waits_for_all and not (per_client or federate.own_training)
 
 
 def _needs_correction(federate: Federate) -> bool:
@@ -189,6 +191,8 @@ def _plan(spec: Spec, local: LocalTask) -> Pairs:
     if federate.has_real_sites:
         return [("data", "each site's own"), *pairs, *report_sample_privacy_bound(spec, EXAMPLE_SITE_SAMPLES)]
     samples = local.samples(Split.TRAIN)
+    if federate.own_training and not samples:
+        return [("data", "each client's own"), *pairs]
     per_client = federate.count_client_samples(samples)
     return [
         ("data", f"{samples:,} samples, about {per_client:,} per client"),
@@ -207,7 +211,7 @@ def _describe(spec: Spec) -> Pairs:
         ("workers", f"{federate.workers}"),
         ("clients", _describe_clients(federate)),
         ("rounds", f"{federate.rounds}, {_describe_quorum(federate)}"),
-        ("client", local),
+        ("client", "trains with the task's own code" if federate.own_training else local),
         ("aggregation", f"{federate.aggregation.name} ({rule})" if rule else federate.aggregation.name),
         *(
             [("warning", warning)]
@@ -233,6 +237,8 @@ def _describe(spec: Spec) -> Pairs:
 def _describe_clients(federate: Federate) -> str:
     if federate.has_real_sites:
         return f"{federate.workers} sites, {federate.sampled_clients} per round"
+    if federate.own_training and federate.partition.name == "iid":
+        return f"{federate.population} simulated, {federate.sampled_clients} per round"
     stacked = f", up to {federate.together} trained together" if federate.together > 1 else ""
     return (
         f"{federate.population} simulated, {federate.sampled_clients} per round{stacked}, "
@@ -262,6 +268,9 @@ def _load_inputs(spec: Spec) -> Mapping[str, Path]:
 def _build_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
     federate = _get_section(spec)
     local = federate.local
+    if federate.own_training:
+        model = {"model": federate.build_arguments}
+        return {WORKER: {"splits": [Split.TRAIN], "same_data": not spec.served, **model}, AGGREGATOR: model}
     worker: dict[str, Json] = {
         "splits": [Split.TRAIN],
         "same_data": not spec.served,

@@ -20,6 +20,7 @@ class PartitionParams(msgspec.Struct, frozen=True):
 
     partition: Partition
     sizes: bool = False
+    may_be_empty: bool = False  # the clients may load their own data
 
 
 MAX_LISTED_CLIENTS = 10_000
@@ -38,6 +39,8 @@ def describe_partition(inputs: Mapping[str, Tensors], params: Mapping[str, Json]
         PartitionImpossible, LabelsMissing.
     """
     request = msgspec.convert(params, PartitionParams)
+    if request.may_be_empty and not context.samples(Split.TRAIN):
+        return {"partition": {}}, {}
     clients = context.clients(request.partition)
     parts = [clients[number] for number in range(min(len(clients), MAX_LISTED_CLIENTS))]
     sizes = torch.tensor([len(part) for part in parts])

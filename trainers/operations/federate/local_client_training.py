@@ -44,6 +44,9 @@ from ripieno.trainers.weights.personalized_parameters import split_holdout
 CLIPPED = "clipped_samples"
 """The metric for the fraction of per-sample gradients that were clipped."""
 
+OWN_TRAINING = "own_training"
+"""The parameter that selects `own_client_training`: the client's number, and the number of clients."""
+
 STEP_OPTIONS = "supports_local_step_options"
 NEWER_OPTIONS = ("steps", "scheduled", "clip_norm", "clip_value", "micro_batch_size")
 """Sites of earlier releases would ignore these parameters. The server rejects a result without the metric above."""
@@ -116,7 +119,9 @@ class LocalUpdateParams(LocalTraining, frozen=True, kw_only=True):
 
 
 def get_update_schema(params: Mapping[str, Json]) -> ResultSchema:
-    """Return the result schema of `run_local_update` for these params."""
+    """Return the result schema of `run_local_update` for these params, apart from a task's own metrics."""
+    if OWN_TRAINING in params:
+        return ResultSchema({"update": select_mutable}, frozenset({"samples", "weight", "update_norm"}))
     metrics = frozenset({"samples", "weight", "loss", "first_loss", "steps", "update_norm"})
     metrics |= {CLIPPED} if params.get("privacy") else set()
     metrics |= {STEP_OPTIONS} if any(map(params.get, NEWER_OPTIONS)) else set()

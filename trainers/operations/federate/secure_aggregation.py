@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ripieno.trainers.errors import ClientTooSmall, SecureSumRefused
 from ripieno.trainers.operations.federate.local_client_training import get_update_schema, run_local_update
+from ripieno.trainers.operations.federate.own_client_training import run_own_update, with_own_training
 from ripieno.trainers.operations.operation_interface import Json, Outputs, ResultSchema
 from ripieno.trainers.secure_aggregation import Party, unmask_sum
 from ripieno.trainers.secure_aggregation.masking_protocol import ENCRYPTED_SHARES_BYTES, SECRET_BYTES
@@ -73,7 +74,8 @@ def run_masked_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
         SecureSumRefused, and the errors of `run_local_update`.
     """
     request = msgspec.convert(params, SecureParams)
-    outputs, metrics = run_local_update({"weights": inputs["weights"]}, params, context)
+    train = with_own_training(run_local_update, run_own_update)
+    outputs, metrics = train({"weights": inputs["weights"]}, params, context)
     quantized = _quantize_update(outputs["update"], inputs["weights"], metrics["weight"])
     if float(quantized.abs().max()) * len(request.sites) >= 2.0**62:
         raise ClientTooSmall(

@@ -21,8 +21,8 @@ from ripieno.orchestrator.verbs.federate.results.charts import (
     chart_clients,
     chart_evaluations,
 )
-from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import METRIC
 from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import GlobalModel
+from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import METRIC
 
 if TYPE_CHECKING:
     from ripieno.trainers import Tensors
@@ -123,6 +123,8 @@ def write_client_metrics(versions: GlobalModel, folder: Path) -> Pairs:
     """Write client_metrics.arrow, with one row per client that answered, and return rows for the summary."""
     if (evaluation := versions.on_clients) is None:
         return ()
+    if evaluation.is_futile:
+        return [("not evaluated", next(iter(evaluation.failures.values())))]
     answers, failures = dict(sorted(evaluation.answers.items())), sorted(evaluation.failures.items())
     columns = {name: [answer.get(METRIC + name) for answer in answers.values()] for name in versions.client_metrics}
     columns = {name: column for name, column in columns.items() if name != "client"}

@@ -9,20 +9,20 @@ from statistics import median
 
 from msgspec import Struct
 
-from ripieno.orchestrator.core.event_and_action_types import OPTIONAL, Counts, Place, Ref, WorkResult
+from ripieno.orchestrator.core.event_and_action_types import OPTIONAL, Cause, Counts, Place, Ref, WorkResult
 from ripieno.orchestrator.strategies.model_evaluation import SAMPLES, WEIGHT
 from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
-from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import FederationSettings, average_worst
+from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
+    MAX_NAMES,
+    METRIC,
+    FederationSettings,
+    average_worst,
+)
 
 EVALUATE_CLIENT = "evaluate_client"
 
-METRIC = "metric."
-"""Prefix of the task's metrics in a client's result."""
-
 PREFIX, PERSONAL = "clients_", "personal_"
 """Prefixes of the combined metrics of the global model, and of personal models."""
-
-MAX_NAMES = 50  # different metrics in a run, since sites choose the names
 
 
 class ClientEvaluation(Struct, rename={"in_flight": "out"}):
@@ -32,6 +32,7 @@ class ClientEvaluation(Struct, rename={"in_flight": "out"}):
 
     Attributes:
         in_flight: The clients that have not answered; None until they are asked.
+        lacking: The number of clients that train themselves and have no evaluation.
     """
 
     step: int
@@ -40,6 +41,7 @@ class ClientEvaluation(Struct, rename={"in_flight": "out"}):
     answers: dict[str, dict[str, float]] = {}
     failures: dict[str, str] = {}
     prefix: str = PREFIX
+    lacking: int = 0
 
     def take_requests(
         self, settings: FederationSettings, sites: Set[str], own: Mapping[str, Ref] = {}
@@ -59,7 +61,8 @@ class ClientEvaluation(Struct, rename={"in_flight": "out"}):
             params = {"client": client, "simulated": simulated, "split": split, "step": self.step, OPTIONAL: True}
             place = Place() if settings.simulated else Place(worker=client)
             inputs = {"weights": self.weights, **({"own": own[client]} if client in own else {})}
-            yield WorkRequest(EVALUATE_CLIENT, inputs, {**params, **settings.kept_on_clients}, place, Counts.ASIDE)
+            options = {**settings.kept_on_clients, **settings.encode_own_training(client)}
+            yield WorkRequest(EVALUATE_CLIENT, inputs, {**params, **options}, place, Counts.ASIDE)
 
     def record(self, completed: WorkResult) -> None:
         """Record a client's result, unless it belongs to an abandoned evaluation."""
@@ -75,10 +78,16 @@ class ClientEvaluation(Struct, rename={"in_flight": "out"}):
             )
         else:
             self.failures[client] = failure.message
+            self.lacking += failure.cause is Cause.UNFIT and "own_training" in completed.work.params
 
     @property
     def complete(self) -> bool:
         return self.in_flight == {}
+
+    @property
+    def is_futile(self) -> bool:
+        """True if no client could ever answer, so that asking again would only waste their time."""
+        return self.complete and not self.answers and 0 < self.lacking == len(self.failures)
 
     def list_names(self, known: list[str]) -> list[str]:
         """Return `known`, followed by the new metrics that at least half of the answering clients report."""

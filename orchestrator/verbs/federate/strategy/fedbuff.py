@@ -66,6 +66,7 @@ class State(
     excluded: ExcludedClients = field(default_factory=ExcludedClients)
     unusable: int = 0  # number of permanently unusable simulated clients
     residuals: dict[str, Ref] = {}  # client -> compression residual of its last accepted update
+    personal: dict[str, Ref] = {}  # client -> state of `Task.fit_client` after its last accepted update
     traffic: Traffic = field(default_factory=Traffic)
     server: Ref = NONE  # state of the server's hooks
 
@@ -90,7 +91,8 @@ class BufferedFederation(FederatedStrategy):
 
     def ask(self, idle: WorkerAvailability) -> Sequence[Work]:
         state = self.state
-        items = [self._make_work(request, 0) for request in state.versions.take_requests(self.settings, idle.ready)]
+        requests = state.versions.take_requests(self.settings, idle.ready, state.personal)
+        items = [self._make_work(request, 0) for request in requests]
         if state.versions.phase is Phase.OPEN:
             if not state.aggregating and self._is_buffer_ready(idle):
                 items.append(self._make_work(self._combine(), UPDATE_ROUND + state.versions.number + 1))
@@ -120,7 +122,7 @@ class BufferedFederation(FederatedStrategy):
     def list_live_refs(self) -> Iterable[Ref]:
         state = self.state
         refs = {*state.versions.refs(self.settings), state.server}
-        refs.update(state.residuals.values())
+        refs.update(state.residuals.values(), state.personal.values())
         refs.update(ref for sent in (*state.buffer, *state.aggregating) for ref in sent.refs())
         return refs - {NONE}
 
@@ -180,6 +182,10 @@ class BufferedFederation(FederatedStrategy):
         inputs = {"weights": state.versions.weights}
         if client in state.residuals:
             inputs["residual"] = state.residuals[client]
+        if client in state.personal:
+            inputs["own"] = state.personal[client]
+        if settings.own_training:
+            params = {**params, "turn": state.next_id}
         return WorkRequest("local_update", inputs, params, place, Counts.QUORUM)
 
     def _combine(self) -> WorkRequest:
@@ -208,6 +214,8 @@ class BufferedFederation(FederatedStrategy):
             return
         if "residual" in completed.result.outputs:
             state.residuals[client] = completed.result.outputs["residual"]
+        if "own" in completed.result.outputs:
+            state.personal[client] = completed.result.outputs["own"]
         state.traffic.add([completed.result.metrics])
         update, base = completed.result.outputs["update"], completed.work.inputs["weights"]
         state.buffer.append(

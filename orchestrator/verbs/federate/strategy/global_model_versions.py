@@ -95,6 +95,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
             yield WorkRequest("init", inputs, {"splits": EVALUATED_SPLITS}, settings.model_place, Counts.REQUIRED)
             if settings.simulated:
                 params = {"partition": settings.partition, "sizes": settings.draw.needs_sizes}
+                params |= {"may_be_empty": True} if settings.own_training else {}
                 yield WorkRequest("partition", {}, params, Place(role=AGGREGATOR), Counts.REQUIRED)
         if self.evaluation is not None:
             yield from (part._replace(place=settings.model_place) for part in self.evaluation.take_requests())
@@ -139,7 +140,8 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
                 "federate.local.optimizer.lr"
             )
         is_last = self.number >= rounds.rounds or self.stopping
-        if (client_evaluation := settings.client_evaluation) is not None and (
+        client_evaluation = None if self.on_clients and self.on_clients.is_futile else settings.client_evaluation
+        if client_evaluation is not None and (
             is_last or (self.number % client_evaluation.every == 0 and not self._awaits_clients)
         ):
             self.on_clients = ClientEvaluation(self.number, self.weights)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import hypot, inf, sqrt
@@ -13,6 +14,7 @@ from msgspec import Struct
 from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
     NONE,
+    OPTIONAL,
     STOP_AFTER,
     WORKER,
     Cause,
@@ -36,6 +38,11 @@ RECOVERABLE_CAUSES = (Cause.LOST_WORKER, Cause.LOST_NODE, Cause.PREEMPTED)
 
 PERSONAL_PREFIX = "own_"
 """Prefix of the metrics of a client's personalized model."""
+
+METRIC = "metric."
+"""Prefix of the task's metrics in a client's result."""
+
+MAX_NAMES = 50  # different metrics, since sites choose the names
 
 NOT_SHOWN = ("sum_norm2", "mean_norm2")
 """Round metrics that are only for the quorum and are not logged."""
@@ -105,6 +112,8 @@ class FederationSettings:
         unbiased: Correct the mean for partial participation; see `client_weighting`.
         seeds_by_round: A client's batches and dropout depend on its name and the round, and not on its work id.
         send_group_progress: `send_progress` also applies to a work item that trains a group of clients.
+        own_training: `Task.fit_client` replaces the local training.
+        sites: The names of the sites that may connect.
     """
 
     seed: int
@@ -140,6 +149,15 @@ class FederationSettings:
     unbiased: bool = False
     seeds_by_round: bool = False
     send_group_progress: bool = False
+    own_training: bool = False
+    sites: Sequence[str] = ()
+
+    def encode_own_training(self, client: str) -> Mapping[str, Json]:
+        """Return the work parameters that select the task's own methods, whose errors concern only this client."""
+        if not self.own_training:
+            return {}
+        place = [int(client), self.population] if self.simulated else [self.sites.index(client), len(self.sites)]
+        return {"own_training": place, OPTIONAL: True}
 
     def encode_progress(self, version: int) -> Mapping[str, Json]:
         """Return the work parameters with the fraction of the training that is done at `version` + 1."""
@@ -267,6 +285,7 @@ def build_local_params(settings: FederationSettings, client: str, version: int) 
         **settings.encode_progress(version),
         **settings.compressed,
         **settings.kept_on_clients,
+        **settings.encode_own_training(client),
         **_encode_round(settings, version),
     }
 
@@ -327,20 +346,41 @@ def summarize_round(version: int, updates: Sequence[ClientUpdate], combined: Map
     `loss` is the weighted mean of the client losses, and `loss_sd` their unweighted standard deviation. `own_<name>` is
     the weighted mean for personalized models. Both also get quantiles; see `compute_client_quantiles`.
     """
-    losses = [update.metrics["loss"] for update in updates]
-    mean = sum(losses) / len(losses)
     custom = {name for update in updates for name in update.metrics if name.startswith(PERSONAL_PREFIX)}
     return {
         "round": float(version),
-        "loss": weighted_mean(zip(losses, (update.weight for update in updates), strict=True)),
-        "loss_sd": hypot(*(loss - mean for loss in losses)) / sqrt(len(losses)),
-        "loss_min": min(losses),
-        "loss_max": max(losses),
-        **compute_client_quantiles("loss", losses),
+        **_summarize_losses(updates),
+        **_summarize_fit_metrics(updates),
         **_summarize_clipping(updates),
         **{metric: value for name in sorted(custom) for metric, value in _summarize_personal(name, updates).items()},
         **{name: metric for name, metric in combined.items() if name not in NOT_SHOWN},
     }
+
+
+def _summarize_losses(updates: Sequence[ClientUpdate]) -> Mapping[str, float]:
+    """Return the distribution of the losses. A client that trains itself need not report one."""
+    pairs = _collect_weighted(updates, "loss") or _collect_weighted(updates, f"{METRIC}loss")
+    if not (losses := [loss for loss, _ in pairs]):
+        return {}
+    mean = sum(losses) / len(losses)
+    return {
+        "loss": weighted_mean(pairs),
+        "loss_sd": hypot(*(loss - mean for loss in losses)) / sqrt(len(losses)),
+        "loss_min": min(losses),
+        "loss_max": max(losses),
+        **compute_client_quantiles("loss", losses),
+    }
+
+
+def _summarize_fit_metrics(updates: Sequence[ClientUpdate]) -> Mapping[str, float]:
+    """Return `fit_<name>`, the weighted mean of each metric of `Task.fit_client` that half of the clients report."""
+    counts = Counter(name for update in updates for name in update.metrics if name.startswith(METRIC))
+    common = sorted(name for name, count in counts.items() if 2 * count >= len(updates))[:MAX_NAMES]
+    return {f"fit_{name.removeprefix(METRIC)}": weighted_mean(_collect_weighted(updates, name)) for name in common}
+
+
+def _collect_weighted(updates: Sequence[ClientUpdate], name: str) -> list[tuple[float, float]]:
+    return [(update.metrics[name], update.weight) for update in updates if name in update.metrics]
 
 
 def _summarize_clipping(updates: Sequence[ClientUpdate]) -> Mapping[str, float]:

@@ -33,6 +33,7 @@ LACKS = "proxy_lacks."
 CLIENT_PROBLEMS = {
     "unusable_clients": "clients with too few usable samples",
     "diverged_updates": "client updates that became NaN or Inf",
+    "failed_updates": "client updates that failed",
 }
 
 LATEX = {

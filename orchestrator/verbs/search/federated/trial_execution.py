@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -23,7 +24,7 @@ from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.spec import Federate, Spec
 from ripieno.orchestrator.spec.federated_search import SEED, configure_federation
 from ripieno.orchestrator.verbs.federate.spec_validation import validate_federate
-from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import PERSONAL, ClientEvaluation
+from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import PERSONAL, PREFIX, ClientEvaluation
 from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
 from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation, list_clients
 from ripieno.orchestrator.verbs.federate.verb_definition import FEDERATE
@@ -76,21 +77,28 @@ def run_federated_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json
     try:
         simulation.run_until(max(1, count_steps(request.end, 1)))
     except RunFailed:
-        if not (simulation.has_trained or versions.empty_versions):
+        if simulation.strategy.settings.own_training or not (simulation.has_trained or versions.empty_versions):
             raise
         return {}, {"diverged": 1.0, DIVERGED_IN: versions.number + 1.0, "samples": 2.0 * request.batch_size}
     model, weights = context.model(request.model), simulation.values[versions.weights]
     is_personal, final = bool(simulation.strategy.settings.personal), {}
 
+    settings = simulation.strategy.settings
+    on_clients = is_personal or (settings.own_training and not context.samples(Split.VALIDATION))
+
     def validate(count: int) -> Mapping[str, float]:
-        if is_personal:
-            final.update(simulation.evaluate_clients())
-            return {name.replace(PERSONAL, "validation_", 1): value for name, value in final.items()}
+        if on_clients:
+            final.update(simulation.evaluate_clients(required=True))
+            prefix = PERSONAL if is_personal else PREFIX
+            if not is_personal and prefix + request.metric not in final:
+                reported = ", ".join(name.removeprefix(prefix) for name in final if f"{name}_min" in final)
+                raise ValueError(f"search.metric is {request.metric}, but the clients report only {reported}")
+            return {name.replace(prefix, "validation_", 1): value for name, value in final.items()}
         final.update(validate_weights(model, weights, range(count), context.for_work(0), request.metric))
         return final
 
     seen = BatchResult(0.0, 0.0, simulation.steps * request.batch_size)
-    available = context.samples(Split.VALIDATION) or is_personal
+    available = context.samples(Split.VALIDATION) or on_clients
     metrics = compute_segment_metrics(request, seen, squared_norm(weights[PARAMETERS]), validate, available)
     if metrics["diverged"]:
         return {}, {**metrics, DIVERGED_IN: float(versions.number)}
@@ -99,11 +107,14 @@ def run_federated_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json
         if not is_personal and (count := context.samples(Split.TEST)):
             tested = collect_metrics(model, Split.TEST, range(count), context.for_work(0)).compute_metrics(context.task)
             final |= {f"test_{name}": value for name, value in tested.items()}
-        if not is_personal and simulation.strategy.settings.client_evaluation:
+        if not on_clients and settings.client_evaluation:
             final |= simulation.evaluate_clients()
         excluded, unusable = simulation.strategy.excluded, simulation.strategy.state.unusable
         final["unusable_clients"] = float(unusable if isinstance(unusable, int) else len(unusable))
-        final["diverged_updates"] = sum(excluded.times.values()) + excluded.others - final["unusable_clients"]
+        lost = "failed_updates" if settings.own_training else "diverged_updates"
+        final[lost] = sum(excluded.times.values()) + excluded.others - final["unusable_clients"]
+        for label, reason in excluded.rows()[:1] if settings.own_training else ():
+            logging.getLogger("ripieno").warning("warning: %s: %s", label, reason)
         final |= simulation.progress.proxy_lacks
         metrics |= {FINAL + name: value for name, value in final.items()}
     if "beaten" in metrics:
@@ -154,16 +165,16 @@ class _Simulation:
             live = {*strategy.list_live_refs(), *(ref for _, _, refs, _ in pending for ref in refs.values())}
             self.values = {ref: value for ref, value in self.values.items() if ref in live}
 
-    def evaluate_clients(self) -> dict[str, float]:
-        """Return the combined metrics of the clients on their held-out data."""
+    def evaluate_clients(self, *, required: bool = False) -> dict[str, float]:
+        """Return the combined metrics of the clients on their held-out data. If `required`, one must answer."""
         state, settings = self.strategy.state, self.strategy.settings
         evaluation = ClientEvaluation(state.versions.number, state.versions.weights)
         for request in [*evaluation.take_requests(settings, frozenset(), getattr(state, "personal", {}))]:
             evaluation.record(
                 self._execute(0, request.kind, request.inputs, {**request.params, "model": settings.model})
             )
-        if settings.personal and not evaluation.answers:
-            raise ValueError(f"no personal model can be validated: {next(iter(evaluation.failures.values()))}")
+        if required and not evaluation.answers:
+            raise ValueError(f"no client can validate its model: {next(iter(evaluation.failures.values()))}")
         return evaluation.combine(evaluation.list_names([]))
 
     def export(self) -> Tensors:
@@ -177,7 +188,9 @@ class _Simulation:
         work, inputs = Work(work_id, 0, kind, refs, params), {n: self.values.get(r, {}) for n, r in refs.items()}
         try:
             outputs, metrics = run_kind(kind, inputs, params, self._context.begin_work(work_id))
-        except (NonFinite, ClientTooSmall) as error:
+        except Exception as error:
+            if not (isinstance(error, NonFinite | ClientTooSmall) or "own_training" in params):
+                raise
             failure = classify_error(error)
             self.has_trained |= failure.cause is Cause.NON_FINITE
             return WorkResult(work, Result(work_id, 0, "", {}, {}, 0.0, 0.0, failure), 0.0)

@@ -1,0 +1,174 @@
+"""The messages that Flower's FedAvg sends to a `ClientApp`, and the reading of its replies."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+import torch
+from flwr.app import (
+    DEFAULT_TTL,
+    Array,
+    ArrayRecord,
+    ConfigRecord,
+    Context,
+    Message,
+    MessageType,
+    Metadata,
+    MetricRecord,
+    RecordDict,
+)
+from flwr.clientapp import ClientApp
+from flwr.common import (
+    Code,
+    EvaluateIns,
+    FitIns,
+    GetParametersIns,
+    MessageTypeLegacy,
+    Parameters,
+    ndarrays_to_parameters,
+    parameters_to_ndarrays,
+)
+from flwr.compat.common import recorddict_compat
+from torch import Tensor
+
+from ripieno.trainers.errors import ClientCannotEvaluate, ClientResultInvalid
+
+EXAMPLES = "num-examples"
+RECORD_TYPES = {"arrays": ArrayRecord, "config": ConfigRecord, "metrics": MetricRecord}
+
+
+class FlowerNode:
+    """One client of an app, during one call.
+
+    Args:
+        app: A `ClientApp` or a `client_fn`.
+        index: The client's number, from 0.
+        state: A result of `export_state`, or None.
+    """
+
+    def __init__(
+        self, app: Any, index: int, node_config: Mapping[str, Any], run_config: Mapping[str, Any], state: Tensor | None
+    ) -> None:
+        self._app = app if isinstance(app, ClientApp) else ClientApp(client_fn=app)
+        self._context = Context(1, index, dict(node_config), _decode_state(state), dict(run_config))
+
+    @property
+    def has_client_fn(self) -> bool:
+        """False if the app uses the Message API."""
+        try:
+            self._app.train()  # an app with a client_fn refuses to make this decorator
+        except ValueError:
+            return True
+        return False
+
+    def get_parameters(self) -> dict[str, Tensor]:
+        """Return the arrays of a client from `client_fn`; none if it has no `get_parameters`."""
+        request = recorddict_compat.getparametersins_to_recorddict(GetParametersIns({}))
+        reply = self._send(MessageTypeLegacy.GET_PARAMETERS, request, 0)
+        return convert_arrays(recorddict_compat.recorddict_to_getparametersres(reply, False).parameters)
+
+    def fit(
+        self, weights: Mapping[str, Tensor], config: Mapping[str, Any], round_: int
+    ) -> tuple[Mapping[str, Tensor], Any, Mapping[str, Any]]:
+        """Return the trained weights, the number of examples and the metrics. Raises ClientResultInvalid."""
+        if not self.has_client_fn:
+            reply = self._send(MessageType.TRAIN, _build_content(weights, config, round_), round_)
+            return convert_arrays(_get_only(reply.array_records, "ArrayRecord")), *_read_metrics(reply)
+        request = recorddict_compat.fitins_to_recorddict(FitIns(_to_parameters(weights), dict(config)), False)
+        result = recorddict_compat.recorddict_to_fitres(self._send(MessageType.TRAIN, request, round_), False)
+        _require_success(result.status)
+        arrays = convert_arrays(result.parameters)
+        if len(arrays) != len(weights):
+            raise ClientResultInvalid(f"{len(arrays)} arrays, but the initial parameters have {len(weights)}")
+        return dict(zip(weights, arrays.values(), strict=True)), result.num_examples, result.metrics
+
+    def evaluate(
+        self, weights: Mapping[str, Tensor], config: Mapping[str, Any], round_: int
+    ) -> tuple[Any, Mapping[str, Any]]:
+        """Return the number of examples and the metrics. Raises ClientResultInvalid, ClientCannotEvaluate."""
+        if not self.has_client_fn:
+            try:
+                return _read_metrics(self._send(MessageType.EVALUATE, _build_content(weights, config, round_), round_))
+            except ValueError as error:
+                if str(error).startswith("No evaluate function registered"):
+                    raise ClientCannotEvaluate from None
+                raise
+        request = recorddict_compat.evaluateins_to_recorddict(EvaluateIns(_to_parameters(weights), dict(config)), False)
+        result = recorddict_compat.recorddict_to_evaluateres(self._send(MessageType.EVALUATE, request, round_))
+        if result.status.code == Code.EVALUATE_NOT_IMPLEMENTED:
+            raise ClientCannotEvaluate
+        _require_success(result.status)
+        return result.num_examples, {**result.metrics, "loss": result.loss}
+
+    def export_state(self) -> Tensor | None:
+        """Return `Context.state` as bytes, or None if it is empty."""
+        state = self._context.state
+        records = [(name, *_encode_record(record)) for name, record in state.items()]
+        encoded = msgspec.msgpack.encode(records, enc_hook=lambda scalar: scalar.item())  # NumPy's
+        return torch.frombuffer(bytearray(encoded), dtype=torch.uint8) if records else None
+
+    def _send(self, kind: str, content: Any, round_: int) -> Any:
+        metadata = Metadata(1, "", 0, self._context.node_id, "", str(round_), time.time(), DEFAULT_TTL, kind)
+        reply = self._app(Message(content=content, metadata=metadata), self._context)
+        if not isinstance(reply, Message):
+            raise ClientResultInvalid(f"{type(reply).__name__} instead of a Message")
+        if reply.has_error():
+            raise ClientResultInvalid(f"the error {reply.error.reason!r}")
+        return reply.content
+
+
+def convert_arrays(given: Any) -> dict[str, Tensor]:
+    """Copy `Parameters`, an `ArrayRecord`, a state dict or a list of arrays. Unnamed arrays are numbered from 0."""
+    if isinstance(given, Parameters):
+        given = parameters_to_ndarrays(given)
+    pairs = given.items() if isinstance(given, Mapping) else enumerate(given)
+    return {
+        str(name): torch.as_tensor(array.numpy() if isinstance(array, Array) else array).detach().clone()
+        for name, array in pairs
+    }
+
+
+def _to_parameters(weights: Mapping[str, Tensor]) -> Any:
+    return ndarrays_to_parameters([tensor.numpy(force=True) for tensor in weights.values()])
+
+
+def _build_content(weights: Mapping[str, Tensor], config: Mapping[str, Any], round_: int) -> Any:
+    arrays = ArrayRecord({name: Array(tensor.numpy(force=True)) for name, tensor in weights.items()})
+    return RecordDict({"arrays": arrays, "config": ConfigRecord({**config, "server-round": round_})})
+
+
+def _read_metrics(reply: Any) -> tuple[Any, Mapping[str, Any]]:
+    metrics = dict(_get_only(reply.metric_records, "MetricRecord"))
+    if EXAMPLES not in metrics:
+        raise ClientResultInvalid(f"a MetricRecord without {EXAMPLES!r}")
+    return metrics.pop(EXAMPLES), metrics
+
+
+def _get_only(records: Mapping[str, Any], kind: str) -> Any:
+    if len(records) != 1:
+        raise ClientResultInvalid(f"{len(records)} records of type {kind}, but its reply must have exactly one")
+    return next(iter(records.values()))
+
+
+def _require_success(status: Any) -> None:
+    if status.code != Code.OK:
+        raise ClientResultInvalid(f"the status {status.code.name}: {status.message}")
+
+
+def _encode_record(record: Any) -> tuple[str, Mapping[str, Any]]:
+    kind = next(kind for kind, type_ in RECORD_TYPES.items() if isinstance(record, type_))
+    if kind == "arrays":
+        return kind, {name: (array.dtype, array.shape, array.stype, array.data) for name, array in record.items()}
+    return kind, dict(record)
+
+
+def _decode_state(encoded: Tensor | None) -> Any:
+    state = RecordDict()
+    for name, kind, values in () if encoded is None else msgspec.msgpack.decode(encoded.numpy(force=True).tobytes()):
+        if kind == "arrays":
+            values = {key: Array(dtype, tuple(shape), *rest) for key, (dtype, shape, *rest) in values.items()}
+        state[name] = RECORD_TYPES[kind](values)
+    return state
