@@ -109,7 +109,11 @@ def compare(quick: bool) -> Report:
     make_deterministic(1)
     seeds = range(1 if quick else 5)
     report = Report("fedlaw", {"quick": quick, "part": PART, "seeds": len(seeds)})
-    others = {"fedlaw, balanced: true": ("fedlaw", True), "fine_tuning": ("fine_tuning", False)}
+    others = {
+        "fedlaw, balanced: true": ("fedlaw", True),
+        "server_steps": ("server_steps", False),
+        "fine_tuning": ("fine_tuning", False),
+    }
     for name, whole in SETTINGS.items():
         setting = whole._replace(rounds=2) if quick else whole
         methods: Mapping[str, tuple[str, bool]] = {"fedlaw": ("fedlaw", False), **(others if name == "IID" else {})}

@@ -4,12 +4,14 @@ Twenty clients share 10,000 Fashion-MNIST images, partitioned by Dir(α). They t
 local SGD epochs per round, using the real worker operations. All clients, or five sampled ones, take part in each
 round. The result is the mean over the last rounds. Rules that need a proxy set get the same 200 validation images.
 
-`--part` takes ALPHA-CLIENTS-EPOCHS (`0.1-5-1`), one rule (`fedawa`), `pfllib`, or `imbalanced`, which runs only on
-request. Each part reports the targets that it can decide.
+`--part` takes ALPHA-CLIENTS-EPOCHS (`0.1-5-1`), one rule (`fedawa`) or `pfllib`; `default` and `imbalanced` run only on
+request. `0.1-5-1:fedlaw+fedavg` measures only these rules, and takes the other rows from the stored result, each with
+its commit. Each part reports the targets that it can decide.
 """
 
 from __future__ import annotations
 
+import json
 import multiprocessing
 import os
 from collections.abc import Mapping, Sequence
@@ -18,9 +20,10 @@ from dataclasses import dataclass, field
 from functools import cache
 from itertools import product
 from math import isnan, nan
+from pathlib import Path
 from random import Random
 from statistics import fmean, stdev
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from benchmarks.fedlaw import default_rule, imbalanced_data, pfllib_reproduction
 from benchmarks.harness import Report, Target
@@ -30,6 +33,8 @@ from ripieno.trainers import Split, make_deterministic
 from ripieno.trainers.aggregation import RULES
 from ripieno.trainers.data.image_dataset import Images
 from ripieno.trainers.errors import ClientDiverged
+
+RESULTS = Path(__file__).parents[1] / "results"
 
 
 class FederationSettings(NamedTuple):
@@ -48,6 +53,9 @@ class FederationSettings(NamedTuple):
 
 
 PLACES = [FederationSettings(*place) for place in product((0.1, 1.0, 10.0), (CLIENTS, 5), (1, 5))]
+
+Cell: TypeAlias = tuple[str, FederationSettings]
+"""A key of METHODS, and a federation."""
 
 
 @dataclass(frozen=True)
@@ -89,11 +97,14 @@ METHODS: Mapping[str, Method] = {
     "trimmed_mean": Method({"name": "trimmed_mean"}),
     "geometric_median": Method({"name": "geometric_median"}),
     "krum": Method({"name": "krum", "keep": 3}),
+    "server_steps": Method({"name": "server_steps"}),
     "fine_tuning": Method({"name": "fine_tuning"}),
     "fedlaw": Method({"name": "fedlaw"}),
     "fedlaw, guard: false": Method({"name": "fedlaw", "lr": 0.005, "guard": False}),
-    "fedlaw, learn: lambda": Method({"name": "fedlaw", "learn": "lambda"}),
-    "fedlaw, learn: lambda, fine_tune": Method({"name": "fedlaw", "learn": "lambda", "fine_tune": True}),
+    "fedlaw, learn: lambda": Method({"name": "fedlaw", "guard": False, "learn": "lambda"}),
+    "fedlaw, learn: lambda, fine_tune": Method(
+        {"name": "fedlaw", "guard": False, "learn": "lambda", "fine_tune": True}
+    ),
 }
 LEARNED = [name for name in METHODS if name.startswith("fedlaw")]
 WITHOUT_PROXY = [name for name, method in METHODS.items() if not RULES[method.rule["name"]].uses_proxy]
@@ -173,25 +184,51 @@ def measure(*, quick: bool, part: str = "") -> Report:
         *(case.part for case in PLACES),
         *METHODS,
     )
+    part, reuses, listed = part.partition(":")
     if part not in ("", *parts):
         raise ValueError(f"no part {part!r}: {'; '.join(parts)}")
     cells = [(method, case) for case in PLACES for method in METHODS if part in ("", case.part, method)]
-    settings = [Setting(method, case, seed, size) for method, case in cells for seed in range(size.seeds)]
-    spawn = multiprocessing.get_context("spawn")
+    methods = [method for method in listed.split("+") if method] if reuses else [*METHODS]
+    rows = _load_rows(part, methods) if reuses else {}
+    rows |= _measure_rows([(method, case) for method, case in cells if method in methods], size)
     report = Report("fedlaw", {"quick": quick, "part": part, "seeds": size.seeds, "rounds": dict(size.rounds)})
-    with ProcessPoolExecutor(len(os.sched_getaffinity(0)), mp_context=spawn) as processes:
-        scores = list(processes.map(Setting.accuracy, settings))
-        found: dict[tuple[str, FederationSettings], float] = {}
-        for at, (method, case) in enumerate(cells):
-            by_seed = [one for one in scores[at * size.seeds : (at + 1) * size.seeds] if not isnan(one)]
-            found[method, case] = fmean(by_seed or [0])
-            report.rows.append({**_row(method, case, by_seed), "seeds that diverged": size.seeds - len(by_seed)})
-        report.targets.extend(() if part in METHODS else _list_targets(found))
+    report.rows.extend(rows[cell] for cell in cells if cell in rows)
+    if part not in METHODS:
+        accuracies = {cell: row["accuracy %"] for cell, row in rows.items()}
+        report.targets.extend(
+            _list_targets({cell: 0.0 if isnan(value) else value for cell, value in accuracies.items()})
+        )
     if part in ("", pfllib_reproduction.PART):
         rows, target = pfllib_reproduction.compare(quick)
         report.rows.extend(rows)
         report.targets.append(target)
     return report
+
+
+def _measure_rows(cells: Sequence[Cell], size: Size) -> dict[Cell, dict[str, Any]]:
+    settings = [Setting(method, case, seed, size) for method, case in cells for seed in range(size.seeds)]
+    spawn = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(len(os.sched_getaffinity(0)), mp_context=spawn) as processes:
+        scores = list(processes.map(Setting.accuracy, settings))
+    rows = {}
+    for at, cell in enumerate(cells):
+        by_seed = [one for one in scores[at * size.seeds : (at + 1) * size.seeds] if not isnan(one)]
+        rows[cell] = {**_row(*cell, by_seed), "seeds that diverged": size.seeds - len(by_seed)}
+    return rows
+
+
+def _load_rows(part: str, left_out: Sequence[str]) -> dict[Cell, dict[str, Any]]:
+    """Return a federation's stored rows, each with the commit that measured it. Raises ValueError for unknown names."""
+    cases = {case.part: case for case in PLACES}
+    if part not in cases or set(left_out) - METHODS.keys():
+        raise ValueError(f"write the part as {PLACES[0].part}:RULE+RULE, with rules from: {'; '.join(METHODS)}")
+    stored = json.loads((RESULTS / f"fedlaw_{part}.json").read_text(encoding="utf-8"))
+    rows = [{name: nan if value is None else value for name, value in row.items()} for row in stored["rows"]]
+    return {
+        (row["rule"], cases[part]): {**row, "commit": row.get("commit", stored["commit"])}
+        for row in rows
+        if row["rule"] not in left_out
+    }
 
 
 def _row(method: str, case: FederationSettings, scores: Sequence[float]) -> dict[str, Any]:
@@ -205,19 +242,19 @@ def _row(method: str, case: FederationSettings, scores: Sequence[float]) -> dict
     }
 
 
-def _list_targets(found: Mapping[tuple[str, FederationSettings], float]) -> list[Target]:
+def _list_targets(found: Mapping[Cell, float]) -> list[Target]:
     """Return the targets, in accuracy points, for the federations that were measured."""
     cases = list(dict.fromkeys(case for _, case in found))
     targets = []
     for case in cases:
-        by_method = {method: found[method, case] for method in METHODS}
+        by_method = {method: found[method, case] for method in METHODS if (method, case) in found}
         if case.taking_part == CLIENTS and case.epochs == 1:
             best = max(WITHOUT_PROXY, key=lambda method: by_method[method])
             above = by_method["fedlaw"] - by_method[best]
             targets.append(Target(f"fedlaw over {best}, the best without a proxy set, {case}", above, 0.0, "higher"))
         targets.append(Target(f"fedlaw over fedavg, {case}", by_method["fedlaw"] - by_method["fedavg"], -1.0, "higher"))
-        name = f"fedawa over fedavg, where its paper has 1 to 4, {case}"
-        targets.append(Target(name, by_method["fedawa"] - by_method["fedavg"], 0.0, "higher", "research"))
+        name = f"fedawa over the equal shares that it starts from, {case}"
+        targets.append(Target(name, by_method["fedawa"] - by_method["fedawa, equal shares"], -1.0, "higher"))
     if cases:
         least = {method: min(found[method, case] - found["fine_tuning", case] for case in cases) for method in LEARNED}
         best = max(least, key=lambda method: least[method])

@@ -26,7 +26,7 @@ SEEDS, QUICK_SEEDS = 3, 1
 OPTIMIZER: Mapping[str, Any] = {"name": "sgd", "momentum": 0.9, "weight_decay": 5e-4}
 LR, DECAY = 0.05, 0.99
 
-FEDLAW: Mapping[str, Any] = {"name": "fedlaw", "lr": 0.005, "epochs": 20, "batch_size": 128}
+FEDLAW: Mapping[str, Any] = {"name": "fedlaw", "lr": 0.005, "epochs": 20, "batch_size": 128, "guard": False}
 METHODS: Mapping[str, Mapping[str, Any]] = {
     "FedAvg": {"name": "fedavg"},
     "FedAvg + fine-tuning": {"name": "fine_tuning"},
