@@ -24,7 +24,7 @@ BENCHMARKS = {
     "search_tables": "searchers on published training results, against Optuna and Syne Tune; --part METHOD",
     "search_throughput": "trials/s with no-op trials, against Ray Tune and Optuna; --part function, tune or NAME",
     "merge_quality": "accuracy of each merge method on models fine-tuned for different Fashion-MNIST tasks",
-    "merge_speed": "file-to-file merges against mergekit: time, memory and exactness; --part 4 for 4 GB models",
+    "merge_speed": "file-to-file merges against mergekit: time, memory and exactness; --part 4 (GB) or limit",
     "model_compression": "file size and accuracy after `compress`, for an MLP and MiniLM; --part mlp or minilm",
     "multi_node": "training across hosts in network namespaces, against DDP and torchft; needs root; --part NAME,NAME",
     "overlap": "local SGD over slow links, with and without `overlap`: time and accuracy; --part links or accuracy",

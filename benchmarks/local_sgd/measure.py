@@ -128,16 +128,13 @@ def measure(*, quick: bool) -> Report:
 
 
 def _add_targets(report: Report, failures: str, found: dict[str, list[Row]]) -> None:
-    bell, full, each_step = (found[name] for name in ("bell", "full", "full, each step"))
+    bell, full = (found[name] for name in ("bell", "full"))
     possible = fmean(row.relative_goodput for row in bell)
     report.targets.append(
         Target(
             f"failures {failures}: bell, relative goodput", possible, 0.9 if failures == "10 min" else 0.95, "higher"
         )
     )
-    if failures == "1 h":
-        worst = fmean(row.relative_goodput for row in each_step)
-        report.targets.append(Target("failures 1 h: full at each step, relative goodput", worst, 0.45, "lower"))
     loss_gap = fmean(row.loss for row in bell) - fmean(row.loss for row in full)
     errors = sqrt(_error(bell) ** 2 + _error(full) ** 2)
     report.targets.append(

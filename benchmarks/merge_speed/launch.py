@@ -82,6 +82,11 @@ def run_mergekit(case: Case, models: Path, out: Path) -> Timing:
     return _run([str(program), str(file), str(out), *options], out.with_suffix(".log"))
 
 
+def run_bare(models: Path, out: Path) -> Timing:
+    program = Path(__file__).with_name("bare_loop.py")
+    return _run([sys.executable, *map(str, (program, models / ONE, models / OTHER, out))], out.with_suffix(".log"))
+
+
 def run_copy(models: Path, out: Path) -> Timing:
     """Copy one model with `cp`."""
     return _run(["cp", "-r", str(models / BASE), str(out)], out.with_suffix(".log"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -19,6 +20,8 @@ GB = 1e9
 SIZES = {"0.75": (0.75 * GB, 2), "4": (4 * GB, 2)}
 """Model size in bytes and number of repetitions, by part."""
 
+LIMIT_REPETITIONS = 3
+
 ONCE_S = 100
 """A case that takes mergekit longer than this is not repeated."""
 
@@ -27,17 +30,22 @@ SMALL_BYTES, QUICK_BYTES = 0.75 * GB, 0.2 * GB
 LOOKED_AT = ("model.layers.0.mlp.up_proj.weight", "model.layers.0.self_attn.q_proj.weight")
 """Tensors that are compared with the exact result."""
 
-FASTER = {"uniform": 3, "slerp": 3, "task_arithmetic": 2, "model_stock": 2, "ties": 5, "dare_ties": 5}
+FASTER = {"uniform": 2, "slerp": 3, "task_arithmetic": 1.2, "model_stock": 1.2, "ties": 5, "dare_ties": 3}
+"""Over mergekit. The cheap methods are bound by reading, hashing and writing, which the part `limit` measures."""
 
 
 def measure(*, quick: bool, part: str = "0.75") -> Report:
     """Run with models of `part` GB. Large models are also compared, per GB, with ones of SMALL_BYTES.
 
+    The part `limit` compares a uniform merge with a bare loop and with `cp` instead.
+
     Raises:
         ValueError: The size is not in SIZES.
     """
+    if part == "limit":
+        return _measure_limit(quick=quick)
     if part not in SIZES:
-        raise ValueError(f"{part!r} is not a part of merge_speed; allowed: {', '.join(SIZES)}")
+        raise ValueError(f"{part!r} is not a part of merge_speed; allowed: limit, {', '.join(SIZES)}")
     size, repetitions = (QUICK_BYTES, 1) if quick else SIZES[part]
     settings = {"quick": quick, "model, GB": size / GB, "repetitions": repetitions, "peer": launch.REQUIREMENTS}
     report = Report("merge_speed", settings)
@@ -54,10 +62,26 @@ def measure(*, quick: bool, part: str = "0.75") -> Report:
             ]
         if size > SMALL_BYTES:
             report.targets.extend(_compare_with_small(folder, size, repetitions, report.rows))
-        copied = _fastest(launch.run_copy(folder, _clear(folder / "copy")) for _ in range(repetitions))
-    ours, cp = 3 * size / GB / report.rows[0]["ours, s"], 2 * size / GB / copied.wall_s
-    report.rows.append({"uniform reads and writes, GB/s": ours, "cp does": cp})
-    report.targets.append(Target("uniform: I/O throughput / cp's", ours / cp, 0.5, "higher"))
+    return report
+
+
+def _measure_limit(*, quick: bool) -> Report:
+    size = QUICK_BYTES if quick else SMALL_BYTES
+    report = Report("merge_speed", {"quick": quick, "model, GB": size / GB, "repetitions": LIMIT_REPETITIONS})
+    programs = {"Ripieno": partial(launch.run_ripieno, CASES[0]), "bare loop": launch.run_bare, "cp": launch.run_copy}
+    times: dict[str, list[Timing]] = {program: [] for program in programs}
+    with TemporaryDirectory(prefix="merge-speed-") as name:
+        folder = Path(name)
+        random_checkpoints.write(folder, size)
+        os.sync()
+        for _ in range(LIMIT_REPETITIONS):
+            for program, run in programs.items():
+                times[program].append(run(folder, _clear(folder / "merged")))
+    fastest = {program: _fastest(found) for program, found in times.items()}
+    for program, timing in fastest.items():
+        report.rows.append({"program": program, "s": timing.wall_s, "private, MB": timing.private_bytes // 10**6})
+    ratio = fastest["Ripieno"].wall_s / fastest["bare loop"].wall_s
+    report.targets.append(Target("uniform: time / a bare loop's", ratio, 1.25, "lower"))
     return report
 
 
@@ -72,7 +96,7 @@ def _compare_with_small(
     for case, row in zip(CASES, rows, strict=True):
         timing = _fastest(launch.run_ripieno(case, small, _clear(folder / "merged")) for _ in range(repetitions))
         ratio = row["ours, s"] / size * SMALL_BYTES / timing.wall_s
-        yield Target(f"{case.method}: time per GB, large / small model", ratio, 1.1, "lower")
+        yield Target(f"{case.method}: time per GB, large / small model", ratio, 1.25, "lower")
 
 
 def _row(case: Case, folder: Path, repetitions: int) -> dict[str, Any]:

@@ -7,6 +7,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import optuna
+
 from benchmarks.scalability.loop_interface import Loop, Run
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
@@ -168,7 +170,30 @@ def _trials(searcher: str, trials: int, workers: int) -> Run:
 
 
 def _search(searcher: str, size: int, folder: Path) -> Run:
-    return _trials(searcher, size // 10 if searcher == "gp" else size, WORKERS)
+    return _trials(searcher, _count_trials(searcher, size), WORKERS)
+
+
+def _search_in_optuna(searcher: str, size: int, folder: Path) -> Run:
+    def run() -> int:
+        optuna.logging.set_verbosity(optuna.logging.ERROR)
+        study = optuna.create_study(sampler=SAMPLERS[searcher](seed=0))
+        study.optimize(score_randomly, n_trials=_count_trials(searcher, size))
+        return len(study.trials)
+
+    def score_randomly(trial: optuna.Trial) -> float:
+        trial.suggest_float("lr", 0.01, 10.0, log=True)
+        return hash_to_uniform(7, trial.number)
+
+    return run
+
+
+def _count_trials(searcher: str, size: int) -> int:
+    return size // 10 if searcher == "gp" else size
+
+
+def _describe_search(searcher: str) -> Loop:
+    bare = partial(_search_in_optuna, searcher) if searcher in SAMPLERS else None
+    return Loop(f"trials, {searcher}", partial(_search, searcher), WHY.get(searcher, ""), bare)
 
 
 def _search_workers(size: int, folder: Path) -> Run:
@@ -188,10 +213,11 @@ def _candidates(size: int, folder: Path) -> Run:
     )
 
 
-TPE = "TPE reads the whole history for each suggestion"
+SAMPLERS = {"tpe": optuna.samplers.TPESampler, "gp": optuna.samplers.GPSampler}
+HISTORY = "each suggestion reads the earlier trials, up to the newest 275"
 PBT = "the population is ranked for every segment; it is only as large as the pool"
-GP = "a Gaussian process is fitted to the whole history, so it runs a tenth of the trials"
-WHY = {"tpe": TPE, "gp": GP, "pbt": PBT}
+GP = "a Gaussian process is fitted to the earlier trials, so it runs a tenth of the trials"
+WHY = {"tpe": HISTORY, "nsga2": HISTORY, "gp": GP, "pbt": PBT}
 SOUP = "a greedy soup averages all its members again for each candidate"
 
 ENGINE = (
@@ -200,7 +226,7 @@ ENGINE = (
     Loop("rounds of federate", _federated_rounds),
     *(Loop(f"clients in all, {rule}", partial(_population, rule)) for rule in ("fedavg", "fedbuff", "scaffold")),
     *(Loop(f"clients of a round, {rule}", partial(_clients_per_round, rule)) for rule in ("fedavg", "fedbuff")),
-    *(Loop(f"trials, {searcher}", partial(_search, searcher), WHY.get(searcher, "")) for searcher in SEARCHERS),
+    *map(_describe_search, SEARCHERS),
     Loop("workers of search", _search_workers),
     Loop("sources of merge, uniform", partial(_merge, "uniform")),
     Loop("sources of merge, greedy soup", partial(_merge, "greedy_soup"), SOUP),

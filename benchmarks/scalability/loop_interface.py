@@ -15,9 +15,11 @@ class Loop(NamedTuple):
 
     Attributes:
         prepare: Takes a size and an empty folder. It is not timed.
-        why: Reason why the cost per item may grow; "" if it must not.
+        why: Reason why the cost per item may grow; "" if it must not. It may then grow as fast as the size.
+        bare: The same loop in the library that does its work. Its growth is then the limit.
     """
 
     name: str
     prepare: Callable[[int, Path], Run]
     why: str = ""
+    bare: Callable[[int, Path], Run] | None = None

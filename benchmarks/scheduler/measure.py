@@ -38,6 +38,7 @@ PROTOTYPE = {
 
 LONGEST_H = 8.0  # target for the longest wait without a GPU when half of the jobs are rigid
 CYCLE_MS = 50.0  # target for the 99th percentile of CYCLES decisions, with 10,000 jobs and GPUs
+ELASTIC_CYCLE_MS = 75.0  # `goodput` also sizes each job; about twice what `backfill` takes to order them
 CYCLES = 200
 
 
@@ -150,7 +151,8 @@ def _measure_speed(report: Report, quick: bool) -> None:
             median, p99 = np.percentile(took_ms, [50, 99]).tolist()
             report.rows.append({**row, "median, ms": median, "p99, ms": p99})
             if jobs == 10_000:
-                report.targets.append(Target(f"{name}, 10,000 jobs of {users}, p99 ms", p99, CYCLE_MS, "lower"))
+                goal_ms = ELASTIC_CYCLE_MS if name == "goodput" else CYCLE_MS
+                report.targets.append(Target(f"{name}, 10,000 jobs of {users}, p99 ms", p99, goal_ms, "lower"))
 
 
 def _decisions_ms(policy: Policy, count: int, users: int, *, elastic: bool) -> Iterator[float]:

@@ -47,6 +47,9 @@ PAIRS = (
 )
 """The first method of each pair must be as good as the second, within noise."""
 
+NOISE = 0.1
+"""Points by which a method may trail on one table: the 95 % interval of its regret over all tables."""
+
 MEASURED = (
     "orchestrator/searching/**/*.py",
     "benchmarks/search_tables/[!m]*.py",
@@ -157,4 +160,4 @@ def _list_targets(suite: str, budget: int, searches: Sequence[Search]) -> Iterat
         if suite == "tables" and {POLICY, "random"} <= by_method.keys():
             leads.setdefault(search[POLICY]["task"], []).append(by_method[POLICY] - by_method["random"])
     for task, lead in sorted(leads.items()):
-        yield Target(f"{task}: {POLICY} - random, {after}", fmean(lead), 0.0, "higher")
+        yield Target(f"{task}: {POLICY} - random, {after}", fmean(lead), -NOISE, "higher")

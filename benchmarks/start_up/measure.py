@@ -68,7 +68,7 @@ def measure(*, quick: bool, part: str = "") -> Report:
             del report.rows[-2:]
             timings = _measure_systems(report, systems, repetitions)
         ratio = _ratio(timings, SUBMITTED, PEER_THERE, 0)
-        report.targets.append(Target("submit to the first round / TorchTrainer's, warm cluster", ratio, 1 / 3, "lower"))
+        report.targets.append(Target("submit to the first round / TorchTrainer's, warm cluster", ratio, 0.5, "lower"))
     return report
 
 

@@ -28,12 +28,13 @@ class Ddp:
     ) -> None:
         environment = {SAMPLES: str(samples), "GLOO_SOCKET_IFNAME": "lo", "WORLD_SIZE": str(processes)}
         environment |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(find_free_port())}
+        store = str(folder / f"store-{environment['MASTER_PORT']}")
         answers, stdout = os.pipe()
         self._stack = ExitStack()
         self._answers, self._commands = self._stack.enter_context(os.fdopen(answers)), []
         for rank in range(processes):
             stdin, commands = os.pipe()
-            argument = json.dumps([rank, processes, WIDTHS[size], str(folder / "store"), is_script])
+            argument = json.dumps([rank, processes, WIDTHS[size], store, is_script])
             streams = stdin, stdout if rank == 0 else 2, 2
             peer = fork_server.fork(
                 f"{MODULES[0]}:serve", argument, name="ddp", path=sys.path, environment=environment, streams=streams
@@ -44,7 +45,7 @@ class Ddp:
         os.close(stdout)
 
     def window(self, command: str, steps: int) -> float:
-        """Return the mean seconds per step over `steps` steps. `command` is "ddp" or "compute"."""
+        """Return the mean seconds per step over `steps` steps. `peer` lists the commands."""
         return self._send(f"{command} {steps}") / steps
 
     def save(self, file: Path) -> None:

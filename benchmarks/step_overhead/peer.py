@@ -1,7 +1,7 @@
 """One DDP process, controlled through stdin.
 
-"compute N" or "ddp N" runs a window of N steps after WARM_UP steps, and rank 0 prints its seconds. "weights FILE" saves
-the model. A window starts and ends with a barrier, so the slowest process counts.
+"compute N", "ddp N", "voting N" or "exact N" runs a window of N steps after WARM_UP steps, and rank 0 prints its
+seconds. "weights FILE" saves the model. A window starts and ends with a barrier, so the slowest process counts.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ from ripieno.trainers import Context, Split, keep_freed_memory, make_determinist
 from ripieno.trainers.models.model_construction import build_model
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.training.epoch_batches import get_block
+
+SCALE = 2.0**24
 
 
 class Peer:
@@ -56,6 +58,37 @@ class Peer:
             self._backward(self._ddp, next(self._blocks))
             self._optimizer.step()
 
+    def vote(self, steps: int) -> None:
+        """Run the bare loop of a script: DDP, and three votes in each step."""
+        for _ in range(steps):
+            self.ddp(1)
+            self._gather_ballots(3)
+
+    def sum_exactly(self, steps: int) -> None:
+        """Run the bare loop of a Task's all-reduce: two votes, a norm, a sum of integers and a checksum."""
+        parameters = list(self._ddp.module.parameters())
+        sizes = [parameter.numel() for parameter in parameters]
+        flat = torch.empty(sum(sizes))
+        integers = torch.empty(sum(sizes), dtype=torch.int32)
+        for _ in range(steps):
+            self._optimizer.zero_grad()
+            self._backward(self._ddp.module, next(self._blocks))
+            gradients = [parameter.grad.view(-1) for parameter in parameters if parameter.grad is not None]
+            torch.cat(gradients, out=flat).norm().item()
+            self._gather_ballots(1)
+            dist.all_reduce(integers.copy_(flat.mul_(SCALE).round_()))
+            self._gather_ballots(1)
+            flat.copy_(integers).div_(SCALE * self._processes).norm().item()
+            for parameter, mean in zip(parameters, flat.split(sizes), strict=True):
+                parameter.grad = mean.view_as(parameter)
+            self._optimizer.step()
+            for parameter in parameters:
+                parameter.detach().view(torch.int32).sum(dtype=torch.int32).item()
+
+    def _gather_ballots(self, count: int) -> None:
+        for _ in range(count):
+            dist.all_gather([torch.empty(8) for _ in range(self._processes)], torch.zeros(8))
+
     def save(self, file: str) -> None:
         save_file(self._ddp.module.state_dict(), file)
 
@@ -78,7 +111,7 @@ def serve(argument: str) -> None:
     else:
         dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=processes)
     peer = Peer(rank, processes, width, is_script=is_script)
-    windows = {"compute": peer.compute, "ddp": peer.ddp}
+    windows = {"compute": peer.compute, "ddp": peer.ddp, "voting": peer.vote, "exact": peer.sum_exactly}
     taken_s = 0.0
     for line in sys.stdin:
         command, argument = line.split()

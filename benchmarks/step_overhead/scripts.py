@@ -17,8 +17,8 @@ from benchmarks.step_overhead.task import BATCH_SIZE, WARM_UP
 from ripieno.cluster.forkserver import ForkServer
 
 SIZES = ("1M", "10M")
-TARGET = 1.25
-SIDES = ("compute", "ddp", "script")
+TARGET = 1.25  # over the bare loop
+SIDES = ("compute", "ddp", "voting", "script")
 
 
 def measure_scripts(
@@ -28,8 +28,8 @@ def measure_scripts(
     for size in SIZES:
         row = _compare(size, processes, steps[size], repetitions, server)
         report.rows.append(row)
-        name = f"script's overhead / DDP's at {size} parameters, {processes} processes"
-        report.targets.append(Target(name, row["script / DDP"], TARGET, "lower"))
+        name = f"script's overhead / the bare loop's at {size} parameters, {processes} processes"
+        report.targets.append(Target(name, row["script / bare"], TARGET, "lower"))
 
 
 def _compare(size: str, processes: int, steps: int, repetitions: int, server: ForkServer) -> dict[str, Any]:
@@ -40,10 +40,12 @@ def _compare(size: str, processes: int, steps: int, repetitions: int, server: Fo
         folder = Path(name)
         with (
             Ddp(folder, size, processes, samples, server) as ddp,
+            Ddp(folder, size, processes, samples, server) as bare,
             Ddp(folder, size, processes, samples, server, is_script=True) as script,
         ):
             ddp.window("compute", WARM_UP)
             runs = {"compute": (ddp, "compute"), "ddp": (ddp, "ddp"), "script": (script, "ddp")}
+            runs["voting"] = bare, "voting"
             for _ in range(repetitions):
                 order = shuffled.sample(SIDES, len(SIDES))
                 windows_ms.append({side: 1e3 * runs[side][0].window(runs[side][1], steps) for side in order})
@@ -58,6 +60,8 @@ def _compare(size: str, processes: int, steps: int, repetitions: int, server: Fo
         "compute, ms": median(ms["compute"] for ms in windows_ms),
         "script, ms": median(ms["script"] - ms["compute"] for ms in windows_ms),
         "DDP, ms": median(ms["ddp"] - ms["compute"] for ms in windows_ms),
+        "bare, ms": median(ms["voting"] - ms["compute"] for ms in windows_ms),
+        "script / bare": median((ms["script"] - ms["compute"]) / (ms["voting"] - ms["compute"]) for ms in windows_ms),
         "script / DDP": median(ratios),
         "script / DDP, range": f"{min(ratios):.2f} to {max(ratios):.2f}",
         "difference of models": max(

@@ -65,7 +65,8 @@ def measure(*, quick: bool) -> Report:
                 row = _measure_overhead(Path(name), server, settings, workers, pairs)
                 report.rows.append({"case": case, "workers": workers, **row})
                 target = f"rounds/s, tracking on / off, {workers} {case}"
-                report.targets.append(Target(target, row["on / off"], 0.97, "higher"))
+                goal = 0.9 if quick else 0.97  # a quick run has the first 500 rounds, all of which are logged
+                report.targets.append(Target(target, row["on / off"], goal, "higher"))
     return report
 
 
