@@ -17,6 +17,7 @@ from typing import Any, TypeAlias
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
 MARKED = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+USUAL_HARDWARE = "2 CPU cores (AMD EPYC)"  # which the index of the benchmarks names, so captions need not
 DELAYS = {
     "const": "equal",
     "α=0.2": "20% random",
@@ -112,10 +113,11 @@ class Table:
         rows = [row for row in rows if (not self.having or self.having in row) and self.where(row)]
         if not rows:
             raise ValueError(f"no rows in {RESULTS}/{self.results}.json match the table")
-        reproduce = f"To reproduce, run `python -m benchmarks {self.command}`. {self.note}".rstrip()
         commits = list(dict.fromkeys(f"`{report['commit']}`" for report in reports))
         version = f"at commit{'s' * (len(commits) > 1)} {', '.join(commits)}"
-        return f"{self._format(rows)}\n\n{self.source} on {format_hardware(reports)} {version}. {reproduce}"
+        hardware = "" if format_hardware(reports) == USUAL_HARDWARE else f" on {format_hardware(reports)}"
+        caption = f"{self.source} by `python -m benchmarks {self.command}`{hardware} {version}. {self.note}"
+        return f"{self._format(rows)}\n\n{caption.rstrip()}"
 
     def _format(self, rows: Sequence[Row]) -> str:
         lines = [tuple(format_cell(cell, row) for cell in self.columns.values()) for row in rows]
@@ -162,35 +164,28 @@ def compare_rules(epochs: int) -> Table:
 def format_headlines() -> str:
     """Format the README's table. Each line links to the page with its method, command and hardware."""
 
-    def line(text: str, page: str, ours: float, theirs: float, unit: str, peer: str) -> list[str]:
-        link = f"[{text}](docs/pages/benchmarks/{page}.md)"
-        cells = [format_value(value) + (unit if isinstance(value, float) else "") for value in (ours, theirs)]
-        return [link, cells[0], f"{cells[1]} ({peer})"]
+    def line(text: str, page: str, values: Sequence[float], form: str, peer: str) -> list[str]:
+        ours, theirs = map(form.format, values)
+        return [f"[{text}](docs/pages/benchmarks/{page}.md)", ours, f"{theirs} ({peer})"]
 
-    def pair(result: str, name: str, systems: Sequence[str], fields: Row) -> tuple[float, float]:
-        ours, theirs = (find_row(result, {"system": system, **fields})[name] for system in systems)
-        return ours, theirs
+    def pair(result: str, name: str, systems: Sequence[str], fields: Row) -> list[float]:
+        return [find_row(result, {"system": system, **fields})[name] for system in systems]
 
-    step = pair("multi_node", "step, s", ("Ripieno", "DDP, overlapped"), {})
-    straggler = pair("multi_node", "samples/s, straggler", ("Ripieno", "DDP, overlapped"), {})
-    killed = pair("multi_node", "after SIGKILL, s", ("Ripieno", "torchft"), {})
-    tuned = pair("search_throughput_tune", "trials/s", ("Ripieno", "Ray Tune"), {"trial, s": 0})
-
-    def balanced(text: str, case: str) -> list[str]:
+    def find_shares(case: str) -> list[float]:
         row = find_row("stragglers", {"case": case, "backend": "DDP"})
-        shares = (f"{row[f'{name}, of the limit']:.0%}" for name in ("balanced", "unbalanced"))
-        link = f"[{text}](docs/pages/benchmarks/stragglers.md)"
-        return [link, next(shares), f"{next(shares)} (DDP)"]
+        return [row["balanced, of the limit"], row["unbalanced, of the limit"]]
 
+    equal = find_shares("equal ranks")
+    unequal = find_shares("one rank 1.5 × slower")
+    step = pair("multi_node", "step, s", ("Ripieno", "DDP, overlapped"), {})
+    kept = pair("goodput", "goodput", ("ripieno", "Ray Train"), {"failure every, s": 60, "kept": "yes"})
+    tuned = pair("search_throughput_tune", "whole, s", ("Ripieno", "Ray Tune"), {"trial, s": 0})
     lines = [
-        balanced("`balance`: share of four sleeping ranks' speed that is used, all equal", "equal ranks"),
-        balanced("The same with batches of unequal cost", "log-normal cost"),
-        balanced("The same with one rank 1.5× slower", "one rank 1.5 × slower"),
-        balanced("The same with one rank 3× slower", "one rank 3 × slower"),
-        line("Step time on four hosts, 1 Gbit/s links", "multi-node", *step, " s", "DDP"),
-        line("Samples per second on four hosts, one 3× slower", "multi-node", *straggler, "", "DDP"),
-        line("Time to the next step after a host is killed", "multi-node", *killed, " s", "torchft"),
-        line("Trivial trials per second of one Tune script with reused actors", "search", *tuned, "", "Ray Tune"),
+        line("Share of four equal ranks' speed that is used, with `balance` †", "stragglers", equal, "{:.0%}", "DDP"),
+        line("The same with one rank 1.5× slower †", "stragglers", unequal, "{:.0%}", "DDP"),
+        line("Step time on four hosts, 1 Gbit/s links †", "multi-node", step, "{:.2f} s", "DDP, overlapped"),
+        line("Throughput kept with a worker killed every minute", "fault-tolerance", kept, "{:.0%}", "Ray Train"),
+        line("One Tune script with 1,000 empty trials, start to exit", "search", tuned, "{:.0f} s", "Ray Tune"),
     ]
     return format_table(["Benchmark", "Ripieno", "Baseline"], lines)
 
@@ -219,13 +214,14 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "hosts_step": Table(
         "multi_node", "multi_node",
-        {"System": "system", "Step, s": "step, s", "Range": "step, range", "Busiest link, MB": "busiest link, MB",
-         "Engine link, kB": "engine link, kB", "Worker memory, MB": "worker peak, MB"},
+        {"System": "system", "Step, s": "step, s", "Range": "step, range", "Samples/s": "samples/s",
+         "Busiest link, MB": "busiest link, MB", "Engine link, kB": "engine link, kB",
+         "Worker memory, MB": "worker peak, MB"},
         "system",
     ),
     "hosts_faults": Table(
         "multi_node", "multi_node",
-        {"System": "system", "Samples/s": "samples/s", "With a straggler": "samples/s, straggler",
+        {"System": "system", "Samples/s with a straggler": "samples/s, straggler",
          "After SIGSTOP, s": "after SIGSTOP, s", "After SIGKILL, s": "after SIGKILL, s"},
         "system", lambda row: row["samples/s, straggler"] is not None,
     ),
@@ -333,8 +329,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "goodput": Table(
         "goodput", "goodput",
         {"Failure every, s": "failure every, s", "System": "system",
-         "Goodput": lambda row: "{goodput:.2f} ({from:.2f}–{to:.2f})".format(**row), "Samples/s": "samples/s",
-         "Runs": "runs"},
+         "Throughput kept": lambda row: "{goodput:.2f} ({from:.2f}–{to:.2f})".format(**row),
+         "Samples/s": "samples/s", "Runs": "runs"},
         where=lambda row: row["kept"] == "yes",
     ),
     "elastic_batch": Table(
@@ -501,7 +497,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "stragglers": Table(
         "stragglers", "stragglers",
-        {"Case": "case", "Back end": "backend", "Samples/s over unbalanced": "gain", "Target": "target",
+        {"Case": "case", "Back end": "backend", "Samples/s over unbalanced": "gain",
          "Share of the limit, unbalanced": "unbalanced, of the limit", "Balanced": "balanced, of the limit"},
         having="gain",
     ),

@@ -245,7 +245,7 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
     quorum: Quorum = Field(
         default_factory=lambda given: Quorum.model_validate(_choose_default_quorum(**given)),
         description="rule for how many gradients each optimizer step waits for. `full` waits for all of them. "
-        "`dynamic` chooses the number from the workers' speeds and the gradient noise. `bell` waits until half of the "
+        "`dynamic` chooses the number from the workers' speeds. `bell` waits until half of the "
         "workers finish their local steps, and then stops the others early. Default: `full` if "
         "train.elastic_batch is set, or train.gradients_per_round without train.balance; otherwise `bell` if "
         "train.local_steps is above 1; otherwise `dynamic`",
