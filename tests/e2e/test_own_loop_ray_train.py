@@ -55,6 +55,8 @@ def test_the_models_are_those_of_ddp_also_after_a_lost_worker(tmp_path):
     rows = ray.data.from_numpy(make_tokens(48).numpy())
     result = fit(tmp_path, cases, datasets={"train": rows})
     weights = {name: load_weights(tmp_path, name) for name in cases}
+    fast, slow = (int((tmp_path / f"passes-{rank}").read_text()) for rank in range(2))
+    assert slow < fast
     epochs, saved, _ = torch.load(Path(result.checkpoint.path, "state.pt"))
     assert epochs == EPOCHS
     torch.testing.assert_close(saved, weights["shard"], rtol=0, atol=0)

@@ -14,6 +14,7 @@ from mlflow import MlflowClient
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.external_programs.node_processes import find_free_port
 from ripieno.orchestrator.replay.run_status import read_status
+from ripieno.orchestrator.replay.weight_verification import replay
 from tests.integration.test_balanced_backup_workers import assert_matches_ddp
 from tests.integration.test_own_loop import SOAK, assert_matches_plain_pytorch, case
 from tests.support.forked_command import Command, start_command
@@ -127,13 +128,15 @@ def test_an_error_in_the_script_fails_the_run_with_its_cause(tmp_path):
 
 @SOAK
 def test_the_run_has_a_timeline_time_saved_and_metrics(tmp_path):
-    run(tmp_path, 3, *script(quorum=2, faults={"slow": 2}))
+    run(tmp_path, 3, *script(quorum=2, faults={"slow": 2}, catch_up=True))
     outcome, steps = read_status(tmp_path / "runs/loop").outcome, load_results(tmp_path, 1)[0]["state"][0]
     assert outcome.rounds == steps
     assert outcome.time_saved.actual_s < outcome.time_saved.same_data_s
     assert outcome.waiting.causes_s.keys() == {"slow_ranks", "pauses"}
     assert outcome.workers[0].worker == "rank-2"
     assert (outcome.faults.left, outcome.faults.failures) == (0, {})
+    replayed = replay(tmp_path / "runs/loop")
+    assert (replayed.differing, replayed.weights_sha256) == ((), "")
     ripieno(tmp_path, "report", "loop")
     assert "static" in ripieno(tmp_path, "show", "loop", "--why")
     client = MlflowClient(f"sqlite:///{tmp_path}/mlflow.db")

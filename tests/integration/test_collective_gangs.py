@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+from collections import Counter
 from dataclasses import asdict
 
 import pytest
@@ -14,12 +15,15 @@ from ripieno.cluster.launchers import LocalProcesses
 from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.workers.worker_launch import open_remote_pool
+from tests.integration.test_balanced_tasks import Shares
 from tests.integration.test_collective_processes import StopAfterRounds, Watcher, require_replay
 from tests.integration.test_gangs import forked, make_spec
 from tests.support.digits_runs import open_inline_pool
 from tests.support.fork_server import get_fork_server
 
 GROUPS = {"name": "adamw", "lr": 0.01, "groups": [{"match": "*bias*", "lr": 0.003}]}
+SHARDING = pytest.mark.parametrize("trainer", ["fsdp", {"deepspeed": {"stage": 3}}], ids=["fsdp", "zero 3"])
+SLOW = {"slow": {"worker": 1, "factor": 6}}
 
 
 @pytest.fixture(autouse=True)
@@ -97,7 +101,8 @@ def test_sharded_workers_average_a_model_whose_frozen_part_comes_from_a_file(tmp
 
 
 @pytest.mark.soak
-def test_a_sharded_worker_is_killed_in_an_exchange_and_gets_its_shards_back_from_a_peer(tmp_path):
+@SHARDING
+def test_a_sharded_worker_is_killed_in_an_exchange_and_gets_its_shards_back_from_a_peer(tmp_path, trainer):
     processes, killed = LocalProcesses(get_fork_server()), []
 
     def kill(round_):
@@ -105,8 +110,34 @@ def test_a_sharded_worker_is_killed_in_an_exchange_and_gets_its_shards_back_from
             killed.append(os.kill(processes.pids()["worker-1"], signal.SIGKILL))
 
     train = {"workers": 3, "min_workers": 3, "batch_size": 6, "micro_batch_size": 1, "quorum": {"static": {"k": 2}}}
-    spec, watcher = make_spec(tmp_path, "Tiny", trainer="fsdp", exchange="collective", epochs=2, **train), Watcher(kill)
+    spec, watcher = (
+        make_spec(tmp_path, "Tiny", trainer=trainer, exchange="collective", epochs=2, **train),
+        Watcher(kill),
+    )
     require_replay(start(spec, open_pool=lambda *given: open_remote_pool(*given, processes), observers=[watcher]))
     watcher.require_equal_replicas()
     assert (watcher.left, len(watcher.answers("load"))) == (["worker-1"], 1)
     assert len(watcher.answers("transfer")) >= 6
+
+
+@pytest.mark.soak
+@SHARDING
+def test_a_slow_sharded_worker_is_skipped(tmp_path, trainer):
+    train = {"workers": 2, "batch_size": 2, "quorum": {"static": {"k": 1}}, "epochs": 1}
+    spec = make_spec(tmp_path, "Tiny", inject=SLOW, trainer=trainer, exchange="collective", **train)
+    outcome = start(spec, open_pool=forked)
+    require_replay(outcome)
+    assert outcome.workers[0].worker == "worker-1"
+    assert outcome.workers[0].late > 0
+
+
+@pytest.mark.soak
+@SHARDING
+def test_a_slow_sharded_worker_gets_less_work(tmp_path, trainer):
+    train = {"workers": 2, "batch_size": 2, "gradients_per_round": 6, "balance": True, "quorum": "full", "epochs": 4}
+    spec = make_spec(tmp_path, "Tiny", inject=SLOW, trainer=trainer, exchange="collective", **train)
+    require_replay(start(spec, open_pool=forked, observers=[watcher := Shares()]))
+    gradients = Counter()
+    for (_, worker), count in watcher.shares.items():
+        gradients[worker] += count
+    assert gradients["worker-1"] < gradients["worker-0"]

@@ -93,6 +93,20 @@ def test_a_stragglers_replica_stays_identical(tmp_path, options):
 
 
 @SOAK
+@pytest.mark.parametrize(
+    "options",
+    [
+        case("transformers", entry="frameworks:train_transformers", logging_steps=10),
+        case("lightning", entry="frameworks:train_lightning", reads_loss=False),
+    ],
+)
+def test_a_slow_rank_of_a_framework_runs_fewer_passes(tmp_path, options):
+    fast, slow = results = train(tmp_path, quorum="dynamic", faults={"slow": 1}, epochs=4, **options)
+    assert_identical(results)
+    assert slow["passes"] < fast["passes"]
+
+
+@SOAK
 @pytest.mark.parametrize("options", [{"reduce_every": 1}, {"slow_body": True, "max_lag": 2}], ids=str)
 def test_a_rank_that_is_waited_for_anyway_is_not_skipped(tmp_path, options):
     result, _ = train(tmp_path, "plain:train", quorum=1, faults={"slow": 1}, **options)

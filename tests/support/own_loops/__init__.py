@@ -33,6 +33,7 @@ class Faults:
 
     def __init__(self, slow=None, kill=None, at=5, by="SIGKILL"):
         self.slow, self.kill, self.at, self.by = slow, kill, at, by
+        self.passes = 0
         self.is_replacement = Path("killed").exists()
         with Path("starts").open("a") as file:
             print(get_rank(), file=file)
@@ -40,6 +41,7 @@ class Faults:
             Path("restarted").touch()
 
     def delay(self, *_):
+        self.passes += torch.is_grad_enabled()
         if torch.is_grad_enabled() and get_rank() == self.slow:
             time.sleep(0.3)
 

@@ -9,7 +9,7 @@ from tests.support.own_loops import Faults, make_tokens
 from tests.support.own_loops.plain import Gpt, make_optimizer
 
 
-def train_transformers(quorum, faults=(), epochs=2, resume=None, **given):
+def train_transformers(quorum, faults=(), epochs=2, resume=None, logging_steps=2, **given):
     import transformers
 
     from ripieno.huggingface import BackupWorkersArguments, BackupWorkersTrainer
@@ -19,8 +19,8 @@ def train_transformers(quorum, faults=(), epochs=2, resume=None, **given):
         make_trainer, make_arguments, options = transformers.Trainer, transformers.TrainingArguments, {}
     arguments = make_arguments(
         "out", use_cpu=True, per_device_train_batch_size=2, gradient_accumulation_steps=2, num_train_epochs=epochs,
-        logging_steps=2, eval_strategy="epoch", save_steps=5, learning_rate=0.01, report_to=[], disable_tqdm=True,
-        **options, **given,
+        logging_steps=logging_steps, eval_strategy="epoch", save_steps=5, learning_rate=0.01, report_to=[],
+        disable_tqdm=True, **options, **given,
     )  # fmt: skip
     torch.manual_seed(0)
     model = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=128, n_embd=16, n_layer=1, n_head=2))
@@ -34,14 +34,15 @@ def train_transformers(quorum, faults=(), epochs=2, resume=None, **given):
 
     trainer = make_trainer(model, arguments, train_dataset=rows, eval_dataset=rows[:9], callbacks=[Inject()])
     injected = Faults(**dict(faults))
-    model.register_forward_hook(injected.delay)
+    model.transformer.ln_f.register_forward_hook(injected.delay)
     trainer.train(resume)
     names = ("loss", "eval_loss", "train_loss", "grad_norm")
     losses = [entry[name] for entry in trainer.state.log_history for name in names if name in entry]
-    return {"weights": model.state_dict(), "state": (trainer.state.global_step, losses), "losses": losses}
+    state = trainer.state.global_step, losses
+    return {"weights": model.state_dict(), "state": state, "losses": losses, "passes": injected.passes}
 
 
-def train_lightning(quorum, faults=(), epochs=2, on_step=False):
+def train_lightning(quorum, faults=(), epochs=2, on_step=False, reads_loss=True):
     import lightning
 
     from ripieno.lightning import BackupWorkersStrategy
@@ -54,10 +55,10 @@ def train_lightning(quorum, faults=(), epochs=2, on_step=False):
             self.gpt = Gpt(dropout=0.1)
 
         def training_step(self, batch):
-            injected.delay()
             loss = self.gpt(batch[:, :-1], batch[:, 1:])[1]
             self.log("loss", loss, on_step=on_step, on_epoch=True, sync_dist=True)
-            losses.append(loss.item())
+            if reads_loss:
+                losses.append(loss.item())
             return loss
 
         def validation_step(self, batch):
@@ -78,7 +79,8 @@ def train_lightning(quorum, faults=(), epochs=2, on_step=False):
         strategy="ddp_find_unused_parameters_true" if quorum == "ddp" else BackupWorkersStrategy(quorum),
     )  # fmt: skip
     module, data, injected = Module(), make_tokens(50), Faults(**dict(faults))
+    module.gpt.norm.register_forward_hook(injected.delay)
     trainer.fit(module, DataLoader(data, 2, shuffle=True), DataLoader(data[:12], 2))
     state = trainer.global_step, trainer.current_epoch, trainer.checkpoint_callback.best_model_path
     losses.append(trainer.callback_metrics["validation"].item())
-    return {"weights": module.state_dict(), "state": state, "losses": losses}
+    return {"weights": module.state_dict(), "state": state, "losses": losses, "passes": injected.passes}

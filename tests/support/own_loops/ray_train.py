@@ -32,6 +32,8 @@ def train(folder, quorum, data="loader", joins=True, reports=True, balanced=Fals
     torch.manual_seed(0)
     module = Gpt()
     module.norm.register_forward_hook(lambda *_: time.sleep(0.2 * (is_slow and rank == 1)))
+    passes = []
+    module.norm.register_forward_hook(lambda *_: passes.append(1))
     model = ray.train.torch.prepare_model(module, parallel_strategy_kwargs={"find_unused_parameters": True})
     optimizer = make_optimizer(model)
     if isinstance(data, list):  # DDP's join leaves a rank's optimizer state behind
@@ -67,6 +69,8 @@ def train(folder, quorum, data="loader", joins=True, reports=True, balanced=Fals
             torch.save((epoch + 1, model.module.state_dict(), optimizer.state_dict()), Path(saved, "state.pt"))
             checkpoint = ray.train.Checkpoint.from_directory(saved) if rank == 0 else None
             ray.train.report({"epoch": epoch}, checkpoint=checkpoint)
+    if is_slow:
+        Path(folder, f"passes-{rank}").write_text(str(len(passes)))
     return module.state_dict()
 
 
