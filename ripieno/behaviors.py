@@ -270,6 +270,9 @@ saves_supernet_on_drain = _since(4)
 seeds_objective_import = _since(4)
 """An objective's module is imported with the run's seed, so that all workers draw the same data."""
 
+bundles_clients = _since(4)
+"""By default, a work item trains several simulated clients where that is faster. Their weights are the same."""
+
 calls_fit_client = _since(4)
 """A task's method `fit_client` replaces the local training of its federated clients."""
 

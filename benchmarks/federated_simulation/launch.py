@@ -23,11 +23,14 @@ WITHIN_S = 1200.0
 PFL, FLOWER = ("pfl==0.6.0", "torch==2.13.0"), ("flwr[simulation]==1.42.0", "torch==2.13.0")
 TOGETHER = "ripieno, together"
 """Each worker trains its clients of a round in one vectorized pass."""
-SYSTEMS = ("ripieno", TOGETHER, "plain loops", "pfl-research", "Flower")
+FLOWER_APP = "ripieno, Flower app"
+FLOWER_APART = ("--no-deps", "flwr==1.42.0", "grpcio-health-checking", "httpcore", "httpx", "iterators", "pycryptodome")
+"""What Ripieno's own environment lacks to import Flower."""
+WARM_UP_ROUNDS = 1
 
 
 class Timing(NamedTuple):
-    """Clients per second over all rounds but the first two, and seconds from process start to exit."""
+    """Clients per second after the warm-up rounds, and seconds from process start to exit."""
 
     clients_per_s: float
     whole_s: float
@@ -48,7 +51,8 @@ def run(system: str, model: str, rounds: int, cores: int, folder: Path) -> Timin
     """Run one simulation in its own process. Raises NeverDone."""
     environment = {
         **{name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"},
-        "PYTHONPATH": f"{HERE}:{ROOT}" if system in ("ripieno", TOGETHER) else str(HERE),
+        "PYTHONPATH": ":".join(map(str, _list_import_paths(system))),
+        "FLWR_TELEMETRY_ENABLED": "0",
         "OMP_NUM_THREADS": "1",
         model_and_data.MODEL: model,
         model_and_data.ROUNDS: str(rounds),
@@ -57,14 +61,20 @@ def run(system: str, model: str, rounds: int, cores: int, folder: Path) -> Timin
     started_s = time.monotonic()
     logged_s = _time_rounds(_build_command(system, model, rounds, cores, folder), environment, folder)
     whole_s = time.monotonic() - started_s
-    return Timing((rounds - 2) * model_and_data.A_ROUND[model] / (logged_s[rounds] - logged_s[2]), whole_s)
+    clients = (rounds - WARM_UP_ROUNDS) * model_and_data.A_ROUND[model]
+    return Timing(clients / (logged_s[rounds] - logged_s[WARM_UP_ROUNDS]), whole_s)
+
+
+def _list_import_paths(system: str) -> Sequence[Path]:
+    if system == FLOWER_APP:
+        return [HERE, ROOT, *ensure_environment("flower-apart", *FLOWER_APART).parent.glob("lib/*/site-packages")]
+    return [HERE, ROOT] if system in ("ripieno", TOGETHER) else [HERE]
 
 
 def _build_command(system: str, model: str, rounds: int, cores: int, folder: Path) -> Sequence[str]:
     match system:
-        case "ripieno" | "ripieno, together":
-            together = -(-model_and_data.A_ROUND[model] // cores) if system == TOGETHER else 1
-            spec = _write_spec(model, rounds, cores, together, folder)
+        case _ if system.startswith("ripieno"):
+            spec = _write_spec(system, model, rounds, cores, folder)
             return [sys.executable, "-m", "ripieno", "run", str(spec), "--json"]
         case "plain loops":
             return [sys.executable, str(HERE / "plain_loop.py")]
@@ -75,29 +85,29 @@ def _build_command(system: str, model: str, rounds: int, cores: int, folder: Pat
             return [str(ensure_environment("flower", *FLOWER) / "python"), str(HERE / "flower_baseline.py")]
 
 
-def _write_spec(model: str, rounds: int, cores: int, together: int, folder: Path) -> Path:
+def _write_spec(system: str, model: str, rounds: int, cores: int, folder: Path) -> Path:
     """Write the spec and the task into a project folder."""
     local = {
         "epochs": 1,
         "batch_size": model_and_data.BATCH,
         "optimizer": {"name": "sgd", "lr": model_and_data.LEARNING_RATE},
     }
-    spec = {
-        "task": "ripieno_task:Problem",
-        "federate": {
-            "workers": cores,
-            "clients": model_and_data.CLIENTS,
-            "clients_per_round": model_and_data.A_ROUND[model],
-            "prefetch": 2,
-            "together": together,
-            "rounds": rounds,
-            "local": local,
-            "aggregation": "fedavg",
-            "model": {"name": model},
-            "evaluate_every": {"rounds": rounds},
-        },
-        "tracking": {"enabled": False},
+    federate: dict[str, object] = {
+        "workers": cores,
+        "clients": model_and_data.CLIENTS,
+        "clients_per_round": model_and_data.A_ROUND[model],
+        "rounds": rounds,
+        "aggregation": "fedavg",
+        "evaluate_every": {"rounds": rounds},
     }
+    if system == FLOWER_APP:
+        federate["model"] = {"initial_parameters": "flower_app:build_model"}
+    else:
+        federate |= {"local": local, "model": {"name": model}}
+    if system == TOGETHER:
+        federate["together"] = -(-model_and_data.A_ROUND[model] // cores)
+    task = "flower_app:app" if system == FLOWER_APP else "ripieno_task:Problem"
+    spec = {"task": task, "federate": federate, "tracking": {"enabled": False}}
     shutil.copy(HERE / "ripieno_task.py", folder)
     (folder / "spec.yaml").write_text(yaml.safe_dump(spec))
     return folder / "spec.yaml"

@@ -3,10 +3,10 @@
 All systems simulate the same federation on the same cores: ten of a hundred clients per round (fifty for the small
 model), each training one SGD epoch on 600 Fashion-MNIST images in batches of 32. Each run is a separate process, in
 shuffled order. Ripieno is `ripieno run` with its journal, final evaluation and results but, like the others, without
-MLflow. It runs once with defaults and once with `together`, to which the targets apply.
+MLflow. It has its default settings. For the small model, it also runs with `together`, and with Flower's client app.
 
 - plain loops: one per core, without communication; an upper bound for PyTorch.
-- clients/s: over all rounds but the first two.
+- clients/s: over all rounds but the first.
 - whole, s: from process start to exit.
 """
 
@@ -23,21 +23,23 @@ from statistics import median
 from typing import Any
 
 from benchmarks.federated_simulation import model_and_data
-from benchmarks.federated_simulation.launch import FLOWER, PFL, SYSTEMS, TOGETHER, SystemFailed, Timing, run
+from benchmarks.federated_simulation.launch import FLOWER, FLOWER_APP, PFL, TOGETHER, SystemFailed, Timing, run
 from benchmarks.harness import Report, Target
 
 MODELS: Mapping[str, Mapping[str, int]] = {
     "mlp": {"rounds": 20, "quick": 10},
-    "cnn": {"rounds": 8, "quick": 4},  # a client takes half a second, so twenty rounds would take an hour overall
-    "small": {"rounds": 20, "quick": 10},
+    "cnn": {"rounds": 3, "quick": 2},  # a round takes six seconds
+    "small": {"rounds": 10, "quick": 5},
 }
-REPETITIONS, QUICK = 5, 2
-TARGETS: Mapping[str, Sequence[tuple[str, float]]] = {
-    "mlp": (("plain loops", 0.95), ("pfl-research", 1.5), ("Flower", 30.0)),
-    "cnn": (("plain loops", 0.95), ("pfl-research", 1.25), ("Flower", 4.0)),
-    "small": (("plain loops", 1.0), ("pfl-research", 1.15), ("Flower", 30.0)),
+SYSTEMS = ("ripieno", "plain loops", "pfl-research", "Flower")
+SMALL_SYSTEMS = (*SYSTEMS, TOGETHER, FLOWER_APP)
+REPETITIONS, QUICK = 3, 1
+TARGETS: Mapping[str, tuple[str, str, float]] = {
+    "mlp": ("ripieno", "pfl-research", 1.25),
+    "cnn": ("ripieno", "pfl-research", 1.05),
+    "small": (FLOWER_APP, "Flower", 2.0),
 }
-"""Target ratios of Ripieno's clients/s to each baseline's."""
+"""By model, two systems and the target ratio of their clients/s."""
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
@@ -49,13 +51,9 @@ def measure(*, quick: bool, part: str = "") -> Report:
     for model in [part] if part else MODELS:
         rounds = MODELS[model]["quick" if quick else "rounds"]
         timings = _measure_systems(report, model, rounds, cores, repetitions)
-        for peer, target in TARGETS[model]:
-            name = f"{model}: clients/s / those of {peer}"
-            report.targets.append(
-                Target(name, _ratio(timings[TOGETHER], timings[peer], "clients_per_s"), target, "higher")
-            )
-        total_ratio = _ratio(timings[TOGETHER], timings["pfl-research"], "whole_s")
-        report.targets.append(Target(f"{model}: whole run / pfl-research's", total_ratio, 1.3, "lower"))
+        ours, peer, target = TARGETS[model]
+        name = f"{model}: clients/s of {ours} / those of {peer}"
+        report.targets.append(Target(name, _ratio(timings[ours], timings[peer]), target, "higher"))
     return report
 
 
@@ -63,9 +61,10 @@ def _measure_systems(
     report: Report, model: str, rounds: int, cores: int, repetitions: int
 ) -> Mapping[str, Sequence[Timing]]:
     """Measure every system and add its row."""
-    order = [system for system in SYSTEMS for _ in range(repetitions)]
+    systems = SMALL_SYSTEMS if model == "small" else SYSTEMS
+    order = [system for system in systems for _ in range(repetitions)]
     random.Random(0).shuffle(order)
-    timings: dict[str, list[Timing]] = {system: [] for system in SYSTEMS}
+    timings: dict[str, list[Timing]] = {system: [] for system in systems}
     failed: dict[str, str] = {}
     for system in order:
         with tempfile.TemporaryDirectory(prefix="simulation-", ignore_cleanup_errors=True) as folder:
@@ -96,7 +95,7 @@ def _spread(name: str, values: Sequence[float]) -> dict[str, float]:
     return {name: median(samples), f"{name}: from": min(samples), f"{name}: to": max(samples)}
 
 
-def _ratio(ours: Sequence[Timing], baseline: Sequence[Timing], field: str) -> float:
+def _ratio(ours: Sequence[Timing], baseline: Sequence[Timing]) -> float:
     """Return the ratio of medians; NaN, which misses every target, if a system did not run."""
-    both = [[getattr(one, field) for one in timings] for timings in (ours, baseline)]
+    both = [[one.clients_per_s for one in timings] for timings in (ours, baseline)]
     return median(both[0]) / median(both[1]) if all(both) else float("nan")

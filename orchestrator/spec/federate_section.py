@@ -26,6 +26,7 @@ from ripieno.trainers.aggregation import RULES, Rule, make_rule
 from ripieno.trainers.training.privacy_accounting import compute_sampling
 
 Sites: TypeAlias = Annotated[Literal["sites"], WithJsonSchema({"enum": ["sites"]})]
+Auto: TypeAlias = Annotated[Literal["auto"], WithJsonSchema({"enum": ["auto"]})]
 
 
 PROXY_RULES = ", ".join(name for name, rule in RULES.items() if rule.uses_proxy)
@@ -338,12 +339,10 @@ class Federate(VerbSection):
         description="number of simulated clients queued on each worker. Raise it to keep workers busy if a client "
         "trains in only milliseconds",
     )
-    together: int = Field(
-        default=1,
-        ge=1,
-        le=100_000,
+    together: Annotated[int, Field(ge=1, le=100_000)] | Auto = Field(
+        default="auto",
         description="number of simulated clients in one work item, trained with torch.vmap where possible. Values "
-        "above 1 speed up small models",
+        "above 1 speed up small models. `auto` groups clients without vmap, where that is faster",
     )
     rounds: int = Field(
         default=20,
@@ -456,6 +455,11 @@ class Federate(VerbSection):
     def waits_for_all(self) -> bool:
         """True if a round waits for every client that it sampled."""
         return self.quorum.name == "full" and self.deadline_s is None and self.sampled_clients == self.updates_per_round
+
+    @property
+    def group_size(self) -> int:
+        """The number of clients that may be vectorized."""
+        return 1 if self.together == "auto" else self.together
 
     @property
     def slots(self) -> int:

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from ripieno.orchestrator.core.event_and_action_types import Actions, Counts, WorkResult
+from ripieno.orchestrator.verbs.federate.strategy.client_bundling import BUNDLE, unpack_result
+from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import METRIC
 from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import list_clients, split_client_results
 
 
@@ -30,7 +32,10 @@ class ClientTracker:
     def observe(self, actions: Actions) -> None:
         for completed in actions.completed:
             work = completed.work
-            if work.counts is Counts.QUORUM and ("client" in work.params or "clients" in work.params):
+            if work.kind == BUNDLE:
+                for single in unpack_result(completed)[0]:
+                    self._add_updates(single)
+            elif work.counts is Counts.QUORUM and ("client" in work.params or "clients" in work.params):
                 self._add_updates(completed)
             elif completed.result.failure is None:
                 self._add_weights(completed)
@@ -44,8 +49,9 @@ class ClientTracker:
             client = self.clients[name]
             if failure is not None:
                 client.failures += 1
-            elif "loss" in metrics:
-                client.loss, client.samples = metrics["loss"], metrics.get("samples")
+            elif "samples" in metrics:
+                client.loss = metrics.get("loss", metrics.get(f"{METRIC}loss"))
+                client.samples = metrics["samples"]
 
     def _add_weights(self, completed: WorkResult) -> None:
         params: Any = completed.work.params

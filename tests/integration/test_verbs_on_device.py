@@ -105,6 +105,7 @@ RUNS = {
 }
 OFTEN = ("gradients", "default loss of pixels", "fedlaw", "stacked with own loss", "autohas", "soup")
 SINGLE = {"compress_model", "prepare", "describe_model", "record_example", "mean_update", "receive", "block_costs"}
+SINGLE |= {"local_update_bundle"}
 PREDICT = {"load_predictor", "predict_rows"}  # see test_predict.py
 COLLECTIVE = {"abort", "connect", "export", "join", "load", "measure_link", "reduce", "step", "transfer", "verify"}
 """These need real workers; see test_runs_on_device.py."""
@@ -132,6 +133,7 @@ def test_the_other_operations_give_the_values_of_the_cpu():
         "record_example": {},
         "receive": {},
         "block_costs": {"epoch": 0, "batch_size": 8, "drop_last": False},
+        "local_update_bundle": {"each": [{**local, "simulated": {"partition": simulated["partition"], "number": 0}}]},
         "mean_update": {"clients": [0, 1], "first_id": 1, "local": local, "equal": False},
     }.items():
         expected, found = (run_kind(kind, start, {"model": {}, **params}, context) for context in (cpu, device))

@@ -12,6 +12,7 @@ from ripieno.trainers.operations.block_costs import compute_block_costs
 from ripieno.trainers.operations.compress_model import compress_model
 from ripieno.trainers.operations.evaluate import evaluate, summarize_split
 from ripieno.trainers.operations.federate.batched_client_training import run_local_updates, run_mean_update
+from ripieno.trainers.operations.federate.client_bundles import repeat_for_clients
 from ripieno.trainers.operations.federate.client_data_partition import describe_partition
 from ripieno.trainers.operations.federate.client_evaluation import evaluate_client
 from ripieno.trainers.operations.federate.grouped_client_updates import with_stacked_updates, with_summed_updates
@@ -55,6 +56,10 @@ from ripieno.trainers.training.worker_context import Context
 
 __all__ = ["KINDS", "Json", "Kind", "Outputs", "run_kind"]
 
+_LOCAL_UPDATE = with_compression(
+    with_own_training(with_personal_parameters(run_local_update), run_own_update), "update"
+)
+
 KINDS: Mapping[str, Kind] = {
     "aggregate": with_decompression(aggregate, "gradient."),
     "atlas": run_atlas,
@@ -73,9 +78,8 @@ KINDS: Mapping[str, Kind] = {
     "init": initialize,
     "load_predictor": load_predictor,
     "local_steps": with_compression(run_local_steps, "gradient"),
-    "local_update": with_compression(
-        with_own_training(with_personal_parameters(run_local_update), run_own_update), "update"
-    ),
+    "local_update": _LOCAL_UPDATE,
+    "local_update_bundle": repeat_for_clients(_LOCAL_UPDATE),
     "local_updates": run_local_updates,
     "mean_update": run_mean_update,
     "merge": merge_models,

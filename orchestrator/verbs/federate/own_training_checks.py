@@ -56,7 +56,7 @@ def check_own_training(spec: Spec, context: Context) -> Iterator[Violation]:
     used: dict[Keys, object] = {("federate", "local", key): True for key in _list_given_keys(federate.local)}
     used |= {("federate", key): getattr(federate, key) for key in ("personal", "frozen")}
     used |= {(key,): getattr(spec, key) for key in ("sparse", "compile", "activation_checkpointing", "profile")}
-    used[("federate", "together")] = federate.together > 1
+    used[("federate", "together")] = federate.group_size > 1
     used[("loader",)] = spec.loader.num_workers
     for keys in (keys for keys, value in used.items() if value):
         yield reject(keys, f"{BUILT_IN}. Remove {format_keys(keys)}, and set it in the clients' code or config.", TASK)

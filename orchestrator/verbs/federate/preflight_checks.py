@@ -292,7 +292,7 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
         ),
         batch_size=min(federate.local.micro_batch_size or federate.local.batch_size, federate.local.batch_size),
         optimizers={name: optimizer.settings for name, (optimizer, _) in stepping.items()},
-        together=federate.together > 1,
+        together=federate.group_size > 1,
         federated=True,
     )
     return StageDryRun(plan, {name: keys for name, (_, keys) in stepping.items()})

@@ -10,13 +10,12 @@ from ripieno.orchestrator.spec.federate_section import Draw, Federate, Local
 from ripieno.orchestrator.spec.quorum_options import list_quorums_without
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
+from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import MAX_LISTED_CLIENTS
 from ripieno.trainers.aggregation import RULES
 from ripieno.trainers.optimizing.elementwise_optimizers import ELEMENTWISE
 
 QUORUM: Keys = ("federate", "quorum")
 OPTIMIZER: Keys = ("federate", "local", "optimizer", "name")
-MAX_LISTED_CLIENTS = 10_000
-"""Maximum number of clients whose sample counts are recorded; see `operations.federate.client_data_partition`."""
 MIN_PRIVATE_CLIENTS = 20
 """Minimum expected clients of a private round. An empty round then has probability e^-20, far below any delta."""
 
@@ -51,7 +50,7 @@ def validate_federate(spec: Spec) -> Iterator[Violation]:
         why = "could carry samples from round to round without noise. Remove it, or remove federate.local.privacy."
         yield reject(("federate", "client_state"), why, ("federate", "local", "privacy"))
     yield from _validate_weighting(federate)
-    if federate.together > 1:
+    if federate.group_size > 1:
         yield from _validate_together(federate)
     if federate.has_real_sites and federate.partition.name != "iid":
         why = (

@@ -94,8 +94,8 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
         client_state=federate.client_state,
         equal_weights=federate.weighting == "equal" or (federate.draw.by == "samples" and not is_corrected),
         unbiased=is_corrected and _needs_correction(federate),
-        group_size=federate.together,
-        summed=federate.together > 1 and aggregation.rule.of_mean and federate.privacy is None,
+        group_size=federate.group_size,
+        summed=federate.group_size > 1 and aggregation.rule.of_mean and federate.privacy is None,
         remote_groups=federate.max_worker_count if averages_on_workers else 0,
         send_progress=behaviors.calls_step_hooks(spec.behavior),
         waits_for_retries=behaviors.waits_for_retries(spec.behavior) and federate.wait_for_retries,
@@ -103,6 +103,7 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
         on_workers=spec.passes_on_workers,
         combines_on_workers=spec.passes_on_workers and aggregation.rule.uses_proxy,
         client_evaluation=_build_client_evaluation(spec, federate),
+        bundles=behaviors.bundles_clients(spec.behavior) and _may_bundle(federate),
         own_training=bool(federate.own_training),
         sites=spec.served.sites if spec.served else (),
     )
@@ -126,6 +127,13 @@ def _needs_only_mean(federate: Federate) -> bool:
     """Return whether simulated clients may be averaged on their workers, because nothing needs a single update."""
     per_client = federate.keeps_client_values or federate.privacy or federate.local.privacy or federate.has_real_sites
     return federate.aggregation.rule.of_mean and federate.waits_for_all and not (per_client or federate.own_training)
+
+
+def _may_bundle(federate: Federate) -> bool:
+    """Return whether nothing depends on the work item in which a client trains, and the user left that open."""
+    is_open = federate.together == "auto" and federate.prefetch == 1
+    needs_own_item = federate.has_real_sites or federate.compression or federate.local.privacy
+    return is_open and federate.waits_for_all and not (needs_own_item or federate.aggregation.rule.is_buffered)
 
 
 def _needs_correction(federate: Federate) -> bool:
@@ -239,7 +247,7 @@ def _describe_clients(federate: Federate) -> str:
         return f"{federate.workers} sites, {federate.sampled_clients} per round"
     if federate.own_training and federate.partition.name == "iid":
         return f"{federate.population} simulated, {federate.sampled_clients} per round"
-    stacked = f", up to {federate.together} trained together" if federate.together > 1 else ""
+    stacked = f", up to {federate.together} trained together" if federate.group_size > 1 else ""
     return (
         f"{federate.population} simulated, {federate.sampled_clients} per round{stacked}, "
         f"{_describe_partition(federate)}"
@@ -278,7 +286,7 @@ def _build_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
         "batch_size": local.batch_size,
         "optimizer": local.optimizer.settings,
         **({"micro_batch_size": local.micro_batch_size} if local.micro_batch_size else {}),
-        **({"together": True} if federate.together > 1 else {}),
+        **({"together": True} if federate.group_size > 1 else {}),
     }
     return {WORKER: worker, AGGREGATOR: {"model": federate.build_arguments}}
 

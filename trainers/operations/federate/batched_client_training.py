@@ -19,6 +19,7 @@ from ripieno.trainers.operations.federate.client_state import enter_client
 from ripieno.trainers.operations.federate.local_client_training import (
     LocalTraining,
     compute_client_metrics,
+    descend,
     run_local_update,
     train_client,
 )
@@ -133,14 +134,12 @@ def _train_sequentially(
             model.put_channels_last()
         optimizer, hooks = reused or model.optimizer(request.optimizer), LoopHooks(model, context, {}, local=True)
         step = TrainingStep(model, request, client.context, optimizer, hooks, proximal=request.proximal)
-        if is_plain_sgd:
-            step.step_optimizer = _descend
+        if reused:
+            step.step_optimizer = descend
         with enter_client(str(number), request.round, model, weights):
             return train_client(step, request, client)
 
-    options = {**request.optimizer, **request.get_scheduled(context)}
-    is_plain_sgd = options.pop("name").lower() == "sgd" and not any(options[name] for name in options.keys() - {"lr"})
-    reused = model.optimizer(request.optimizer) if is_plain_sgd else None  # it has no state
+    reused = model.optimizer(request.optimizer) if request.uses_plain_sgd(context) else None  # it has no state
     channels_last = any(isinstance(layer, nn.Conv2d) for layer in model.module.modules())
     for number, client in zip(request.clients, clients, strict=True):
         try:
@@ -152,14 +151,6 @@ def _train_sequentially(
             result = train(number, client, channels_last=False)
         require_constant_buffers(model, weights)
         yield result, model.weights()[PARAMETERS]
-
-
-def _descend(optimizer: torch.optim.Optimizer) -> None:
-    """Take the step of SGD without options. `Optimizer.step` would add a tenth to the time of a small model."""
-    (group,) = optimizer.param_groups
-    for parameter in group["params"]:
-        if (gradient := parameter.grad) is not None:
-            parameter.detach().add_(gradient, alpha=-group["lr"])
 
 
 class MeanUpdate(msgspec.Struct, frozen=True):

@@ -19,7 +19,7 @@ from ripieno.trainers.aggregation.feddyn import FedDyn
 from ripieno.trainers.aggregation.scaffold import Scaffold
 from ripieno.trainers.data.client_partition import Partition
 from ripieno.trainers.errors import AccountantMissing, ClientDiverged, ClientTooSmall
-from ripieno.trainers.hooks.step_hooks import LoopHooks
+from ripieno.trainers.hooks.step_hooks import LoopHooks, has_step_hooks
 from ripieno.trainers.operations.federate.client_state import OWN, enter_client, export_state
 from ripieno.trainers.operations.operation_interface import Json, Outputs, ResultSchema
 from ripieno.trainers.optimizing.lr_schedules import Scheduled
@@ -86,6 +86,11 @@ class LocalTraining(TrainOptions, frozen=True, kw_only=True):
     def get_scheduled(self, context: Context) -> Mapping[str, Any]:
         """Return the optimizer options that the schedule sets in this round."""
         return context.scheduled(self.scheduled, self.optimizer) if self.scheduled else {}
+
+    def uses_plain_sgd(self, context: Context) -> bool:
+        """Return whether the optimizer is SGD with only a learning rate."""
+        options = {**self.optimizer, **self.get_scheduled(context)}
+        return options.pop("name").lower() == "sgd" and not any(options[name] for name in options.keys() - {"lr"})
 
     def make_loader(self, client: str, samples: Tensor, context: Context, *, holdout: bool = False) -> SubsetLoader:
         """Return a client's training loader, whose context has the client's seed."""
@@ -162,6 +167,8 @@ def run_local_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json], 
     terms = () if correction is None else [*model.layout.views(correction.to(context.device))]
     optimizer, hooks = model.optimizer(request.optimizer), LoopHooks(model, context, {}, local=True)
     step = make_step(model, request, data.context, optimizer, hooks, proximal=request.proximal, correction=terms)
+    if context.device.type == "cpu" and request.uses_plain_sgd(context) and not has_step_hooks(context.task):
+        step.step_optimizer = descend
     _require_privacy(request, data)
     own = inputs.get(OWN, {}) if request.client_state else None
     with _explain_single_sample(request, data), enter_client(request.client, request.round, model, weights, own) as me:
@@ -195,6 +202,14 @@ def train_client(step: TrainingStep, request: LocalTraining, data: SubsetLoader)
                 break
     step.export_state()
     return TrainingResult(results, per_epoch)
+
+
+def descend(optimizer: torch.optim.Optimizer) -> None:
+    """Take the step of SGD without options. `Optimizer.step` would add a tenth to the time of a small model."""
+    (group,) = optimizer.param_groups
+    for parameter in group["params"]:
+        if (gradient := parameter.grad) is not None:
+            parameter.detach().add_(gradient, alpha=-group["lr"])
 
 
 def check_client_metrics(

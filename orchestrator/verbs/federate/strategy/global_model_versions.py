@@ -94,7 +94,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
             inputs = {"given": START} if settings.started else {}
             yield WorkRequest("init", inputs, {"splits": EVALUATED_SPLITS}, settings.model_place, Counts.REQUIRED)
             if settings.simulated:
-                params = {"partition": settings.partition, "sizes": settings.draw.needs_sizes}
+                params = {"partition": settings.partition, "sizes": settings.needs_sizes}
                 params |= {"may_be_empty": True} if settings.own_training else {}
                 yield WorkRequest("partition", {}, params, Place(role=AGGREGATOR), Counts.REQUIRED)
         if self.evaluation is not None:

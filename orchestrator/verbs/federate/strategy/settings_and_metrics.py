@@ -32,6 +32,9 @@ from ripieno.orchestrator.verbs.federate.strategy.privacy_spent import CLIPPED
 
 DECILES = 10
 
+MAX_LISTED_CLIENTS = 10_000
+"""Maximum number of clients whose sample counts are recorded; see `operations.federate.client_data_partition`."""
+
 
 RECOVERABLE_CAUSES = (Cause.LOST_WORKER, Cause.LOST_NODE, Cause.PREEMPTED)
 """Failure causes after which a site may be asked again before the next version."""
@@ -112,6 +115,7 @@ class FederationSettings:
         unbiased: Correct the mean for partial participation; see `client_weighting`.
         seeds_by_round: A client's batches and dropout depend on its name and the round, and not on its work id.
         send_group_progress: `send_progress` also applies to a work item that trains a group of clients.
+        bundles: A work item may train several clients; see `client_bundling`.
         own_training: `Task.fit_client` replaces the local training.
         sites: The names of the sites that may connect.
     """
@@ -149,6 +153,7 @@ class FederationSettings:
     unbiased: bool = False
     seeds_by_round: bool = False
     send_group_progress: bool = False
+    bundles: bool = False
     own_training: bool = False
     sites: Sequence[str] = ()
 
@@ -162,6 +167,11 @@ class FederationSettings:
     def encode_progress(self, version: int) -> Mapping[str, Json]:
         """Return the work parameters with the fraction of the training that is done at `version` + 1."""
         return {"progress": min(1.0, (version + 1) / self.rounds.rounds)} if self.send_progress else {}
+
+    @property
+    def needs_sizes(self) -> bool:
+        """True if the sampling or the bundling uses the simulated clients' sizes."""
+        return self.draw.needs_sizes or (self.bundles and self.population <= MAX_LISTED_CLIENTS)
 
     @property
     def model_place(self) -> Place:

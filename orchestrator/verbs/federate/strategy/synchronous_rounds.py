@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, pairwise
 from math import ceil, fsum, isfinite
-from operator import mul
+from operator import attrgetter, mul
 from random import Random
 
 from msgspec import Struct, field
@@ -27,6 +27,12 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.strategies.worker_metric_aggregation import Traffic
 from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
+from ripieno.orchestrator.verbs.federate.strategy.client_bundling import (
+    BUNDLE,
+    ClientBundling,
+    pack_requests,
+    unpack_result,
+)
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import (
     ClientPopulation,
     sample_next_available,
@@ -89,6 +95,7 @@ class State(
     failing_sites: dict[str, None] = {}  # sites that failed since the last version, latest last
     step_state: Ref = NONE  # state of the server's optimizer and hooks, unless it is part of `server`
     discarded: dict[str, int | None] = {}  # client that missed its latest quorum -> id of that work, if it ran
+    bundling: ClientBundling = field(default_factory=ClientBundling)
 
 
 class Federation(FederatedStrategy):
@@ -113,9 +120,11 @@ class Federation(FederatedStrategy):
         state, settings = self.state, self.settings
         items = [*map(self._make_work, state.versions.take_requests(settings, idle.ready, state.personal))]
         if state.versions.phase is Phase.OPEN:
-            if not state.sent:
+            if state.bundling.unfinished:
+                items.extend(self._repeat_unfinished())
+            elif not state.sent:
                 items.extend(self._make_work(request) for request in self._request_updates(idle))
-            elif not state.aggregating:
+            elif not (state.aggregating or state.in_flight):
                 items.append(self._make_work(self._combine(idle)))
         return items
 
@@ -123,7 +132,12 @@ class Federation(FederatedStrategy):
         rows: list[Row] = []
         counted: list[WorkResult] = []
         for completed in results:
-            if completed.work.kind in (SINGLE_UPDATE, GROUP_UPDATE, MEAN_UPDATE):
+            if completed.work.kind == BUNDLE:
+                finished, unfinished = unpack_result(completed)
+                counted += finished
+                self.state.bundling.unfinished += unfinished
+                self.state.in_flight.pop(completed.work.id, None)
+            elif completed.work.kind in (SINGLE_UPDATE, GROUP_UPDATE, MEAN_UPDATE):
                 if completed.result.failure is None:
                     counted.append(completed)
                 else:
@@ -213,11 +227,29 @@ class Federation(FederatedStrategy):
         settings, clients = self.settings, self._sample_clients(idle)
         if settings.group_size > 1:
             return map(self._request_group, split_into_groups(clients, settings.group_size))
-        if 0 < settings.remote_groups < len(clients) and any(
-            REMOTE in joined.labels for joined in idle.joined.values()
-        ):
+        has_remote_workers = bool(clients) and any(REMOTE in joined.labels for joined in idle.joined.values())
+        if 0 < settings.remote_groups < len(clients) and has_remote_workers:
             return map(self._request_group, split_into_groups(clients, ceil(len(clients) / settings.remote_groups)))
+        if settings.bundles and clients and not has_remote_workers:
+            state = self.state
+            bundles = state.bundling.plan(
+                clients, state.versions.sizes, idle.ready, equal_steps="steps" in settings.local
+            )
+            if bundles:
+                state.bundling.ids = {client: id_ for id_, client in enumerate(clients, start=state.next_id)}
+                return map(self._request_bundle, bundles)
         return map(self._request_update, clients)
+
+    def _request_bundle(self, clients: Sequence[str]) -> WorkRequest:
+        return pack_requests({client: self._request_update(client) for client in clients})
+
+    def _repeat_unfinished(self) -> Sequence[Work]:
+        """Request the clients that failed in bundles, once the quorum of all bundles is over."""
+        state = self.state
+        if state.in_flight:
+            return ()
+        clients, state.bundling.unfinished = state.bundling.unfinished, []
+        return [self._make_work(self._request_update(client)) for client in clients]
 
     def _request_group(self, clients: Sequence[str]) -> WorkRequest:
         """Request training of a group. Each client is seeded by the work id that it would have had on its own."""
@@ -296,7 +328,7 @@ class Federation(FederatedStrategy):
             state.failing_sites[clients[0]] = None
             if failure.cause in RECOVERABLE_CAUSES:  # other causes would only repeat on a retry
                 state.requested.pop(clients[0], None)
-        if not state.in_flight:
+        if not (state.in_flight or state.sent):
             self._resample_round(failure, all_failed)
 
     def _exclude_client(self, client: str, failure: Failure) -> None:
@@ -310,6 +342,7 @@ class Federation(FederatedStrategy):
         """Resample after every client of the round failed. Raise RunFailed after ATTEMPTS such failures."""
         state = self.state
         state.requested.clear()
+        state.bundling.ids.clear()
         state.attempt += all_failed and counts_against_run(failure, self.settings)
         if state.attempt >= ATTEMPTS:
             reason = f"all sampled clients failed in round {self._round}, {ATTEMPTS} times in a row"
@@ -328,6 +361,10 @@ class Federation(FederatedStrategy):
                 latest = self._count_each(completed) or latest
             else:
                 self._count(completed)
+        if self.settings.bundles:
+            state.sent.sort(key=attrgetter("work_id"))
+            singles = (completed for completed in counted if completed.work.kind == SINGLE_UPDATE)
+            state.bundling.record(singles, equal_steps="steps" in self.settings.local)
         state.traffic.add(completed.result.metrics for completed in counted)
         if latest is not None and not state.sent:
             self._resample_round(latest)
@@ -353,7 +390,7 @@ class Federation(FederatedStrategy):
         state, client, outputs = self.state, str(completed.work.params["client"]), completed.result.outputs
         state.sent.append(
             ClientUpdate(
-                completed.work.id,
+                state.bundling.ids.get(client, completed.work.id),
                 client,
                 state.versions.number,
                 outputs["update"],
@@ -382,6 +419,7 @@ class Federation(FederatedStrategy):
         state.sent, state.aggregating, state.attempt = [], False, 0
         state.requested.clear()
         state.failing_sites.clear()
+        state.bundling.ids.clear()
         state.versions.weighting.missed.clear()
         return row
 

@@ -24,8 +24,9 @@ def build_federated_settings(spec: Spec) -> FederatedTrialSettings:
     """Return the settings that the trials of a federated search share."""
     search, federate = spec.search, spec.federate
     assert search is not None and federate is not None  # noqa: PT018
+    ungrouped = {"together"} if federate.group_size == 1 else None  # a trial treats 1 and `auto` alike
     options: dict[str, Json] = {
-        "federate": federate.model_dump(mode="json", exclude_defaults=True),
+        "federate": federate.model_dump(mode="json", exclude_defaults=True, exclude=ungrouped),
         "tested": search.method.name == "grid",
     }
     local = federate.local
