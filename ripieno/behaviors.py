@@ -252,6 +252,9 @@ checks_fedlaw_by_loss = _since(4)
 detects_shifted_proxy = _since(4)
 """The first round of a simulation tests whether the proxy set comes from the distribution of the clients' data."""
 
+measures_targets_on_test_split = _since(4)
+"""If a server in a federated grid search trains on a proxy set, the curves and rounds to target use the test split."""
+
 honors_message_weights = _since(4)
 """An assistant's chat message with the weight 0 is context only, and is not learned."""
 

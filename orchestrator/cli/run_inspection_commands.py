@@ -169,6 +169,7 @@ def list_(
     from ripieno.orchestrator.cli.run_output_formatting import render_runs
     from ripieno.orchestrator.cli.terminal_output import print_blocks
     from ripieno.orchestrator.replay.run_status import filter_runs, rank_runs, read_status_or_damage
+    from ripieno.orchestrator.searching.trial_score import infer_direction
     from ripieno.orchestrator.storage.run_lookup import list_run_folders
 
     conditions = _parse_conditions(where or ())
@@ -199,6 +200,8 @@ def list_(
         _print_queue(queued, limited=not (every or where), followed=bool(runs))
     if runs:
         print_blocks(render_runs(runs[:max_shown], best))
+    if runs and best:
+        print(f"sorted by {best}, {'lowest' if infer_direction(best) == 'min' else 'highest'} first")
     if runs and hidden:
         print(f"and {hidden:,} more; use --all to list them")
     if (best or where) and not (runs or queued):

@@ -77,12 +77,12 @@ def render_outcome(
     """
     head = render_heading(outcome.run, status or outcome.outcome, _format_extent(outcome))
     head.append(format_duration(outcome.elapsed_s))
-    own_row = {"loss"} if "training loss" in dict(outcome.rows) else set()
-    names = sorted(outcome.metrics.keys() - own_row, key=rank_metric)
     rows = [
         ("training loss" if name == "loss" else name.replace("_", " "), f"{outcome.metrics[name]:.4g}")
-        for name in names
+        for name in sorted(outcome.metrics, key=rank_metric)
     ]
+    own_rows = dict(outcome.rows)
+    rows = [(label, value) for label, value in rows if label not in own_rows]
     if outcome.time_saved is not None:
         rows.append(("time saved", _format_time_saved(outcome.time_saved)))
     if outcome.waiting is not None:

@@ -48,6 +48,7 @@ class Results:
         rows: Rows for the printed summary.
         parents: Models from which this run's model derives.
         partition_tags: See `FinalRecord`.
+        metrics: Metrics of the whole run, as opposed to those of its model.
     """
 
     children: Sequence[ChildRun] = ()
@@ -55,3 +56,4 @@ class Results:
     rows: Pairs = ()
     parents: Sequence[ParentRun] = ()
     partition_tags: Mapping[str, str] = field(default_factory=dict)
+    metrics: Mapping[str, float] = field(default_factory=dict)

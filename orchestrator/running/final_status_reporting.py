@@ -22,6 +22,7 @@ from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN, Ou
 from ripieno.orchestrator.summary.run_statistics import Summary, select_latest_metrics
 from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport
 from ripieno.orchestrator.tracking.tracking_outcome import apply_report
+from ripieno.orchestrator.verbs.common.selection_metric_summary import describe_selection_metrics
 from ripieno.orchestrator.verbs.registry import Results, list_used_splits
 
 TRACKER_TIMEOUT_S = 60.0  # time allowed for logging the model and final metrics
@@ -61,7 +62,7 @@ def _build_final(run: OpenRun, ending: RunEnd, summary: Summary, peak_memory_byt
         results.children,
         run.spec.section.registered_as,
         results.tags,
-        figures={**compute_run_metrics(summary, peak_memory_bytes), **ending.training_loss(summary)},
+        figures={**compute_run_metrics(summary, peak_memory_bytes), **ending.training_loss(summary), **results.metrics},
         measured=summary.measured,
         splits=list_used_splits(run.spec, summary.metrics),
         parents=tuple(results.parents),
@@ -87,7 +88,7 @@ def _build_outcome(
         folder=run.files.path,
         outcome=ending.outcome,
         reason=ending.reason,
-        metrics={**ending.metrics(summary), **ending.training_loss(summary)},
+        metrics={**ending.metrics(summary), **ending.training_loss(summary), **ending.results.metrics},
         rounds=0 if run.spec.searches_objective else summary.rounds,
         done=done,
         total=goal.total_at(done) if goal.metric in summary.metrics or ending.outcome != "done" else 0.0,
@@ -104,7 +105,7 @@ def _build_outcome(
         model_file=(run.files.merged if run.spec.of_files else run.files.model) if ending.weights_sha256 else None,
         tracking_uri=redact_credentials(run.spec.tracking_uri(run.files.state)) if recorded else "",
         tags=ending.results.tags,
-        rows=(*losses, *ending.results.rows, *ending.missing),
+        rows=(*losses, *describe_selection_metrics(run.spec), *ending.results.rows, *ending.missing),
     )
 
 

@@ -181,4 +181,5 @@ def _summarize_stage(stage: Outcome) -> str:
         comparison = f" than {baseline}" if (baseline := stage.tags.get("ripieno.compression_baseline")) else ""
         metrics.append("source kept" if is_kept else f"{ratio} times smaller{comparison}")
     table = [text for label, text in stage.rows if label == "predictions"]
-    return ", ".join([f"{stage.run}: {stage.outcome}", *early, *metrics, *table])
+    notes = [f"; {label} {text}" for label, text in stage.rows if label in ("metric", "fedlaw kept rounds")]
+    return ", ".join([f"{stage.run}: {stage.outcome}", *early, *metrics, *table]) + "".join(notes)

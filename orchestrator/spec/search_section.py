@@ -133,6 +133,7 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         ge=-1e300,
         le=1e300,
         description="value of search.metric for which a federated grid search reports the rounds and bytes needed. "
+        "It is measured on the test split if some rule trains on federate.proxy, and else on the validation split. "
         "Default: the best value that half of the configurations reached",
     )
     trials: int = Field(

@@ -15,6 +15,7 @@ from ripieno import Split
 from ripieno.errors import SourceMissing, SpecInvalid
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.verbs.federate.results.charts import chart_clients
 from ripieno.orchestrator.verbs.federate.results.personal_models import read_personal_value
 from tests.support.digits_runs import StopAfter, open_inline_pool
 from tests.support.federated_tasks import Shifted
@@ -210,3 +211,37 @@ def test_lists_make_a_grid_and_errors_name_the_written_key(make, search):
         with pytest.raises(SpecInvalid) as invalid:
             make(DIGITS, {key: value}, seed=[0, 1], search=search)
         assert [problem.keys for problem in invalid.value.problems] == [("federate", key)]
+
+
+def test_a_run_says_in_how_many_rounds_fedlaws_weights_were_kept(run):
+    outcome = run(DIGITS, {**SMALL, "rounds": 6, "aggregation": {"fedlaw": {"fine_tune": True}}})
+    kept = sum(row["fedlaw_kept"] for row in read_rows(outcome, "rounds.arrow"))
+    assert outcome.metrics["fedlaw_kept_rounds"] == kept > 0
+    assert dict(outcome.rows)["fedlaw kept rounds"].startswith(f"{kept:.0f} of 6")
+    titles = [
+        chart.title for chart in chart_clients(pa.ipc.open_file(outcome.folder / "results/rounds.arrow").read_all())
+    ]
+    assert any(f"{kept:.0f} of 6" in title for title in titles)
+    assert "warning" not in dict(outcome.rows)
+
+
+@pytest.mark.parametrize(
+    ("task", "samples", "cause"), [(DIGITS, 10, "fewer than 20"), (TASKS + "OtherProxy", 100, "another distribution")]
+)
+def test_the_summary_and_the_table_name_a_bad_proxy_set(run, task, samples, cause):
+    federate = {**SMALL, "rounds": 2, "aggregation": "fedlaw", "proxy": {"samples": samples}}
+    assert cause in dict(run(task, federate).rows)["warning"]
+    table = run(task, federate, search={"method": "grid", "space": {"seed": {"choice": [0]}}})
+    assert cause in read_rows(table, "table.csv")[0]["problems"]
+
+
+@pytest.mark.parametrize(("rule", "split"), [("fedlaw", "test"), ("server_steps", "test"), ("fedprox", "validation")])
+def test_rounds_to_target_are_measured_on_data_that_no_server_trained_on(run, rule, split):
+    space = {"federate.aggregation": {"choice": ["fedavg", rule]}}
+    outcome = run(DIGITS, SMALL, search={"method": "grid", "space": space})
+    assert f"the {split} accuracy" in dict(outcome.rows)["target"]
+    for row in read_rows(outcome, "table.csv"):
+        curve = [point["mean"] for point in read_rows(outcome, "curves.arrow") if point["line"] == row["aggregation"]]
+        assert curve[-1] == float(row[f"{split}_accuracy_mean"])
+        reached = [f"{number:.1f}" for number, value in enumerate(curve, 1) if value >= float(row["target"])]
+        assert row["rounds_to_target_mean"] == "".join(reached[:1])

@@ -6,7 +6,9 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from examples.federated.task import Digits
 from ripieno import Split, Task, get_federated_client
+from ripieno.data import Images
 
 
 class Skewed(Task):
@@ -62,3 +64,15 @@ class Hoarding(Skewed):
     def after_step(self, model, step):
         if client := get_federated_client():
             assert client.state.setdefault("hoard", torch.full((1 << 14,), float(client.id)))[0] == int(client.id)
+
+
+class OtherProxy(Digits):
+    """The validation images are inverted."""
+
+    def data(self, split):
+        images = super().data(split)
+        return (
+            Images(16 - images.pixels, images.labels, images.mean, images.deviation)
+            if split is Split.VALIDATION
+            else images
+        )

@@ -99,7 +99,7 @@ def _warn_of_missing_classes(context: Context, federate: Federate) -> None:
             "the targets floating-point.",
             ", ".join(map(str, missing[:20])),
             f" and {len(missing) - 20:,} more" if missing[20:] else "",
-            "The model may forget them." if proxy.balanced else "By default, fedlaw and fine_tuning then use FedAvg.",
+            "The model may forget them." if proxy.balanced else "By default, built-in rules then use FedAvg.",
         )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -297,19 +297,20 @@ def _write_results(finished: FinishedRun) -> Results:
 
     assert isinstance(finished.strategy, Federation | BufferedFederation | SecureFederation)
     partition = finished.strategy.partition
-    rows: Sequence[tuple[str, str]] = write_federation(finished, finished.values.get(partition) if partition else {})
+    written = write_federation(finished, finished.values.get(partition) if partition else {})
     lineage = build_start_lineage(finished, _get_section(finished.spec).start)
     sums = collect_sample_privacy_events(finished.spec, finished.strategy.state.versions.private_steps)
     if sums:
         save_privacy_events(sums, finished.files.results)
     private = [*report_client_privacy(finished.spec), *report_sample_privacy(finished.spec, sums)]
-    rows = [*write_client_metrics(finished.strategy.state.versions, finished.files.results), *rows]
+    rows = [*write_client_metrics(finished.strategy.state.versions, finished.files.results), *written.rows]
     rows = [*_describe_personal(finished), *rows, *finished.strategy.state.versions.weighting.list_warnings()]
     rows = [*rows, *private, *finished.strategy.excluded.rows(), *finished.strategy.state.traffic.rows()]
     tags = {**lineage.tags, **{f"ripieno.{name}": text for name, text in private}}
     return Results(
         tags=tags,
         rows=rows,
+        metrics=written.metrics,
         parents=lineage.parents,
         partition_tags=_make_partition_tags(_get_section(finished.spec)),
     )

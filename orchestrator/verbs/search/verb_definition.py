@@ -194,12 +194,15 @@ def _find_failed_leaders(trials: TrialSearch) -> dict[int, str]:
 
 def _write_table(finished: FinishedRun, trials: TrialSearch) -> Pairs:
     from ripieno.orchestrator.verbs.search.federated.comparison_table import write_comparison
+    from ripieno.orchestrator.verbs.search.federated.spec_validation import has_proxy_rule
 
     search = get_search_section(finished.spec)
     if (federate := finished.spec.federate) is None:
         return ()
-    is_grid = search.method.name == "grid"
-    rows = [*write_comparison(search, [*trials.table.trials.values()], finished.files.results)] if is_grid else []
+    rows: list[tuple[str, str]] = []
+    if search.method.name == "grid":
+        uses_proxy = has_proxy_rule(finished.spec) and not federate.personal  # personal models validate on clients
+        rows += write_comparison(search, [*trials.table.trials.values()], finished.files.results, uses_proxy)
     if trials.chosen.config.get("federate.personal", federate.personal):
         note = "the saved model and its metrics lack them. To get them, run the chosen configuration without `search`"
         rows.append(("personal models", note))

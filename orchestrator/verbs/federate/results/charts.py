@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import accumulate
 from math import ceil, nan
 from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.core.event_and_action_types import Row
 from ripieno.orchestrator.result_files.chart_types import Chart, Heatmap, Series, build_band
+from ripieno.orchestrator.verbs.federate.results.proxy_summary import KEPT
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -16,8 +18,9 @@ MAX_CELLS, MAX_DISTRIBUTIONS = 400, 6
 
 
 def chart_evaluations(rows: Sequence[Row]) -> Chart:
-    """Chart the accuracy by round, or the loss if the task has no accuracy."""
-    metric = "accuracy" if any("validation_accuracy" in row.metrics for row in rows) else "loss"
+    """Chart a metric by round: the accuracy, or else the loss, or else the task's first one."""
+    known = [name.partition("_")[2] for row in rows for name in row.metrics if name.startswith("validation_")]
+    metric = next((name for name in ("accuracy", "loss", *known) if name in known), "loss")
     curves = (("validation", "validation", "blue"), ("test", "test", "red"), ("own", "personalized models", "green"))
     data = []
     for split, name, color in curves:
@@ -63,6 +66,11 @@ def chart_clients(table: pa.Table) -> Iterator[Chart]:
         if name in columns:
             reference = Series([rounds[0], rounds[-1]], [neutral] * 2, color="gray", kind="dashed")
             yield Chart(title, caption, [reference, Series(rounds, columns[name])], "round", per_row=2)
+    if KEPT in columns:
+        counts = [*accumulate(float(flag == 1) for flag in columns[KEPT])]
+        title = f"FedLAW's weights were kept in {counts[-1]:,.0f} of {len(rounds):,} rounds"
+        caption = "the count so far; the other rounds kept FedAvg's model, plain or fine-tuned"
+        yield Chart(title, caption, [Series(rounds, counts)], "round", per_row=2)
 
 
 def chart_client_metrics(table: pa.Table) -> Iterator[Chart]:

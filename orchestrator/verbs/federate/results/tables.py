@@ -14,13 +14,15 @@ from torch import Tensor, arange, linspace, tensor
 from ripieno.orchestrator.core.event_and_action_types import Row
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.result_files.png_charts import draw_charts, save_figure
-from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs
+from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
+from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.verbs.federate.results.charts import (
     chart_client_metrics,
     chart_client_weights,
     chart_clients,
     chart_evaluations,
 )
+from ripieno.orchestrator.verbs.federate.results.proxy_summary import count_kept_rounds, summarize_proxy_use
 from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import GlobalModel
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import METRIC
 
@@ -30,16 +32,14 @@ if TYPE_CHECKING:
 WORST = "_worst"  # suffix of the worst tenth's mean; see `client_metrics`
 LAMBDA = "lambda."  # prefix of a client's aggregation weight
 MAX_WEIGHT_COLUMNS = 1000
-LACKS = "proxy_lacks."  # prefix of a class without proxy samples
-
 
 MAX_LISTED, MAX_REASON_CHARACTERS = 3, 200
 
 MAX_BARS = 100
 
 
-def write_federation(finished: FinishedRun, partition: Tensors) -> Pairs:
-    """Write the tables and plots, and return summary rows. `partition` is empty with real sites."""
+def write_federation(finished: FinishedRun, partition: Tensors) -> Results:
+    """Write the tables and plots, and return summary rows and metrics. `partition` is empty with real sites."""
     folder = finished.files.results
     folder.mkdir(exist_ok=True)
     rows = list(finished.history())
@@ -49,9 +49,7 @@ def write_federation(finished: FinishedRun, partition: Tensors) -> Pairs:
     if rounds and (federate := finished.spec.federate):
         warning = federate.aggregation.check_cohort_size(int(min(row.metrics["counted"] for row in rounds)))
         pairs += [("warning", warning)] if warning else []
-        if lacking := ", ".join(name.removeprefix(LACKS) for name in rounds[-1].metrics if name.startswith(LACKS)):
-            effect = "by default, fedlaw and fine_tuning then use FedAvg"
-            pairs.append(("warning", f"federate.proxy has no sample of the classes {lacking}; {effect}"))
+    pairs += summarize_proxy_use([row.metrics for row in rounds])
     pairs += _summarize_client_spread(rounds[-1].metrics if rounds else {})
     if partition:
         write_partition(partition, folder / "partition.arrow")
@@ -63,7 +61,7 @@ def write_federation(finished: FinishedRun, partition: Tensors) -> Pairs:
         pairs.append(("clients", f"{population:,} with {samples}{listed}"))
     if "histogram" in partition:
         draw_histogram(partition["histogram"], partition["labels"], folder / "partition.png")
-    return pairs
+    return Results(rows=pairs, metrics=count_kept_rounds([row.metrics for row in rounds]))
 
 
 def _summarize_client_spread(last: Mapping[str, float]) -> Pairs:
@@ -72,10 +70,14 @@ def _summarize_client_spread(last: Mapping[str, float]) -> Pairs:
     return [
         (
             f"client {name.replace('_', ' ')}",
-            f"median {last[f'{name}_q50']:.3g}, worst 10% {last[name + WORST]:.3g}",
+            f"median {last[f'{name}_q50']:.3g}, worst 10% {last[name + WORST]:.3g} (the {_name_worst_end(name)})",
         )
         for name in names
     ]
+
+
+def _name_worst_end(metric: str) -> str:
+    return "highest" if infer_direction(metric) == "min" else "lowest"
 
 
 def write_partition(partition: Tensors, file: Path) -> None:
@@ -134,7 +136,9 @@ def write_client_metrics(versions: GlobalModel, folder: Path) -> Pairs:
     draw_charts(chart_client_metrics(table), folder / "client_metrics.png")
     reasons = [f"{client}: {reason[:MAX_REASON_CHARACTERS]}" for client, reason in failures[:MAX_LISTED]]
     overflow = [f"and {len(failures) - MAX_LISTED:,} more"] if len(failures) > MAX_LISTED else []
-    return [("not evaluated", "; ".join([*reasons, *overflow]))] if failures else ()
+    ends = ", ".join(f"{_name_worst_end(name)} {name}" for name in columns if infer_direction(name))
+    pairs = [("worst clients", f"those with the {ends}")] if ends and answers else []
+    return [*pairs, ("not evaluated", "; ".join([*reasons, *overflow]))] if failures else pairs
 
 
 def draw_histogram(histogram: Tensor, labels: Tensor, file: Path) -> None:

@@ -7,7 +7,7 @@ import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from math import inf, log10
+from math import inf, isnan, log10, nan
 from pathlib import Path
 from statistics import fmean, median_low, stdev
 from typing import Any
@@ -23,13 +23,13 @@ from ripieno.orchestrator.searching.space_parsing import read_space, walk_parame
 from ripieno.orchestrator.searching.trial_score import to_score
 from ripieno.orchestrator.spec import Search
 from ripieno.orchestrator.spec.federated_search import PREFIX, SEED
+from ripieno.orchestrator.verbs.federate.results.proxy_summary import describe_proxy_problems
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
 
 CURVES = "curves.arrow"
 ROUNDS, BYTES = "rounds_to_target", "bytes_to_target"
 MAX_PANELS, MAX_PRINTED = 12, 40
 
-LACKS = "proxy_lacks."
 CLIENT_PROBLEMS = {
     "unusable_clients": "clients with too few usable samples",
     "diverged_updates": "client updates that became NaN or Inf",
@@ -69,14 +69,17 @@ class Cell:
         for name, text in CLIENT_PROBLEMS.items():
             if count := sum(trial.final.get(name, 0) for trial in self.finished):
                 notes.append(f"{text}, over all seeds: {count:,.0f}")
-        if lacking := {n.removeprefix(LACKS) for trial in self.finished for n in trial.final if n.startswith(LACKS)}:
-            notes.append(f"the proxy set lacks the classes {', '.join(sorted(lacking))}, so built-in rules used FedAvg")
+        notes += describe_proxy_problems(sorted({name for trial in self.finished for name in trial.final}))
         return "; ".join(notes)
 
 
-def write_comparison(search: Search, trials: Sequence[Trial], folder: Path) -> Pairs:
-    """Write table.csv, table.md, table.tex and the curves. Return the table as rows of the summary."""
+def write_comparison(search: Search, trials: Sequence[Trial], folder: Path, uses_proxy: bool) -> Pairs:
+    """Write table.csv, table.md, table.tex and the curves. Return the table as rows of the summary.
+
+    `uses_proxy` says that the server of some trial trained on validation samples.
+    """
     names, cells = _group_trials(search, trials)
+    split = "test" if any(trial.tested for trial in trials) else "validation"
     target = _choose_target(search, cells)
     listed = search.space.get(SEED)
     seeds = len(read_space({SEED: listed})[0].parameters[0].domain.options) if listed else 1  # type: ignore[union-attr]
@@ -102,16 +105,21 @@ def write_comparison(search: Search, trials: Sequence[Trial], folder: Path) -> P
         ]
         rows.append([*cell.labels, *(_format_entry(values, digits, seeds) for values, digits in entries)])
     notes = [f"{', '.join(cell.labels)}: {text}" for cell in cells if (text := cell.describe_problems())]
+    bound = "at least" if search.direction == "max" else "at most"
+    reached = f"rounds and MB until the {split} {metric} is {bound} {target:.4g}"
+    if split == "validation" and uses_proxy:
+        notes.append("some servers trained on the validation split, which flatters their rounds and curves")
     (folder / "table.md").write_text(_format_markdown(rows, len(names), notes), encoding="utf-8")
     (folder / "table.tex").write_text(_format_latex(rows, len(names)), encoding="utf-8")
-    curves = pa.Table.from_pylist([*_iter_curve_points(names, cells)]).replace_schema_metadata({"metric": metric})
+    curves = pa.Table.from_pylist([*_iter_curve_points(names, cells)])
+    curves = curves.replace_schema_metadata({"metric": metric, "split": split})
     write_arrow(curves, folder / CURVES)
     draw_charts(chart_curves(curves), folder / "curves.png")
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     printed = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows[:MAX_PRINTED]]
     where = "mean ± standard deviation over the seeds; see results/table.{csv,md,tex} and curves.png"
     best = [("", "the metrics and the model above are those of the best single trial")] if seeds > 1 else []
-    return [*best, ("table", where), *(("", line) for line in (*printed, *notes[:MAX_PRINTED]))]
+    return [*best, ("target", reached), ("table", where), *(("", line) for line in (*printed, *notes[:MAX_PRINTED]))]
 
 
 def _group_trials(search: Search, trials: Sequence[Trial]) -> tuple[list[str], list[Cell]]:
@@ -139,9 +147,20 @@ def _format_label(value: Any) -> str:
     return f"{value:g}" if isinstance(value, float) else value if isinstance(value, str) else json.dumps(value)
 
 
+def _get_curve(trial: Trial) -> Sequence[tuple[float, float]]:
+    """Return the metric by round: on the test split if the trial measured it there, and else on validation data."""
+    if not trial.tested:
+        return trial.points
+    return [(at, nan if value is None else value) for (at, _), value in zip(trial.points, trial.tested, strict=False)]
+
+
 def _choose_target(search: Search, cells: Sequence[Cell]) -> float:
-    """Return `search.target`, or else the best validation value that all seeds of half of the cells reached."""
-    scores = [min(trial.score for trial in cell.finished) for cell in cells if cell.finished]
+    """Return `search.target`, or else the best value that all seeds of half of the cells reached."""
+
+    def score(trial: Trial) -> float:
+        return to_score(_get_curve(trial)[-1][1], search.direction) if trial.tested else trial.score
+
+    scores = [min(map(score, cell.finished)) for cell in cells if cell.finished]
     return to_score(median_low(scores or [0.0]), search.direction) if search.target is None else search.target
 
 
@@ -151,7 +170,7 @@ def _collect_samples(search: Search, cell: Cell, target: float) -> dict[str, lis
     for trial in cell.finished:
         for name, value in sorted(trial.final.items()):
             found.setdefault(name, []).append(value)
-        for (rounds, value), traffic in zip(trial.points, trial.traffic, strict=False):
+        for (rounds, value), traffic in zip(_get_curve(trial), trial.traffic, strict=False):
             if to_score(value, search.direction) >= to_score(target, search.direction):
                 found[ROUNDS].append(rounds)
                 found[BYTES].append(traffic)
@@ -195,20 +214,23 @@ def _iter_curve_points(names: Sequence[str], cells: Sequence[Cell]) -> Iterator[
     """Yield the rows of CURVES. The last searched key gives the lines, and the others the panels."""
     for cell in cells:
         panel = ", ".join(f"{name} {label}" for name, label in zip(names[:-1], cell.labels, strict=False))
-        for points in zip(*(trial.points for trial in cell.finished), strict=False):
+        for points in zip(*map(_get_curve, cell.finished), strict=False):
+            if any(isnan(value) for _, value in points):
+                continue
             mean, deviation = _compute_statistics([value for _, value in points])
             line = "".join(cell.labels[-1:])
             yield {"panel": panel, "line": line, "round": int(points[0][0]), "mean": mean, "sd": deviation or 0.0}
 
 
 def chart_curves(table: pa.Table) -> Iterator[Chart]:
-    """Chart CURVES: the validation metric by round, with bands of one standard deviation."""
+    """Chart CURVES: the metric by round, with bands of one standard deviation."""
     panels: dict[str, dict[str, list[tuple[int, float, float, float]]]] = {}
     for row in table.to_pylist():
         point = row["round"], row["mean"], row["mean"] - row["sd"], row["mean"] + row["sd"]
         panels.setdefault(row["panel"], {}).setdefault(row["line"], []).append(point)
     order = [*dict.fromkeys(name for lines in panels.values() for name in lines)]
-    metric = f"validation {read_metadata(table)['metric']}"
+    metadata = read_metadata(table)
+    metric = f"{metadata.get('split', 'validation')} {metadata['metric']}"
     for title, lines in [*panels.items()][:MAX_PANELS]:
         bands, means = [], []
         for name, points in lines.items():

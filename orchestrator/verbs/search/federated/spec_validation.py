@@ -139,6 +139,12 @@ def plan_federated_dry_run(spec: Spec) -> StageDryRun | None:
     return replace(stage, metrics=((("search",), search),), objectives=tuple(search.objectives)) if stage else None
 
 
+def has_proxy_rule(spec: Spec) -> bool:
+    """Return whether the server of some trial trains on a proxy set."""
+    trials = (trial.federate for trial in _iter_trials(spec, combined=False) if isinstance(trial, Spec))
+    return any(federate is not None and federate.aggregation.rule.uses_proxy for federate in trials)
+
+
 def _check_trials(spec: Spec, check: Callable[[Spec], Iterable[Violation]], *, combined: bool) -> Iterator[Violation]:
     """Yield each different error once. One about a searched key is located in the space."""
     names, seen = [*_get_sections(spec)[0].space], set[str]()

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 import torch
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from ripieno.orchestrator.core.event_and_action_types import (
     Cause,
@@ -23,12 +23,13 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.spec import Federate, Spec
 from ripieno.orchestrator.spec.federated_search import SEED, configure_federation
+from ripieno.orchestrator.verbs.federate.results.proxy_summary import KEPT, KEPT_ROUNDS, is_proxy_problem
 from ripieno.orchestrator.verbs.federate.spec_validation import validate_federate
 from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import PERSONAL, PREFIX, ClientEvaluation
 from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
 from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation, list_clients
 from ripieno.orchestrator.verbs.federate.verb_definition import FEDERATE
-from ripieno.orchestrator.verbs.search.strategy.trial_records import DIVERGED_IN, FINAL, TRAFFIC
+from ripieno.orchestrator.verbs.search.strategy.trial_records import DIVERGED_IN, FINAL, TESTED, TRAFFIC
 from ripieno.orchestrator.workers.work_item_execution import classify_error
 from ripieno.trainers import Context, Split, Tensors, run_kind
 from ripieno.trainers.errors import ClientTooSmall, NonFinite
@@ -48,24 +49,29 @@ PROGRESS = "progress"
 
 
 class FederatedTrialParams(TrialParams, frozen=True, kw_only=True):
-    """A trial whose epochs are rounds. If it is `tested`, its last segment also reports the test split's metrics."""
+    """A trial whose epochs are rounds. If it is `tested`, its last segment also reports the test split's metrics.
+
+    With `tests_segments`, every segment reports the search's metric on the test split, as TESTED.
+    """
 
     federate: dict[str, Any]
     config: dict[str, Any]
     tested: bool
+    tests_segments: bool = False
 
 
-class _Progress(Struct):
+class _Progress(Struct, rename={"proxy_problems": "proxy_lacks"}):
     strategy: Any = None  # the strategy's state
     pending: list[tuple[int, str, dict[str, str], dict[str, Any]]] = []  # id, kind, inputs and params of waiting work
     traffic: int = 0
-    proxy_lacks: dict[str, float] = {}
+    proxy_problems: dict[str, float] = {}
+    kept_rounds: float | UnsetType = UNSET  # not encoded unless FedLAW reports it
 
 
 def run_federated_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
     """Do what the operation "trial" does, for a federation. With personal models, the clients validate.
 
-    Further metrics: TRAFFIC, DIVERGED_IN and, after the last round, FINAL<name>.
+    Further metrics: TRAFFIC, TESTED, DIVERGED_IN and, after the last round, FINAL<name>.
 
     Exact: The weights of a `federate` run with the same seed and data, however the rounds are split into segments.
     """
@@ -103,10 +109,13 @@ def run_federated_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json
     if metrics["diverged"]:
         return {}, {**metrics, DIVERGED_IN: float(versions.number)}
     metrics |= {TRAFFIC: float(simulation.progress.traffic), **measure_costs(request.costs, model.module, context)}
+    is_tested = request.tests_segments or (request.last and request.tested)
+    if is_tested and not is_personal and (count := context.samples(Split.TEST)):
+        tested = collect_metrics(model, Split.TEST, range(count), context.for_work(0)).compute_metrics(context.task)
+        final |= {f"test_{name}": value for name, value in tested.items()}
+        if request.tests_segments and request.metric in tested:
+            metrics[TESTED] = tested[request.metric]
     if request.last and request.tested:
-        if not is_personal and (count := context.samples(Split.TEST)):
-            tested = collect_metrics(model, Split.TEST, range(count), context.for_work(0)).compute_metrics(context.task)
-            final |= {f"test_{name}": value for name, value in tested.items()}
         if not on_clients and settings.client_evaluation:
             final |= simulation.evaluate_clients()
         excluded, unusable = simulation.strategy.excluded, simulation.strategy.state.unusable
@@ -115,7 +124,9 @@ def run_federated_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json
         final[lost] = sum(excluded.times.values()) + excluded.others - final["unusable_clients"]
         for label, reason in excluded.rows()[:1] if settings.own_training else ():
             logging.getLogger("ripieno").warning("warning: %s: %s", label, reason)
-        final |= simulation.progress.proxy_lacks
+        final |= simulation.progress.proxy_problems
+        if simulation.progress.kept_rounds is not UNSET:
+            final[KEPT_ROUNDS] = simulation.progress.kept_rounds
         metrics |= {FINAL + name: value for name, value in final.items()}
     if "beaten" in metrics:
         return {}, metrics
@@ -202,7 +213,9 @@ class _Simulation:
             )
             self.steps += int(sum(value for name, value in metrics.items() if name.partition(".")[0] == "steps"))
             self.has_trained = True
-        self.progress.proxy_lacks |= {name: 1.0 for name in metrics if name.startswith("proxy_lacks.")}
+        self.progress.proxy_problems |= {name: 1.0 for name in metrics if is_proxy_problem(name)}
+        if KEPT in metrics:
+            self.progress.kept_rounds = (self.progress.kept_rounds or 0.0) + metrics[KEPT]
         named = {name: Ref(f"{work_id}.{name}") for name in outputs}
         self.values |= {named[name]: value for name, value in outputs.items()}
         return WorkResult(work, Result(work_id, 0, "", named, metrics, 0.0, 0.0), 0.0)

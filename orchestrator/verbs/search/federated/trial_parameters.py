@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.verbs.search.federated.spec_validation import has_proxy_rule
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,5 +31,7 @@ def build_federated_settings(spec: Spec) -> FederatedTrialSettings:
         "federate": federate.model_dump(mode="json", exclude_defaults=True, exclude=ungrouped),
         "tested": search.method.name == "grid",
     }
+    if options["tested"] and behaviors.measures_targets_on_test_split(spec.behavior) and has_proxy_rule(spec):
+        options["tests_segments"] = True
     local = federate.local
     return FederatedTrialSettings(local.optimizer.settings, local.batch_size, options, search.build_arguments)

@@ -20,6 +20,7 @@ from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training impo
 CAUSES = 5  # failure causes listed by name
 
 TRAFFIC, DIVERGED_IN, FINAL = "traffic_bytes", "diverged_in", "final."
+TESTED = "tested"
 """Metrics of a federated trial: its bytes so far, the round of its divergence, and the prefix of its last metrics."""
 
 
@@ -51,6 +52,7 @@ class Trial(Struct, omit_defaults=True):
         optuna: The record with which such a trial ended, as JSON.
         is_infeasible: It violates a constraint, which `cause` names, and so cannot win.
         traffic, final: For a federation, the bytes sent up to each point, and the metrics after the last round.
+        tested: For a federation, the test metric at each point, if it is measured; None where it is not finite.
         continued_at: The highest step or epoch after which it was promoted or started again, and its score there.
     """
 
@@ -73,6 +75,7 @@ class Trial(Struct, omit_defaults=True):
     optuna: str = ""
     is_infeasible: bool = False
     continued_at: tuple[float, float] | None = None
+    tested: list[float | None] = []
 
     def note_continuation(self) -> None:
         """Remember the score so far, if there is one, before a new attempt can replace it."""
@@ -168,6 +171,8 @@ class TrialTable(
         if TRAFFIC in (metrics := completed.result.metrics) and value is not None:
             trial.traffic.append(metrics[TRAFFIC])
             trial.final = {n.removeprefix(FINAL): v for n, v in metrics.items() if n.startswith(FINAL) and isfinite(v)}
+        if TESTED in metrics and value is not None:
+            trial.tested.append(metrics[TESTED] if isfinite(metrics[TESTED]) else None)
         if DIVERGED_IN in metrics:
             trial.cause = f"diverged in round {metrics[DIVERGED_IN]:.0f}: the loss or the weights became NaN or Inf"
 
