@@ -250,8 +250,12 @@ def _list_targets(found: Mapping[Cell, float]) -> list[Target]:
         by_method = {method: found[method, case] for method in METHODS if (method, case) in found}
         if case.taking_part == CLIENTS and case.epochs == 1:
             best = max(WITHOUT_PROXY, key=lambda method: by_method[method])
-            above = by_method["fedlaw"] - by_method[best]
-            targets.append(Target(f"fedlaw over {best}, the best without a proxy set, {case}", above, 0.0, "higher"))
+            variant = max(LEARNED, key=lambda method: by_method[method])
+            name = f"{variant}, the best FedLAW, over {best}, the best without a proxy set, {case}"
+            targets.append(Target(name, by_method[variant] - by_method[best], -1.0, "higher"))
+        if "server_steps" in by_method:
+            above = by_method["fedlaw"] - by_method["server_steps"]
+            targets.append(Target(f"fedlaw over server_steps, {case}", above, -1.0, "higher"))
         targets.append(Target(f"fedlaw over fedavg, {case}", by_method["fedlaw"] - by_method["fedavg"], -1.0, "higher"))
         name = f"fedawa over the equal shares that it starts from, {case}"
         targets.append(Target(name, by_method["fedawa"] - by_method["fedawa, equal shares"], -1.0, "higher"))

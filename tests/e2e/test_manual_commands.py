@@ -118,6 +118,8 @@ def test_the_federated_tutorial_supports_its_conclusions(tmp_path: Path) -> None
     assert accuracy["fedprox"] == pytest.approx(accuracy["fedavg"], abs=0.01)
     assert rounds["fedlaw"] == min(rounds.values())
     assert loss["fedlaw"] < loss["fedavg"]
+    assert rounds["fedlaw"] < rounds["server_steps"] < rounds["fedavg"]
+    assert accuracy["server_steps"] == pytest.approx(accuracy["fedlaw"], abs=0.01)
     assert read_status(tmp_path / "runs/scaffold").metrics["clients_evaluated"] == 20
 
 
