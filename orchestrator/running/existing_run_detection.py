@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from shutil import rmtree
+from typing import Any
 
 from ripieno import behaviors
 from ripieno.cluster.shared_memory import SharedMemoryFull
@@ -100,7 +101,7 @@ def find_existing_run(spec: Spec, name: str) -> Path | None:
         requested = requested if spec.then else get_verb(spec).resolved(requested)
     except BadInput:  # the runs that it started from may be on another machine, but it keeps copies of its inputs
         has_inputs = False
-    found = diff_json(stored.model_dump(mode="json"), requested.model_dump(mode="json"))
+    found = diff_json(_dump_for_comparison(stored), _dump_for_comparison(requested))
     keys = tuple(
         difference.name
         for difference in found
@@ -110,6 +111,15 @@ def find_existing_run(spec: Spec, name: str) -> Path | None:
     if keys:
         raise SpecMismatch(name, str(files.path), keys)
     return files.path
+
+
+def _dump_for_comparison(spec: Spec) -> dict[str, Any]:
+    """Dump a spec, with `together: auto` as 1. That was the default before, and it gives the same weights."""
+    data = spec.model_dump(mode="json")
+    for stage in (data, *data["then"]):
+        if stage["federate"] and stage["federate"]["together"] == "auto":
+            stage["federate"]["together"] = 1
+    return data
 
 
 def has_started(files: RunFolder) -> bool:

@@ -32,7 +32,7 @@ from ripieno.orchestrator.verbs.federate.verb_definition import FEDERATE
 from ripieno.orchestrator.verbs.search.strategy.trial_records import DIVERGED_IN, FINAL, TESTED, TRAFFIC
 from ripieno.orchestrator.workers.work_item_execution import classify_error
 from ripieno.trainers import Context, Split, Tensors, run_kind
-from ripieno.trainers.errors import ClientTooSmall, NonFinite
+from ripieno.trainers.errors import ClientResultInvalid, ClientTooSmall, NonFinite
 from ripieno.trainers.operations.all_reduce_replica import Replica, join_names
 from ripieno.trainers.operations.evaluate import collect_metrics, validate_weights
 from ripieno.trainers.operations.federate.client_state import OWN, STATE
@@ -98,7 +98,7 @@ def run_federated_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json
             prefix = PERSONAL if is_personal else PREFIX
             if not is_personal and prefix + request.metric not in final:
                 reported = ", ".join(name.removeprefix(prefix) for name in final if f"{name}_min" in final)
-                raise ValueError(f"search.metric is {request.metric}, but the clients report only {reported}")
+                raise ClientResultInvalid(f"no {request.metric!r}. Set search.metric to one of: {reported}")
             return {name.replace(prefix, "validation_", 1): value for name, value in final.items()}
         final.update(validate_weights(model, weights, range(count), context.for_work(0), request.metric))
         return final
