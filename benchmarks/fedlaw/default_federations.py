@@ -83,7 +83,7 @@ class Federation:
     def combine(self, number: int, models: Mapping[int, Tensors]) -> None:
         """Aggregate the state dicts of a round's clients."""
         updates = {f"update.{client}": self.layout.flatten_state(state) for client, state in models.items()}
-        params = {
+        params: dict[str, Any] = {
             "model": {},
             "round": number,
             "rule": self.rule,

@@ -199,8 +199,8 @@ def measure(*, quick: bool, part: str = "") -> Report:
             _list_targets({cell: 0.0 if isnan(value) else value for cell, value in accuracies.items()})
         )
     if part in ("", pfllib_reproduction.PART):
-        rows, target = pfllib_reproduction.compare(quick)
-        report.rows.extend(rows)
+        reproduced, target = pfllib_reproduction.compare(quick)
+        report.rows.extend(reproduced)
         report.targets.append(target)
     return report
 
@@ -225,7 +225,7 @@ def _load_rows(part: str, left_out: Sequence[str]) -> dict[Cell, dict[str, Any]]
     stored = json.loads((RESULTS / f"fedlaw_{part}.json").read_text(encoding="utf-8"))
     rows = [{name: nan if value is None else value for name, value in row.items()} for row in stored["rows"]]
     return {
-        (row["rule"], cases[part]): {**row, "commit": row.get("commit", stored["commit"])}
+        (str(row["rule"]), cases[part]): {**row, "commit": row.get("commit", stored["commit"])}
         for row in rows
         if row["rule"] not in left_out
     }

@@ -1,4 +1,7 @@
-"""FedLAW: zero epochs equal FedAvg, the guards hold, buffers are never scaled, and the proxy set is correct."""
+"""FedLAW: zero epochs equal FedAvg, buffers are never scaled, and the proxy set is correct.
+
+The tests with `NearTarget` cover the guards of stored runs. See test_fedlaw_guard.py for those of new runs.
+"""
 
 from __future__ import annotations
 
