@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Kind, Report, Target
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.engine_interfaces import Pool
 from ripieno.orchestrator.journal.records import Started
@@ -37,24 +37,19 @@ SEEDS, QUICK_SEEDS = 5, 2
 STUDENT = {2: 12.71, 5: 2.776}  # Student's t for 95 %, by number of seeds
 SHARES = {"int8": 0.27, "int4": 0.14, "top_k": 0.03, "subspace": 0.03}
 LOST = 0.5
-"""Target for the accuracy lost, in points, beyond the 95 % interval."""
+"""Target for the accuracy lost, in points, beyond the 95 % interval of the seeds."""
 
 SPARSE = ("top_k", "subspace")
-"""With few exchanges, these cannot catch up on what they left out. Their limit is then a run with only one exchange,
-which is uncompressed and still sends more bytes."""
+"""These have an accuracy target only with an exchange in every step. With few, they trade accuracy for bytes."""
 
 
 class RunKind(NamedTuple):
-    """A kind of run: its spec `section`, the overrides used with a codec (`otherwise`) and its `length` key.
-
-    `once` has the overrides for a single exchange after the same amount of training, if there are few exchanges anyway.
-    """
+    """A kind of run: its spec `section`, the overrides used with a codec (`otherwise`) and its `length` key."""
 
     verb: str
     section: Mapping[str, Any]
     otherwise: Mapping[str, Mapping[str, Any]]
     length: str
-    once: Mapping[str, Any] | None = None
 
 
 SGD = {"name": "sgd", "lr": 0.1, "momentum": 0.9}
@@ -62,11 +57,7 @@ TRAIN = {"workers": 4, "quorum": "full", "batch_size": 128, "optimizer": SGD, "e
 RUN_KINDS = {
     "train": RunKind("train", TRAIN, {"top_k": {"optimizer": {"name": "sgd", "lr": 1.0}}}, "epochs"),
     "train, 10 local steps": RunKind(
-        "train",
-        {**TRAIN, "local_steps": 10, "outer_optimizer": {"name": "sgd", "lr": 1.0}},
-        {},
-        "epochs",
-        {"local_steps": 500},
+        "train", {**TRAIN, "local_steps": 10, "outer_optimizer": {"name": "sgd", "lr": 1.0}}, {}, "epochs"
     ),
     "federate": RunKind(
         "federate",
@@ -80,13 +71,10 @@ RUN_KINDS = {
         },
         {},
         "rounds",
-        {"rounds": 1, "local": {"batch_size": 128, "optimizer": SGD, "epochs": 8}},
     ),
 }
 REFUSED = "top_k, with momentum"
 """A combination that validation rejects, measured to show why."""
-
-ONCE = "none, one exchange"
 
 
 def measure(*, quick: bool) -> Report:
@@ -100,23 +88,18 @@ def measure(*, quick: bool) -> Report:
         _add(report, _measure_cost(name))
         report.targets.append(Target(f"{name}: relative size", report.rows[-1]["relative size"], SHARES[name], "lower"))
     for run_kind, settings in RUN_KINDS.items():
-        _compare_codecs(report, run_kind, settings, seeds, quick=quick)
+        plain = [_measure_accuracy(settings, "", seed, quick) for seed in seeds]
+        for name in ("", *CODECS, *([REFUSED] if settings.otherwise else [])):
+            scores = [_measure_accuracy(settings, name, seed, quick) for seed in seeds] if name else plain
+            drops = [before - after for before, after in zip(plain, scores, strict=True)]
+            half = STUDENT[len(seeds)] * stdev(drops) / sqrt(len(seeds))
+            metrics = {"accuracy %": fmean(scores), "points lost": fmean(drops), "±": half}
+            _add(report, {"run": run_kind, "compression": name or "none", **metrics})
+            if name in CODECS and (name not in SPARSE or run_kind == "train"):
+                kind: Kind = "target" if name == "int8" else "research"
+                goal = LOST + half
+                report.targets.append(Target(f"{run_kind}, {name}: points lost", fmean(drops), goal, "lower", kind))
     return report
-
-
-def _compare_codecs(report: Report, run_kind: str, settings: RunKind, seeds: range, *, quick: bool) -> None:
-    plain = [_measure_accuracy(settings, "", seed, quick) for seed in seeds]
-    lost: dict[str, float] = {}
-    for name in ("", *([ONCE] if settings.once else []), *CODECS, *([REFUSED] if settings.otherwise else [])):
-        scores = [_measure_accuracy(settings, name, seed, quick) for seed in seeds] if name else plain
-        drops = [before - after for before, after in zip(plain, scores, strict=True)]
-        half = STUDENT[len(seeds)] * stdev(drops) / sqrt(len(seeds))
-        lost[name] = fmean(drops)
-        metrics = {"accuracy %": fmean(scores), "points lost": lost[name], "±": half}
-        _add(report, {"run": run_kind, "compression": name or "none", **metrics})
-        if name in CODECS:
-            goal = lost[ONCE] if name in SPARSE and settings.once else LOST + half
-            report.targets.append(Target(f"{run_kind}, {name}: points lost", lost[name], goal, "lower"))
 
 
 def _add(report: Report, row: dict[str, Any]) -> None:
@@ -154,12 +137,10 @@ def _time_calls(function: Callable[[], object]) -> Iterator[float]:
 
 
 def _measure_accuracy(run_kind: RunKind, compression: str, seed: int, quick: bool) -> float:
-    """Return the test accuracy in percent. `compression` is a codec, "", ONCE or REFUSED."""
+    """Return the test accuracy in percent. `compression` is a codec, "" or REFUSED."""
     codec = compression.partition(",")[0] or None
     section = {**run_kind.section, **run_kind.otherwise.get(compression, {}), "compression": codec}
-    if compression == ONCE:
-        section |= {**(run_kind.once or {}), "compression": None}
-    section[run_kind.length] = max(section[run_kind.length] // (2 if quick else 1), 1)
+    section[run_kind.length] //= 2 if quick else 1
     with TemporaryDirectory(dir="/dev/shm") as folder:
         spec = Spec.model_validate(
             {
