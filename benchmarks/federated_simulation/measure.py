@@ -29,11 +29,12 @@ from benchmarks.harness import Report, Target
 MODELS: Mapping[str, Mapping[str, int]] = {
     "mlp": {"rounds": 20, "quick": 10},
     "cnn": {"rounds": 3, "quick": 2},  # a round takes six seconds
-    "small": {"rounds": 10, "quick": 5},
+    "small": {"rounds": 8, "quick": 4},
 }
 SYSTEMS = ("ripieno", "plain loops", "pfl-research", "Flower")
 SMALL_SYSTEMS = (*SYSTEMS, TOGETHER, FLOWER_APP)
 REPETITIONS, QUICK = 3, 1
+"""Runs of the two systems that a target compares. The others run once."""
 TARGETS: Mapping[str, tuple[str, str, float]] = {
     "mlp": ("ripieno", "pfl-research", 1.25),
     "cnn": ("ripieno", "pfl-research", 1.05),
@@ -62,7 +63,7 @@ def _measure_systems(
 ) -> Mapping[str, Sequence[Timing]]:
     """Measure every system and add its row."""
     systems = SMALL_SYSTEMS if model == "small" else SYSTEMS
-    order = [system for system in systems for _ in range(repetitions)]
+    order = [system for system in systems for _ in range(repetitions if system in TARGETS[model] else 1)]
     random.Random(0).shuffle(order)
     timings: dict[str, list[Timing]] = {system: [] for system in systems}
     failed: dict[str, str] = {}

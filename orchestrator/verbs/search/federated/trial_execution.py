@@ -96,7 +96,7 @@ def run_federated_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json
         if on_clients:
             final.update(simulation.evaluate_clients(required=True))
             prefix = PERSONAL if is_personal else PREFIX
-            if not is_personal and prefix + request.metric not in final:
+            if not is_personal and request.metric and prefix + request.metric not in final:
                 reported = ", ".join(name.removeprefix(prefix) for name in final if f"{name}_min" in final)
                 raise ClientResultInvalid(f"no {request.metric!r}. Set search.metric to one of: {reported}")
             return {name.replace(prefix, "validation_", 1): value for name, value in final.items()}
