@@ -33,6 +33,8 @@ DELAYS = {
 LABELS = {
     "scaffold": "scaffold, no momentum",
     "scaffold, momentum": "scaffold",
+    "fedlaw, learn: lambda": "fedlaw, guard: false, learn: lambda",
+    "fedlaw, learn: lambda, fine_tune": "fedlaw, guard: false, learn: lambda, fine_tune",
     "four": "4 tasks, MLP",
     "two": "2 tasks, MLP",
     "four, convolutions": "4 tasks, CNN",
@@ -113,7 +115,7 @@ class Table:
         rows = [row for row in rows if (not self.having or self.having in row) and self.where(row)]
         if not rows:
             raise ValueError(f"no rows in {RESULTS}/{self.results}.json match the table")
-        commits = list(dict.fromkeys(f"`{report['commit']}`" for report in reports))
+        commits = list(dict.fromkeys(f"`{each['commit']}`" for each in (*reports, *rows) if "commit" in each))
         version = f"at commit{'s' * (len(commits) > 1)} {', '.join(commits)}"
         hardware = "" if format_hardware(reports) == USUAL_HARDWARE else f" on {format_hardware(reports)}"
         caption = f"{self.source} by `python -m benchmarks {self.command}`{hardware} {version}. {self.note}"
@@ -152,13 +154,22 @@ def compare_rules(epochs: int) -> Table:
     def format_accuracy(row: Row) -> str:
         return "diverges" if row.get("seeds that diverged") else format_cell(with_error("accuracy %", "sd"), row)
 
+    def name_rule(row: Row) -> object:
+        is_earlier = row["rule"] == "fedlaw" and row.get("commit") in ("82b96a5b", "525ef9fb")
+        return "fedlaw, earlier guard" if is_earlier else row["rule"]
+
     parts = [f"fedlaw_{alpha}-{clients}-{epochs}" for clients in (5, 20) for alpha in (0.1, 1, 10)]
     return Table(
         "fedlaw",
         " ".join(parts),
-        {"Rule": "rule"},
+        {"Rule": name_rule},
         pivot=(lambda row: f"α={row['α']:g}, {row['clients a round']}", format_accuracy),
     )
+
+
+def format_loss_ratios(row: Row) -> str:
+    ratios = "/".join(f"{row[f'ratio at {mark}']:.2f}" for mark in (10, 30, 200))
+    return f"{ratios} ({row['worst seed']:.2f})"
 
 
 def format_headlines() -> str:
@@ -383,13 +394,14 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "rules_one_epoch": compare_rules(1),
     "rules_five_epochs": compare_rules(5),
+    "fedlaw_default": Table(
+        "fedlaw --part default", "fedlaw_default",
+        {"Data": "data", "Proxy": "proxy", "Clients": lambda row: f"{row['clients']}, α={row['α']:g}"},
+        pivot=("rule", format_loss_ratios),
+    ),
     "imbalanced": Table(
         "fedlaw --part imbalanced", "fedlaw_imbalanced", {"Rule": "rule", "Setting": "setting"},
         pivot=("data", lambda row: f"{row['ratio']:.3f} ({row['worst seed']:.3f})"),
-    ),
-    "pfllib": Table(
-        "fedlaw --part pfllib", "fedlaw_pfllib", {"Round": lambda row: "Accuracy, %"},
-        where=lambda row: row["PFLlib's setting, rounds"] % 25 == 0, pivot=("PFLlib's setting, rounds", "accuracy %"),
     ),
     "byzantine": Table(
         "method_accuracy --part byzantine", "method_accuracy_byzantine",
