@@ -71,12 +71,13 @@ def _clients(description: type[Iid] | type[Dirichlet], size: int, folder: Path) 
 
 
 CUT = "with more sources, fewer elements of each fit into 4 MiB, so each is read in more chunks"
+CHUNKED = ("uniform", "task_arithmetic", "model_stock")
 
 TENSORS = (
     Loop("tensors in shards, opened", _opened),
     Loop("tensors, checked and merged", _merged),
     *(
-        Loop(f"sources of one tensor, {method}", partial(_sources, method), CUT if method == "model_stock" else "")
+        Loop(f"sources of one tensor, {method}", partial(_sources, method), CUT if method in CHUNKED else "")
         for method in ("uniform", "task_arithmetic", "ties", "model_stock", "iso_c")
     ),
     Loop("clients of an IID partition", partial(_clients, Iid)),
