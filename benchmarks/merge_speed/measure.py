@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -68,7 +68,11 @@ def measure(*, quick: bool, part: str = "0.75") -> Report:
 def _measure_limit(*, quick: bool) -> Report:
     size = QUICK_BYTES if quick else SMALL_BYTES
     report = Report("merge_speed", {"quick": quick, "model, GB": size / GB, "repetitions": LIMIT_REPETITIONS})
-    programs = {"Ripieno": partial(launch.run_ripieno, CASES[0]), "bare loop": launch.run_bare, "cp": launch.run_copy}
+    programs: dict[str, Callable[[Path, Path], Timing]] = {
+        "Ripieno": partial(launch.run_ripieno, CASES[0]),
+        "bare loop": launch.run_bare,
+        "cp": launch.run_copy,
+    }
     times: dict[str, list[Timing]] = {program: [] for program in programs}
     with TemporaryDirectory(prefix="merge-speed-") as name:
         folder = Path(name)
