@@ -213,6 +213,7 @@ ANY: Options = {
     "loader": [{"num_workers": 1}],
 }
 NOT_VARIED = {
+    "own_training",  # needs a task with fit_client
     *("workers", "clients", "rounds", "trials", "space", "mode"),  # set in every spec here
     *("start_from", "continues", "registered_as", "sources", "base"),  # need other runs or MLflow
     *("trainer", "budget_gpu_s"),  # set by the caller, or needs GPUs
