@@ -134,13 +134,14 @@ def test_the_search_tutorial_serves_a_model_that_beats_the_best_trial(tmp_path: 
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
-def test_the_script_tutorial_skips_a_straggler_and_replaces_a_worker(tmp_path: Path) -> None:
+def test_the_script_tutorial_relieves_a_straggler_and_replaces_a_worker(tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     with ray_head(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}") as head:
         access = {name: value for name, value in head.environment.items() if name.startswith("RAY_")}
         output = follow_tutorial("tutorial-script.md", tmp_path, **access)
     slow, crash = (read_status(tmp_path / "runs" / run).outcome for run in ("slow", "crash"))
-    assert slow.workers[0].worker == "rank-3"
+    assert re.search(r"balance: .*rank 3 .*slower", output)
+    assert int(re.search(r"(\d+)%", slow.waiting.balance)[1]) == pytest.approx(100 * (1 - 5 / 16), abs=25)
     assert (crash.faults.left, crash.faults.replaced) == (1, 1)
     epochs = re.findall(r"epoch (\d+): test accuracy ([\d.]+)", output)
     assert [int(epoch) for epoch, _ in epochs] == [*range(10), *range(15)]
