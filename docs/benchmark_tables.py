@@ -190,12 +190,14 @@ def format_headlines() -> str:
     unequal = find_shares("one rank 1.5 × slower")
     step = pair("multi_node", "step, s", ("Ripieno", "DDP, overlapped"), {})
     kept = pair("goodput", "goodput", ("ripieno", "Ray Train"), {"failure every, s": 60, "kept": "yes"})
+    flower = pair("federated_simulation_small", "clients/s", ("ripieno, Flower app", "Flower"), {})
     tuned = pair("search_throughput_tune", "whole, s", ("Ripieno", "Ray Tune"), {"trial, s": 0})
     lines = [
         line("Share of four equal ranks' speed that is used, with `balance` †", "stragglers", equal, "{:.0%}", "DDP"),
         line("The same with one rank 1.5× slower †", "stragglers", unequal, "{:.0%}", "DDP"),
         line("Step time on four hosts, 1 Gbit/s links †", "multi-node", step, "{:.2f} s", "DDP, overlapped"),
         line("Throughput kept with a worker killed every minute", "fault-tolerance", kept, "{:.0%}", "Ray Train"),
+        line("Simulated clients per second of one Flower app", "federated-simulation", flower, "{:.0f}", "Flower"),
         line("One Tune script with 1,000 empty trials, start to exit", "search", tuned, "{:.0f} s", "Ray Tune"),
     ]
     return format_table(["Benchmark", "Ripieno", "Baseline"], lines)
@@ -297,21 +299,21 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "collective step, s", source="Simulated",
     ),
     "step_overhead": Table(
-        "step_overhead", "step_overhead",
+        "step_overhead --part tasks", "step_overhead",
         {"Parameters": "parameters", "Workers": "processes", "Compute, ms": "compute, ms", "Ripieno, ms": "ours, ms",
          "DDP, ms": "DDP, ms", "Ratio": "ours / DDP", "Range": "ours / DDP, range"},
         "ours / DDP",
     ),
     "step_all_reduce": Table(
-        "step_overhead", "step_overhead",
+        "step_overhead --part tasks", "step_overhead",
         {"Parameters": "parameters", "Workers": "processes", "Ripieno, ms": "collective, ms", "DDP, ms": "DDP, ms",
-         "Ratio, exact": "collective / DDP", "Ratio, bfloat16": "bfloat16 / DDP"},
+         "Bare loop, ms": "bare, ms", "Ratio, exact": "collective / DDP", "Ratio, bfloat16": "bfloat16 / DDP"},
         "collective / DDP",
     ),
     "step_scripts": Table(
         "step_overhead --part scripts", "script_overhead",
         {"Parameters": "parameters", "Ranks": "processes", "Compute, ms": "compute, ms", "Script, ms": "script, ms",
-         "DDP, ms": "DDP, ms", "Ratio": "script / DDP", "Range": "script / DDP, range"},
+         "DDP, ms": "DDP, ms", "Bare loop, ms": "bare, ms", "Ratio": "script / DDP", "Range": "script / DDP, range"},
         "script / DDP",
     ),
     "start_up": Table(
@@ -484,6 +486,9 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Method": "method", "Model, GB": "model, GB", "Ripieno, s": "ours, s", "mergekit, s": "mergekit, s",
          "Ripieno, MB": "private, MB", "mergekit, MB": "mergekit private, MB"},
         "method", note="Add `--part 4` for the 4 GB models.",
+    ),
+    "merge_limit": Table(
+        "merge_speed --part limit", "merge_speed_limit", {"Program": "program", "Time, s": "s", "MB": "private, MB"},
     ),
     "pollux": Table(
         "scheduler --part workloads --traces FOLDER", "scheduler_workloads", {"Policy": "policy"},

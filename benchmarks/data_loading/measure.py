@@ -19,7 +19,7 @@ from benchmarks.data_loading.task import BATCH, WARM_UP
 from benchmarks.harness import Report, Target
 
 ROOT = Path(__file__).parents[2]
-TARGET = 0.9  # the engine adds 9 ms to any step (`step_overhead`), which leaves 0.92 of a loop with 100 ms steps
+TARGET = 0.9  # the engine adds 8 ms to any step (`step_overhead`), which leaves 0.93 of a loop with 100 ms steps
 CASES = (  # what takes the time, the step's seconds, num_workers
     ("decoding on the CPU, steps wait as for a GPU", 0.1, 2),
     ("reads wait as for a network, steps on the CPU", 0.1, 2),
