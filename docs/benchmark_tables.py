@@ -43,6 +43,17 @@ LABELS = {
 }
 """Clearer names for some values in the result files."""
 
+ONE_EPOCH_RULES = (
+    "fedawa, equal shares",
+    "fednova",
+    "median",
+    "trimmed_mean",
+    "geometric_median",
+    "krum",
+    "fedlaw, learn: lambda",
+)
+"""Aggregation rules that the table for five local epochs leaves out."""
+
 Row: TypeAlias = Mapping[str, Any]
 Cell: TypeAlias = str | Callable[[Row], object]
 """The name of a field, or a function of the row."""
@@ -75,6 +86,13 @@ def format_table(head: Sequence[str], body: Iterable[Sequence[str]]) -> str:
     return "\n".join([lines[0], "|---" + "|--:" * (len(head) - 1) + "|", *lines[1:]])
 
 
+def format_remark(template: str, rows: Sequence[Row]) -> str:
+    """Fill in the template from the first row that has all its fields."""
+    names = re.findall(r"{(.+?)}", template)
+    row = next(row for row in rows if all(name in row for name in names))
+    return template.format_map({name: format_value(row[name]) for name in names})
+
+
 def format_hardware(reports: Sequence[Row]) -> str:
     """Describe the machines of these results, as in "2 CPU cores (AMD EPYC)"."""
     cores = " or ".join(map(str, sorted({report["machine"]["cores"] for report in reports})))
@@ -93,6 +111,7 @@ class Table:
         having: A field that selects one kind of row from the files.
         where: A further filter.
         pivot: The heading and the cell that each row adds to its line.
+        remark: A sentence that follows the table. It is a template for the fields of a row that the table omits.
         note: A sentence that explains the command's arguments.
         source: The first word of the caption, which says how the figures were obtained.
     """
@@ -103,6 +122,7 @@ class Table:
     having: str = ""
     where: Callable[[Row], bool] = field(default=lambda row: True)
     pivot: tuple[Cell, Cell] | None = None
+    remark: str = ""
     note: str = ""
     source: str = "Measured"
 
@@ -111,15 +131,16 @@ class Table:
         if not files:
             return f"No result is stored yet. `python -m benchmarks {self.command}` measures it."
         reports = [load_report(file.stem) for file in files]
-        rows = [{**report["settings"], **row} for report in reports for row in report["rows"]]
-        rows = [row for row in rows if (not self.having or self.having in row) and self.where(row)]
+        stored = [{**report["settings"], **row} for report in reports for row in report["rows"]]
+        rows = [row for row in stored if (not self.having or self.having in row) and self.where(row)]
         if not rows:
             raise ValueError(f"no rows in {RESULTS}/{self.results}.json match the table")
         commits = list(dict.fromkeys(f"`{each['commit']}`" for each in (*reports, *rows) if "commit" in each))
         version = f"at commit{'s' * (len(commits) > 1)} {', '.join(commits)}"
         hardware = "" if format_hardware(reports) == USUAL_HARDWARE else f" on {format_hardware(reports)}"
         caption = f"{self.source} by `python -m benchmarks {self.command}`{hardware} {version}. {self.note}"
-        return f"{self._format(rows)}\n\n{caption.rstrip()}"
+        remarks = [format_remark(self.remark, stored)] if self.remark else []
+        return "\n\n".join([self._format(rows), *remarks, caption.rstrip()])
 
     def _format(self, rows: Sequence[Row]) -> str:
         lines = [tuple(format_cell(cell, row) for cell in self.columns.values()) for row in rows]
@@ -138,6 +159,11 @@ def with_range(name: str) -> Cell:
     return lambda row: "{} ({}–{})".format(*(format_value(row[name + end]) for end in ("", ": from", ": to")))
 
 
+def with_text_range(name: str, text: str) -> Cell:
+    """Like `with_range`, for a range that the field `text` holds as "1 to 2"."""
+    return lambda row: f"{format_value(row[name])} ({row[text].replace(' to ', '–')})"
+
+
 def with_error(name: str, error: str, digits: int = 1) -> Cell:
     return lambda row: f"{row[name]:.{digits}f}±{row[error]:.{digits}f}"
 
@@ -154,15 +180,16 @@ def compare_rules(epochs: int) -> Table:
     def format_accuracy(row: Row) -> str:
         return "diverges" if row.get("seeds that diverged") else format_cell(with_error("accuracy %", "sd"), row)
 
-    def name_rule(row: Row) -> object:
-        is_earlier = row["rule"] == "fedlaw" and row.get("commit") in ("82b96a5b", "525ef9fb")
-        return "fedlaw, earlier guard" if is_earlier else row["rule"]
+    def is_shown(row: Row) -> bool:
+        has_earlier_guard = row["rule"] == "fedlaw" and row.get("commit") in ("82b96a5b", "525ef9fb")
+        return not has_earlier_guard and (epochs == 1 or row["rule"] not in ONE_EPOCH_RULES)
 
     parts = [f"fedlaw_{alpha}-{clients}-{epochs}" for clients in (5, 20) for alpha in (0.1, 1, 10)]
     return Table(
         "fedlaw",
         " ".join(parts),
-        {"Rule": name_rule},
+        {"Rule": "rule"},
+        where=is_shown,
         pivot=(lambda row: f"α={row['α']:g}, {row['clients a round']}", format_accuracy),
     )
 
@@ -170,6 +197,12 @@ def compare_rules(epochs: int) -> Table:
 def format_loss_ratios(row: Row) -> str:
     ratios = "/".join(f"{row[f'ratio at {mark}']:.2f}" for mark in (10, 30, 200))
     return f"{ratios} ({row['worst seed']:.2f})"
+
+
+def format_throughput_kept(row: Row) -> str:
+    if row["failure every, s"] == "never":
+        return f"{format_value(row['samples/s'])} samples/s"
+    return ("{goodput:.2f} ({from:.2f}–{to:.2f})" if row["runs"] > 1 else "{goodput:.2f}").format(**row)
 
 
 def format_headlines() -> str:
@@ -205,6 +238,13 @@ def format_headlines() -> str:
 
 REGRET = with_error("regret, points", "± regret")
 MERGED = ("tasks", with_error("normalized accuracy", "deviation", 2))
+SKIPPED_COMPRESSIONS = (
+    "half",
+    "round(step=0.12) + entropy",
+    "round(step=0.5) + entropy",
+    "round(step=1) + flexround + entropy",
+    "round(step=2) + flexround + entropy",
+)
 POLLUX_FOLDER = "`FOLDER` is `simulator/` in [Pollux's code](https://github.com/petuum/adaptdl/tree/osdi21-artifact)."
 
 # fmt: off
@@ -221,16 +261,18 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "quorum_traces": Table(
         "backup_workers --traces FOLDER", "backup_workers_traces",
-        {"Trace": "round trips", "Spread": lambda row: f"{row['spread']:.2f}", "Best k": "best k",
+        {"Trace": "round trips", "Spread": lambda row: f"{row['spread']:.2f}",
          **{f"`{name}`": ratio(name, "best static") for name in ("dynamic", "adasync", "rate", "dbw", "full")}},
         "ratio", note="`FOLDER` holds the `mini-batch-time` files of Alibaba's trace.",
     ),
     "hosts_step": Table(
         "multi_node", "multi_node",
-        {"System": "system", "Step, s": "step, s", "Range": "step, range", "Samples/s": "samples/s",
+        {"System": "system", "Step, s": with_text_range("step, s", "step, range"), "Samples/s": "samples/s",
          "Busiest link, MB": "busiest link, MB", "Engine link, kB": "engine link, kB",
          "Worker memory, MB": "worker peak, MB"},
         "system",
+        remark="Without a limit on the links' rate, Ripieno is slower: its step takes {Ripieno's step, s} s, and "
+        "overlapped DDP's {overlapped DDP's step, s} s.",
     ),
     "hosts_faults": Table(
         "multi_node", "multi_node",
@@ -241,14 +283,13 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "hosts_variants": Table(
         "multi_node --part own_loop_variants", "own_loop_variants",
         {"Script": "variant", "Step, s": "script's step, s", "DDP, s": "baseline's step, s",
-         "Step ratio": "step / DDP's", "Busiest link, MB": "script's busiest link, MB",
-         "DDP, MB": "baseline's busiest link, MB", "Byte ratio": "bytes / DDP's"},
+         "Busiest link, MB": "script's busiest link, MB", "DDP, MB": "baseline's busiest link, MB"},
         "variant",
     ),
     "hosts_traffic": Table(
         "multi_node", "multi_node",
         {"Hosts": "hosts", "Workers per host": "workers a host", "Busiest link, MB": "Ripieno's busiest link, MB",
-         "DDP, MB": "DDP's busiest link, MB", "Ratio": "Ripieno / DDP"},
+         "DDP, MB": "DDP's busiest link, MB"},
         "Ripieno / DDP",
     ),
     "hosts_memory": Table(
@@ -259,8 +300,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "hosts_agreement": Table(
         "multi_node", "multi_node",
-        {"Case": "case", "Measured samples/s": "measured samples/s", "Simulated": "simulated samples/s",
-         "Relative error": "relative error"},
+        {"Case": "case", "Measured samples/s": "measured samples/s", "Simulated": "simulated samples/s"},
         "case",
     ),
     "quorum_batches": Table(
@@ -268,23 +308,13 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"Batch costs": "batches", "Samples/s over `full`'s": "speed", "Worst seed": "speed, worst seed",
          "Error of `time saved`, points": "error of time saved"},
         "batches",
-    ),
-    "quorum_text": Table(
-        "backup_workers --part variable_batches", "variable_batches",
-        {"Times sooner at `full`'s validation loss": "sooner", "Worst seed": "sooner, worst seed",
-         "Delay by a 4 s stall, s": "stall, s"},
-        "sooner",
-    ),
-    "hosts_unlimited": Table(
-        "multi_node", "multi_node",
-        {"Links": "links", "Ripieno's step, s": "Ripieno's step, s", "DDP, overlapped": "overlapped DDP's step, s"},
-        "links",
+        remark="In the last row, the default quorum reaches `full`'s validation loss {sooner} times sooner (worst "
+        "seed: {sooner, worst seed}). With equal workers, a 4 s stall of one costs {stall, s} s.",
     ),
     "control_step": Table(
         "scalability --part control_plane", "control_plane",
-        {"Workers": "workers", "Steps per lease": "steps per lease", "Engine per lease, ms": "CPU per lease, ms",
-         "Engine per step, ms": "CPU per step, ms", "Worker per step, `full`, ms": "member, full, ms",
-         "`dynamic`, ms": "member, dynamic, ms"},
+        {"Workers": "workers", "Steps per lease": "steps per lease", "Engine per step, ms": "CPU per step, ms",
+         "Worker per step, `full`, ms": "member, full, ms", "`dynamic`, ms": "member, dynamic, ms"},
         "workers",
     ),
     "control_growth": Table(
@@ -301,19 +331,20 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "step_overhead": Table(
         "step_overhead --part tasks", "step_overhead",
         {"Parameters": "parameters", "Workers": "processes", "Compute, ms": "compute, ms", "Ripieno, ms": "ours, ms",
-         "DDP, ms": "DDP, ms", "Ratio": "ours / DDP", "Range": "ours / DDP, range"},
+         "DDP, ms": "DDP, ms", "Ratio": with_text_range("ours / DDP", "ours / DDP, range")},
         "ours / DDP",
     ),
     "step_all_reduce": Table(
         "step_overhead --part tasks", "step_overhead",
-        {"Parameters": "parameters", "Workers": "processes", "Ripieno, ms": "collective, ms", "DDP, ms": "DDP, ms",
+        {"Parameters": "parameters", "Workers": "processes", "Ripieno, ms": "collective, ms",
          "Bare loop, ms": "bare, ms", "Ratio, exact": "collective / DDP", "Ratio, bfloat16": "bfloat16 / DDP"},
         "collective / DDP",
     ),
     "step_scripts": Table(
         "step_overhead --part scripts", "script_overhead",
         {"Parameters": "parameters", "Ranks": "processes", "Compute, ms": "compute, ms", "Script, ms": "script, ms",
-         "DDP, ms": "DDP, ms", "Bare loop, ms": "bare, ms", "Ratio": "script / DDP", "Range": "script / DDP, range"},
+         "DDP, ms": "DDP, ms", "Bare loop, ms": "bare, ms",
+         "Ratio": with_text_range("script / DDP", "script / DDP, range")},
         "script / DDP",
     ),
     "start_up": Table(
@@ -322,13 +353,13 @@ TABLES: Mapping[str, Callable[[], str]] = {
          "Exit, s": with_range("whole, s")},
     ),
     "tracking": Table(
-        "tracking --quick", "tracking",
-        {"Case": "case", "Workers": "workers", "Rounds/s without": "rounds/s off", "Ratio": "on / off"},
+        "tracking --quick", "tracking", {"Case": "case"},
+        pivot=(lambda row: f"{row['workers']} workers",
+               lambda row: "{on / off:.3f} ({rounds/s off:.1f})".format(**row)),
     ),
     "data_loading": Table(
         "data_loading --quick", "data_loading",
-        {"Case": "case", "Step, ms": "step, ms", "`num_workers`": "num_workers", "Ripieno, steps/s": "ripieno, steps/s",
-         "Plain loop": "plain, steps/s", "Ratio": "ratio"},
+        {"Case": "case", "Ripieno, steps/s": "ripieno, steps/s", "Plain loop": "plain, steps/s"},
     ),
     "step_hooks": Table(
         "step_hooks --quick", "step_hooks",
@@ -338,17 +369,15 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "fine_tuning_memory": Table(
         "fine_tuning_memory --quick", "fine_tuning_memory",
         {"Part": "part", "Ripieno, MB": "ripieno, MB", "Plain loop, MB": "plain, MB"},
+        where=lambda row: row["ripieno, MB"] + row["plain, MB"] > 0,
     ),
     "goodput": Table(
-        "goodput", "goodput",
-        {"Failure every, s": "failure every, s", "System": "system",
-         "Throughput kept": lambda row: "{goodput:.2f} ({from:.2f}–{to:.2f})".format(**row),
-         "Samples/s": "samples/s", "Runs": "runs"},
-        where=lambda row: row["kept"] == "yes",
+        "goodput", "goodput", {"Failure every, s": "failure every, s", "Runs": "runs"},
+        where=lambda row: row["kept"] == "yes", pivot=("system", format_throughput_kept),
     ),
     "elastic_batch": Table(
-        "method_accuracy --part elastic_batch", "method_accuracy_elastic_batch",
-        {"Workers": "workers", "Optimizer": "optimizer", "Steps": "steps", "Accuracy, %": "accuracy %"},
+        "method_accuracy --part elastic_batch", "method_accuracy_elastic_batch", {"Workers": "workers"},
+        pivot=("optimizer", lambda row: "{accuracy %:.1f} ({steps})".format(**row)),
     ),
     "gangs": Table(
         "gangs", "gangs",
@@ -358,7 +387,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "gang_memory": Table(
         "gangs --part memory", "gangs_memory",
         {"Trainer": "case", "Processes per worker": "ranks", "Plain": "plain", "One worker": "one worker",
-         "Two workers": "two workers", "Larger ratio": "ratio"},
+         "Two workers": "two workers"},
     ),
     "gang_quorums": Table(
         "gangs --part quorums", "gangs_quorums",
@@ -371,14 +400,13 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "overlap_time": Table(
         "overlap", "overlap",
-        {"Link, Mbit/s": "Mbit/s", "Round, s": "a round, s", "With overlap": "with overlap",
-         "Speed-up": "times faster"},
+        {"Link, Mbit/s": "Mbit/s", "Round, s": "a round, s", "With overlap": "with overlap"},
         "Mbit/s",
     ),
     "overlap_accuracy": Table(
         "overlap", "overlap",
         {"Optimizer": "inner", "Local steps": "local steps", "Accuracy, %": "accuracy %",
-         "With overlap": "with overlap", "Points lost": with_error("points lost", "± standard error", 2)},
+         "Points lost with overlap": with_error("points lost", "± standard error", 2)},
         "inner",
     ),
     "compression_accuracy": Table(
@@ -386,8 +414,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "compression_codecs": Table(
         "compression", "compression",
-        {"Codec": "codec", "Relative size": "relative size", "Encode, ms": "encode 10 M, ms",
-         "Decode, ms": "decode 10 M, ms", "Break-even, Gbit/s": "break-even, Gbit/s"},
+        {"Codec": "codec", "Encode, ms": "encode 10 M, ms", "Decode, ms": "decode 10 M, ms",
+         "Break-even, Gbit/s": "break-even, Gbit/s"},
         "codec",
     ),
     "federated_simulation": Table(
@@ -421,7 +449,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "search_finished": Table(
         "search_tables --part tables", "search_tables_finished",
-        {"Method": "method", "Regret": REGRET, "Searches": "searches"},
+        {"Method": "method", "Regret": REGRET},
         where=lambda row: row["budget, trainings"] == 50,
     ),
     "autohas_grid": Table(
@@ -444,7 +472,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "function_throughput": Table(
         "search_throughput --part function", "search_throughput_function",
-        {"System": "system", "Method": "method", "Trials": "trials", "Trials/s": "trials/s", "Process, s": "whole, s"},
+        {"System": "system", "Trials": "trials", "Trials/s": "trials/s", "Process, s": "whole, s"},
+        where=lambda row: row["method"] == "random",
     ),
     "tune_throughput": Table(
         "search_throughput --part tune", "search_throughput_tune",
@@ -464,6 +493,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "controller_load --part ui", "controller_ui",
         {"Page": "page", "Size": "size", "First visit, s": "first_s", "All read, s": "read_s",
          "Later visit, s": "later_s"},
+        where=lambda row: "list" in row["page"] or row["size"] == (100_000 if "steps" in row["page"] else 10_000),
     ),
     "merge_quality": Table(
         "merge_quality", "merge_quality", {"Method": "method"},
@@ -475,9 +505,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
     **{
         f"model_compression_{model}": Table(
             f"model_compression --part {model}", f"model_compression_{model}",
-            {"Method": "method", "Result": "status", "Bytes": "bytes", "Times smaller": "times smaller",
+            {"Method": "method", "Times smaller": "times smaller",
              "Validation, %": lambda row: f"{row['validation %']:.2f}",
              "Test, %": lambda row: row["test %"] and f"{row['test %']:.2f}"},
+            where=lambda row: row["method"] not in SKIPPED_COMPRESSIONS,
         )
         for model in ("mlp", "minilm")
     },
@@ -485,7 +516,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "merge_speed", "merge_speed merge_speed_4",
         {"Method": "method", "Model, GB": "model, GB", "Ripieno, s": "ours, s", "mergekit, s": "mergekit, s",
          "Ripieno, MB": "private, MB", "mergekit, MB": "mergekit private, MB"},
-        "method", note="Add `--part 4` for the 4 GB models.",
+        "method", lambda row: row["model, GB"] > 1 or row["method"] == "uniform",
+        note="Add `--part 4` for the 4 GB models.",
     ),
     "merge_limit": Table(
         "merge_speed --part limit", "merge_speed_limit", {"Program": "program", "Time, s": "s", "MB": "private, MB"},
@@ -497,6 +529,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "scheduler_drawn": Table(
         "scheduler --part drawn --traces FOLDER", "scheduler_drawn", {"Policy": "policy"},
+        where=lambda row: row["policy"] != "las",
         pivot=(lambda row: f"Load {row['load of sampled workloads']}", lambda row: format(row["of las'"], ".2f")),
         note=POLLUX_FOLDER,
     ),
@@ -504,8 +537,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "scheduler --part philly --traces FOLDER", "scheduler_philly_*",
         {"Load": lambda row: str(row["load"]), "Policy": "policy", "Mean wait, min": scaled("mean wait, s", 60),
          "p99 wait, min": scaled("p99 wait, s", 60), "Mean completion, h": scaled("mean completion, s", 3600),
-         "Fairness": "fairness", "Preemptions": "stopped"},
-        note=POLLUX_FOLDER,
+         "Preemptions": "stopped"},
+        where=lambda row: row["policy"] != "backfill", note=POLLUX_FOLDER,
     ),
     "scheduler_idle": Table(
         "scheduler --part idle", "scheduler_idle",
@@ -514,20 +547,17 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "stragglers": Table(
         "stragglers", "stragglers",
-        {"Case": "case", "Back end": "backend", "Samples/s over unbalanced": "gain",
-         "Share of the limit, unbalanced": "unbalanced, of the limit", "Balanced": "balanced, of the limit"},
+        {"Case": "case", "Back end": "backend", "Share of the limit, unbalanced": "unbalanced, of the limit",
+         "Balanced": "balanced, of the limit"},
         having="gain",
-    ),
-    "stragglers_stall": Table(
-        "stragglers", "stragglers",
-        {"Stall, s": "stall, s", "Usual step, s": "usual step, s", "Longest delay of a step, s": "longest delay, s",
-         "Time lost in all, s": "time lost, s"},
-        having="stall, s",
+        remark="With `BackupWorkers`, a {stall, s} s stall of one rank costs {time lost, s} s in all. Steps usually "
+        "take {usual step, s} s, and the longest delay is {longest delay, s} s. The other three do that rank's work, "
+        "so they lose at least a quarter of the stall; under DDP, they lose all of it.",
     ),
     "stragglers_text": Table(
         "stragglers", "stragglers",
-        {"Script": "script", "Ranks": "ranks", "Tokens/s": "tokens/s", "Over unbalanced": "over unbalanced",
-         "Share of the limit": "of the limit", "Peak memory over unbalanced": "memory over unbalanced"},
+        {"Script": "script", "Tokens/s": "tokens/s", "Share of the limit": "of the limit",
+         "Peak memory over unbalanced": "memory over unbalanced"},
         having="script",
     ),
     "stragglers_planning": Table(
