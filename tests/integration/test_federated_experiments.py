@@ -216,7 +216,7 @@ def test_lists_make_a_grid_and_errors_name_the_written_key(make, search):
 def test_a_run_says_in_how_many_rounds_fedlaws_weights_were_kept(run):
     outcome = run(DIGITS, {**SMALL, "rounds": 6, "aggregation": {"fedlaw": {"fine_tune": True}}})
     kept = sum(row["fedlaw_kept"] for row in read_rows(outcome, "rounds.arrow"))
-    assert outcome.metrics["fedlaw_kept_rounds"] == kept > 0
+    assert int(outcome.tags["ripieno.fedlaw_kept_rounds"]) == kept > 0
     assert dict(outcome.rows)["fedlaw kept rounds"].startswith(f"{kept:.0f} of 6")
     titles = [
         chart.title for chart in chart_clients(pa.ipc.open_file(outcome.folder / "results/rounds.arrow").read_all())

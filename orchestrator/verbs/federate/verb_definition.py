@@ -306,11 +306,10 @@ def _write_results(finished: FinishedRun) -> Results:
     rows = [*write_client_metrics(finished.strategy.state.versions, finished.files.results), *written.rows]
     rows = [*_describe_personal(finished), *rows, *finished.strategy.state.versions.weighting.list_warnings()]
     rows = [*rows, *private, *finished.strategy.excluded.rows(), *finished.strategy.state.traffic.rows()]
-    tags = {**lineage.tags, **{f"ripieno.{name}": text for name, text in private}}
+    tags = {**lineage.tags, **written.tags, **{f"ripieno.{name}": text for name, text in private}}
     return Results(
         tags=tags,
         rows=rows,
-        metrics=written.metrics,
         parents=lineage.parents,
         partition_tags=_make_partition_tags(_get_section(finished.spec)),
     )

@@ -31,7 +31,7 @@ def describe_proxy_problems(metrics: Collection[str]) -> Iterator[str]:
 
 
 def count_kept_rounds(rounds: Sequence[Mapping[str, float]]) -> dict[str, float]:
-    """Return the metric KEPT_ROUNDS, or nothing for another rule."""
+    """Return the count KEPT_ROUNDS, or nothing for another rule."""
     flags = [metrics[KEPT] for metrics in rounds if KEPT in metrics]
     return {KEPT_ROUNDS: sum(flags)} if flags else {}
 

@@ -61,7 +61,8 @@ def write_federation(finished: FinishedRun, partition: Tensors) -> Results:
         pairs.append(("clients", f"{population:,} with {samples}{listed}"))
     if "histogram" in partition:
         draw_histogram(partition["histogram"], partition["labels"], folder / "partition.png")
-    return Results(rows=pairs, metrics=count_kept_rounds([row.metrics for row in rounds]))
+    counts = count_kept_rounds([row.metrics for row in rounds])
+    return Results(rows=pairs, tags={f"ripieno.{name}": f"{count:.0f}" for name, count in counts.items()})
 
 
 def _summarize_client_spread(last: Mapping[str, float]) -> Pairs:
