@@ -25,7 +25,7 @@ TOGETHER = "ripieno, together"
 """Each worker trains its clients of a round in one vectorized pass."""
 FLOWER_APP = "ripieno, Flower app"
 FLOWER_APART = ("--no-deps", "flwr==1.42.0", "grpcio-health-checking", "httpcore", "httpx", "iterators", "pycryptodome")
-"""What Ripieno's own environment lacks to import Flower."""
+"""Flower and its dependencies that Ripieno's environment lacks."""
 WARM_UP_ROUNDS = 1
 
 

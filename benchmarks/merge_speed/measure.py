@@ -31,7 +31,7 @@ LOOKED_AT = ("model.layers.0.mlp.up_proj.weight", "model.layers.0.self_attn.q_pr
 """Tensors that are compared with the exact result."""
 
 FASTER = {"uniform": 2, "slerp": 3, "task_arithmetic": 1.2, "model_stock": 1.2, "ties": 5, "dare_ties": 3}
-"""Over mergekit. The cheap methods are bound by reading, hashing and writing, which the part `limit` measures."""
+"""Over mergekit. The part `limit` compares a uniform merge with a bare loop."""
 
 
 def measure(*, quick: bool, part: str = "0.75") -> Report:

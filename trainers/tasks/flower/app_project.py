@@ -1,4 +1,4 @@
-"""What a Flower app's project provides: its run config, and the objects that a spec names in it."""
+"""A Flower app's run config and node config, and imports from its package."""
 
 from __future__ import annotations
 

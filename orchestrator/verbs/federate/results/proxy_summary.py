@@ -1,4 +1,4 @@
-"""What the summary and the comparison table say about a server that learns on a proxy set."""
+"""Summary rows and warnings for the aggregation rules that train on a proxy set."""
 
 from __future__ import annotations
 
@@ -30,17 +30,16 @@ def describe_proxy_problems(metrics: Collection[str]) -> Iterator[str]:
         yield f"federate.proxy has no sample of the classes {lacking}; by default, built-in rules then use FedAvg"
 
 
-def count_kept_rounds(rounds: Sequence[Mapping[str, float]]) -> dict[str, float]:
-    """Return the count KEPT_ROUNDS, or nothing for another rule."""
+def count_kept_rounds(rounds: Sequence[Mapping[str, float]]) -> int | None:
+    """Return the number of rounds that kept FedLAW's weights, or None for another rule."""
     flags = [metrics[KEPT] for metrics in rounds if KEPT in metrics]
-    return {KEPT_ROUNDS: sum(flags)} if flags else {}
+    return int(sum(flags)) if flags else None
 
 
 def summarize_proxy_use(rounds: Sequence[Mapping[str, float]]) -> Pairs:
     """Return summary rows from the metrics of all rounds: whose model FedLAW kept, and the warnings."""
     rows = []
-    if counted := count_kept_rounds(rounds):
-        kept = int(counted[KEPT_ROUNDS])
+    if (kept := count_kept_rounds(rounds)) is not None:
         tuned = sum(bool(metrics.get("fine_tuned")) and not metrics[KEPT] for metrics in rounds)
         others = f"a fine-tuned FedAvg in {tuned:,}, plain FedAvg in {len(rounds) - kept - tuned:,}"
         rows.append((KEPT_ROUNDS.replace("_", " "), f"{kept:,} of {len(rounds):,}; {others}"))

@@ -22,7 +22,11 @@ from ripieno.orchestrator.verbs.federate.results.charts import (
     chart_clients,
     chart_evaluations,
 )
-from ripieno.orchestrator.verbs.federate.results.proxy_summary import count_kept_rounds, summarize_proxy_use
+from ripieno.orchestrator.verbs.federate.results.proxy_summary import (
+    KEPT_ROUNDS,
+    count_kept_rounds,
+    summarize_proxy_use,
+)
 from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import GlobalModel
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import METRIC
 
@@ -61,8 +65,8 @@ def write_federation(finished: FinishedRun, partition: Tensors) -> Results:
         pairs.append(("clients", f"{population:,} with {samples}{listed}"))
     if "histogram" in partition:
         draw_histogram(partition["histogram"], partition["labels"], folder / "partition.png")
-    counts = count_kept_rounds([row.metrics for row in rounds])
-    return Results(rows=pairs, tags={f"ripieno.{name}": f"{count:.0f}" for name, count in counts.items()})
+    kept = count_kept_rounds([row.metrics for row in rounds])
+    return Results(rows=pairs, tags={} if kept is None else {f"ripieno.{KEPT_ROUNDS}": str(kept)})
 
 
 def _summarize_client_spread(last: Mapping[str, float]) -> Pairs:
