@@ -6,7 +6,12 @@ of the task's metrics. A loss is the mean over the seeds and over the three roun
 
 from __future__ import annotations
 
+import multiprocessing
+import os
+import sys
 from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from statistics import fmean
 from typing import Any
 
@@ -19,7 +24,7 @@ from ripieno.trainers import make_deterministic
 
 PART = "default"
 RULES = ("fedavg", "fedlaw", "server_steps")
-SEEDS = (700, 701, 702, 703, 704)
+SEEDS = (900, 901, 902, 903, 904)
 """No choice about the rule was made on these seeds."""
 
 MARKS = (10, 30, 200)
@@ -54,12 +59,13 @@ SETTINGS = (
 
 def compare(quick: bool) -> Report:
     """Compare the rules in every setting. `quick` takes one seed and only the first mark."""
-    make_deterministic(1)
     seeds = SEEDS[:1] if quick else SEEDS
     marks = MARKS[:1] if quick else MARKS
     report = Report("fedlaw", {"quick": quick, "part": PART, "seeds": len(seeds)})
-    for setting in SETTINGS:
-        rows = measure_setting(setting, seeds, marks)
+    spawn = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(len(os.sched_getaffinity(0)), mp_context=spawn) as processes:
+        measured = list(processes.map(partial(measure_setting, seeds=seeds, marks=marks), SETTINGS))
+    for setting, rows in zip(SETTINGS, measured, strict=True):
         report.rows.extend(rows)
         ratios = [rows[0][f"ratio at {mark}"] for mark in marks]
         where = f"{setting.describe_data()}, {setting.proxy} proxy samples"
@@ -74,6 +80,7 @@ def compare(quick: bool) -> Report:
 
 def measure_setting(setting: Setting, seeds: Sequence[int], marks: Sequence[int]) -> list[dict[str, Any]]:
     """Return a row for each rule but FedAvg."""
+    make_deterministic(1)
     by_rule = {rule: [Federation(setting, {"name": rule}, seed) for seed in seeds] for rule in RULES}
     federations = [federation for group in by_rule.values() for federation in group]
     baseline, *others = _measure_losses(federations, marks).view(len(RULES), len(seeds), len(marks))
@@ -94,6 +101,7 @@ def measure_setting(setting: Setting, seeds: Sequence[int], marks: Sequence[int]
                 "fine-tuned rounds": fmean(federation.tuned_rounds for federation in by_rule[rule]),
             }
         )
+    print(f"measured {setting.describe_data()}, {setting.proxy} proxy samples", file=sys.stderr, flush=True)
     return rows
 
 

@@ -255,7 +255,7 @@ def _list_targets(found: Mapping[Cell, float]) -> list[Target]:
             targets.append(Target(name, by_method[variant] - by_method[best], -1.0, "higher"))
         if "server_steps" in by_method:
             above = by_method["fedlaw"] - by_method["server_steps"]
-            targets.append(Target(f"fedlaw over server_steps, {case}", above, -2.0, "higher"))
+            targets.append(Target(f"fedlaw over server_steps, {case}", above, -1.0, "higher"))
         targets.append(Target(f"fedlaw over fedavg, {case}", by_method["fedlaw"] - by_method["fedavg"], -1.0, "higher"))
         name = f"fedawa over the equal shares that it starts from, {case}"
         targets.append(Target(name, by_method["fedawa"] - by_method["fedawa, equal shares"], -1.0, "higher"))

@@ -30,8 +30,8 @@ class FedLaw(Rule, frozen=True):
 
     Exact: zero epochs give FedAvg bit for bit. Floating-point buffers are averaged with λ and never scaled by γ.
     Metrics: gamma, lambda.CLIENT, proxy_loss_before (FedAvg's), proxy_loss_after (the result's), and these flags:
-        fedlaw_kept (the result uses the learned weights), fine_tuned, guarded (the learned weights were dropped, or
-        their γ was), clamped (γ is at its limit) and, only if set, proxy_too_small.
+        fedlaw_kept (the result uses the learned weights), fine_tuned (the server trained it further), guarded (the
+        learned weights were dropped, or their γ was), clamped (γ is at its limit) and, only if set, proxy_too_small.
     Cost: per epoch, a forward and backward pass over the proxy set.
     Source: Li, Lin, Shang, Wu 2023, arXiv:2302.10911, appendix and code, learning γ and λ jointly. We add the limit,
         the guard, the closed-form gradient and the handling of buffers.
@@ -67,8 +67,8 @@ class FedLaw(Rule, frozen=True):
         bool,
         Meta(
             description="if true, the server learns on one half of its own samples (federate.proxy), where it also "
-            "tries fine-tuning, and keeps FedAvg's model unless the loss on the other half confirms a gain. false is "
-            "the published method, which learns on all samples without this check"
+            "tries a few SGD steps and fine-tuning, and keeps FedAvg's model unless the loss on the other half "
+            "confirms a gain. false is the published method, which learns on all samples without this check"
         ),
     ] = True
     fine_tune: Annotated[

@@ -1,8 +1,9 @@
 """FedLAW's choice of a round's model: FedAvg's, the learned mixture, or a fine-tuned one.
 
 The guard uses only the task's loss, and keeps no state. The proxy set is dealt into two fixed, stratified halves. The
-server learns the mixture on the first, and then fine-tunes on it. Each of the two results replaces the best model so
-far if the second half confirms it.
+server makes three candidates on the first: the learned mixture, a few SGD steps from the best model so far, and a
+fine-tuned FedAvg. Each replaces the best model so far if the second half confirms it. Confirmed steps are taken again
+on all samples, because steps on one half in every round overfit it.
 
 γ compounds over the rounds, and only samples whose loss rises with γ bound it. So γ > 1 needs MIN_OBJECTIONS of them.
 It also needs balanced classes: scaling up a model that knows only the class shares slows later rounds.
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from ripieno.trainers.aggregation.aggregation_rule_interface import AggregationResult, Cohort
 from ripieno.trainers.aggregation.fedavg import average_cohort
 from ripieno.trainers.aggregation.fedlaw_weight_optimization import Mixture, learn_mixture
-from ripieno.trainers.aggregation.server_fine_tuning import FineTuning
+from ripieno.trainers.aggregation.server_fine_tuning import FineTuning, ServerSteps
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.federated_server_data import FOLDS, Proxy, is_weighted
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
@@ -80,6 +81,22 @@ def _select_unchecked(rule: FedLaw, cohort: Cohort, proxy: Proxy, fedavg: Candid
 
 def _select_confirmed(rule: FedLaw, cohort: Cohort, proxy: Proxy, fedavg: Candidate) -> Candidate:
     learning, held_out = proxy.halve()
+    mixed = _select_mixture(rule, cohort, proxy, fedavg)
+    kept = mixed
+    steps = ServerSteps(batch_size=rule.batch_size)
+    if held_out.is_better(steps.fine_tune(mixed.weights, learning), mixed.weights, STANDARD_ERRORS):
+        stepped = steps.fine_tune(mixed.weights, proxy)
+        if stepped[PARAMETERS].isfinite().all():
+            kept = mixed._replace(weights=stepped, is_tuned=True)
+    start = mixed if rule.fine_tune else fedavg
+    tuned = FineTuning(batch_size=learning.fit_batch_size(rule.batch_size)).fine_tune(start.weights, learning)
+    if held_out.is_better(tuned, kept.weights, STANDARD_ERRORS):
+        return start._replace(weights=tuned, is_tuned=True)
+    return kept
+
+
+def _select_mixture(rule: FedLaw, cohort: Cohort, proxy: Proxy, fedavg: Candidate) -> Candidate:
+    learning, held_out = proxy.halve()
 
     def confirm(learned: Candidate) -> Candidate:
         is_new = not _are_close(learned.mixture, fedavg.mixture)  # rounding errors can pass a test
@@ -90,10 +107,6 @@ def _select_confirmed(rule: FedLaw, cohort: Cohort, proxy: Proxy, fedavg: Candid
         unscaled = _mix(cohort, Mixture(1.0, kept.mixture.shares))._replace(is_unscaled=True)
         if is_weighted(proxy) or not proxy.has_worse_samples(kept.weights, unscaled.weights, MIN_OBJECTIONS):
             kept = confirm(unscaled)
-    start = kept if rule.fine_tune else fedavg
-    tuned = FineTuning(batch_size=learning.fit_batch_size(rule.batch_size)).fine_tune(start.weights, learning)
-    if held_out.is_better(tuned, kept.weights, STANDARD_ERRORS):
-        return start._replace(weights=tuned, is_tuned=True)
     return kept
 
 
