@@ -6,19 +6,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
 from types import MappingProxyType
-from typing import Any, NamedTuple
 
 from torch import Tensor
 
 _getters: list[Callable[[], FederatedClient]] = []  # not per thread: a backward pass may repeat a forward pass
-
-
-class ClientPlace(NamedTuple):
-    """A client's number from 0, the number of clients, and the arguments of `Task.model`."""
-
-    number: int
-    population: int
-    model: Mapping[str, Any]
 
 
 class FederatedClient:
@@ -33,7 +24,6 @@ class FederatedClient:
     round: int
     _load_weights: Callable[[], dict[str, Tensor]]
     _stored: dict[str, Tensor] | None
-    _place: ClientPlace  # only in `Task.fit_client` and `Task.evaluate_client`
 
     @cached_property
     def start_weights(self) -> Mapping[str, Tensor]:

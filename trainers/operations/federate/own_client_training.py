@@ -19,8 +19,9 @@ from ripieno.trainers.operations.federate.client_state import OWN, enter_client,
 from ripieno.trainers.operations.federate.local_client_training import OWN_TRAINING, SimulatedClient
 from ripieno.trainers.operations.operation_interface import Json, Kind, Outputs
 from ripieno.trainers.rng_seeding import derive_seed
+from ripieno.trainers.tasks.client_place import ClientPlace, provide_place
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.federated_client import ClientPlace, FederatedClient
+from ripieno.trainers.tasks.federated_client import FederatedClient
 from ripieno.trainers.tasks.metric_accumulation import MAX_NAME_LENGTH, SAMPLES
 from ripieno.trainers.tensors.deterministic_sums import squared_distance
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
@@ -115,8 +116,11 @@ def _enter(request: OwnClientParams, weights: Tensors, state: Tensors, context: 
     model.load(weights)
     round_ = request.round or request.step
     seeded = context.for_work(derive_seed(round_, f"client {request.client}", 0))
-    with seeded.randomness(), enter_client(request.client, round_, model, weights, state) as client:
-        client._place = ClientPlace(*request.own_training, request.model)
+    with (
+        seeded.randomness(),
+        provide_place(ClientPlace(*request.own_training, request.model)),
+        enter_client(request.client, round_, model, weights, state) as client,
+    ):
         yield client
 
 

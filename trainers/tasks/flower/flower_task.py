@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 from ripieno.trainers.errors import FlowerAppInvalid
+from ripieno.trainers.tasks.client_place import get_client_place
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.federated_client import FederatedClient, get_federated_client
 from ripieno.trainers.tasks.flower.app_project import build_run_config, import_from_app, read_node_config
@@ -101,7 +102,7 @@ class FlowerTask(Task):
             The client's weights, `num_examples` and metrics.
         """
         client, node = self._enter_node()
-        config = self._build_config("fit_config", client._place.model.get("fit_config"), client.round)
+        config = self._build_config("fit_config", get_client_place().model.get("fit_config"), client.round)
         result = node.fit(read_arrays(model), config, client.round)
         client.state.clear()
         if (state := node.export_state()) is not None:
@@ -119,7 +120,7 @@ class FlowerTask(Task):
             The client's `num_examples`, and its metrics with the loss.
         """
         client, node = self._enter_node()
-        config = self._build_config("evaluate_config", client._place.model.get("evaluate_config"), client.round)
+        config = self._build_config("evaluate_config", get_client_place().model.get("evaluate_config"), client.round)
         result = node.evaluate(read_arrays(model), config, client.round)
         state = node.export_state()
         if state is not None and not torch.equal(state, client.previous_state.get(STATE, state[:0]).cpu()):
@@ -127,9 +128,9 @@ class FlowerTask(Task):
         return result
 
     def _enter_node(self) -> tuple[FederatedClient, FlowerNode]:
+        index, population, arguments = get_client_place()
         client = get_federated_client()
         assert client is not None
-        index, population, arguments = client._place
         return client, self._make_node(index, population, arguments.get("run_config"), client.previous_state.get(STATE))
 
     def _make_node(self, index: int, population: int, overrides: Any, state: Tensor | None) -> FlowerNode:
