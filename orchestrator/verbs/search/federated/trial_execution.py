@@ -118,19 +118,27 @@ def run_federated_trial(inputs: Mapping[str, Tensors], params: Mapping[str, Json
     if request.last and request.tested:
         if not on_clients and settings.client_evaluation:
             final |= simulation.evaluate_clients()
-        excluded, unusable = simulation.strategy.excluded, simulation.strategy.state.unusable
-        final["unusable_clients"] = float(unusable if isinstance(unusable, int) else len(unusable))
-        lost = "failed_updates" if settings.own_training else "diverged_updates"
-        final[lost] = sum(excluded.times.values()) + excluded.others - final["unusable_clients"]
-        for label, reason in excluded.rows()[:1] if settings.own_training else ():
-            logging.getLogger("ripieno").warning("warning: %s: %s", label, reason)
-        final |= simulation.progress.proxy_problems
-        if simulation.progress.kept_rounds is not UNSET:
-            final[KEPT_ROUNDS] = simulation.progress.kept_rounds
+        final |= _report_rounds(simulation)
         metrics |= {FINAL + name: value for name, value in final.items()}
     if "beaten" in metrics:
         return {}, metrics
     return {"weights": weights, **({} if request.last else {"optimizer": simulation.export()})}, metrics
+
+
+def _report_rounds(simulation: _Simulation) -> dict[str, float]:
+    """Return the lost clients and updates of all rounds, and the use of the proxy set. Warn of a failed client."""
+    own_training = simulation.strategy.settings.own_training
+    excluded = simulation.strategy.excluded
+    unusable = simulation.strategy.state.unusable
+    report = {"unusable_clients": float(unusable if isinstance(unusable, int) else len(unusable))}
+    lost = "failed_updates" if own_training else "diverged_updates"
+    report[lost] = sum(excluded.times.values()) + excluded.others - report["unusable_clients"]
+    for label, reason in excluded.rows()[:1] if own_training else ():
+        logging.getLogger("ripieno").warning("warning: %s: %s", label, reason)
+    report |= simulation.progress.proxy_problems
+    if simulation.progress.kept_rounds is not UNSET:
+        report[KEPT_ROUNDS] = simulation.progress.kept_rounds
+    return report
 
 
 def _build_strategy(request: FederatedTrialParams, context: Context) -> Federation | BufferedFederation:
