@@ -43,6 +43,11 @@ class Abbreviated(Named):
         return {"acc": metrics["accuracy"], "loss": metrics["loss"]}
 
 
+class OwnTraining(Named):
+    def fit_client(self, model: nn.Module, data: Any) -> tuple[Mapping[str, Any], int, Mapping[str, Any]]:
+        return model.state_dict(), len(data), {"class_worst": 0.5}
+
+
 TRAINING = {"workers": 1, "batch_size": 260, "optimizer": {"name": "sgd", "lr": 0.5}}
 AUTOHAS = {"autohas": {"updates": 4, "candidates": 2, "steps": 2, "weights": "kept"}}
 RATES = {"optimizer.lr": {"choice": [0.001, 0.03, 0.5]}}
@@ -102,3 +107,22 @@ def test_the_summary_names_a_default_metric_and_an_inferred_direction(tmp_path: 
         "loss, lower is better (train.early_stopping)",
         "acc, higher is better (train.learning_rate_plateau)",
     }
+
+
+def test_a_table_never_shows_the_best_clients_as_the_worst(tmp_path: Path) -> None:
+    federate = {"workers": 1, "clients": 3, "rounds": 1, "aggregation": "fedavg", "personal": ["3.*"]}
+    search = {"method": "grid", "space": {"federate.local.steps": {"choice": [1, 3]}}}
+    named = run(tmp_path, Named, {"federate": federate, "search": search})
+    renamed = run(tmp_path, Renamed, {"federate": federate, "search": {**search, "metric": "error", "mode": "max"}})
+    assert "worst" in (named.folder / "results/table.md").read_text()
+    assert "worst" not in (renamed.folder / "results/table.md").read_text()
+    assert "lowest accuracy" in dict(named.rows)["worst clients"]
+    assert "highest error" in dict(renamed.rows)["worst clients"], "table.csv still has the column"
+
+
+def test_a_clients_metric_may_be_named_like_a_statistic(tmp_path: Path) -> None:
+    outcome = run(
+        tmp_path, OwnTraining, {"federate": {"workers": 1, "clients": 2, "rounds": 1, "aggregation": "fedavg"}}
+    )
+    assert "not written" not in dict(outcome.rows)
+    assert (outcome.folder / "results/partition.arrow").exists()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -72,6 +72,7 @@ def write_federation(finished: FinishedRun, partition: Tensors) -> Results:
 def _summarize_client_spread(last: Mapping[str, float]) -> Pairs:
     """Summarize the spread of client metrics in the last round, if it had enough clients."""
     names = [name.removesuffix(WORST) for name in last if name.endswith(WORST)]
+    names = [name for name in names if f"{name}_q50" in last]  # a task's own metric may end in WORST too
     return [
         (
             f"client {name.replace('_', ' ')}",
@@ -79,6 +80,12 @@ def _summarize_client_spread(last: Mapping[str, float]) -> Pairs:
         )
         for name in names
     ]
+
+
+def describe_worst_clients(metrics: Iterable[str]) -> Pairs:
+    """Return a row on which end of each metric the `_worst` values average, since that follows from its name."""
+    ends = ", ".join(f"{_name_worst_end(name)} {name}" for name in metrics if infer_direction(name))
+    return [("worst clients", f"those with the {ends}")] if ends else []
 
 
 def _name_worst_end(metric: str) -> str:
@@ -141,8 +148,7 @@ def write_client_metrics(versions: GlobalModel, folder: Path) -> Pairs:
     draw_charts(chart_client_metrics(table), folder / "client_metrics.png")
     reasons = [f"{client}: {reason[:MAX_REASON_CHARACTERS]}" for client, reason in failures[:MAX_LISTED]]
     overflow = [f"and {len(failures) - MAX_LISTED:,} more"] if len(failures) > MAX_LISTED else []
-    ends = ", ".join(f"{_name_worst_end(name)} {name}" for name in columns if infer_direction(name))
-    pairs = [("worst clients", f"those with the {ends}")] if ends and answers else []
+    pairs = describe_worst_clients(columns) if answers else []
     return [*pairs, ("not evaluated", "; ".join([*reasons, *overflow]))] if failures else pairs
 
 

@@ -20,10 +20,11 @@ from ripieno.orchestrator.result_files.png_charts import draw_charts
 from ripieno.orchestrator.result_files.result_writer_interface import Pairs
 from ripieno.orchestrator.searching.search_space import Choice
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
-from ripieno.orchestrator.searching.trial_score import to_score
+from ripieno.orchestrator.searching.trial_score import infer_direction, to_score
 from ripieno.orchestrator.spec import Search
 from ripieno.orchestrator.spec.federated_search import PREFIX, SEED
 from ripieno.orchestrator.verbs.federate.results.proxy_summary import describe_proxy_problems
+from ripieno.orchestrator.verbs.federate.results.tables import WORST, describe_worst_clients
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
 
 CURVES = "curves.arrow"
@@ -94,7 +95,9 @@ def write_comparison(search: Search, trials: Sequence[Trial], folder: Path, uses
             numbers = [number for name in columns for number in _compute_statistics(found.get(name, []))]
             writer.writerow([*cell.labels, *counts, *numbers, cell.describe_problems()])
     metric = search.metric
-    shown = [name for name in (f"test_{metric}", f"personal_{metric}", f"personal_{metric}_worst") if name in columns]
+    # the clients choose the worst end by the name, which may contradict `search.mode`
+    worst = [f"personal_{metric}{WORST}"] if infer_direction(metric) == search.direction else []
+    shown = [name for name in (f"test_{metric}", f"personal_{metric}", *worst) if name in columns]
     shown = shown or [f"validation_{metric}"]
     rows = [[*names, *(name.replace("_", " ") for name in shown), f"rounds to {target:.4g}", f"MB to {target:.4g}"]]
     for cell, found in zip(cells, samples, strict=True):
@@ -119,7 +122,14 @@ def write_comparison(search: Search, trials: Sequence[Trial], folder: Path, uses
     printed = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows[:MAX_PRINTED]]
     where = "mean ± standard deviation over the seeds; see results/table.{csv,md,tex} and curves.png"
     best = [("", "the metrics and the model above are those of the best single trial")] if seeds > 1 else []
-    return [*best, ("target", reached), ("table", where), *(("", line) for line in (*printed, *notes[:MAX_PRINTED]))]
+    lines = [("", line) for line in (*printed, *notes[:MAX_PRINTED])]
+    return [*best, ("target", reached), *describe_worst_clients(_list_worst_metrics(columns)), ("table", where), *lines]
+
+
+def _list_worst_metrics(columns: Sequence[str]) -> list[str]:
+    """Return the task's metrics for which there is a column of the worst clients."""
+    found = (re.fullmatch(f"(?:clients|personal)_(.+){WORST}", name) for name in columns)
+    return [*dict.fromkeys(match[1] for match in found if match)]
 
 
 def _group_trials(search: Search, trials: Sequence[Trial]) -> tuple[list[str], list[Cell]]:
