@@ -139,7 +139,9 @@ def _check_metrics(stage: _Stage, planned: StageDryRun, task: str, known: frozen
                 f"is {metric}, which {task}.metrics() does not return{suggestion} Allowed: {', '.join(sorted(known))}."
             )
             error = reject((*section, "metric"), why, stage.task)
-            yield error if "metric" in chosen.model_fields_set or LOSS not in known else error._replace(fallback=LOSS)
+            # with `mode: max`, the loss would select the worst model
+            uses_loss = "metric" not in chosen.model_fields_set and chosen.mode != "max" and LOSS in known
+            yield error._replace(fallback=LOSS) if uses_loss else error
         elif chosen.mode is None and infer_direction(metric) is None:
             why = (
                 f"is not set, and the metric's name {metric} does not show whether higher or lower is better. Set it "

@@ -154,6 +154,13 @@ def test_a_task_without_accuracy_is_selected_by_loss_by_default(tmp_path: Path) 
     assert [(by.metric, by.direction) for by in (found.merge, found.then[0].search)] == [("loss", "min")] * 2
 
 
+def test_the_default_loss_is_never_maximized(tmp_path: Path) -> None:
+    search = VERBS["search"]["search"]
+    (message,) = problems("Price", tmp_path, search={**search, "mode": "max"})
+    assert "search.metric" in message
+    assert problems("Price", tmp_path, search={**search, "mode": "min"}) == []
+
+
 @pytest.mark.parametrize("metric", ["recall", "auc", "loss"])
 def test_selection_may_use_a_whole_split_metric(metric: str, tmp_path: Path) -> None:
     search = {**VERBS["search"]["search"], "metric": metric}
