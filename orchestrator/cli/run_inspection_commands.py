@@ -168,8 +168,12 @@ def list_(
     """List runs, newest first."""
     from ripieno.orchestrator.cli.run_output_formatting import render_runs
     from ripieno.orchestrator.cli.terminal_output import print_blocks
-    from ripieno.orchestrator.replay.run_status import filter_runs, rank_runs, read_status_or_damage
-    from ripieno.orchestrator.searching.trial_score import infer_direction
+    from ripieno.orchestrator.replay.run_status import (
+        filter_runs,
+        find_ranking_direction,
+        rank_runs,
+        read_status_or_damage,
+    )
     from ripieno.orchestrator.storage.run_lookup import list_run_folders
 
     conditions = _parse_conditions(where or ())
@@ -201,7 +205,8 @@ def list_(
     if runs:
         print_blocks(render_runs(runs[:max_shown], best))
     if runs and best:
-        print(f"sorted by {best}, {'lowest' if infer_direction(best) == 'min' else 'highest'} first")
+        direction = find_ranking_direction(runs, best)
+        print(f"sorted by {best}, {'lowest' if direction.mode == 'min' else 'highest'} first: {direction.text}")
     if runs and hidden:
         print(f"and {hidden:,} more; use --all to list them")
     if (best or where) and not (runs or queued):

@@ -15,7 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from ripieno.orchestrator.core.event_and_action_types import Cause
-from ripieno.orchestrator.replay.run_status import Run
+from ripieno.orchestrator.replay.run_status import Run, find_metric_name
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import DEFAULT_STATE
 from ripieno.orchestrator.summary.late_worker_results import compute_quantiles
@@ -187,9 +187,8 @@ def render_runs(runs: Iterable[Run], metric_: str = "") -> RenderableType:
         table.add_column(name, justify="right" if name == "took" else "left", no_wrap=name not in ("task", "result"))
     for run in runs:
         outcome = run.outcome
-        result = run.failure or format_headline(
-            {name: value for name, value in run.metrics.items() if name.endswith(metric_)}
-        )
+        shown = find_metric_name(run, metric_) if metric_ else ""
+        result = run.failure or format_headline({shown: run.metrics[shown]} if shown else run.metrics)
         table.add_row(
             run.name,
             render_status(run.status),

@@ -14,7 +14,8 @@ import psutil
 from ripieno.orchestrator.errors import JournalDamaged, JournalHeld
 from ripieno.orchestrator.journal.lock import JournalLock, LockHolder, read_lock_holder
 from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.searching.trial_score import infer_direction
+from ripieno.orchestrator.replay.metric_direction import Direction, find_direction
+from ripieno.orchestrator.searching.trial_score import to_score
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import get_start_time_s, list_run_folders
 from ripieno.orchestrator.storage.safe_file_writes import private_files, read_file, write_durably
@@ -155,12 +156,20 @@ def list_all_runs(state: Path) -> list[Run]:
 
 
 def rank_runs(runs: Iterable[Run], metric: str) -> list[Run]:
-    """Return the runs that have a metric, best first: ascending for a loss, otherwise descending.
+    """Return the runs that have a metric, best first, or highest first if its direction is unknown."""
+    found = [(run.metrics[name], run) for run in runs if (name := find_metric_name(run, metric))]
+    mode = find_ranking_direction([run for _, run in found], metric).mode or "max"
+    return [run for _, run in sorted(found, key=lambda pair: -to_score(pair[0], mode))]
 
-    A bare name such as `accuracy` matches the test metric first, then the validation metric.
-    """
-    found = [(value, run) for run in runs if (value := _get_metric(run, metric)) is not None]
-    return [run for _, run in sorted(found, key=lambda pair: pair[0], reverse=infer_direction(metric) != "min")]
+
+def find_ranking_direction(runs: Iterable[Run], metric: str) -> Direction:
+    """Return a metric's direction according to the runs that have it."""
+    return find_direction(metric, (run.spec for run in runs if find_metric_name(run, metric)))
+
+
+def find_metric_name(run: Run, metric: str) -> str:
+    """Return the run's name for a metric, or "". `accuracy` means the test metric, or else the validation metric."""
+    return next((name for name in (f"test_{metric}", f"validation_{metric}", metric) if name in run.metrics), "")
 
 
 def filter_runs(runs: Iterable[Run], conditions: Mapping[str, object]) -> list[Run]:
@@ -178,8 +187,3 @@ def get_spec_value(spec: Mapping[str, Any], key: str) -> object:
     for part in key.split("."):
         value = value.get(part) if isinstance(value, Mapping) else None
     return value
-
-
-def _get_metric(run: Run, metric: str) -> float | None:
-    named = (run.metrics.get(name) for name in (f"test_{metric}", f"validation_{metric}", metric))
-    return next((value for value in named if value is not None), None)

@@ -12,13 +12,12 @@ from typing import Any
 from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.html_report.run_charts_and_metrics import SINGLE_MODEL_VERBS, chart_learning
 from ripieno.orchestrator.result_files.chart_types import PALETTE, Chart
-from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.text_formatting import format_duration, rank_metric
 from ripieno.orchestrator.ui.blocks import Cell, Header, Heading, Link, Notice, PageContent, Table
 from ripieno.orchestrator.ui.page_url import PageUrl, link_run
 from ripieno.orchestrator.ui.run_data_cache import READ_S, Source
-from ripieno.orchestrator.ui.run_index import RunRecord
+from ripieno.orchestrator.ui.run_index import RunRecord, find_metric_direction
 from ripieno.orchestrator.ui.tables import format_value
 
 MAX_RUNS = len(PALETTE)
@@ -53,7 +52,7 @@ def collect_comparison(source: Source, url: PageUrl) -> PageContent:
     sections = {
         "heading": heading,
         "problem": Notice("\n".join(problems)) if problems else None,
-        "results": Table("Results", [Header("result"), *headers], list(_list_results(runs))),
+        "results": Table("Results", [Header("result"), *headers, Header("direction")], list(_list_results(runs))),
         "settings": Table("Settings that differ", [Header("key"), *headers], settings)
         if settings
         else Notice("The runs have the same spec.", style="info"),
@@ -63,16 +62,19 @@ def collect_comparison(source: Source, url: PageUrl) -> PageContent:
 
 
 def _list_results(runs: Sequence[RunRecord]) -> Iterator[Sequence[Cell]]:
-    yield [Cell("status"), *(Cell(badge=run.status) for run in runs)]
+    yield [Cell("status"), *(Cell(badge=run.status) for run in runs), Cell()]
     outcomes = (run.stored.outcome if run.stored else None for run in runs)
-    yield [Cell("duration"), *(Cell(format_duration(outcome.elapsed_s) if outcome else "–") for outcome in outcomes)]
+    durations = (Cell(format_duration(outcome.elapsed_s) if outcome else "–") for outcome in outcomes)
+    yield [Cell("duration"), *durations, Cell()]
     for name in sorted({name for run in runs for name in run.metrics}, key=rank_metric):
-        values, direction = [run.metrics.get(name) for run in runs], infer_direction(name)
+        values = [run.metrics.get(name) for run in runs]
+        direction = find_metric_direction(runs, name)
         known = {value for value in values if value is not None and isfinite(value)}
-        best = [min(known) if direction == "min" else max(known)] if direction and len(known) > 1 else []
+        best = [min(known) if direction.mode == "min" else max(known)] if direction.mode and len(known) > 1 else []
         yield [
             Cell(name),
             *(Cell(format_value(value) or "–", badge="best" if value in best else "") for value in values),
+            Cell(direction.text),
         ]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from threading import Lock
@@ -14,6 +14,7 @@ from typing import NamedTuple
 from ripieno.orchestrator.client.response_types import SubmittedRun, parse_run_info
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
 from ripieno.orchestrator.client.web_ui_calls import UiClient
+from ripieno.orchestrator.replay.metric_direction import Direction, find_direction
 from ripieno.orchestrator.replay.run_status import Run, read_status_or_damage
 from ripieno.orchestrator.text_formatting import format_task
 
@@ -64,6 +65,11 @@ def combine_records(name: str, stored: Run | None, queued: SubmittedRun | None) 
             status, why = stored.status, ""
     metrics = stored.metrics if stored else {}
     return RunRecord(name, status, user, task.rpartition(":")[2] or "files", created_s, why, metrics, stored, queued)
+
+
+def find_metric_direction(runs: Iterable[RunRecord], metric: str) -> Direction:
+    """Return a final metric's direction according to the runs that have it."""
+    return find_direction(metric, (run.stored.spec for run in runs if run.stored and metric in run.metrics))
 
 
 class RunIndex:

@@ -13,7 +13,6 @@ from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.progress import Frame
 from ripieno.orchestrator.progress.text_and_json_output import STARTING
 from ripieno.orchestrator.replay.run_status import get_spec_value
-from ripieno.orchestrator.searching.trial_score import infer_direction
 from ripieno.orchestrator.text_formatting import (
     format_count,
     format_duration,
@@ -24,7 +23,7 @@ from ripieno.orchestrator.text_formatting import (
 from ripieno.orchestrator.ui.blocks import Cell, Heading, Link, Notice, PageContent, Table, Tabs
 from ripieno.orchestrator.ui.page_url import PageUrl, link_run
 from ripieno.orchestrator.ui.run_data_cache import READ_S, RunObserver, Source
-from ripieno.orchestrator.ui.run_index import RunRecord
+from ripieno.orchestrator.ui.run_index import RunRecord, find_metric_direction
 from ripieno.orchestrator.ui.tables import Column, build_search, build_sorted_table, format_age, search_items
 
 STATUSES = (
@@ -70,6 +69,9 @@ def collect_run_list(source: Source, url: PageUrl) -> PageContent:
     ]
     users, metrics = sorted({run.user for run in records}), {name for run in records for name in run.metrics}
     shown = [run for run in found if run.status == status] if status else found
+    metric = url.get("metric")
+    direction = find_metric_direction(shown if metric else (), metric)
+    descends = direction.mode != "min"
     nothing = Notice("No run matches the search and the filters.", "No runs found", "empty", Link("Show all runs", "/"))
     sections |= {
         "search": build_search(
@@ -80,7 +82,10 @@ def collect_run_list(source: Source, url: PageUrl) -> PageContent:
             metric=("Rank by…", sorted(metrics, key=rank_metric)),
         ),
         "statuses": Tabs("Status", [Link(f"all {len(found):,}", url.link(status=""), not status), *chips], "chips"),
-        "runs": _build_table(source, url, shown, any(users), is_reachable=not problem) if shown else nothing,
+        "direction": Notice(f"{metric}: {direction.text}.", style="info") if metric and shown else None,
+        "runs": _build_table(source, url, shown, any(users), descends=descends, is_reachable=not problem)
+        if shown
+        else nothing,
     }
     return PageContent(sections, None, complete)
 
@@ -96,11 +101,11 @@ def _look_up(run: RunRecord, key: str) -> object:
 
 
 def _build_table(
-    source: Source, url: PageUrl, runs: Sequence[RunRecord], has_users: bool, *, is_reachable: bool
+    source: Source, url: PageUrl, runs: Sequence[RunRecord], has_users: bool, *, descends: bool, is_reachable: bool
 ) -> Table:
     now_s, metric = time.time(), url.get("metric")
     runs = sorted(runs, key=lambda run: (RANKS.get(run.status, 0), run.created_s), reverse=True)
-    frames, descends = _follow_local_runs(source, runs), infer_direction(metric) != "min"
+    frames = _follow_local_runs(source, runs)
 
     def describe(run: RunRecord) -> Cell:
         why, frame = run.why, frames.get(run.name)
