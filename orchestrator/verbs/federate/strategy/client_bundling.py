@@ -1,14 +1,14 @@
 """Bundles: several simulated clients in one work item, each trained exactly as it would be alone.
 
-A bundle saves the overhead of work items, but is dealt before its clients' times are known. A round is therefore
-bundled only if the previous round's times predict that it ends sooner. The weights do not depend on that choice.
+A bundle saves the overhead of work items, but is dealt before its clients' times are known. Bundles therefore come in
+waves that shrink, so that a worker that is ahead takes more of the small ones. A round is bundled only if the previous
+round's times predict that it ends sooner. The weights do not depend on that choice.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from heapq import heapreplace
-from math import ceil
 from typing import Any
 
 from msgspec import Struct
@@ -21,9 +21,17 @@ BUNDLE = "local_update_bundle"
 OVERHEAD_S = 0.002
 """The time that a worker loses between two work items."""
 
+MIN_PACE_S = 1e-12  # a coarse clock can report no time at all
 MIN_SAVING = 0.03
 MAX_BUNDLE_S = 1.0  # bounds the work that a lost worker takes with it
 MAX_BUNDLE_CLIENTS = 250
+
+WAVE_SHARE = 0.75
+"""A wave keeps the slowest worker busy for this part of the round's remaining time."""
+
+LAST_WAVE_S = 10 * OVERHEAD_S
+"""With less time left, a further wave would cost more than it could balance."""
+
 SIMILAR = 1.25
 """If sizes are not known in advance, clients count as equal while the largest is at most this many smallest ones."""
 
@@ -65,11 +73,30 @@ class ClientBundling(Struct):
             return ()
         costs = {client: 1.0 if equal_steps else sizes[int(client)] if sizes else self.largest for client in clients}
         paces_s = sorted(self.paces_s.values(), reverse=True)
-        needed = max(sum(costs.values()) * paces_s[0] / MAX_BUNDLE_S, len(clients) / MAX_BUNDLE_CLIENTS)
-        bundles = _deal(costs, min(len(clients), len(workers) * ceil(needed / len(workers))))
+        bundles = [bundle for wave in _split_into_waves(costs, paces_s) for bundle in _deal(wave, len(workers))]
         bundled_s = _predict_round_s((sum(map(costs.__getitem__, bundle)) for bundle in bundles), paces_s)
         is_faster = bundled_s < (1 - MIN_SAVING) * _predict_round_s(costs.values(), paces_s)
         return bundles if is_faster and len(bundles) < len(clients) else ()
+
+
+def _split_into_waves(costs: Mapping[str, float], paces_s: Sequence[float]) -> Iterator[dict[str, float]]:
+    """Yield the clients, largest first, in waves of one bundle per worker. `paces_s` starts with the slowest."""
+    workers = len(paces_s)
+    slowest_s = max(paces_s[0], MIN_PACE_S)
+    speed = sum(1 / max(pace_s, MIN_PACE_S) for pace_s in paces_s)
+    left = sum(costs.values())
+    waiting = sorted(costs, key=costs.__getitem__)
+    while waiting:
+        left_s = left / speed
+        is_last = left_s <= LAST_WAVE_S
+        room = workers * min(WAVE_SHARE * left_s, MAX_BUNDLE_S) / slowest_s
+        wave: dict[str, float] = {}
+        while waiting and len(wave) < workers * MAX_BUNDLE_CLIENTS and (is_last or room > 0 or len(wave) < workers):
+            client = waiting.pop()
+            wave[client] = costs[client]
+            room -= costs[client]
+            left -= costs[client]
+        yield wave
 
 
 def _deal(costs: Mapping[str, float], count: int) -> list[list[str]]:
