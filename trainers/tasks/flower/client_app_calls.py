@@ -21,22 +21,15 @@ from flwr.app import (
     RecordDict,
 )
 from flwr.clientapp import ClientApp
-from flwr.common import (
-    Code,
-    EvaluateIns,
-    FitIns,
-    GetParametersIns,
-    MessageTypeLegacy,
-    Parameters,
-    ndarrays_to_parameters,
-    parameters_to_ndarrays,
-)
+from flwr.common import Code, EvaluateIns, FitIns, GetParametersIns, MessageTypeLegacy, Parameters
 from flwr.compat.common import recorddict_compat
 from torch import Tensor
 
 from ripieno.trainers.errors import ClientCannotEvaluate, ClientResultInvalid
+from ripieno.trainers.tasks.flower.npy_encoding import decode_npy, encode_npy
 
 EXAMPLES = "num-examples"
+NPY = "numpy.ndarray"  # Flower's name for that format
 RECORD_TYPES = {"arrays": ArrayRecord, "config": ConfigRecord, "metrics": MetricRecord}
 
 
@@ -123,20 +116,28 @@ class FlowerNode:
 def convert_arrays(given: Any) -> dict[str, Tensor]:
     """Copy `Parameters`, an `ArrayRecord`, a state dict or a list of arrays. Unnamed arrays are numbered from 0."""
     if isinstance(given, Parameters):
-        given = parameters_to_ndarrays(given)
+        return {str(number): torch.from_numpy(decode_npy(data)) for number, data in enumerate(given.tensors)}
     pairs = given.items() if isinstance(given, Mapping) else enumerate(given)
-    return {
-        str(name): torch.as_tensor(array.numpy() if isinstance(array, Array) else array).detach().clone()
-        for name, array in pairs
-    }
+    return {str(name): _to_tensor(array) for name, array in pairs}
+
+
+def _to_tensor(array: Any) -> Tensor:
+    if isinstance(array, Array):
+        return torch.from_numpy(decode_npy(array.data) if array.stype == NPY else array.numpy())
+    return torch.as_tensor(array).detach().clone()
+
+
+def _to_array(tensor: Tensor) -> Any:
+    values = tensor.numpy(force=True)
+    return Array(values.dtype.name, values.shape, NPY, encode_npy(values))
 
 
 def _to_parameters(weights: Mapping[str, Tensor]) -> Any:
-    return ndarrays_to_parameters([tensor.numpy(force=True) for tensor in weights.values()])
+    return Parameters([encode_npy(tensor.numpy(force=True)) for tensor in weights.values()], NPY)
 
 
 def _build_content(weights: Mapping[str, Tensor], config: Mapping[str, Any], round_: int) -> Any:
-    arrays = ArrayRecord({name: Array(tensor.numpy(force=True)) for name, tensor in weights.items()})
+    arrays = ArrayRecord({name: _to_array(tensor) for name, tensor in weights.items()})
     return RecordDict({"arrays": arrays, "config": ConfigRecord({**config, "server-round": round_})})
 
 
