@@ -23,7 +23,10 @@ WITHIN_S = 1200.0
 PFL, FLOWER = ("pfl==0.6.0", "torch==2.13.0"), ("flwr[simulation]==1.42.0", "torch==2.13.0")
 TOGETHER = "ripieno, together"
 """Each worker trains its clients of a round in one vectorized pass."""
+ALONE = "ripieno, unbundled"
+"""Each client is a work item of its own."""
 FLOWER_APP = "ripieno, Flower app"
+FLOWER_LOOPS = "plain loops, Flower app"
 FLOWER_APART = ("--no-deps", "flwr==1.42.0", "grpcio-health-checking", "httpcore", "httpx", "iterators", "pycryptodome")
 """Flower and its dependencies that Ripieno's environment lacks."""
 WARM_UP_ROUNDS = 1
@@ -66,9 +69,9 @@ def run(system: str, model: str, rounds: int, cores: int, folder: Path) -> Timin
 
 
 def _list_import_paths(system: str) -> Sequence[Path]:
-    if system == FLOWER_APP:
+    if system in (FLOWER_APP, FLOWER_LOOPS):
         return [HERE, ROOT, *ensure_environment("flower-apart", *FLOWER_APART).parent.glob("lib/*/site-packages")]
-    return [HERE, ROOT] if system in ("ripieno", TOGETHER) else [HERE]
+    return [HERE, ROOT] if system.startswith("ripieno") else [HERE]
 
 
 def _build_command(system: str, model: str, rounds: int, cores: int, folder: Path) -> Sequence[str]:
@@ -78,6 +81,8 @@ def _build_command(system: str, model: str, rounds: int, cores: int, folder: Pat
             return [sys.executable, "-m", "ripieno", "run", str(spec), "--json"]
         case "plain loops":
             return [sys.executable, str(HERE / "plain_loop.py")]
+        case _ if system == FLOWER_LOOPS:
+            return [sys.executable, str(HERE / "flower_plain_loop.py")]
         case "pfl-research":
             torchrun = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={cores}"]
             return [str(ensure_environment("pfl", *PFL) / "python"), *torchrun, str(HERE / "pfl_baseline.py")]
@@ -106,6 +111,8 @@ def _write_spec(system: str, model: str, rounds: int, cores: int, folder: Path) 
         federate |= {"local": local, "model": {"name": model}}
     if system == TOGETHER:
         federate["together"] = -(-model_and_data.A_ROUND[model] // cores)
+    if system == ALONE:
+        federate["together"] = 1
     task = "flower_app:app" if system == FLOWER_APP else "ripieno_task:Problem"
     spec = {"task": task, "federate": federate, "tracking": {"enabled": False}}
     shutil.copy(HERE / "ripieno_task.py", folder)

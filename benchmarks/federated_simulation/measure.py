@@ -6,6 +6,7 @@ shuffled order. Ripieno is `ripieno run` with its journal, final evaluation and 
 MLflow. It has its default settings. For the small model, it also runs with `together`, and with Flower's client app.
 
 - plain loops: one per core, without communication; an upper bound for PyTorch.
+- unbundled: `together: 1`, which the default must not be slower than.
 - clients/s: over all rounds but the first.
 - whole, s: from process start to exit.
 """
@@ -23,7 +24,17 @@ from statistics import median
 from typing import Any
 
 from benchmarks.federated_simulation import model_and_data
-from benchmarks.federated_simulation.launch import FLOWER, FLOWER_APP, PFL, TOGETHER, SystemFailed, Timing, run
+from benchmarks.federated_simulation.launch import (
+    ALONE,
+    FLOWER,
+    FLOWER_APP,
+    FLOWER_LOOPS,
+    PFL,
+    TOGETHER,
+    SystemFailed,
+    Timing,
+    run,
+)
 from benchmarks.harness import Report, Target
 
 MODELS: Mapping[str, Mapping[str, int]] = {
@@ -31,10 +42,10 @@ MODELS: Mapping[str, Mapping[str, int]] = {
     "cnn": {"rounds": 3, "quick": 2},  # a round takes six seconds
     "small": {"rounds": 8, "quick": 4},
 }
-SYSTEMS = ("ripieno", "plain loops", "pfl-research", "Flower")
-SMALL_SYSTEMS = (*SYSTEMS, TOGETHER, FLOWER_APP)
-REPETITIONS, QUICK = 3, 1
-"""Runs of the two systems that a target compares. The others run once."""
+SYSTEMS = ("ripieno", ALONE, "plain loops", "pfl-research", "Flower")
+SMALL_SYSTEMS = (*SYSTEMS, TOGETHER, FLOWER_APP, FLOWER_LOOPS)
+REPETITIONS, QUICK = 5, 1
+"""Runs of Ripieno with and without bundles, and of the two systems that a target compares. The others run once."""
 TARGETS: Mapping[str, tuple[str, str, float]] = {
     "mlp": ("ripieno", "pfl-research", 1.25),
     "cnn": ("ripieno", "pfl-research", 1.05),
@@ -63,7 +74,8 @@ def _measure_systems(
 ) -> Mapping[str, Sequence[Timing]]:
     """Measure every system and add its row."""
     systems = SMALL_SYSTEMS if model == "small" else SYSTEMS
-    order = [system for system in systems for _ in range(repetitions if system in TARGETS[model] else 1)]
+    repeated = ("ripieno", ALONE, *TARGETS[model])
+    order = [system for system in systems for _ in range(repetitions if system in repeated else 1)]
     random.Random(0).shuffle(order)
     timings: dict[str, list[Timing]] = {system: [] for system in systems}
     failed: dict[str, str] = {}

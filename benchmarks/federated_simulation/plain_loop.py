@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from multiprocessing import get_context
 
 import model_and_data
@@ -16,9 +17,7 @@ def main(process: int) -> None:
     model = model_and_data.model(model_and_data.model_name())
     first = [parameter.detach().clone() for parameter in model.parameters()]
     for number in range(1, model_and_data.rounds() + 1):
-        for client in torch.randperm(model_and_data.CLIENTS)[
-            process : model_and_data.clients_per_round() : model_and_data.cores()
-        ].tolist():
+        for client in sample_clients(process):
             with torch.no_grad():
                 for parameter, weights in zip(model.parameters(), first, strict=True):
                     parameter.copy_(weights)
@@ -28,16 +27,28 @@ def main(process: int) -> None:
                 optimizer.zero_grad()
                 cross_entropy(model(images[batch]), labels[batch]).backward()
                 optimizer.step()
-        if process == 0:
-            print(f'{{"round": {number}}}', flush=True)
+        report_round(process, number)
+
+
+def sample_clients(process: int) -> list[int]:
+    sampled = torch.randperm(model_and_data.CLIENTS)[: model_and_data.clients_per_round()]
+    return sampled[process :: model_and_data.cores()].tolist()
+
+
+def report_round(process: int, number: int) -> None:
+    if process == 0:
+        print(f'{{"round": {number}}}', flush=True)
+
+
+def run_on_each_core(loop: Callable[[int], None]) -> None:
+    spawn = get_context("spawn")
+    others = [spawn.Process(target=loop, args=(process,)) for process in range(1, model_and_data.cores())]
+    for other in others:
+        other.start()
+    loop(0)
+    for other in others:
+        other.join()
 
 
 if __name__ == "__main__":
-    others = [
-        get_context("spawn").Process(target=main, args=(process,)) for process in range(1, model_and_data.cores())
-    ]
-    for other in others:
-        other.start()
-    main(0)
-    for other in others:
-        other.join()
+    run_on_each_core(main)
