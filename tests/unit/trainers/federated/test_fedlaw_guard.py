@@ -141,6 +141,15 @@ def test_scaling_up_needs_ten_samples_whose_loss_it_raises(errors: int, is_scale
     assert result.metrics["guarded"] != is_scaled
 
 
+@pytest.mark.parametrize(("distance", "expected"), [(2.0, "server_steps"), (1.0, "fedavg")])
+def test_where_fine_tuning_overfits_only_confirmed_steps_are_taken_on_all_samples(distance, expected) -> None:
+    proxy = make_proxy(Gaussians(features=500, distance=distance), 100)
+    cohort = make_cohort(proxy.context.model({}).weights())  # with one client, λ has nothing to learn
+    result = make_rule({**FEDLAW, "learn": "lambda"}).combine(cohort, proxy)
+    assert fingerprint(result.weights) == fingerprint(make_rule({"name": expected}).combine(cohort, proxy).weights)
+    assert result.metrics["fine_tuned"] == (expected == "server_steps")
+
+
 @pytest.mark.parametrize(("rule", "samples"), [(FEDLAW, 258), ({"name": "server_steps"}, 129)])
 def test_batch_norm_gets_no_batch_of_one_sample(rule: dict[str, Any], samples: int) -> None:
     proxy = make_proxy(Gaussians(batch_norm=True), samples)
