@@ -60,7 +60,8 @@ class FedLaw(Rule, frozen=True):
         Meta(
             ge=0,
             le=100,
-            description="FedLAW scales the averaged model by a learned factor between exp(-limit) and exp(limit)",
+            description="FedLAW scales the averaged model by a learned factor between exp(-limit) and 1, or without "
+            "guard exp(limit)",
         ),
     ] = 0.7
     guard: Annotated[

@@ -5,8 +5,8 @@ server makes three candidates on the first: the learned mixture, a few SGD steps
 fine-tuned FedAvg. Each replaces the best model so far if the second half confirms it. Confirmed steps are taken again
 on all samples, because steps on one half in every round overfit it.
 
-γ compounds over the rounds, and only samples whose loss rises with γ bound it. So γ > 1 needs MIN_OBJECTIONS of them.
-It also needs balanced classes: scaling up a model that knows only the class shares slows later rounds.
+γ is at most 1. It compounds over the rounds, which a check of one round cannot see: scaling up a timid model lowers its
+loss each time, and leaves weights so large that it becomes overconfident.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 STANDARD_ERRORS = 3.0
 """The held-out gain that confirms a model. It is large because the same samples decide in every round."""
 
-MIN_OBJECTIONS = 10
+STEPS_STANDARD_ERRORS = 1.0
+"""The same for the steps, which stop by themselves: once both halves are fitted, steps on one harm the other."""
 
 
 class Candidate(NamedTuple):
@@ -81,10 +82,10 @@ def _select_unchecked(rule: FedLaw, cohort: Cohort, proxy: Proxy, fedavg: Candid
 
 def _select_confirmed(rule: FedLaw, cohort: Cohort, proxy: Proxy, fedavg: Candidate) -> Candidate:
     learning, held_out = proxy.halve()
-    mixed = _select_mixture(rule, cohort, proxy, fedavg)
+    mixed = _select_mixture(rule, cohort, learning, held_out, fedavg)
     kept = mixed
     steps = ServerSteps(batch_size=rule.batch_size)
-    if held_out.is_better(steps.fine_tune(mixed.weights, learning), mixed.weights, STANDARD_ERRORS):
+    if held_out.is_better(steps.fine_tune(mixed.weights, learning), mixed.weights, STEPS_STANDARD_ERRORS):
         stepped = steps.fine_tune(mixed.weights, proxy)
         if stepped[PARAMETERS].isfinite().all():
             kept = mixed._replace(weights=stepped, is_tuned=True)
@@ -95,19 +96,13 @@ def _select_confirmed(rule: FedLaw, cohort: Cohort, proxy: Proxy, fedavg: Candid
     return kept
 
 
-def _select_mixture(rule: FedLaw, cohort: Cohort, proxy: Proxy, fedavg: Candidate) -> Candidate:
-    learning, held_out = proxy.halve()
-
-    def confirm(learned: Candidate) -> Candidate:
-        is_new = not _are_close(learned.mixture, fedavg.mixture)  # rounding errors can pass a test
-        return learned if is_new and held_out.is_better(learned.weights, fedavg.weights, STANDARD_ERRORS) else fedavg
-
-    kept = confirm(_mix(cohort, learn_mixture(rule, cohort, learning, fedavg.weights, rule.learn)))
-    if kept.mixture.scale > 1:
-        unscaled = _mix(cohort, Mixture(1.0, kept.mixture.shares))._replace(is_unscaled=True)
-        if is_weighted(proxy) or not proxy.has_worse_samples(kept.weights, unscaled.weights, MIN_OBJECTIONS):
-            kept = confirm(unscaled)
-    return kept
+def _select_mixture(rule: FedLaw, cohort: Cohort, learning: Proxy, held_out: Proxy, fedavg: Candidate) -> Candidate:
+    mixture = learn_mixture(rule, cohort, learning, fedavg.weights, rule.learn)
+    learned = _mix(cohort, Mixture(min(mixture.scale, 1.0), mixture.shares))
+    is_new = not _are_close(learned.mixture, fedavg.mixture)  # rounding errors can pass a test
+    if is_new and held_out.is_better(learned.weights, fedavg.weights, STANDARD_ERRORS):
+        return learned._replace(is_unscaled=mixture.scale > 1)
+    return fedavg
 
 
 def _mix(cohort: Cohort, mixture: Mixture) -> Candidate:

@@ -26,7 +26,6 @@ from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 FOLDS = 10
-SAMPLES_PER_COMPARISON = 32
 
 
 class ProxyScore(NamedTuple):
@@ -131,19 +130,6 @@ class Proxy:
         folds = [self._mix(fold) for fold in self.drawn.split(FOLDS)]
         gains = torch.tensor(self._compute_losses(baseline, folds)) - torch.tensor(self._compute_losses(weights, folds))
         return len(folds) == FOLDS and bool(gains.mean() > standard_errors * gains.std() / sqrt(FOLDS))
-
-    def has_worse_samples(self, weights: Tensors, baseline: Tensors, count: int) -> bool:
-        """Return whether at least `count` samples have a higher loss than with the baseline.
-
-        Cost: up to two forward passes per sample, because `Task.loss` returns only a batch's mean.
-        """
-        for part in self.drawn.indices.split(SAMPLES_PER_COMPARISON):
-            singles = part.split(1)
-            pairs = zip(self._compute_losses(weights, singles), self._compute_losses(baseline, singles), strict=True)
-            count -= sum(loss > reference for loss, reference in pairs)
-            if count <= 0:
-                return True
-        return False
 
     @property
     def drawn(self) -> ProxySamples:

@@ -133,15 +133,24 @@ class Threshold(Task):
         return nn.functional.binary_cross_entropy_with_logits(model(batch[0]).squeeze(), batch[1].float())
 
 
-@pytest.mark.parametrize(("errors", "is_scaled"), [(0, False), (9, False), (10, True)])
-def test_scaling_up_needs_ten_samples_whose_loss_it_raises(errors: int, is_scaled: bool) -> None:
+@pytest.mark.parametrize("errors", [0, 10])
+def test_only_the_published_method_scales_a_model_up(errors: int) -> None:
     cohort = make_cohort({PARAMETERS: torch.tensor([3.0])})
-    result = make_rule(FEDLAW).combine(cohort, make_proxy(Threshold(errors), 200))
-    assert (result.metrics["gamma"] > 1) == result.metrics["fedlaw_kept"] == is_scaled
-    assert result.metrics["guarded"] != is_scaled
+    proxy = make_proxy(Threshold(errors), 200)
+    assert make_rule({**FEDLAW, "guard": False}).combine(cohort, proxy).metrics["gamma"] > 1
+    checked = make_rule(FEDLAW).combine(cohort, proxy).metrics
+    assert (checked["gamma"], checked["fedlaw_kept"], checked["guarded"]) == (1, 0, 1)
 
 
-@pytest.mark.parametrize(("distance", "expected"), [(2.0, "server_steps"), (1.0, "fedavg")])
+@pytest.mark.parametrize("samples", [20, 200])
+def test_a_model_that_is_confidently_wrong_is_shrunk(samples: int) -> None:
+    cohort = make_cohort({PARAMETERS: torch.tensor([-30.0])})
+    metrics = make_rule(FEDLAW).combine(cohort, make_proxy(Threshold(0), samples)).metrics
+    assert metrics["gamma"] < 1
+    assert (metrics["fedlaw_kept"], metrics["guarded"]) == (1, 0)
+
+
+@pytest.mark.parametrize(("distance", "expected"), [(2.0, "server_steps"), (0.0, "fedavg")])
 def test_where_fine_tuning_overfits_only_confirmed_steps_are_taken_on_all_samples(distance, expected) -> None:
     proxy = make_proxy(Gaussians(features=500, distance=distance), 100)
     cohort = make_cohort(proxy.context.model({}).weights())  # with one client, λ has nothing to learn
