@@ -24,7 +24,7 @@ from ripieno.trainers import make_deterministic
 
 PART = "default"
 RULES = ("fedavg", "fedlaw", "server_steps")
-SEEDS = (1000, 1001, 1002, 1003, 1004)
+SEEDS = (1100, 1101, 1102, 1103, 1104)
 """No choice about the rule was made on these seeds."""
 
 MARKS = (10, 30, 200)

@@ -1,12 +1,15 @@
 """FedLAW's choice of a round's model: FedAvg's, the learned mixture, or a fine-tuned one.
 
 The guard uses only the task's loss, and keeps no state. The proxy set is dealt into two fixed, stratified halves. The
-server makes three candidates on the first: the learned mixture, a few SGD steps from the best model so far, and a
-fine-tuned FedAvg. Each replaces the best model so far if the second half confirms it. Confirmed steps are taken again
-on all samples, because steps on one half in every round overfit it.
+server learns on the first. Starting from FedAvg's model, it keeps each of these if the second half confirms it:
 
-γ is at most 1. It compounds over the rounds, which a check of one round cannot see: scaling up a timid model lowers its
-loss each time, and leaves weights so large that it becomes overconfident.
+1. The learned shares λ.
+2. A few SGD steps. They are then taken again on all samples, because steps on one half in every round overfit it.
+3. The learned γ, if it is below 1.
+4. In place of all three, a fine-tuned FedAvg.
+
+γ compounds over the rounds, which a check of one round cannot see. Scaling up would leave weights so large that the
+model becomes overconfident. Shrinking comes after the steps, so that it is not kept for a skew that they repair.
 """
 
 from __future__ import annotations
@@ -28,8 +31,8 @@ if TYPE_CHECKING:
 STANDARD_ERRORS = 3.0
 """The held-out gain that confirms a model. It is large because the same samples decide in every round."""
 
-STEPS_STANDARD_ERRORS = 1.0
-"""The same for the steps, which stop by themselves: once both halves are fitted, steps on one harm the other."""
+STEPS_STANDARD_ERRORS = 2.0
+"""The same for the steps, which change the model less."""
 
 
 class Candidate(NamedTuple):
@@ -82,13 +85,17 @@ def _select_unchecked(rule: FedLaw, cohort: Cohort, proxy: Proxy, fedavg: Candid
 
 def _select_confirmed(rule: FedLaw, cohort: Cohort, proxy: Proxy, fedavg: Candidate) -> Candidate:
     learning, held_out = proxy.halve()
-    mixed = _select_mixture(rule, cohort, learning, held_out, fedavg)
-    kept = mixed
-    steps = ServerSteps(batch_size=rule.batch_size)
-    if held_out.is_better(steps.fine_tune(mixed.weights, learning), mixed.weights, STEPS_STANDARD_ERRORS):
-        stepped = steps.fine_tune(mixed.weights, proxy)
-        if stepped[PARAMETERS].isfinite().all():
-            kept = mixed._replace(weights=stepped, is_tuned=True)
+
+    def confirm(candidate: Candidate, best: Candidate) -> Candidate:
+        is_new = not _are_close(candidate.mixture, best.mixture)  # rounding errors can pass a test
+        return candidate if is_new and held_out.is_better(candidate.weights, best.weights, STANDARD_ERRORS) else best
+
+    learned = learn_mixture(rule, cohort, learning, fedavg.weights, rule.learn)
+    unscaled = _mix(cohort, Mixture(1.0, learned.shares))._replace(is_unscaled=learned.scale != 1)
+    mixed = confirm(unscaled, fedavg)
+    kept = _take_confirmed_steps(ServerSteps(batch_size=rule.batch_size), mixed, proxy)
+    if learned.scale < 1:
+        kept = confirm(_scale(kept, learned.scale), kept)
     start = mixed if rule.fine_tune else fedavg
     tuned = FineTuning(batch_size=learning.fit_batch_size(rule.batch_size)).fine_tune(start.weights, learning)
     if held_out.is_better(tuned, kept.weights, STANDARD_ERRORS):
@@ -96,13 +103,17 @@ def _select_confirmed(rule: FedLaw, cohort: Cohort, proxy: Proxy, fedavg: Candid
     return kept
 
 
-def _select_mixture(rule: FedLaw, cohort: Cohort, learning: Proxy, held_out: Proxy, fedavg: Candidate) -> Candidate:
-    mixture = learn_mixture(rule, cohort, learning, fedavg.weights, rule.learn)
-    learned = _mix(cohort, Mixture(min(mixture.scale, 1.0), mixture.shares))
-    is_new = not _are_close(learned.mixture, fedavg.mixture)  # rounding errors can pass a test
-    if is_new and held_out.is_better(learned.weights, fedavg.weights, STANDARD_ERRORS):
-        return learned._replace(is_unscaled=mixture.scale > 1)
-    return fedavg
+def _take_confirmed_steps(steps: ServerSteps, start: Candidate, proxy: Proxy) -> Candidate:
+    learning, held_out = proxy.halve()
+    if not held_out.is_better(steps.fine_tune(start.weights, learning), start.weights, STEPS_STANDARD_ERRORS):
+        return start
+    stepped = steps.fine_tune(start.weights, proxy)
+    return start._replace(weights=stepped, is_tuned=True) if stepped[PARAMETERS].isfinite().all() else start
+
+
+def _scale(model: Candidate, scale: float) -> Candidate:
+    weights = {**model.weights, PARAMETERS: model.weights[PARAMETERS] * scale}
+    return Candidate(weights, Mixture(scale, model.mixture.shares), is_learned=True, is_tuned=model.is_tuned)
 
 
 def _mix(cohort: Cohort, mixture: Mixture) -> Candidate:
