@@ -1,4 +1,4 @@
-"""What a task that adapts another framework's clients needs to know beyond `FederatedClient`."""
+"""The current client's number, the number of clients and the model arguments, which the Flower adapter reads."""
 
 from __future__ import annotations
 
