@@ -20,18 +20,23 @@ def test_a_start_that_times_out_is_retried(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_failed_start_gives_a_one_line_error_and_cleans_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray gives up by a bare Exception where its own processes take longer than 30 s."""
 
-    def gives_up(*_: object, **__: object) -> None:
+    created = []
+
+    def gives_up(*_: object, _temp_dir: str, **__: object) -> None:
+        created.append(Path(_temp_dir).parent)
+        assert created[-1].is_dir()
         raise Exception("The current node timed out during startup.")
 
     monkeypatch.setattr("ray.init", gives_up)
     monkeypatch.setattr("ripieno.cluster.launchers.ray_connection.gettempdir", lambda: "/dev/shm")
-    before = set(Path("/dev/shm").iterdir())
     with (
         pytest.raises(StartFailed, match="The current node timed out"),
         connect_to_ray(None),
     ):
         pass
-    assert set(Path("/dev/shm").iterdir()) == before
+    assert created
+    for folder in created:  # one for each attempt
+        assert not list(folder.parent.glob(f"{folder.name}*"))
 
 
 def test_an_unsupported_ray_is_refused_with_both_versions(monkeypatch: pytest.MonkeyPatch) -> None:
