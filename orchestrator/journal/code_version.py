@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from ripieno import behaviors
 
-VERSION = "0.3.0"
+VERSION = "0.4.0"
 
 ROOT = Path(behaviors.__file__).parent  # has the same layout in a checkout and in an installation
 DECISION_SOURCES = (

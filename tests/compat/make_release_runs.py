@@ -3,18 +3,20 @@
 Most runs use the release's virtual workers, of which one is slow; those named `ray-*` and the queue use real ones.
 A name that ends in `-stopped` was stopped cleanly. One in `-killed` was resumed after that and then copied in the
 middle of a round, or killed if its workers are real, so that its journal goes on beyond its last snapshot.
+Flower's runs, Tune's experiments and the two queues have state folders of their own.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
-from contextlib import chdir
+from collections.abc import Callable, Iterator
+from contextlib import chdir, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +27,7 @@ from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from tests.support.digits_runs import make_virtual_opener
 
 RUNS, KILLED = Path("runs"), Path("killed")
+RIPIENO = (sys.executable, "-m", "ripieno")
 
 TRAIN = {"workers": 4, "batch_size": 10, "epochs": 4}
 LOCAL = {**TRAIN, "local_steps": 3, "epochs": 6}
@@ -140,7 +143,7 @@ def run_virtually() -> None:
 
 
 def ripieno(*words: str) -> None:
-    subprocess.run([sys.executable, "-m", "ripieno", *words], check=True, stdout=subprocess.DEVNULL)
+    subprocess.run([*RIPIENO, *words], check=True, stdout=subprocess.DEVNULL)
 
 
 def write_spec(name: str, sections: dict[str, Any], *, tracked: bool = False) -> str:
@@ -154,10 +157,10 @@ def wait_until(condition: Callable[[], object], process: subprocess.Popen[bytes]
         time.sleep(0.2)
 
 
-def interrupt(number: signal.Signals, *words: str) -> None:
-    """Run a command of `compat_task.Paced` until its training is under way, and send it a signal."""
+def interrupt(number: signal.Signals, *command: str) -> None:
+    """Run a command until it creates the file `reached`, as `compat_task.Paced` does, and send it a signal."""
     Path("pace").touch()
-    with subprocess.Popen([sys.executable, "-m", "ripieno", *words], stdout=subprocess.DEVNULL) as engine:
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as engine:
         wait_until(Path("reached").exists, engine)
         engine.send_signal(number)
     Path("pace").unlink()
@@ -169,8 +172,8 @@ def run_and_interrupt(name: str, *words: str) -> None:
     """Store a finished, a stopped and a killed run. `words` follow `ripieno run --name NAME`."""
     ripieno("run", "--name", name, *words)
     for run in (f"{name}-stopped", f"{name}-killed"):
-        interrupt(signal.SIGTERM, "run", "--name", run, *words)
-    interrupt(signal.SIGKILL, "resume", f"{name}-killed")
+        interrupt(signal.SIGTERM, *RIPIENO, "run", "--name", run, *words)
+    interrupt(signal.SIGKILL, *RIPIENO, "resume", f"{name}-killed")
 
 
 def run_on_ray() -> None:
@@ -184,8 +187,68 @@ def run_on_ray() -> None:
     ripieno("run", "--name", "ray-command", "--set", "tracking.enabled=false", "--", "echo", "hello")
     for name, sections in ON_RAY.items():
         run_and_interrupt(name, write_spec(name, {"task": "compat_task:Paced", **sections}))
+
+
+def run_scripts() -> None:
     options = ["--nproc-per-node", "2", "--set", "tracking.enabled=false"]
     run_and_interrupt("ray-script", *options, "--", "python", "compat_script.py", "{checkpoint_dir}")
+    run_and_interrupt("ray-balance", *options, "--", "python", "compat_balance.py", "{checkpoint_dir}")
+
+
+def run_tune() -> None:
+    command = [sys.executable, "-c", "import sys, compat_tune; compat_tune.fit(sys.argv[1])"]
+    subprocess.run([*command, "grid"], check=True)
+    interrupt(signal.SIGKILL, *command, "grid-killed")
+
+
+def run_flower() -> None:
+    federate = {"workers": 2, "clients": 4, "rounds": 6}
+    spec = check(complete({"task": "compat_flower:app", "state": "flower", "federate": federate}))
+
+    def start(name: str, counter: Counter) -> Any:
+        return run_lifecycle.start(spec, open_pool=make_virtual_opener(), name=name, observers=[counter], stop=counter)
+
+    whole = Counter()
+    assert start("app", whole).outcome == "done"
+    assert start("app-stopped", Counter(whole.wakes // 2)).outcome == "interrupted"
+
+
+@contextmanager
+def start_controller(state: str, *options: str, **variables: str) -> Iterator[subprocess.Popen[bytes]]:
+    access = Path(state, "controller/access.json")
+    access.unlink(missing_ok=True)
+    command = [*RIPIENO, "controller", "--local", *options, "--state", state]
+    with subprocess.Popen(command, env=os.environ | variables) as controller:
+        try:
+            wait_until(access.exists, controller)
+            yield controller
+        finally:
+            controller.terminate()
+
+
+def log_decisions(policy: str) -> None:
+    """Add a policy's decisions to the log in `gpu-queue`: four commands ask for ten GPUs, and four are pretended."""
+    resources = json.dumps({"CPU": 8, "GPU": 4})
+    hold = Path("hold")
+    hold.touch()
+    with start_controller("gpu-queue", "--policy", policy, RAY_OVERRIDE_RESOURCES=resources) as controller:
+        client = Client("gpu-queue")
+
+        def submit(gpus: int, priority: int = 0) -> str:
+            spec = {
+                "command": ["sh", "-c", "while test -e hold; do sleep 0.2; done"],
+                "resources": {"per_worker": {"gpu": gpus}},
+                "schedule": {"priority": priority},
+                "tracking": {"enabled": False},
+            }
+            return client.submit(spec, name=f"{policy}-{gpus}", local_checks=False)
+
+        first = submit(3)
+        wait_until(lambda: client.run(first).status == "running", controller)
+        runs = [first, submit(4), submit(1), submit(2, priority=5)]
+        time.sleep(2)  # several scheduling passes
+        hold.unlink()
+        assert {client.wait(run).status for run in runs} == {"done"}
 
 
 def fill_queue() -> None:
@@ -195,17 +258,12 @@ def fill_queue() -> None:
     """
     spec = write_spec("queued", {"train": {**TRAIN, "workers": 2}})
     hours = [word for user in ("user", "ann", "bob") for word in ("--hours", f"{user}=0.00001")]
-    command = [sys.executable, "-m", "ripieno", "controller", "--local", *hours, "--state", "queue"]
-    with subprocess.Popen(command) as controller:
-        try:
-            wait_until(Path("queue/controller/access.json").exists, controller)
-            client = Client("queue")
-            client.wait(client.submit(spec, name="done"))
-            client.pause(client.submit(spec, name="paused"))
-            client.submit(spec, name="waiting")
-            upload_runs(client, controller)
-        finally:
-            controller.terminate()
+    with start_controller("queue", *hours) as controller:
+        client = Client("queue")
+        client.wait(client.submit(spec, name="done"))
+        client.pause(client.submit(spec, name="paused"))
+        client.submit(spec, name="waiting")
+        upload_runs(client, controller)
 
 
 def upload_runs(operator: Client, controller: subprocess.Popen[bytes]) -> None:
@@ -214,7 +272,7 @@ def upload_runs(operator: Client, controller: subprocess.Popen[bytes]) -> None:
     (folder / "count.sh").write_text(COUNT)
     (folder / "pace").touch()
     shutil.copy("compat_task.py", folder)
-    packages = Path("queue/controller/packages").absolute()
+    work = Path("queue/controller/work").absolute()
 
     def start_and_pause(user: str, name: str, spec: dict[str, Any], marker: str) -> Client:
         access = Path(f"{user}.json").absolute()
@@ -222,7 +280,7 @@ def upload_runs(operator: Client, controller: subprocess.Popen[bytes]) -> None:
         client = Client(access=access)
         with chdir(folder):
             client.submit(spec, name=name)
-        wait_until(lambda: any(packages.glob(f"*/{marker}")), controller)
+        wait_until(lambda: (work / name / "files" / marker).exists(), controller)
         client.pause(name)
         wait_until(lambda: client.run(name).status == "paused", controller)
         return client
@@ -237,5 +295,10 @@ def upload_runs(operator: Client, controller: subprocess.Popen[bytes]) -> None:
 
 if __name__ == "__main__":
     run_on_ray()  # first, because on a busy machine Ray may fail to start
+    run_scripts()
+    run_tune()
     run_virtually()
+    run_flower()
     fill_queue()
+    for policy in ("goodput", "las", "fifo", "backfill"):
+        log_decisions(policy)

@@ -3,25 +3,30 @@
 The release is unpacked from git into a temporary folder and run there, with this environment's libraries and none of
 the current product code. Record each release once, while this folder's scripts still fit its internal modules. If a
 test fails on a recording, fix the code, not the recording.
+
+Flower must be on PYTHONPATH, in a folder of its own; `.ci/run` shows how to install it there.
 """
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 import tarfile
 import time
 import tomllib
+from importlib.metadata import distribution
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import psutil
 
 from tests.compat.programs.record_programs import record_programs
-from tests.compat.release_installation import install_release, remove_owner
+from tests.compat.release_installation import Release, install_release, remove_owner
 from tests.compat.stored_releases import PROGRAMS, describe_cpu
 
 HERE = Path(__file__).parent
+STATES = ("runs", "queue", "gpu-queue", "tune", "flower")
 LEFT_OUT = ("*.png", "*.svg", "lock", "access.json", "*.pem", "*.key", "__pycache__")
 """Plots, which nothing reads and which would be most of the bytes; and what belongs to a process that has ended."""
 
@@ -32,8 +37,17 @@ def strip(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
     return remove_owner(member)
 
 
+def add_flower(release: Release, folder: Path) -> None:
+    """Let the release import Flower, by a neutral path."""
+    link = folder / "flower"
+    link.symlink_to(str(distribution("flwr").locate_file("")))
+    release.environment["PYTHONPATH"] += f"{os.pathsep}{link}"
+    release.environment["FLWR_TELEMETRY_ENABLED"] = "0"
+
+
 def record(commit: str, folder: Path) -> None:
     release = install_release(commit, folder)
+    add_flower(release, folder)
     target = HERE / "releases" / commit
     target.mkdir(parents=True, exist_ok=True)
     (target / "cpu.txt").write_text(describe_cpu())
@@ -50,7 +64,7 @@ def record(commit: str, folder: Path) -> None:
             break
         time.sleep(1)
     with tarfile.open(target / "runs.tar.xz", "w:xz") as packed:
-        for name in (*PROGRAMS, "runs", "queue"):
+        for name in (*PROGRAMS, *STATES):
             if (project / name).exists():
                 packed.add(project / name, name, filter=strip)
 

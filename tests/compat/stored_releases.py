@@ -14,9 +14,9 @@ import pytest
 from tests.compat.public_surface import invoke
 
 RELEASES = Path(__file__).parent / "releases"
-FIRST, SECOND, THIRD, FOURTH = ALL = "06598dc", "f0f68e89", "5b17cb43", "5829c4c8"
-WITHOUT_MODEL = ("predict", "ray-command", "ray-function", "ray-script")
-PROGRAMS = ("compat_task.py", "compat_script.py")
+FIRST, SECOND, THIRD, FOURTH, FIFTH = ALL = "06598dc", "f0f68e89", "5b17cb43", "5829c4c8", "583ace83"
+WITHOUT_MODEL = ("predict", "ray-balance", "ray-command", "ray-function", "ray-script")
+PROGRAMS = ("compat_task.py", "compat_script.py", "compat_balance.py", "compat_tune.py", "compat_flower.py")
 """The user code of the stored runs."""
 
 Unpack: TypeAlias = Callable[..., Path]

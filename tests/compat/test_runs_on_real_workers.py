@@ -1,4 +1,4 @@
-"""Runs that release 5829c4c8 made on real workers: they hold leases, and continue on real workers."""
+"""Runs that the releases since 5829c4c8 made on real workers: they hold leases, and continue on real workers."""
 
 import json
 import signal
@@ -16,18 +16,20 @@ from ripieno.orchestrator.core.event_and_action_types import LEASE, EventBatch
 from ripieno.orchestrator.replay.stored_run_reader import Resubmission, read_run
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
-from tests.compat.stored_releases import FOURTH, list_interrupted
-from tests.compat.test_runs_replay_and_resume import check_replay, has_exact_hashes
+from tests.compat.stored_releases import FIFTH, FOURTH, list_interrupted
+from tests.compat.test_runs_replay_and_resume import BEHAVIORS, check_replay, has_exact_hashes
 from tests.support.forked_command import Command, start_command
 from tests.support.remote_worker import wait_until
 
 PATIENCE_S = 250.0
+RELEASES = (FOURTH, FIFTH)
 LEASED = ("ray-leased", "ray-fixed-batch", "ray-sharded", "ray-script")
 
 
 @pytest.mark.parametrize("name", [f"{name}{end}" for name in LEASED for end in ("", "-stopped", "-killed")])
-def test_a_stored_run_with_leases_makes_the_same_decisions(unpack, name):
-    folder = unpack(FOURTH, name) / name
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_stored_run_with_leases_makes_the_same_decisions(unpack, release, name):
+    folder = unpack(release, name) / name
     run = read_run(folder)
     core = build_core(run.spec)
     batches = (record for record in run.journal.records() if isinstance(record, EventBatch))
@@ -35,22 +37,28 @@ def test_a_stored_run_with_leases_makes_the_same_decisions(unpack, name):
     assert has_exact_hashes(folder)
 
 
-def mark_long(case):
-    (name,) = case.values
-    return pytest.param(name, marks=[] if name == "ray-fixed-batch-killed" else [pytest.mark.soak])
+def list_resumed():
+    marks = {(FOURTH, "ray-fixed-batch-killed"): [], (FIFTH, "ray-balance-killed"): [pytest.mark.slow]}
+    cases = [(release, *case.values) for release in RELEASES for case in list_interrupted(release, on_ray=True)]
+    return [pytest.param(*case, marks=marks.get(case, [pytest.mark.soak])) for case in cases]
 
 
-@pytest.mark.parametrize("name", [mark_long(case) for case in list_interrupted(FOURTH, on_ray=True)])
-def test_an_interrupted_run_resumes_on_real_workers(unpack, project, name):
+@pytest.mark.parametrize(("release", "name"), list_resumed())
+def test_an_interrupted_run_resumes_on_real_workers(unpack, project, release, name):
     whole = name.rpartition("-")[0]
-    state = unpack(FOURTH, name, whole)
+    state = unpack(release, name, whole)
     with start_command("resume", name, output=project / "output", folder=project) as process:
         assert process.wait(PATIENCE_S) == 0, process.read_output()
-    assert read_run(state / name).spec.behavior == 3
-    check_replay(FOURTH, state / name)
+    assert read_run(state / name).spec.behavior == BEHAVIORS[release]
+    check_replay(release, state / name)
     if whole == "ray-script":
         saved = torch.load(state / name / "checkpoints/checkpoint.pt", weights_only=True)
         assert 0 < saved["first_epoch"] < saved["epochs"] == 8
+    if whole == "ray-balance":  # its plans depend on timing, but its gradients do not
+        saved = torch.load(state / name / "checkpoints/checkpoint.pt", weights_only=True)
+        expected = torch.load(state / whole / "checkpoints/checkpoint.pt", weights_only=True)
+        assert 0 < saved["first_epoch"] < saved["epochs"] == 12
+        torch.testing.assert_close(saved["model"], expected["model"])
     if whole == "ray-fixed-batch":  # its weights do not depend on timing
         torch.testing.assert_close(*(load_file(state / run / "model.safetensors") for run in (name, whole)))
 
@@ -68,10 +76,12 @@ def move_queue(state):
 
 
 @pytest.mark.soak
-def test_a_controller_finishes_the_waiting_and_paused_runs_of_a_stored_queue(unpack, project):
-    state = unpack(FOURTH, state="queue")
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_controller_finishes_the_waiting_and_paused_runs_of_a_stored_queue(unpack, project, release):
+    state = unpack(release, state="queue")
     move_queue(state)
-    next(state.glob("controller/packages/*/pace")).unlink()
+    for pace in state.glob("controller/**/pace"):
+        pace.unlink()
     options = json.dumps(["--local", "--state", str(state)])
     with Command("tests.support.forked_controller:main", options, output=project / "log", folder=project) as controller:
         wait_until((state / "controller/access.json").exists, PATIENCE_S)
@@ -83,4 +93,4 @@ def test_a_controller_finishes_the_waiting_and_paused_runs_of_a_stored_queue(unp
         assert [client.wait(name).status for name in ("waiting", "uploaded-waiting", *paused)] == ["done"] * 5
         assert b"starts: 2" in client.read("uploaded-paused")[0], "it continued from the file that it had written"
         controller.send_signal(signal.SIGINT)
-    check_replay(FOURTH, state / "uploaded-training")
+    check_replay(release, state / "uploaded-training")

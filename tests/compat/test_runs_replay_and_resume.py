@@ -28,6 +28,7 @@ from ripieno.trainers import make_deterministic
 from tests.compat.public_surface import invoke
 from tests.compat.stored_releases import (
     ALL,
+    FIFTH,
     FOURTH,
     RELEASES,
     SECOND,
@@ -42,7 +43,7 @@ from tests.compat.stored_releases import (
 from tests.integration.test_search_on_another_machine import change_samplers
 from tests.support.fork_server import get_fork_server
 
-BEHAVIORS = {SECOND: 1, THIRD: 2, FOURTH: 3}
+BEHAVIORS = {SECOND: 1, THIRD: 2, FOURTH: 3, FIFTH: 4}
 FINISHED = [(release, name) for release in BEHAVIORS for name in list_runs(release, finished=True)]
 INTERRUPTED = [
     pytest.param(release, *case.values, marks=case.marks) for release in BEHAVIORS for case in list_interrupted(release)

@@ -1,0 +1,44 @@
+"""A release's experiments of `ripieno.tune` are restored. They hold pickles that name classes of that release."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+import ripieno
+from ripieno import tune
+from ripieno.orchestrator.replay.weight_verification import replay
+from tests.compat.compat_tune import RATES, STEPS
+from tests.compat.stored_releases import FIFTH
+from tests.support.forked_command import Command
+
+pytestmark = pytest.mark.slow
+
+PATIENCE_S = 250.0
+
+
+def check_results(folder):
+    results = tune.Tuner.restore(folder).get_results()
+    assert [result.config["lr"] for result in results] == RATES
+    assert results.get_best_result().config["lr"] == max(RATES)
+    for result in results:
+        loss = pytest.approx((1 - result.config["lr"]) ** STEPS)
+        assert result.metrics["loss"] == loss
+        assert json.loads(Path(result.checkpoint.path, "state.json").read_text()) == {"step": STEPS, "weight": loss}
+    (run,) = ripieno.runs(state=folder)
+    assert not replay(run.folder).differing
+
+
+def finish(folder):
+    tune.Tuner.restore(folder).fit()
+
+
+def test_a_finished_experiment_gives_its_results_and_replays(unpack):
+    check_results(unpack(FIFTH, "grid", state="tune") / "grid")
+
+
+def test_a_killed_experiment_is_finished(unpack, project):
+    folder = unpack(FIFTH, "grid-killed", state="tune") / "grid-killed"
+    with Command(f"{__name__}:finish", str(folder), output=project / "output", folder=project) as process:
+        assert process.wait(PATIENCE_S) == 0, process.read_output()
+    check_results(folder)
