@@ -15,12 +15,16 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, Self
 
+from ripieno.cluster.device_errors import find_device_error_in_output
 from ripieno.cluster.text_sanitizing import sanitize_text
 
 MAX_LINE_BYTES = 1 << 14
 """A longer line is delivered in pieces of this size."""
 
 TAIL_LINES, TAIL_LINE_CHARS = 30, 400
+SEARCHED_LINES = 500
+"""Lines that are searched for a device error. A launcher prints a long report after its rank's error."""
+
 REDRAW_S = 10.0
 """Interval at which a line that is redrawn with carriage returns, such as a progress bar, is delivered."""
 
@@ -32,11 +36,13 @@ class CommandExit(NamedTuple):
         code: The exit code, or minus the number of the signal that ended the command.
         killed: The supervisor ended the command with SIGKILL.
         tail: The last lines of stderr, or of stdout if stderr was empty; sanitized.
+        device_error: The line with the GPU error that the command failed with, or ""; sanitized.
     """
 
     code: int
     killed: bool
     tail: tuple[str, ...]
+    device_error: str = ""
 
     def describe(self) -> str:
         """Describe the end as a predicate, such as "exited with code 3"."""
@@ -76,6 +82,7 @@ class SupervisedCommand:
             raise ValueError("the command is empty; give a program and its arguments")
         self._on_line = on_line
         self._tails = {stream: deque[str](maxlen=TAIL_LINES) for stream in ("stdout", "stderr")}
+        self._last_lines = deque[str](maxlen=SEARCHED_LINES)  # of both streams
         self._outcome: CommandExit | Exception | None = None
         status, status_writer = os.pipe()
         self._status = os.fdopen(status, "rb")
@@ -137,7 +144,10 @@ class SupervisedCommand:
             self._reaper.wait()
             code, killed = map(int, self._status.readline().split() or (-signal.SIGKILL, True))
         tail = self._tails["stderr"] or self._tails["stdout"]
-        self._outcome = CommandExit(code, bool(killed), tuple(sanitize_text(line, TAIL_LINE_CHARS) for line in tail))
+        end = CommandExit(code, bool(killed), tuple(sanitize_text(line, TAIL_LINE_CHARS) for line in tail))
+        if code not in (0, -signal.SIGKILL):
+            end = end._replace(device_error=sanitize_text(find_device_error_in_output(self._last_lines)))
+        self._outcome = end
 
     def _read_output(self) -> None:
         pending, delivered_s = {"stdout": b"", "stderr": b""}, time.monotonic()
@@ -173,5 +183,6 @@ class SupervisedCommand:
                 text = drawn[start : start + MAX_LINE_BYTES].decode(errors="replace")
                 if text.strip():
                     self._tails[stream].append(text)
+                    self._last_lines.append(text[:TAIL_LINE_CHARS])
                 if self._on_line is not None:
                     self._on_line(stream, text)

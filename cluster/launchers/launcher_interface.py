@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
@@ -125,7 +125,27 @@ class Launcher(Protocol):
         """Move a slow member to another node that has capacity now, at most once. Thread-safe, non-blocking."""
 
     def retire(self, member: str) -> None:
-        """Kill a member and never use its GPUs again. It restarts when other resources are free. Thread-safe."""
+        """Kill a member and stop using its GPUs. It restarts when other resources are free. Thread-safe."""
+
+    def reinstate(self, member: str, retirement: int) -> None:
+        """Use the GPUs again that a member left in its `retire` of this number, counted from 0. Thread-safe."""
+
+    def can_replace(self, member: str, ahead_of: Collection[str] = ()) -> bool:
+        """Return whether a member could get other GPUs if it were retired, perhaps after a wait. Thread-safe.
+
+        Args:
+            ahead_of: Retired members that have not restarted yet, and whose new GPUs count as free.
+        """
+
+    def relocate(self, member: str) -> bool:
+        """Kill a member, and restart it on another node if one has capacity now, or else in place. Thread-safe.
+
+        Returns:
+            False if nothing was done, because no other node could ever take the member.
+        """
+
+    def get_node_id(self, member: str) -> str:
+        """Return Ray's ID of a running member's node, or "" if it is unknown or there are several. Thread-safe."""
 
     def is_node_lost(self, member: str) -> bool:
         """Return whether the member's latest node is gone. Thread-safe; takes at most NODE_ANSWER_S."""

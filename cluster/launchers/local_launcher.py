@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
+from functools import partial
 from threading import Event, Lock, Thread
 
 import structlog
@@ -34,6 +35,7 @@ class LocalProcesses:
         self._fork_server = fork_server
         self._lock = Lock()
         self._stop_events: dict[str, Event] = {}  # by member; set when it is no longer wanted
+        self._starters: dict[str, Callable[[], None]] = {}  # by wanted member
         self._grace_s = 0.0
         self._children: dict[str, tuple[int, Child]] = {}  # by member: process id and handle
         self._threads: list[Thread] = []
@@ -43,17 +45,23 @@ class LocalProcesses:
         with self._lock:
             for name in self._stop_events.keys() - {member.name for member in members}:
                 self._stop_events.pop(name).set()
+                del self._starters[name]
                 if name in self._children:
                     _, child = self._children.pop(name)
                     child.kill()
-            new = {member.name: (member, Event()) for member in members if member.name not in self._stop_events}
-            self._stop_events.update((name, stop) for name, (_, stop) in new.items())
-        for member, stop in new.values():
-            self._fork_server = self._fork_server or ForkServer.new(environment=member.environment)
-            self._threads.append(
-                Thread(target=self._supervise, args=(member, self._fork_server, stop, watcher), daemon=True)
-            )
-            self._threads[-1].start()
+        for member in members:
+            if member.name not in self._starters:
+                self._starters[member.name] = partial(self._start, member, watcher)
+                self._start(member, watcher)
+
+    def _start(self, member: Member, watcher: Watcher) -> None:
+        stop = Event()
+        with self._lock:
+            self._stop_events[member.name] = stop
+        self._fork_server = self._fork_server or ForkServer.new(environment=member.environment)
+        thread = Thread(target=self._supervise, args=(member, self._fork_server, stop, watcher), daemon=True)
+        thread.start()
+        self._threads.append(thread)
 
     def pids(self) -> dict[str, int]:
         """Return the latest process id of each started member."""
@@ -74,6 +82,22 @@ class LocalProcesses:
             if member in self._stop_events:
                 self._stop_events[member].set()
         self.end(member)
+
+    def reinstate(self, member: str, retirement: int) -> None:
+        with self._lock:
+            if member not in self._starters or not self._stop_events[member].is_set():
+                return
+            start = self._starters[member]
+        start()
+
+    def can_replace(self, member: str, ahead_of: Collection[str] = ()) -> bool:
+        return False
+
+    def relocate(self, member: str) -> bool:
+        return False
+
+    def get_node_id(self, member: str) -> str:
+        return ""
 
     def is_node_lost(self, member: str) -> bool:
         return False  # this process would have died with the node

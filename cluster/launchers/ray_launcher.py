@@ -7,15 +7,16 @@ import os
 import signal
 import sys
 import time
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import accumulate
 from pathlib import Path
 from secrets import token_hex
 from threading import Event, Lock, Thread
-from typing import Any
+from typing import Any, TypeAlias
 
 import ray
 import structlog
@@ -29,7 +30,7 @@ from ripieno.cluster.launchers.launcher_interface import (
     Watcher,
     describe_exit,
 )
-from ripieno.cluster.launchers.node_labels import NODE_ID, exclude_values
+from ripieno.cluster.launchers.node_labels import NODE_ID, exclude_values, matches_labels
 from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable
 from ripieno.cluster.launchers.ray_actor import get_actor_class, wait_for_checks
 from ripieno.cluster.launchers.ray_connection import connect_to_ray
@@ -39,6 +40,7 @@ from ripieno.cluster.launchers.ray_reservations_and_actors import (
     Allocation,
     Launch,
     Placement,
+    Quarantine,
     Reservation,
     Unreserved,
 )
@@ -64,6 +66,9 @@ CLOSE_S = 2.0
 
 MEMBERS_PER_ACTOR = 50
 """Members per shared actor. Each occupies one actor thread, and a second one while it is being killed."""
+
+ChoosePlace: TypeAlias = Callable[[Allocation, Sequence[Node]], None]
+"""Given a member and the nodes that it was on, sets its `next_reservation`, unless it must restart in place."""
 
 log = structlog.get_logger(__name__)
 
@@ -120,8 +125,10 @@ class RayLauncher:
         self._may_leave: Callable[[], bool] = lambda: True
         self._slow = set[str]()  # members to move off their node
         self._killed = set[str]()  # ids of launches that `end` killed
-        self._retiring = set[str]()  # members to move off their GPUs
-        self._quarantined: list[Reservation | Unreserved] = []  # held, so that Ray cannot reassign a faulty GPU
+        self._moves = deque[Callable[[Watcher], None]]()  # requested by other threads, without the lock
+        self._retirements = Counter[str]()  # by member
+        self._quarantined: dict[tuple[str, int], Quarantine] = {}  # by member and the number of its retirement
+        self._reinstated = set[tuple[str, int]]()  # likewise
         self._thread: Thread | None = None
 
     def set_members(self, members: Sequence[Member], watcher: Watcher) -> None:
@@ -155,8 +162,39 @@ class RayLauncher:
         self._slow.add(member)
 
     def retire(self, member: str) -> None:
-        self._retiring.add(member)
-        self.end(member)
+        retirement = self._retirements[member]
+        self._retirements[member] += 1
+        self._request_move(member, partial(self._leave_gpus, retirement))
+
+    def reinstate(self, member: str, retirement: int) -> None:
+        self._reinstated.add((member, retirement))
+
+    def can_replace(self, member: str, ahead_of: Collection[str] = ()) -> bool:
+        allocations = self._allocations.copy()
+        allocation = allocations.get(member)
+        if allocation is None or not allocation.member.needs.gpu:
+            return False
+        if self._address is not None and not self._can_move and len(allocations) > 1:
+            return False
+        if self._autoscaler:
+            return True
+        users = [name for name, other in allocations.items() if other.member.needs.gpu and name not in ahead_of]
+        retired = self._retirements.total() - len(self._reinstated)
+        places = sum(_count_places(self._get_replacement_needs(allocation.member)))
+        return places // allocation.member.hosts > len(users) + retired
+
+    def relocate(self, member: str) -> bool:
+        allocation = self._allocations.get(member)
+        if allocation is None or not self._can_move:
+            return False
+        if sum(places > 0 for places in _count_places(allocation.member.needs)) < 2:
+            return False
+        self._request_move(member, self._leave_node)
+        return True
+
+    def get_node_id(self, member: str) -> str:
+        ids = {node.id for launch in self._find_launches(member) for node in launch.get_nodes()}
+        return ids.pop() if len(ids) == 1 else ""
 
     def is_node_lost(self, member: str) -> bool:
         present = [launch.get_nodes() for launch in self._find_launches(member)]
@@ -197,14 +235,16 @@ class RayLauncher:
         """Release the reservations that no other member uses."""
         if allocation.next_reservation is not None:
             allocation.next_reservation.close()
-        if allocation.reservation in self._quarantined:
-            return
-        if not any(
-            other.reservation is allocation.reservation
-            for other in self._allocations.values()
-            if other is not allocation
-        ):
-            allocation.reservation.close()
+        self._close_if_unused(allocation.reservation, allocation)
+
+    def _close_if_unused(self, reservation: Reservation | Unreserved, leaving: Allocation | None = None) -> None:
+        used = [other.reservation for other in self._allocations.values() if other is not leaving]
+        used += [other.reservation for other in self._list_quarantines()]
+        if reservation not in used:
+            reservation.close()
+
+    def _list_quarantines(self) -> list[Quarantine]:
+        return [quarantine for key, quarantine in self._quarantined.items() if key not in self._reinstated]
 
     def _reserve_gang(self, members: Sequence[Member]) -> list[Allocation]:
         """Reserve resources for all members together, waiting until they are free. Raises ClusterError."""
@@ -273,6 +313,9 @@ class RayLauncher:
                 ended = []
                 self._closing.wait(POLL_S)
             with self._lock:
+                while self._moves:
+                    self._moves.popleft()(watcher)
+                self._reuse_reinstated_gpus()
                 for call_ref in ended:
                     if call_ref in self._running and not self._closing.is_set():
                         self._handle_exit(call_ref, watcher)
@@ -344,8 +387,6 @@ class RayLauncher:
             )
         elif launch.id in self._noticed:
             reason, allocation.restarts = "moved off a draining node", RestartPolicy(allocation.member.restarts)
-        if name in self._retiring:
-            self._quarantine(allocation)
         if allocation.next_reservation is not None:
             self._switch_reservation(allocation)
         watcher.died(name, reason)
@@ -356,16 +397,74 @@ class RayLauncher:
             log.warning("member_restarted", member=name, reason=reason)
             self._restarts.append((time.monotonic() + pause_s, allocation))
 
-    def _quarantine(self, allocation: Allocation) -> None:
-        """Keep a member's resources reserved, and let it wait for others as an optional member."""
-        self._retiring.discard(allocation.member.name)
-        self._quarantined.append(allocation.reservation)
-        needs = allocation.member.needs
-        if self._address is None and needs.gpu:  # a private instance has no spare logical CPUs
-            needs = needs._replace(cpu=0)
-        allocation.member = replace(allocation.member, needed=False, needs=needs)
-        allocation.restarts = RestartPolicy(allocation.member.restarts)
-        allocation.next_reservation = allocation.next_reservation or self._reserve(_list_host_needs(allocation.member))
+    def _request_move(self, member: str, choose_place: ChoosePlace) -> None:
+        launches = self._find_launches(member)
+        self._moves.append(partial(self._move, member, choose_place))
+        for launch in launches:
+            launch.kill()
+
+    def _move(self, name: str, choose_place: ChoosePlace, watcher: Watcher) -> None:
+        """Restart a member in the chosen place. This does not count against its restarts."""
+        if (allocation := self._allocations.get(name)) is None:
+            return
+        self._restart_now(allocation)
+        watcher.died(name, "was killed by the engine")
+        choose_place(allocation, self._nodes.get(name, ()))
+        if allocation.next_reservation is not None:
+            self._switch_reservation(allocation)
+
+    def _restart_now(self, allocation: Allocation) -> None:
+        """Kill a member's launch, if it has one, and have `_run_due` start the next."""
+        for call_ref, launch in list(self._running.items()):
+            if launch.allocation is allocation:
+                self._nodes[allocation.member.name] = launch.get_nodes()
+                del self._running[call_ref]
+                launch.kill()
+        self._awaited = [launch for launch in self._awaited if launch.allocation is not allocation]
+        self._restarts = [(due_s, other) for due_s, other in self._restarts if other is not allocation]
+        self._restarts.append((time.monotonic(), allocation))
+
+    def _leave_node(self, allocation: Allocation, nodes: Sequence[Node]) -> None:
+        """Choose the place of a relocated member."""
+        if allocation.next_reservation is None:
+            self._try_reserve_elsewhere(allocation, nodes, "failed")
+
+    def _leave_gpus(self, retirement: int, allocation: Allocation, nodes: Sequence[Node]) -> None:
+        """Keep a retired member's resources reserved, and let it wait for others as an optional member."""
+        member = allocation.member
+        self._quarantined[member.name, retirement] = Quarantine(allocation.reservation, allocation.bundle, nodes)
+        allocation.member = replace(member, needed=False, needs=self._get_replacement_needs(member))
+        allocation.restarts = RestartPolicy(member.restarts)
+        if allocation.next_reservation is None:
+            self._reserve_replacement(allocation)
+
+    def _reserve_replacement(self, allocation: Allocation) -> None:
+        """Choose the place of a retired member: a node without retired GPUs if one has capacity now, or else any."""
+        suspects = {node for other in self._list_quarantines() for node in other.nodes}
+        if not self._try_reserve_elsewhere(allocation, sorted(suspects), "avoids retired GPUs"):
+            allocation.next_reservation = self._reserve(_list_host_needs(allocation.member))
+
+    def _get_replacement_needs(self, member: Member) -> ResourceRequest:
+        if self._address is None and member.needs.gpu:  # a private instance has no spare logical CPUs
+            return member.needs._replace(cpu=0)
+        return member.needs
+
+    def _reuse_reinstated_gpus(self) -> None:
+        """Give reinstated GPUs to retired members that still wait, or else release them with their group."""
+        for key, quarantine in list(self._quarantined.items()):
+            if key not in self._reinstated:
+                continue
+            retired = (other for name, other in self._allocations.items() if name in self._retirements)
+            if quarantine.reservation.closed:
+                del self._quarantined[key]
+            elif allocation := next((other for other in retired if other.reservation.is_pending()), None):
+                self._restart_now(allocation)
+                self._switch_reservation(allocation)
+                allocation.reservation = quarantine.reservation
+                allocation.bundle = quarantine.bundle
+                del self._quarantined[key]
+            else:
+                self._close_if_unused(quarantine.reservation)
 
     def _move_draining_members(self, watcher: Watcher) -> None:
         """Move members off draining nodes, each once the run is saved and another node has capacity."""
@@ -500,6 +599,19 @@ def _reenter_working_directory() -> None:
 def _list_host_needs(member: Member) -> Sequence[ResourceRequest]:
     """Return the resources for each of the member's hosts."""
     return [member.needs] * member.hosts
+
+
+def _count_places(needs: ResourceRequest) -> list[int]:
+    """Return, for each node with the required labels, how many such processes it could hold if it were empty."""
+    counts = []
+    for node in ray.nodes():
+        if node["Alive"] and matches_labels(node["Labels"], needs.labels):
+            totals = node["Resources"]
+            limits = [int(totals.get(name, 0) / amount) for name, amount in needs.bundle.items()]
+            if 0 < needs.gpu < 1:  # a fraction cannot span GPUs
+                limits.append(int(totals.get("GPU", 0)) * int(1 / needs.gpu))
+            counts.append(min(limits, default=1))
+    return counts
 
 
 def _format_nodes(nodes: Sequence[Node]) -> str:

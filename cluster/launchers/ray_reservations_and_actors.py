@@ -79,6 +79,14 @@ class Allocation:
         self.restarts = RestartPolicy(self.member.restarts)
 
 
+class Quarantine(NamedTuple):
+    """The bundles that a member has left. They stay reserved, so that Ray cannot reassign a faulty GPU."""
+
+    reservation: Reservation | Unreserved
+    bundle: int
+    nodes: Sequence[Node]
+
+
 class Launch(NamedTuple):
     """A member that is running or starting.
 

@@ -25,6 +25,7 @@ SENTENCES = {
     "node_draining": "the node {node} is draining, so the run saves its state and {member} will move",
     "member_moved": "moving {member}",
     "device_retired": "{worker} stops using GPU {gpus} on {host}",
+    "device_reinstated": "GPU {gpus} on {host} can be used again",
     "audit_failed": "gradient mismatch at step {step} on {worker}{workers}",
     "value_not_collected": "could not fetch {value} from {worker}",
     "answer_refused": "rejected the result of work item {work} from {worker}",

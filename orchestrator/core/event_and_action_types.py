@@ -80,6 +80,9 @@ metric with the number of steps done. Rerunning with that number as STOP_AFTER g
 FIND_PORT, COMMAND, TERMINATE = "find_port", "command", "terminate"
 """Operations of a command's workers. TERMINATE ends the COMMAND with the same parameter `start`."""
 
+ON_OTHER_GPUS = "on_other_gpus"
+"""A parameter of FIND_PORT: the next start is a free retry after a device error, and must not use the same GPUs."""
+
 REPLACE_RANKS = "replace_ranks"
 """Has a command's worker restart its killed ranks one by one from now on, and kill those in the parameter `kill`."""
 
@@ -169,7 +172,7 @@ class Cause(StrEnum):
     CANCELLED = "cancelled"
     SILENT = "missed heartbeats"  # during a collective exchange; the worker may come back
     NETWORK = "network error"  # between the members of a collective exchange
-    DEVICE_ERROR = "device error"  # the process lost its GPU; process pools restart it and report another cause
+    DEVICE_ERROR = "device error"  # the process lost its GPU; process pools pass this on only for a command
     NO_ROOM = "no room"  # the value store is full; the pool stops the engine, so the core never sees this
 
 

@@ -18,6 +18,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from ripieno.cluster.device_errors import classify_device_error
 from ripieno.cluster.subprocess_supervision import CommandExit, SupervisedCommand
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.core.event_and_action_types import GRACE, Cause, Failure
@@ -103,6 +104,8 @@ class NodeProcesses:
                 running[rank].kill()
             for rank, found in list(exits.items()) if self.replaces() and self.find_stop(True) is None else ():
                 is_killed = found.code < 0 or found.code == SIGNALED + signal.SIGKILL
+                if found.device_error and classify_device_error(found.device_error) == "hardware":
+                    continue  # it would start on the same GPU
                 if is_killed and sum(monotonic() - time_s < HEALTHY_S for time_s in starts_s[rank]) <= MAX_REPLACEMENTS:
                     self.on_line(rank, "stderr", f"warning: rank {rank} {found.describe()}, and starts again")
                     del exits[rank]
@@ -138,14 +141,18 @@ class NodeProcesses:
             if end is None and (end := self._find_end(exits, exited, bool(running))) is not None:
                 for command in running.values():
                     command.terminate()
+            for rank, found in exits.items():
+                if found.device_error and _may_be_consequence(end):
+                    end = self._describe_exit(rank, found)
         return end or ({}, Failure(Cause.PREEMPTED, "the engine disconnected") if running else None)
 
     def _find_end(self, exits: Mapping[int, CommandExit], exited: Sequence[str], is_running: bool) -> End | None:
         """`exits` are the new ones, and `exited` the tokens of all ranks that have exited so far."""
         stop = self.find_stop(is_running)
-        for rank, found in exits.items() if stop is None or stop.cause is not Cause.PREEMPTED else ():
-            if found.code:
-                return self._describe_exit(rank, found)
+        if stop is None or stop.cause is not Cause.PREEMPTED:
+            for rank, found in exits.items():
+                if found.code:
+                    return self._describe_exit(rank, found)
         if stop is not None:
             return {}, stop
         for token in exited:
@@ -156,14 +163,23 @@ class NodeProcesses:
     def _describe_exit(self, rank: int, found: CommandExit) -> End:
         single = self.settings.nodes * self.settings.ranks == 1
         message = f"{'the command' if single else f'rank {rank} on {socket.gethostname()}'} {found.describe()}"
+        code = found.code if found.code > 0 else SIGNALED - found.code
+        if found.device_error:
+            message += f": {found.device_error}"
+            return {"exit_code": code}, Failure(Cause.DEVICE_ERROR, message, "\n".join(found.tail))
         if found.code == -signal.SIGKILL:
             message += ", perhaps because the node ran out of memory"
         elif lines := [line.strip() for line in found.tail if line.strip() and not line.startswith(HYDRA_HINT)]:
             message += f": {lines[-1]}"
         if advice := _advise_on_launch(self.settings, "\n".join(found.tail)):
             message = f"{message.rstrip('.')}. {advice}"
-        code = found.code if found.code > 0 else SIGNALED - found.code
         return {"exit_code": code}, Failure(Cause.USER_ERROR, message, "\n".join(found.tail))
+
+
+def _may_be_consequence(end: End | None) -> bool:
+    """Return whether an end may be due to a device error of a rank that took longer to exit."""
+    failure = end[1] if end else None
+    return failure is not None and failure.cause in (Cause.USER_ERROR, Cause.CANCELLED)
 
 
 def _advise_on_launch(settings: CommandSettings, output: str) -> str:

@@ -15,6 +15,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ripieno.cluster.device_errors import may_be_device_fault
 from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer, ForkServerUnavailable
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.errors import NoPlace
@@ -120,7 +121,14 @@ def check_on_worker(
         )
         return check_here(spec)
     except WorkFailed as error:
+        if may_be_device_fault(error.failure.message):
+            _warn_of_device_fault(error.failure.message)
+            return check_here(spec)
         return [Violation((("task",),), f"task: the dry run of {spec.task} failed: {error.failure.message}.")]
+    for violation in report.violations:
+        if may_be_device_fault(violation.message):
+            _warn_of_device_fault(f"{violation.message.rstrip('.')} (on {worker.location})")
+            return check_here(spec)
     from ripieno.trainers.tasks.source_code_hashes import remember_source_files
 
     for task, (root, files) in report.source_files.items():
@@ -130,6 +138,14 @@ def check_on_worker(
     if unconfirmed := {violation.paths[0] for violation in report.without_task}:  # only this process reads input files
         violations += [violation for violation in check_without_task(spec) if violation.paths[0] in unconfirmed]
     return violations
+
+
+def _warn_of_device_fault(message: str) -> None:
+    logging.getLogger("ripieno").warning(
+        "warning: the dry run (a short test before training) is repeated on this machine's CPU, because its GPU may be "
+        "faulty: %s",
+        message,
+    )
 
 
 def _report_from_worker(folder: SharedFolder, data: Any) -> _Report:

@@ -112,8 +112,10 @@ class CommandProcess:
         if not self._failures:
             self._continue_at(inf)
         lost = [failure for failure in self._failures if failure.cause is Cause.LOST_NODE]
+        faults = [failure for failure in self._failures if failure.cause is Cause.DEVICE_ERROR]
+        failures = lost or faults or self._failures
         lacks_metric = self._trial.sweep and self._trial.sweep.metric == NO_METRIC
-        self._put((lost or self._failures)[0] if self._failures else Returned({NO_METRIC: 1.0} if lacks_metric else {}))
+        self._put(failures[0] if failures else Returned({NO_METRIC: 1.0} if lacks_metric else {}))
 
     def _run_on_hosts(self) -> None:
         settings = _prepare_trial(self._node, self._trials_folder, self._trial)

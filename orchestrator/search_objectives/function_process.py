@@ -172,4 +172,4 @@ def _describe_exit(end: CommandExit | None) -> Failed:
     if end is None:
         return Failed("the objective's process closed its connection to the worker")
     hint = ", perhaps because the node ran out of memory" if end.code == -signal.SIGKILL else ""
-    return Failed(f"the objective's process {end.describe()}{hint}", "\n".join(end.tail))
+    return Failed(f"the objective's process {end.describe()}{hint}", "\n".join(end.tail), end.device_error)

@@ -17,6 +17,7 @@ from pathlib import Path
 from threading import Lock
 from typing import IO, Any, Literal, NamedTuple, TypeAlias
 
+from ripieno.cluster.device_errors import find_device_error
 from ripieno.orchestrator.search_objectives.import_seeding import ImportGenerators
 from ripieno.orchestrator.search_objectives.objective_loading import ObjectiveInvalid, load_function
 from ripieno.orchestrator.search_objectives.trial_api import (
@@ -74,6 +75,7 @@ class Returned(NamedTuple):
 class Failed(NamedTuple):
     message: str
     traceback: str = ""
+    device_error: str = ""
 
 
 def serve(connection: Connection, *, owns_process: bool = True) -> None:
@@ -211,4 +213,4 @@ def _describe_error(error: BaseException) -> Failed:
     while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith(OWN_MODULES):
         frames = frames.tb_next
     lines = traceback.format_exception(type(error), error, frames) if frames else []
-    return Failed(f"{type(error).__name__}: {error}".rstrip(": "), "".join(lines))
+    return Failed(f"{type(error).__name__}: {error}".rstrip(": "), "".join(lines), find_device_error(error))

@@ -19,17 +19,11 @@ from zipfile import ZIP_STORED, ZipFile
 
 import msgspec
 
+from ripieno.cluster.device_errors import classify_device_error
 from ripieno.cluster.text_sanitizing import MAX_MESSAGE_CHARS, MAX_REASON_CHARS, sanitize_text
 from ripieno.cluster.zip_archives import extract_files, zip_files
 from ripieno.orchestrator.core.event_and_action_types import CHECKPOINT, Cause, Failure, Ref, Work
-from ripieno.orchestrator.external_programs.environment import CommandSettings
-from ripieno.orchestrator.search_objectives.command_process import CommandProcess, CommandTrial
-from ripieno.orchestrator.search_objectives.function_process import FunctionProcess, LoadFailed
-from ripieno.orchestrator.search_objectives.objective_function_runner import Details, Failed, Restored, Returned, Start
-from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
-from ripieno.orchestrator.search_objectives.trial_api import METRICS_PREFIX, STEP, UNNAMED, Report, Trial
-from ripieno.orchestrator.search_objectives.wandb_agent import SweepSettings
-from ripieno.orchestrator.searching.objective_function_trial_requests import (
+from ripieno.orchestrator.core.objective_function_trial_requests import (
     ENDED,
     METRIC,
     PICKLE,
@@ -39,6 +33,13 @@ from ripieno.orchestrator.searching.objective_function_trial_requests import (
     STOP_TRIAL,
     thin_points,
 )
+from ripieno.orchestrator.external_programs.environment import CommandSettings
+from ripieno.orchestrator.search_objectives.command_process import CommandProcess, CommandTrial
+from ripieno.orchestrator.search_objectives.function_process import FunctionProcess, LoadFailed
+from ripieno.orchestrator.search_objectives.objective_function_runner import Details, Failed, Restored, Returned, Start
+from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
+from ripieno.orchestrator.search_objectives.trial_api import METRICS_PREFIX, STEP, UNNAMED, Report, Trial
+from ripieno.orchestrator.search_objectives.wandb_agent import SweepSettings
 from ripieno.orchestrator.worker_pools.executor_interface import MetricsWithReport, WorkFailed
 
 MAX_METRICS = 1000
@@ -104,7 +105,7 @@ class _Running:
 
 
 class ObjectiveExecutor:
-    """Runs the items of `searching.objective_function_trial_requests`. Different trials may run on different threads.
+    """Runs the items of `core.objective_function_trial_requests`. Different trials may run on different threads.
 
     Args:
         read, write: Load and store the bytes of a work item's input or output.
@@ -353,5 +354,8 @@ def _build_environment(params: Mapping[str, Any], ranks: int = 1) -> dict[str, s
 
 
 def _to_failure(cause: Cause, failed: Failed) -> Failure:
+    if failed.device_error and classify_device_error(failed.device_error) != "user":
+        cause = Cause.DEVICE_ERROR
+        failed = failed._replace(message=failed.device_error)
     message, traceback = sanitize_text(failed.message, MAX_REASON_CHARS), failed.traceback[-MAX_MESSAGE_CHARS:]
     return Failure(cause, message, sanitize_text(traceback))

@@ -44,14 +44,20 @@ class TrialResources:
             )
         return Allocation(cpu, gpu)
 
-    def allocate(self, request: Allocation, others: Sequence[Allocation]) -> bool:
-        """Choose the fullest GPUs that fit beside a worker's other trials. Return False if the request must wait."""
+    def allocate(self, request: Allocation, others: Sequence[Allocation], retired: Sequence[int] = ()) -> bool:
+        """Choose the fullest GPUs that fit beside a worker's other trials. Return False if the request must wait.
+
+        The `retired` GPUs are used only for a request that could never start without them.
+        """
         if request.cpu + sum(other.cpu for other in others) > self.worker_cpu + TOLERANCE:
             return False
         free = [min(1.0, self.worker_gpu)] * ceil(self.worker_gpu)
         for other in others:
             for index in other.gpus:
                 free[index] -= min(1.0, other.gpu)
+        if len(free) - len(retired) >= request.gpu:
+            for index in retired:
+                free[index] = 0.0
         fitting = [index for index, share in enumerate(free) if share + TOLERANCE >= min(1.0, request.gpu)]
         request.gpus = sorted(sorted(fitting, key=free.__getitem__)[: ceil(request.gpu)])
         return len(request.gpus) == ceil(request.gpu)

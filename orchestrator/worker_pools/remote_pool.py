@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from itertools import count
@@ -23,10 +23,11 @@ from ripieno.cluster.worker_connections.federated_site_authentication import Sit
 from ripieno.cluster.worker_connections.grpc_server import SessionServer
 from ripieno.orchestrator.core.event_and_action_types import (
     AGGREGATOR,
+    COMMAND,
     CONTROL,
     EXPORT,
     FASTEST,
-    GPUS,
+    FIND_PORT,
     GRADIENTS_DONE,
     HOST,
     JOIN,
@@ -49,19 +50,21 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Result,
     Work,
 )
+from ripieno.orchestrator.core.objective_function_trial_requests import RUN_TRIAL
 from ripieno.orchestrator.errors import ValueStoreFull
+from ripieno.orchestrator.worker_pools.command_relocation import CommandRelocation
 from ripieno.orchestrator.worker_pools.connection_event_queue import PeerJoined, PeerLeft, PeerNotifications, PeerResult
+from ripieno.orchestrator.worker_pools.device_error_attribution import DeviceErrorAttribution
 from ripieno.orchestrator.worker_pools.export_storage import ExportStorage
 from ripieno.orchestrator.worker_pools.federated_result_checks import Inspect, check_site_result
+from ripieno.orchestrator.worker_pools.gpu_retirement import GpuRetirement
 from ripieno.orchestrator.worker_pools.gradient_corruption_detection import GradientAuditor, Verdict
 from ripieno.orchestrator.worker_pools.pending_request_timeouts import OutstandingAssignments
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_to_proto
 from ripieno.orchestrator.worker_pools.worker_health_checks import (
-    FaultyGpuDetector,
     SilenceDetector,
     StragglerDetector,
     get_silence_limit_s,
-    is_assertion,
 )
 from ripieno.protos import ripieno_pb2 as pb
 
@@ -76,6 +79,7 @@ FINISHED = "the worker disconnected: done"
 FIRST_DIRECT_ATTEMPT = 1 << 20
 """Attempts from this number on belong to `RemotePool.execute`, and the core never sees their results."""
 
+MAX_ALERTS = 100
 DIRECT_TRIES = 4
 TRANSIENT = (Cause.LOST_WORKER, Cause.LOST_NODE, Cause.PREEMPTED, Cause.TIMEOUT, Cause.BAD_REPLY)
 
@@ -88,7 +92,7 @@ class RemotePool:
     within the server's `GRACE_S` without any loss or event; after that, or as a new process, the worker joins again.
     Only the latest process of a name counts. A launched worker that exceeds a timeout is killed and leaves with
     TIMEOUT. A persistent straggler is restarted on another node. A worker is also restarted after a device error, and
-    moved off a GPU that keeps failing or that fails an audit.
+    moved off a GPU that is suspected or fails an audit; see `DeviceErrorAttribution` and `CommandRelocation`.
 
     Control work bypasses a worker's queue. A member of a collective exchange that misses heartbeats stays present, but
     its part of the exchange fails with SILENT so that the others can continue.
@@ -107,6 +111,8 @@ class RemotePool:
         audit_every: See `GradientAuditor`.
 
     Attributes:
+        attempts: See `GpuRetirement`.
+        alerts: Notices of a hung command, and "" when it is no longer silent. Another thread may take them.
         exports: Stores the outputs of exports, on a background thread.
         recover: Recomputes optimizer state that was lost with the aggregator. One on another host uploads that state
             only for a snapshot.
@@ -140,18 +146,27 @@ class RemotePool:
         self._drain_noticed, self.drain_saved = False, ThreadEvent()
         self._exits: dict[str, str] = {}  # exit reason of each worker's latest process
         self._outstanding = OutstandingAssignments(self._now_s, hard_deadline_s)
-        self._stragglers = StragglerDetector()
-        self._auditor, self._gpus = GradientAuditor(audit_every), FaultyGpuDetector()
-        self._retired: set[str] = set()  # workers that wait for another GPU
+        self._stragglers = StragglerDetector(lambda worker: launcher.get_node_id(worker) if launcher else "")
+        self._auditor = GradientAuditor(audit_every)
+        self._gpus = GpuRetirement(launcher, self._peers)
+        self._device_errors = DeviceErrorAttribution(self._gpus)
+        self._command = CommandRelocation(launcher, self._gpus)
+        self.attempts = self._gpus.attempts
+        self.alerts = deque[str](maxlen=MAX_ALERTS)
         self._silence = SilenceDetector(get_silence_limit_s(heartbeat_s), 5 * heartbeat_s)
         self._members: set[str] = set()  # members of a collective exchange, which send heartbeats more often
         self._next_check_s = 0.0
         self.exports = ExportStorage()
         self._values = SharedFolder(folder, create=False)
-        self._launcher, self._wanted = launcher, frozenset[str]()
+        self._launcher = launcher
         self._launching, self._closed = Lock(), False  # want() may race with close()
         self._server = SessionServer(run, folder, self._notifications, heartbeat_s=heartbeat_s, host=host, sites=sites)
         self.endpoint, self.sites_at = self._server.endpoint, self._server.sites_at
+
+    @property
+    def node_speeds(self) -> dict[str, float]:
+        """See `StragglerDetector`. Any thread may read it."""
+        return self._stragglers.node_speeds
 
     def set_members(self, members: Sequence[Member]) -> None:
         """Have the launcher run exactly these workers. Call it from one thread, which need not be the engine's.
@@ -162,8 +177,9 @@ class RemotePool:
         with self._launching:
             if self._closed:
                 return
-            before, self._wanted = self._wanted, frozenset(member.name for member in members)
-            removed = before - self._wanted
+            before = self._gpus.members
+            self._gpus.members = {member.name: member for member in members}
+            removed = before.keys() - self._gpus.members.keys()
             ranks = [name for name, peer in self._peers.copy().items() if peer.labels.get(NODE) in removed]
             for worker in (*ranks, *removed):
                 self._server.dismiss(worker, SCALED_DOWN)
@@ -175,7 +191,10 @@ class RemotePool:
         if self._deferred:
             inputs = ((ref, self._peers.get(item.worker)) for item in assignments for ref in item.work.inputs.values())
             self.gather({ref for ref, peer in inputs if self._deferred.get(ref, peer) is not peer})
-        if left := {event.worker for event in self._held if isinstance(event, Left)}:  # left during `execute`
+        for item in assignments:
+            if item.work.kind == FIND_PORT and (moved := self._command.move_culprit(item.work)) in self._peers:
+                self._held += self._remove_peer(moved, Cause.PREEMPTED, "it moves before the command starts again")
+        if left := {event.worker for event in self._held if isinstance(event, Left)}:  # the core does not know yet
             failure = Failure(Cause.PREEMPTED, "the worker disconnected before it received the work assigned to it")
             self._held[:0] = [self._make_failure(item, failure) for item in assignments if item.worker in left]
             assignments = [item for item in assignments if item.worker not in left]
@@ -239,6 +258,8 @@ class RemotePool:
         batches: dict[Peer, list[pb.Assignment]] = {}
         for assignment in assignments:
             self._outstanding.add(assignment)
+            if assignment.work.kind == COMMAND:
+                self._command.note_start(assignment.worker, assignment.work)
             peer = self._peers[assignment.worker]
             sent = assignment if peer.shares else self.exports.add_folder(assignment)
             batches.setdefault(peer, []).append(assignment_to_proto(sent))
@@ -344,7 +365,7 @@ class RemotePool:
         if isinstance(notification, PeerJoined):
             log.info("worker_joined", worker=peer.worker, role=peer.role, shares_memory=peer.shares)
             self._peers[peer.worker] = peer
-            self._retired.discard(peer.worker)
+            self._gpus.note_join(peer.worker)
             with self._exits_changed:
                 self._exits.pop(peer.worker, None)  # from an earlier process that never connected
             remote = not peer.site and peer.labels.get(HOST, gethostname()) != gethostname()
@@ -369,8 +390,13 @@ class RemotePool:
         if (assignment := self._outstanding.by_key.get(key)) is None:
             return []  # already timed out or failed
         work = assignment.work
-        if result.failure is not None and result.failure.cause is Cause.DEVICE_ERROR and not peer.site:
-            return self._handle_device_error(peer, assignment, result.failure)
+        if work.kind == COMMAND:
+            result = self._command.take_result(result)
+        elif not peer.site:
+            if result.failure is not None and result.failure.cause is Cause.DEVICE_ERROR:
+                return self._handle_device_error(assignment, result, result.failure)
+            self._device_errors.observe(work, result)
+            result = self._device_errors.add_retired_gpus(work, result)
         if work.kind == LEASE and result.failure is not None and result.failure.cause is Cause.TIMEOUT:
             self._outstanding.remove(key)
             return [result, *self._end_hung(assignment)]
@@ -394,15 +420,18 @@ class RemotePool:
         self._outstanding.record_duration(work.kind, took_s)
         return [result]
 
-    def _handle_device_error(self, peer: Peer, item: Assignment, failure: Failure) -> list[Event]:
-        """End a worker whose device is unusable. The error is the work's if it is an assertion, or no GPU is left."""
-        cause, gpu = Cause.USER_ERROR, (peer.labels.get(HOST), peer.labels.get(GPUS, peer.worker))
-        if not is_assertion(failure.message):
-            is_faulty = self._gpus.record(gpu, item.work.id)
-            if not is_faulty or self._retire(peer, f"it keeps failing with {failure.message}"):
-                cause = Cause.LOST_WORKER
-        failed = self._make_failure(item, failure._replace(cause=cause))
-        return [failed, *self._end_worker(peer.worker, failure.message.partition("\n")[0], item)]
+    def _handle_device_error(self, item: Assignment, result: Result, error: Failure) -> list[Event]:
+        """Fail the work, and end its worker if that must move or cannot use its device any more."""
+        failure, is_moving = self._device_errors.judge(item.worker, item.work, error)
+        failed = self._make_failure(item, failure)
+        if item.work.kind == RUN_TRIAL:  # it ran in a process of its own
+            failed = self._device_errors.add_retired_gpus(item.work, result._replace(failure=failure))
+            if not is_moving:
+                return [failed]
+        elif not is_moving and self._launcher is not None:
+            self._launcher.end(item.worker)
+        reason = failure.message.partition("\n")[0]
+        return [failed, *self._remove_peer(item.worker, Cause.LOST_WORKER, reason, item, blameless=True)]
 
     def _take_audits(self, events: Sequence[Event]) -> list[Event]:
         """Pass the results of audits to the auditor. Return the other events, and those of workers that it names."""
@@ -416,26 +445,14 @@ class RemotePool:
         for verdict in verdicts:
             for worker, reason in verdict.report().items():
                 cause = f"this worker computed a wrong gradient in step {verdict.step}; check its hardware"
-                if worker in self._peers and self._retire(self._peers[worker], cause):
-                    others += self._take_audits(self._end_worker(worker, reason))
+                if worker not in self._peers:
+                    continue
+                location = self._gpus.locate(worker)
+                self._gpus.record("hardware", f"audit {verdict.step}", location, cause)
+                if self._gpus.can_retire(location):
+                    self._gpus.retire(location, cause)
+                    others += self._take_audits(self._remove_peer(worker, Cause.LOST_WORKER, reason, blameless=True))
         return others
-
-    def _retire(self, peer: Peer, reason: str) -> bool:
-        """Stop using a worker's GPUs, unless it is the last worker. Return whether they were retired."""
-        left = self._wanted - self._retired - {peer.worker}
-        if self._launcher is None or not any(name.startswith(peer.role) for name in left):
-            return False
-        where = {"host": peer.labels.get(HOST, ""), "gpus": peer.labels.get(GPUS, "")}
-        log.error("device_retired", worker=peer.worker, **where, reason=sanitize_text(reason, MAX_REASON_CHARS))
-        self._retired.add(peer.worker)
-        self._launcher.retire(peer.worker)
-        return True
-
-    def _end_worker(self, worker: str, reason: str, failed: Assignment | None = None) -> list[Event]:
-        """Kill a worker's process. The work that it still has is not to blame, and is reassigned."""
-        if self._launcher is not None:
-            self._launcher.end(worker)
-        return self._remove_peer(worker, Cause.LOST_WORKER, reason, failed, blameless=True)
 
     def _persist_export(self, notification: PeerResult) -> None:
         try:
@@ -465,6 +482,7 @@ class RemotePool:
         emit("worker_left", worker=worker, cause=cause.value, reason=sanitize_text(reason, MAX_REASON_CHARS))
         peer = self._peers.pop(worker)
         self._members.discard(worker)
+        self._command.note_loss(worker)
         if peer.shares:
             self._values.abandon(peer.process.hex())
         failure = Failure(Cause.PREEMPTED if blameless else cause, f"{worker} left: {reason}")

@@ -8,8 +8,8 @@ one frozen member blocks all others.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Mapping, Set
-from statistics import median_low
+from collections.abc import Callable, Hashable, Mapping, Set
+from statistics import median, median_low
 
 CHECK_INTERVAL_S = 60.0
 MIN_RESULTS = 3
@@ -27,9 +27,18 @@ DECAY_S = 600.0
 
 
 class StragglerDetector:
-    """Compares each worker's fastest result. Cost: under 1 µs per result."""
+    """Compares each worker's fastest result. Cost: under 1 µs per result.
 
-    def __init__(self) -> None:
+    Args:
+        get_node_id: Returns a worker's node, or "" if it is unknown.
+
+    Attributes:
+        node_speeds: Each node's speed relative to the median worker, from the latest comparison of several nodes.
+    """
+
+    def __init__(self, get_node_id: Callable[[str], str] = lambda worker: "") -> None:
+        self._get_node_id = get_node_id
+        self.node_speeds: dict[str, float] = {}
         self._checked_s = 0.0
         self._fastest_s: defaultdict[str, dict[str, float]] = defaultdict(dict)  # by kind of work, and by worker
         self._answers = Counter[tuple[str, str]]()
@@ -44,6 +53,7 @@ class StragglerDetector:
         if now_s < self._checked_s + CHECK_INTERVAL_S:
             return frozenset()
         slow = set[str]()
+        speeds = defaultdict[str, list[float]](list)
         for kind, fastest_s in self._fastest_s.items():
             known = {
                 worker: duration_s
@@ -52,26 +62,34 @@ class StragglerDetector:
             }
             median_s = median_low(known.values()) if known else 0.0
             slow |= {worker for worker, duration_s in known.items() if duration_s > SLOWDOWN_THRESHOLD * median_s}
+            for node, speed in self._compare_nodes(known, median_s):
+                speeds[node].append(speed)
+        if speeds:
+            self.node_speeds = {node: median(values) for node, values in speeds.items()}
         self._checked_s = now_s
         self._fastest_s.clear()
         self._answers.clear()
         return slow
 
-
-def is_assertion(message: str) -> bool:
-    """Return whether a device error is a failed assertion in a kernel, such as an index out of range."""
-    return "device-side assert" in message
+    def _compare_nodes(self, durations_s: Mapping[str, float], median_s: float) -> list[tuple[str, float]]:
+        """Return each worker's node and relative speed, or nothing if all are on one node."""
+        speeds = [
+            (node, median_s / duration_s)
+            for worker, duration_s in durations_s.items()
+            if duration_s > 0 and (node := self._get_node_id(worker))
+        ]
+        return speeds if len(dict(speeds)) > 1 else []
 
 
 class FaultyGpuDetector:
     """Counts device errors other than assertions, which are never the GPU's fault."""
 
     def __init__(self) -> None:
-        self._failed_on: defaultdict[int, set[Hashable]] = defaultdict(set)  # by work id
+        self._failed_on: defaultdict[Hashable, set[Hashable]] = defaultdict(set)  # by work
 
-    def record(self, gpu: Hashable, work_id: int) -> bool:
+    def record(self, gpu: Hashable, work: Hashable) -> bool:
         """Record an error and return whether the GPU is faulty."""
-        self._failed_on[work_id].add(gpu)
+        self._failed_on[work].add(gpu)
         return sum(gpus == {gpu} for gpus in self._failed_on.values()) >= MAX_ERRORS
 
 

@@ -19,7 +19,6 @@ from ripieno.cluster.worker_connections.in_flight_request_tracking import Receiv
 from ripieno.orchestrator.core.event_and_action_types import (
     ADDRESS,
     FIND_PORT,
-    HOST,
     NODE,
     REJECT_EXIT,
     TERMINATE,
@@ -34,6 +33,7 @@ from ripieno.orchestrator.external_programs.environment import (
 )
 from ripieno.orchestrator.external_programs.node_processes import End, NodeProcesses, find_free_port
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
+from ripieno.orchestrator.workers.host_labels import describe_host
 
 ENTRY = "ripieno.orchestrator.workers.external_program_worker:serve"
 """Entry point for a launcher's `Member`. It takes `CommandSettings` as JSON."""
@@ -43,7 +43,8 @@ def serve(argument: str) -> None:
     """Connect to the engine and run its work items until it disconnects. Raises as `WorkerSession.take`."""
     settings = prepare_node(msgspec.json.decode(argument, type=CommandSettings))
     address = _find_own_address(settings.endpoint.address)
-    labels, controls = {HOST: socket.gethostname(), ADDRESS: address}, SimpleQueue[ReceivedWork]()
+    labels = {**describe_host(), ADDRESS: address}
+    controls = SimpleQueue[ReceivedWork]()
     with WorkerSession(settings.endpoint, settings.name, labels=labels, on_control=controls.put) as session:
         node = _Node(settings, session, address)
         Thread(target=node.serve_controls, args=(controls,), name="control", daemon=True).start()

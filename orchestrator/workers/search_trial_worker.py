@@ -16,7 +16,6 @@ from dataclasses import replace
 from math import inf
 from pathlib import Path
 from queue import SimpleQueue
-from socket import gethostname
 from threading import Event, Thread
 
 import msgspec
@@ -27,7 +26,7 @@ from ripieno import behaviors
 from ripieno.cluster.peer_host_connections import accept_peers
 from ripieno.cluster.worker_connections import SessionCredentials, WorkerSession
 from ripieno.orchestrator.core.engine_interfaces import Values
-from ripieno.orchestrator.core.event_and_action_types import HOST, Cause, Ref, Work
+from ripieno.orchestrator.core.event_and_action_types import Cause, Ref, Work
 from ripieno.orchestrator.external_programs.environment import CommandSettings, locate_checkpoints, prepare_node
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.search_objectives.command_process import run_for_first_host
@@ -39,6 +38,7 @@ from ripieno.orchestrator.spec.external_program_section import find_launcher
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
+from ripieno.orchestrator.workers.host_labels import describe_host
 from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings, serve_work
 
 ENTRY = "ripieno.orchestrator.workers.search_trial_worker:serve"
@@ -168,7 +168,7 @@ def serve(argument: str) -> None:
 
     with (
         WorkerSession(
-            worker.endpoint, worker.name, slots=worker.slots, labels={HOST: gethostname()}, share=worker.share
+            worker.endpoint, worker.name, slots=worker.slots, labels=describe_host(), share=worker.share
         ) as session,
         closing(ObjectiveExecutor(objective, read, write)) as executor,
     ):

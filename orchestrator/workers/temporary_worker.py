@@ -25,6 +25,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
 from ripieno.orchestrator.user_code.import_path import add_import_paths, list_user_folders
 from ripieno.orchestrator.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
+from ripieno.orchestrator.worker_pools.gpu_retirement import Location
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import Prestart, build_worker_environment, select_fork_server
@@ -71,6 +72,9 @@ def needs_worker(spec: Spec, address: str | None) -> bool:
 class _Pool(RemotePool):
     exit_reason = "did not connect"
 
+    def locate(self, worker: str) -> Location:
+        return self._gpus.locate(worker)
+
     def died(self, member: str, reason: str) -> None:
         self.exit_reason = reason
         super().died(member, reason)
@@ -83,10 +87,12 @@ class SingleWorker:
     Attributes:
         folder: Values that are exchanged with the worker.
         gpu: The name of its GPU, or "".
+        location: Its host and GPUs.
     """
 
-    def __init__(self, pool: _Pool, folder: SharedFolder, gpu: str) -> None:
+    def __init__(self, pool: _Pool, folder: SharedFolder, gpu: str, location: Location) -> None:
         self._pool, self.folder, self.gpu = pool, folder, gpu
+        self.location = location
         self._ids = count(FIRST_CALL_ID)
 
     def call(
@@ -162,7 +168,7 @@ def launch_single_worker(spec: Spec, cluster: Prestart, code: CodeLocation | Non
             raise NoPlace(str(error)) from error
         if (labels := pool.wait_for_worker(spec.times.patience_s)) is None:
             raise NoPlace(f"the worker process {pool.exit_reason}.")
-        yield SingleWorker(pool, folder, labels.get(DEVICE, ""))
+        yield SingleWorker(pool, folder, labels.get(DEVICE, ""), pool.locate(settings.name))
 
 
 def serve(argument: str) -> None:

@@ -14,6 +14,7 @@ from zlib import crc32
 
 import torch
 
+from ripieno.cluster.device_errors import find_device_error, is_out_of_memory
 from ripieno.cluster.shared_memory import SharedMemoryFull
 from ripieno.cluster.text_sanitizing import MAX_MESSAGE_CHARS, sanitize_text
 from ripieno.orchestrator.core.engine_interfaces import Values
@@ -55,11 +56,6 @@ from ripieno.trainers.user_code_exit_guard import intercept_exits, is_shutdown_r
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 OWN_PACKAGES = ("ripieno.orchestrator.", "ripieno.trainers.", "ripieno.cluster.")
-
-DEVICE_ERROR_PREFIXES = ("CUDA error: ", "HIP error: ", "Triton Error [", "cuDNN error: CUDNN_STATUS_EXECUTION_FAILED")
-"""Kernels from these libraries report a device error as a plain RuntimeError."""
-
-MAX_CAUSES = 20
 
 FEDERATED_TRIALS = "ripieno.orchestrator.verbs.search.federated.trial_execution"
 
@@ -144,11 +140,10 @@ def _match_error(error: BaseException) -> Failure:
     match error:
         case WorkFailed():
             return error.failure
-        case _ if (cause := _find_device_error(error)) is not None:
-            message = f"{type(cause).__name__}: {cause}".partition("\n")[0]  # the rest is advice on debugging
-            if "out of memory" in message:
-                return Failure(Cause.OUT_OF_MEMORY, message)
-            return Failure(Cause.DEVICE_ERROR, message, _format_user_traceback(error))
+        case _ if device_error := find_device_error(error):
+            if is_out_of_memory(device_error):
+                return Failure(Cause.OUT_OF_MEMORY, device_error)
+            return Failure(Cause.DEVICE_ERROR, device_error, _format_user_traceback(error))
         case NonFinite():
             return Failure(Cause.NON_FINITE, str(error))
         case ExchangeAborted():
@@ -172,16 +167,6 @@ def _match_error(error: BaseException) -> Failure:
             return Failure(Cause.BAD_REPLY, str(error))
         case _:
             return Failure(Cause.USER_ERROR, message, _format_user_traceback(error))
-
-
-def _find_device_error(error: BaseException | None) -> BaseException | None:
-    """Return the error, or one of its causes, after which the process cannot use its device any more."""
-    for _ in range(MAX_CAUSES):
-        from_library = isinstance(error, RuntimeError) and str(error).startswith(DEVICE_ERROR_PREFIXES)
-        if error is None or from_library or isinstance(error, torch.AcceleratorError):
-            return error
-        error = error.__cause__ or error.__context__
-    return None
 
 
 def _format_user_traceback(error: BaseException) -> str:

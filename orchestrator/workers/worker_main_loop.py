@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from pathlib import Path
-from socket import gethostname
 from typing import Self, TypeAlias
 
 import msgspec
@@ -21,8 +19,6 @@ from ripieno.cluster.worker_connections import SessionCredentials, WorkerSession
 from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
 from ripieno.orchestrator.core.event_and_action_types import (
     DEVICE,
-    GPUS,
-    HOST,
     PREPARE,
     RECEIVE,
     RESIDUAL,
@@ -41,6 +37,7 @@ from ripieno.orchestrator.storage.run_folder import SHARED_PREFIX
 from ripieno.orchestrator.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed, get_report
 from ripieno.orchestrator.worker_pools.latency_models import Pareto, hash_to_uniform
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
+from ripieno.orchestrator.workers.host_labels import describe_host
 from ripieno.orchestrator.workers.injected_slowdown import Slowdown, sleep
 from ripieno.orchestrator.workers.nccl_network_interface import select_nccl_interface
 from ripieno.orchestrator.workers.worker_process_setup import TaskSettings, init_worker_context
@@ -131,9 +128,7 @@ def describe_device(settings: WorkerSettings) -> WorkerSettings:
 def work_for_engine(settings: WorkerSettings, make_execute: MakeExecute) -> None:
     """Connect to the engine and execute its work items sequentially on this thread."""
     reap(Path(settings.endpoint.folder).parent, SHARED_PREFIX)  # shared memory left by crashed runs
-    labels = {HOST: gethostname(), **settings.labels}
-    if gpus := os.environ.get("CUDA_VISIBLE_DEVICES"):
-        labels[GPUS] = gpus
+    labels = {**describe_host(), **settings.labels}
     with WorkerSession(
         settings.endpoint,
         settings.name,

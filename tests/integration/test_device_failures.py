@@ -43,12 +43,22 @@ def test_a_device_side_assert_fails_only_its_trial(tmp_path):
 
 
 @soak
-def test_a_gpu_that_keeps_failing_is_retired_and_its_worker_gets_a_free_one(tmp_path):
+@pytest.mark.parametrize(("error", "attempts"), [("unspecified launch failure", 3), ("uncorrectable ECC error", 1)])
+def test_a_gpu_that_keeps_failing_is_retired_and_its_worker_gets_a_free_one(tmp_path, error, attempts):
     train = {"workers": 2, "epochs": 2, "quorum": "full"}
-    status, output = run_on_gpus(tmp_path, "BrokenGpu", gpus=3, env={"BROKEN_GPUS": "1"}, train=train)
+    status, output = run_on_gpus(
+        tmp_path, "BrokenGpu", gpus=3, env={"BROKEN_GPUS": "1", "GPU_ERROR": error}, train=train
+    )
     assert status == 0
     assert re.search("device_retired.*GPU 1 ", output)
-    assert Counter(process["gpu"] for process in read_processes(tmp_path)) == {"0": 1, "1": 3, "2": 1}
+    assert Counter(process["gpu"] for process in read_processes(tmp_path)) == {"0": 1, "1": attempts, "2": 1}
+
+
+@soak
+def test_a_single_worker_and_its_dry_run_survive_a_faulty_gpu(tmp_path):
+    status, output = run_on_gpus(tmp_path, "BrokenFirstGpu", train={"workers": 1, "epochs": 1})
+    assert status == 0
+    assert re.search("device_retired.*GPU 0 ", output)
 
 
 @soak

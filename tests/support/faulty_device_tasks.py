@@ -42,7 +42,16 @@ class BrokenGpu(Words):
             seen = {"gpu": gpu, "nccl": os.environ["NCCL_SOCKET_IFNAME"], "memory": standin.state.memory_fraction}
             Path(f"process-{os.getpid()}").write_text(json.dumps(seen))
             if gpu in os.environ.get("BROKEN_GPUS", ""):
-                standin.state.error = "uncorrectable ECC error encountered"
+                standin.state.error = os.environ.get("GPU_ERROR", "uncorrectable ECC error encountered")
+        return super().loss(model, batch)
+
+
+class BrokenFirstGpu(Words):
+    """GPU 0 fails in every pass, also in the dry run."""
+
+    def loss(self, model, batch):
+        if os.environ.get("CUDA_VISIBLE_DEVICES") == "0":
+            standin.state.error = "uncorrectable ECC error encountered"
         return super().loss(model, batch)
 
 

@@ -18,6 +18,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     JOIN,
     LEASE,
     NO_TIMEOUT_S,
+    ON_OTHER_GPUS,
     REPLACE_RANKS,
     TERMINATE,
     WORKER,
@@ -43,6 +44,12 @@ FINISHED = "command/finished_nodes"
 MAX_LOSSES, HEALTHY_S = 10, 600.0
 """The run fails after losing a worker MAX_LOSSES times in a row, each within HEALTHY_S of a start."""
 
+FREE_RETRIES = 2
+"""Restarts on other GPUs after device errors. Further device errors are the command's own failures."""
+
+FAULTS_FORGOTTEN_S = 86_400.0
+"""A start that lasts this long renews the free retries."""
+
 
 class CommandState(Struct):
     """The state of `GangRestarts`."""
@@ -64,13 +71,15 @@ class CommandState(Struct):
     replacing: list[str] = []  # nodes that were told to restart single ranks
     done: list[str] = []  # nodes whose command has exited with 0
     absent: Failure | None = None  # the latest loss of a node that training has survived
+    device_errors: int = 0  # starts that ended with one
+    changes_gpus: bool = False  # before the next start
 
 
 class GangRestarts(Strategy):
     """Runs a command until it exits with 0 on all nodes of one start.
 
     A start in which a node was preempted or lost does not count as a failure, although the other nodes usually exit
-    with a connection error then. Otherwise the first error to arrive is the cause.
+    with a connection error then. Neither do the first device errors. Otherwise the first error to arrive is the cause.
     """
 
     model = None
@@ -104,7 +113,9 @@ class GangRestarts(Strategy):
             return ()
         if not port:
             state.finding_port = True
-            return [self._make_work(FIND_PORT, master, {})]
+            params = {ON_OTHER_GPUS: True} if state.changes_gpus else {}
+            state.changes_gpus = False
+            return [self._make_work(FIND_PORT, master, params)]
         state.shared = {
             "start": state.starts,
             "address": idle.joined[master].labels.get(ADDRESS, ""),
@@ -185,8 +196,13 @@ class GangRestarts(Strategy):
         ended, state.ended = state.ended, []
         errors = [(failure, code) for failure, code in ended if failure.cause in (Cause.USER_ERROR, Cause.UNFIT)]
         causes = {failure.cause: failure for failure, _ in ended}
+        faults = [(failure, code) for failure, code in ended if failure.cause is Cause.DEVICE_ERROR]
+        if lasted_s >= FAULTS_FORGOTTEN_S:
+            state.device_errors = 0
         if not ended:
             state.exit_code = 0
+        elif faults:
+            self._count_device_error(*faults[0])
         elif lost := causes.get(Cause.LOST_NODE) or causes.get(Cause.LOST_WORKER):
             state.losses = 1 if lasted_s >= HEALTHY_S else state.losses + 1
             if state.losses >= MAX_LOSSES:
@@ -196,12 +212,26 @@ class GangRestarts(Strategy):
                 )
             self._announce_restart(lost.message)
         elif errors and Cause.PREEMPTED not in causes:
-            (failure, code), state.failures = errors[0], state.failures + 1
-            if state.failures > self._retries or failure.cause is Cause.UNFIT:
-                state.exit_code = code
-                times = f"the command failed {state.failures} times; the last error was: " if state.failures > 1 else ""
-                raise RunFailed(f"{times}{failure.message}", traceback=failure.traceback)
-            self._announce_restart(f"{failure.message}; retry {state.failures} of {self._retries}")
+            self._count_failure(*errors[0])
+
+    def _count_device_error(self, failure: Failure, code: int) -> None:
+        state = self.state
+        state.device_errors += 1
+        if state.device_errors <= FREE_RETRIES:
+            state.changes_gpus = True
+            self._announce_restart(f"{failure.message}; trying other GPUs, which does not count as a retry")
+        else:
+            message = f"{failure.message}. The command failed on other GPUs too, so its code is the likely cause"
+            self._count_failure(failure._replace(message=message), code)
+
+    def _count_failure(self, failure: Failure, code: int) -> None:
+        state = self.state
+        state.failures += 1
+        if state.failures > self._retries or failure.cause is Cause.UNFIT:
+            state.exit_code = code
+            times = f"the command failed {state.failures} times; the last error was: " if state.failures > 1 else ""
+            raise RunFailed(f"{times}{failure.message}", traceback=failure.traceback)
+        self._announce_restart(f"{failure.message}; retry {state.failures} of {self._retries}")
 
     def _announce_restart(self, reason: str) -> None:
         self.state.warnings = [f"restart {self.state.starts} of the command: {reason}"]

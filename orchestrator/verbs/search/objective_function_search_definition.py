@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, NoReturn
 from ripieno import behaviors
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.core.event_and_action_types import GIVEN, Ref
+from ripieno.orchestrator.core.objective_function_trial_requests import PICKLE
 from ripieno.orchestrator.quorum import First
 from ripieno.orchestrator.result_files.result_writer_interface import Pairs
 from ripieno.orchestrator.search_objectives.wandb_agent import get_mode
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
-from ripieno.orchestrator.searching.objective_function_trial_requests import PICKLE
 from ripieno.orchestrator.searching.pruners import HalvingPruner, MedianPruner, Pruner
 from ripieno.orchestrator.searching.samplers import SAMPLERS
 from ripieno.orchestrator.searching.searcher_adapter import adapt_searcher

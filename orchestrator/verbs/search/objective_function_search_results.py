@@ -13,9 +13,9 @@ from zipfile import ZipFile
 
 from ripieno.cluster.zip_archives import extract_files
 from ripieno.orchestrator.core.engine_interfaces import Strategy
+from ripieno.orchestrator.core.objective_function_trial_requests import SECONDS
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.search_objectives.shared_paths import describe_shared_paths
-from ripieno.orchestrator.searching.objective_function_trial_requests import SECONDS
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import ChildRun

@@ -4,8 +4,8 @@ import pytest
 
 import ripieno
 from ripieno.orchestrator.core.event_and_action_types import Cause, EventBatch, Failure, Joined, Left, Result
+from ripieno.orchestrator.core.objective_function_trial_requests import ENDED, METRIC, POINT, SECONDS
 from ripieno.orchestrator.running.run_lifecycle import resume, start
-from ripieno.orchestrator.searching.objective_function_trial_requests import ENDED, METRIC, POINT, SECONDS
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.verbs.search.failed_leaders import find_failed_leaders

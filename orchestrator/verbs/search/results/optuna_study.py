@@ -16,7 +16,7 @@ from optuna.distributions import (
     json_to_distribution,
 )
 
-from ripieno.orchestrator.searching.objective_function_trial_requests import SECONDS
+from ripieno.orchestrator.core.objective_function_trial_requests import SECONDS
 from ripieno.orchestrator.searching.optuna_adapter import silence_optuna, to_scalar
 from ripieno.orchestrator.searching.search_space import Choice, Domain, Float, Int, Parameter, Space
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters

@@ -26,18 +26,19 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkerAvailability,
     WorkResult,
 )
-from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.searching.objective_function_trial_requests import (
+from ripieno.orchestrator.core.objective_function_trial_requests import (
     ENDED,
     METRIC,
     POINT,
     PRUNED,
+    RETIRED_GPU,
     RUN_TRIAL,
     SECONDS,
     STOP_TRIAL,
     TrialDetails,
     thin_points,
 )
+from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.pruners import Comparisons, Pruner
 from ripieno.orchestrator.searching.searcher_interface import Searcher, Segment
 from ripieno.orchestrator.searching.searchers import Pbt
@@ -217,7 +218,7 @@ class ObjectiveTrials(Strategy):
         active = state.active[state.queued[0]]
         if resources is not None and active.allocation is not None:
             others = [allocation for other in placed if (allocation := state.active[other].allocation)]
-            if not resources.allocate(active.allocation, others):
+            if not resources.allocate(active.allocation, others, state.retired_gpus.get(worker, ())):
                 return False
         active.worker, active.seconds, active.progressed_s = worker, 0.0, 0.0
         state.trials[state.queued[0]].note_continuation()
@@ -317,6 +318,9 @@ class ObjectiveTrials(Strategy):
         state, failure = self._state, result.failure
         trial, active = state.trials[number], state.active[number]
         value = self._record_metrics(number, result)
+        if self.settings.resources is not None:
+            retired = (name.removeprefix(RETIRED_GPU) for name in result.metrics if name.startswith(RETIRED_GPU))
+            state.retired_gpus[result.worker] = sorted(map(int, retired))
         if failure is not None and failure.cause not in (Cause.USER_ERROR, Cause.UNFIT):
             if trial.epochs > active.lost_at and behaviors.resets_losses_on_progress(self.settings.behavior):
                 active.losses, active.lost_at = 0, trial.epochs

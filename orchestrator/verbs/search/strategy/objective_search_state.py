@@ -131,3 +131,4 @@ class State(Struct):
     traceback: str = ""  # the latest traceback of a failed trial
     checkpoints: dict[int, SavedCheckpoint] = {}  # the last one of paused and ended trials
     warnings: list[str] = []  # the latest
+    retired_gpus: dict[str, list[int]] = {}  # indices, by worker

@@ -11,7 +11,7 @@ from typing import Any
 from msgspec import Struct
 
 from ripieno.orchestrator.core.event_and_action_types import Json
-from ripieno.orchestrator.searching.objective_function_trial_requests import SECONDS, TrialDetails
+from ripieno.orchestrator.core.objective_function_trial_requests import SECONDS, TrialDetails
 from ripieno.orchestrator.searching.samplers import BEST
 from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Scope, Segment
 from ripieno.orchestrator.searching.trial_score import WORST, Mode

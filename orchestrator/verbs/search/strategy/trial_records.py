@@ -12,7 +12,7 @@ from math import isfinite
 from msgspec import Struct
 
 from ripieno.orchestrator.core.event_and_action_types import NONE, Json, Ref, WorkResult
-from ripieno.orchestrator.searching.objective_function_trial_requests import SECONDS
+from ripieno.orchestrator.core.objective_function_trial_requests import SECONDS
 from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Segment
 from ripieno.orchestrator.searching.trial_score import WORST, Mode, Scores, add_to_front, compute_pareto_front, to_score
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrainingSegment, get_numeric_param

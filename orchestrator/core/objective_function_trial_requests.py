@@ -39,6 +39,9 @@ PICKLE = "objective"
 METRIC, POINT = "metric.", "point."
 """Prefixes of a result's metrics: the objective's latest values by name, and the main metric's new values by step."""
 
+RETIRED_GPU = "retired_gpu."
+"""Prefix of the metrics that a pool adds to a result, one for the index of each retired GPU of the worker."""
+
 MAX_POINTS = 1000
 
 

@@ -1,0 +1,111 @@
+"""The move of a command's worker off the GPUs or the node on which a start has failed.
+
+The strategy decides whether there is another start. A worker moves only once that start is being prepared, so the
+failure is in the journal by then.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from ripieno.cluster.device_errors import classify_device_error, is_out_of_memory
+from ripieno.cluster.launchers import Launcher
+from ripieno.orchestrator.core.event_and_action_types import COMMAND, ON_OTHER_GPUS, Cause, Failure, Result, Work
+from ripieno.orchestrator.worker_pools.gpu_retirement import GpuRetirement, Location, Outcome, Retirement
+
+BY_CERTAINTY: tuple[Outcome, ...] = ("hardware", "device", "error")
+
+
+class NodeFailure(NamedTuple):
+    outcome: Outcome
+    location: Location
+    failure: Failure
+
+
+class CommandRelocation:
+    """Follows the starts of a command, and finds the one node that caused the failure of each."""
+
+    def __init__(self, launcher: Launcher | None, gpus: GpuRetirement) -> None:
+        self._launcher = launcher
+        self._gpus = gpus
+        self._running = set[str]()
+        self._failed: list[NodeFailure] = []  # in this start, in arrival order
+        self._succeeded: list[Location] = []
+        self._is_interrupted = False  # this start lost a node, which makes the others fail
+        self._may_have_failed = True  # unless this engine has seen all starts
+        self._culprit: NodeFailure | None = None  # of the latest start
+        self._retirements: list[tuple[Outcome, Retirement]] = []
+
+    def note_start(self, worker: str, work: Work) -> None:
+        if not self._running:
+            self._failed = []
+            self._succeeded = []
+            self._is_interrupted = False
+        if work.params["start"] == 0:
+            self._may_have_failed = False
+        self._running.add(worker)
+
+    def note_loss(self, worker: str) -> None:
+        if worker in self._running:
+            self._is_interrupted = True
+            self._end_node(worker)
+        if self._culprit is not None and self._culprit.location.worker == worker:
+            self._culprit = None
+
+    def take_result(self, result: Result) -> Result:
+        """Return a node's result for the strategy. It keeps the cause DEVICE_ERROR only if other GPUs can be tried."""
+        location = self._gpus.locate(result.worker)
+        failure = result.failure
+        if failure is None:
+            self._succeeded.append(location)
+        elif failure.cause in (Cause.USER_ERROR, Cause.DEVICE_ERROR):
+            self._failed.append(self._classify(location, failure))
+            result = result._replace(failure=self._failed[-1].failure)
+        elif failure.cause is not Cause.CANCELLED:
+            self._is_interrupted = True
+        self._end_node(result.worker)
+        return result
+
+    def move_culprit(self, find_port: Work) -> str:
+        """Move the worker that caused the last failure, before the next start. Return it if it was killed, else ""."""
+        culprit = self._culprit
+        self._culprit = None
+        if culprit is None or self._launcher is None:
+            return ""
+        worker = culprit.location.worker
+        if ON_OTHER_GPUS in find_port.params:
+            self._retirements.append((culprit.outcome, self._gpus.retire(culprit.location, "the command failed there")))
+            return worker
+        for outcome, retirement in list(self._retirements):
+            if outcome == culprit.outcome:
+                self._retirements.remove((outcome, retirement))
+                self._gpus.reinstate(retirement, "the command fails on other GPUs too")
+        return worker if self._launcher.relocate(worker) else ""
+
+    def _classify(self, location: Location, failure: Failure) -> NodeFailure:
+        kind = classify_device_error(failure.message) if failure.cause is Cause.DEVICE_ERROR else "user"
+        if kind == "user" or self._launcher is None or not self._gpus.has_gpus(location.worker):
+            return NodeFailure("error", location, failure._replace(cause=Cause.USER_ERROR))
+        if self._launcher.can_replace(location.worker):
+            return NodeFailure(kind, location, failure._replace(message=f"{failure.message} (on {location})"))
+        message = f"{failure.message} (on {location}; the run has no other GPU to try)"
+        return NodeFailure(kind, location, Failure(Cause.USER_ERROR, message, failure.traceback))
+
+    def _end_node(self, worker: str) -> None:
+        self._running.discard(worker)
+        if self._running:
+            return
+        if self._failed:
+            self._blame(min(self._failed, key=lambda failed: BY_CERTAINTY.index(failed.outcome)))
+        elif self._may_have_failed and not self._is_interrupted:
+            for location in self._succeeded:
+                self._gpus.record("success", COMMAND, location)
+
+    def _blame(self, culprit: NodeFailure) -> None:
+        outcome, location, failure = culprit
+        if outcome == "error" and self._is_interrupted:
+            return
+        self._culprit = culprit
+        self._may_have_failed = True
+        if outcome != "error" or not is_out_of_memory(f"{failure.message}\n{failure.traceback}"):
+            self._gpus.record(outcome, COMMAND, location, failure.message)
