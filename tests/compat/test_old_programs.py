@@ -23,7 +23,7 @@ from tests.e2e.test_manual_commands import LONG, SHORT, list_commands, run_comma
 from tests.support.ray_environment import make_ray_home
 from tests.support.soak_marks import soak_only
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", ALL[:-1])]
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", ALL)]
 
 TESTS = Path(__file__).parents[1]
 QUICK_S = 6.0  # the recorded seconds of the programs that always run, for each release
