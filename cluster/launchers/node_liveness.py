@@ -17,6 +17,7 @@ class Node(NamedTuple):
     host: str
     port: int
     id: str = ""
+    has_gpus: bool = False
 
     def __str__(self) -> str:
         return f"{self.host}:{self.port}"
@@ -26,7 +27,7 @@ def get_current_node() -> Node:
     """Return the node of this process."""
     own_id = ray.get_runtime_context().get_node_id()
     found = next(node for node in ray.nodes() if node["NodeID"] == own_id)
-    return Node(found["NodeManagerAddress"], found["NodeManagerPort"], own_id)
+    return Node(found["NodeManagerAddress"], found["NodeManagerPort"], own_id, found["Resources"].get("GPU", 0) > 0)
 
 
 def get_node_host(address: str) -> str:

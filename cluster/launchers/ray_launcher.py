@@ -11,7 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from contextlib import ExitStack, suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from itertools import accumulate
 from pathlib import Path
 from secrets import token_hex
@@ -22,6 +22,7 @@ import ray
 import structlog
 
 from ripieno.cluster.forkserver import ForkServer
+from ripieno.cluster.gpu_visibility import NO_GPUS, hides_unreserved_gpus
 from ripieno.cluster.launchers.launcher_interface import (
     DRAIN_SIGNAL,
     Member,
@@ -124,6 +125,7 @@ class RayLauncher:
         self._noticed = set[str]()  # ids of launches whose drain has been reported
         self._may_leave: Callable[[], bool] = lambda: True
         self._slow = set[str]()  # members to move off their node
+        self._unreported = set[str]()  # ids of launches that see no GPUs, until their nodes are known
         self._killed = set[str]()  # ids of launches that `end` killed
         self._moves = deque[Callable[[Watcher], None]]()  # requested by other threads, without the lock
         self._retirements = Counter[str]()  # by member
@@ -208,6 +210,7 @@ class RayLauncher:
             if started := [call_ref for call_ref, launch in self._running.items() if launch.get_nodes()]:
                 grace_s = max(launch.allocation.member.grace_s for launch in self._running.values())
                 ray.wait(started, num_returns=len(started), timeout=CLOSE_S + grace_s)
+            self._report_hidden_gpus()
             for launch in self._running.values():
                 launch.kill()
             for actor in self._shared:
@@ -264,6 +267,9 @@ class RayLauncher:
     def _run(self, allocation: Allocation) -> Any:
         """Start a member. Return the call that first checks its connection to the engine, or None."""
         member, path, id_ = allocation.member, list(sys.path), token_hex(8)
+        if hides_unreserved_gpus() and not member.needs.gpu:
+            member = replace(member, environment={**member.environment, **NO_GPUS})
+            self._unreported.add(id_)
         shared = self._address is None and can_share_actor(member)
         actors = (
             [self._get_shared_actor()]
@@ -313,6 +319,7 @@ class RayLauncher:
                 ended = []
                 self._closing.wait(POLL_S)
             with self._lock:
+                self._report_hidden_gpus()
                 while self._moves:
                     self._moves.popleft()(watcher)
                 self._reuse_reinstated_gpus()
@@ -324,6 +331,16 @@ class RayLauncher:
                 self._place_stranded_members()
                 self._preempt_optional_member(watcher)
                 self._run_due()
+
+    def _report_hidden_gpus(self) -> None:
+        """Warn if a run that reserved no GPU has started on a node with GPUs."""
+        if not self._unreported or any(other.member.needs.gpu for other in self._allocations.values()):
+            return
+        for launch in self._running.values():
+            if launch.id in self._unreported and (nodes := launch.get_nodes()):
+                self._unreported.remove(launch.id)
+                if any(node.has_gpus for node in nodes):
+                    _warn_of_hidden_gpus()
 
     def _run_due(self) -> None:
         now_s = time.monotonic()
@@ -599,6 +616,11 @@ def _reenter_working_directory() -> None:
 def _list_host_needs(member: Member) -> Sequence[ResourceRequest]:
     """Return the resources for each of the member's hosts."""
     return [member.needs] * member.hosts
+
+
+@cache
+def _warn_of_hidden_gpus() -> None:
+    log.warning("gpus_hidden", so="to use them, submit a command with --gpus N, or set resources.per_worker.gpu")
 
 
 def _count_places(needs: ResourceRequest) -> list[int]:

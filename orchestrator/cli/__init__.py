@@ -10,6 +10,7 @@ from functools import cache
 
 from typer.main import get_command
 
+from ripieno.cluster.gpu_visibility import hide_gpus_from_engine
 from ripieno.orchestrator.cli.app import app
 from ripieno.orchestrator.cli.interrupt_handling import end_command
 from ripieno.orchestrator.cli.os_error_handling import wrap_standard_streams
@@ -23,6 +24,7 @@ def main() -> None:
     """Run the command given in `sys.argv`, then exit the process."""
     init_command()  # for callers that bypass `ripieno.__main__`
     load_secrets_file()
+    hide_gpus_from_engine()
     wrap_standard_streams()
     faulthandler.enable()  # print the Python stack if native code crashes
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
