@@ -620,7 +620,11 @@ def _list_host_needs(member: Member) -> Sequence[ResourceRequest]:
 
 @cache
 def _warn_of_hidden_gpus() -> None:
-    log.warning("gpus_hidden", so="to use them, submit a command with --gpus N, or set resources.per_worker.gpu")
+    log.warning(
+        "gpus_hidden",
+        message="this run reserved no GPU, so it cannot see those of its node",
+        so="to use them, submit a command with --gpus N, or set resources.per_worker.gpu",
+    )
 
 
 def _count_places(needs: ResourceRequest) -> list[int]:

@@ -21,7 +21,6 @@ SENTENCES = {
     "member_given_up": "{member} will not be restarted again",
     "resources_awaited": "waiting for {needed}",
     "gpus_unused": "this run uses {used} of the {available} GPUs",
-    "gpus_hidden": "this run reserved no GPU, so it cannot see those of its node",
     "ray_internals_changed": "Ripieno does not know the internals of Ray {version}",
     "node_draining": "the node {node} is draining, so the run saves its state and {member} will move",
     "member_moved": "moving {member}",
