@@ -340,7 +340,9 @@ def _list_fault_rows(faults: Faults) -> Iterator[tuple[str, str]]:
     """Yield rows for failures and recovery times."""
     if faults.failures:
         failed = ", ".join(f"{count:,} {cause}" for cause, count in sorted(faults.failures.items()))
-        yield "failed", f"{failed}; {faults.retried:,} retried"
+        if faults.retried:  # restarts of trials and commands are not counted there
+            failed += f"; {faults.retried:,} retried"
+        yield "failed", failed
     if faults.repeats:
         yield "duplicates", f"{faults.repeats:,} results ignored"
     if faults.left:
