@@ -64,6 +64,10 @@ class SupervisedCommand:
             text is not sanitized. The command blocks while the callback does. If it raises, the command is killed and
             `wait` raises the error.
 
+    Attributes:
+        pid: The supervising process. Its only child supervises too, and all further descendants are the command's.
+        last_output_s: The `time.monotonic` of the latest output, even without a line break, or else of the start.
+
     Raises:
         OSError: The program cannot be started, for example because it does not exist.
         ValueError: There is no program, or an argument contains a NUL character.
@@ -107,6 +111,8 @@ class SupervisedCommand:
             self._status.close()
             self._reaper.communicate()
             raise OSError(failure, os.strerror(failure), arguments[0])
+        self.pid = self._reaper.pid
+        self.last_output_s = time.monotonic()
         self._reader = threading.Thread(target=self._read_until_exit, name="command output", daemon=True)
         self._reader.start()
 
@@ -161,6 +167,7 @@ class SupervisedCommand:
                     break  # the command passed its pipe to a process that is no descendant
                 for key, _ in ready:
                     stream, chunk = key.data, os.read(key.fd, 1 << 16)
+                    self.last_output_s = time.monotonic()
                     *lines, rest = (pending[stream] + chunk).split(b"\n")
                     if lines and shown.pop(stream, None) == lines[0]:
                         del lines[0]

@@ -56,6 +56,7 @@ from ripieno.orchestrator.cli.shared_options import (
     StateOfRun,
 )
 from ripieno.orchestrator.cli.simulate_command import simulate
+from ripieno.orchestrator.cli.stacks_command import stacks
 from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError
 from ripieno.orchestrator.supported_platforms import CLIENT_ADVICE, CLUSTER_PACKAGES, is_linux, require_linux
 from ripieno.orchestrator.user_code.import_path import add_import_paths
@@ -405,6 +406,7 @@ for inspection in (
 app.command("list")(run_inspection_commands.list_)
 app.command()(run_inspection_commands.show)
 app.command()(logs)
+app.command()(stacks)
 app.command()(admin_commands.delete)
 app.command()(run_inspection_commands.ui)
 

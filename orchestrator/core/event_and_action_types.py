@@ -173,6 +173,7 @@ class Cause(StrEnum):
     SILENT = "missed heartbeats"  # during a collective exchange; the worker may come back
     NETWORK = "network error"  # between the members of a collective exchange
     DEVICE_ERROR = "device error"  # the process lost its GPU; process pools pass this on only for a command
+    HUNG = "hung"  # a command was ended after a long silence
     NO_ROOM = "no room"  # the value store is full; the pool stops the engine, so the core never sees this
 
 

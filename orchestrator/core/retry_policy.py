@@ -41,6 +41,7 @@ RETRY_RULES: Mapping[Cause, RetryRule] = {
     Cause.CANCELLED: RetryRule(1, other_worker=False),
     Cause.SILENT: RetryRule(1, other_worker=True),
     Cause.DEVICE_ERROR: RetryRule(1, True, "every connected worker raised {}"),
+    Cause.HUNG: RetryRule(1, other_worker=False),
     Cause.NETWORK: RetryRule(1, other_worker=True),
 }
 """Retry rules by cause. Pinned work cannot move, so with `other_worker` it is reported as failed at once."""

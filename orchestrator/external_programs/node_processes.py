@@ -60,6 +60,7 @@ class NodeProcesses:
         replaces: Returns True if a rank that a signal has ended should restart alone.
         expelled: The PROCESS_TOKEN of each rank that must be killed. Another thread adds to it.
         rejected: By PROCESS_TOKEN, why it is an error if that rank exits with 0. Another thread adds to it.
+        running: The ranks that have not exited. Another thread may copy it.
     """
 
     settings: CommandSettings
@@ -71,6 +72,7 @@ class NodeProcesses:
     replaces: Callable[[], bool] = bool
     expelled: Container[str] = ()
     rejected: Mapping[str, str] = field(default_factory=dict)
+    running: dict[int, SupervisedCommand] = field(default_factory=dict)
 
     def run(self) -> End:
         """Run the ranks, with a local copy of their checkpoints if those are in an object store."""
@@ -89,7 +91,9 @@ class NodeProcesses:
     def _run_ranks(self, settings: CommandSettings) -> End:
         arguments, grace_s = expand_arguments(settings), self.start[GRACE]
         environments = build_environments(settings, self.start, self.address)
-        running, tokens, starts_s = dict[int, SupervisedCommand](), dict[int, str](), dict[int, list[float]]()
+        running = self.running
+        tokens: dict[int, str] = {}
+        starts_s: dict[int, list[float]] = {}
 
         def start(rank: int) -> None:
             tokens[rank], starts_s[rank] = token_hex(8), [*starts_s.get(rank, ()), monotonic()]
@@ -112,6 +116,7 @@ class NodeProcesses:
                     start(rank)
 
         with ExitStack() as stack:
+            stack.callback(running.clear)
             try:
                 for rank in environments:
                     start(rank)

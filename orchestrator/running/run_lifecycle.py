@@ -78,6 +78,7 @@ from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import Verb, get_verb
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
+from ripieno.orchestrator.worker_pools.command_hang_detection import HangDetector
 from ripieno.orchestrator.worker_pools.export_storage import ExportStorage
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.workers.worker_launch import OpenPool
@@ -295,6 +296,9 @@ def _open_pool(run: OpenRun, hooks: RunHooks, executor: DirectExecutor, workers:
         folder = Storage(locate_part("values", run.spec.storage, run.files)).folder
         pool.exports = ExportStorage(run.values.persist, run.values.offer, folder)
         pool.recover = partial(recover_optimizer_state, run, executor)
+        if (command := run.spec.command) is not None:
+            ends_hung = command.hang_restarts > 0
+            pool.hang_detector = HangDetector(run.files, command.silence_s, pool.alerts.append, ends_hung=ends_hung)
         executor.pool = pool
         workers.callback(setattr, executor, "pool", None)
     return pool

@@ -57,7 +57,21 @@ class Command(VerbSection):
         default=0,
         ge=0,
         le=1_000,
-        description="number of restarts after the program fails. Preemptions and lost nodes do not count",
+        description="number of restarts after the program fails. Preemptions, lost nodes and faulty GPUs do not count",
+    )
+    silence_s: float | None = Field(
+        default=1800.0,
+        ge=1,
+        le=1e9,
+        description="seconds without output from any rank after which the ranks' Python stacks are saved and a warning "
+        "is sent. null turns this off",
+    )
+    hang_restarts: int = Field(
+        default=0,
+        ge=0,
+        le=1_000,
+        description="number of restarts after a silence of silence_s. One more such silence fails the run. With 0, a "
+        "silent program is never stopped",
     )
     grace_s: float = Field(
         default=30.0, ge=0, le=540, description="seconds from SIGTERM to SIGKILL when the program is stopped"

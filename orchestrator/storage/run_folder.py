@@ -126,6 +126,15 @@ class RunFolder:
         return self.path / "queue_status.txt"
 
     @property
+    def stacks(self) -> Path:
+        return self.path / "stacks"
+
+    @property
+    def stacks_request(self) -> Path:
+        """A file that asks the engine to save a command's stacks. The engine deletes it afterwards."""
+        return self.path / "stacks.request"
+
+    @property
     def outcome(self) -> Path:
         return self.path / "outcome.json"
 

@@ -52,6 +52,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
 )
 from ripieno.orchestrator.core.objective_function_trial_requests import RUN_TRIAL
 from ripieno.orchestrator.errors import ValueStoreFull
+from ripieno.orchestrator.worker_pools.command_hang_detection import HangDetector
 from ripieno.orchestrator.worker_pools.command_relocation import CommandRelocation
 from ripieno.orchestrator.worker_pools.connection_event_queue import PeerJoined, PeerLeft, PeerNotifications, PeerResult
 from ripieno.orchestrator.worker_pools.device_error_attribution import DeviceErrorAttribution
@@ -113,6 +114,7 @@ class RemotePool:
     Attributes:
         attempts: See `GpuRetirement`.
         alerts: Notices of a hung command, and "" when it is no longer silent. Another thread may take them.
+        hang_detector: Watches the run's command, if it is set.
         exports: Stores the outputs of exports, on a background thread.
         recover: Recomputes optimizer state that was lost with the aggregator. One on another host uploads that state
             only for a snapshot.
@@ -153,6 +155,7 @@ class RemotePool:
         self._command = CommandRelocation(launcher, self._gpus)
         self.attempts = self._gpus.attempts
         self.alerts = deque[str](maxlen=MAX_ALERTS)
+        self.hang_detector: HangDetector | None = None
         self._silence = SilenceDetector(get_silence_limit_s(heartbeat_s), 5 * heartbeat_s)
         self._members: set[str] = set()  # members of a collective exchange, which send heartbeats more often
         self._next_check_s = 0.0
@@ -193,7 +196,8 @@ class RemotePool:
             self.gather({ref for ref, peer in inputs if self._deferred.get(ref, peer) is not peer})
         for item in assignments:
             if item.work.kind == FIND_PORT and (moved := self._command.move_culprit(item.work)) in self._peers:
-                self._held += self._remove_peer(moved, Cause.PREEMPTED, "it moves before the command starts again")
+                events = self._remove_peer(moved, Cause.PREEMPTED, "it moves before the command starts again")
+                self._held += self._watch_command(events)
         if left := {event.worker for event in self._held if isinstance(event, Left)}:  # the core does not know yet
             failure = Failure(Cause.PREEMPTED, "the worker disconnected before it received the work assigned to it")
             self._held[:0] = [self._make_failure(item, failure) for item in assignments if item.worker in left]
@@ -315,11 +319,24 @@ class RemotePool:
 
     def _poll(self, deadline_s: float | None) -> tuple[list[Event], bool]:
         """Wait for a notification or a timeout. Return the resulting events, and whether an interrupt came."""
-        ends_s = (deadline_s, self._outstanding.find_next_due_s(), self._next_check_s if self._members else None)
+        ends_s = [deadline_s, self._outstanding.find_next_due_s(), self._next_check_s if self._members else None]
+        if self.hang_detector is not None:
+            ends_s.append(self.hang_detector.next_check_s)
         notifications = self._notifications.drain(min((end_s for end_s in ends_s if end_s is not None), default=None))
         events = [event for item in notifications if item is not None for event in self._convert_notification(item)]
         events += [*self._fail_overdue(), *self._fail_silent()]
+        events = self._watch_command(events)
         return [*map(_sanitize_event, self._take_audits(events))], None in notifications
+
+    def _watch_command(self, events: list[Event]) -> list[Event]:
+        """Give the hang detector its results and send its work. Return the other events."""
+        if (detector := self.hang_detector) is None:
+            return events
+        others = [event for event in events if not detector.take(event)]
+        if self._now_s() >= detector.next_check_s:
+            commands = [item for item in self._outstanding.by_key.values() if item.work.kind == COMMAND]
+            self._assign(detector.check(self._now_s(), commands, self._direct_attempts))
+        return others
 
     def reconcile(
         self, outstanding: Sequence[Assignment], present: Sequence[str], batches_handled: int, now_s: float
@@ -390,6 +407,8 @@ class RemotePool:
         if (assignment := self._outstanding.by_key.get(key)) is None:
             return []  # already timed out or failed
         work = assignment.work
+        if self.hang_detector is not None:
+            self.hang_detector.note_result(work, result)
         if work.kind == COMMAND:
             result = self._command.take_result(result)
         elif not peer.site:

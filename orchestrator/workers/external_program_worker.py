@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import socket
 import sys
 import time
 from collections.abc import Mapping
 from queue import SimpleQueue
-from tempfile import NamedTemporaryFile
+from tempfile import NamedTemporaryFile, gettempdir
 from threading import Event, Lock, Thread
 from typing import Any
 
 import msgspec
 
+from ripieno.cluster.subprocess_supervision import SupervisedCommand
 from ripieno.cluster.worker_connections import WorkerSession
 from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
 from ripieno.orchestrator.core.event_and_action_types import (
@@ -32,6 +34,9 @@ from ripieno.orchestrator.external_programs.environment import (
     prepare_node,
 )
 from ripieno.orchestrator.external_programs.node_processes import End, NodeProcesses, find_free_port
+from ripieno.orchestrator.external_programs.process_stacks import read_process_stacks
+from ripieno.orchestrator.external_programs.script_hooks import HOOKS
+from ripieno.orchestrator.worker_pools.command_hang_detection import END_HUNG, PROBE, SILENCE
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
 from ripieno.orchestrator.workers.host_labels import describe_host
 
@@ -71,6 +76,8 @@ class _Node:
         self._is_draining = False
         self._replacing_start, self._expelled = -1, set[str]()
         self._rejected: dict[str, str] = {}
+        self._hangs: dict[int, str] = {}  # by start: why it must end
+        self._running: dict[int, SupervisedCommand] = {}
 
     def serve(self) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the engine handles Ctrl-C
@@ -91,7 +98,12 @@ class _Node:
         while received := controls.get():
             work = assignment_from_proto(received.assignment, self._session.worker).work
             params: Mapping[str, Any] = work.params
-            if work.kind == TERMINATE:
+            if work.kind == PROBE:
+                self._answer_probe(received, with_stacks=params["stacks"])
+                continue
+            if work.kind == END_HUNG:
+                self._hangs[params["start"]] = params["message"]
+            elif work.kind == TERMINATE:
                 self._terminated_start = params["start"]
             elif work.kind == REJECT_EXIT:
                 self._rejected[params["process"]] = params["message"]
@@ -100,15 +112,23 @@ class _Node:
                 self._expelled.update(params["kill"])
             self._answer(received, ({}, None), 0.0)
 
-    def _answer(self, received: ReceivedWork, end: End, duration_s: float) -> None:
+    def _answer_probe(self, received: ReceivedWork, *, with_stacks: bool) -> None:
+        running = self._running.copy()  # empty while checkpoints are transferred, which is no silence
+        stacks = read_process_stacks({rank: command.pid for rank, command in running.items()}) if with_stacks else []
+        silence_s = min((time.monotonic() - command.last_output_s for command in running.values()), default=0.0)
+        self._answer(received, ({SILENCE: silence_s}, None), 0.0, msgspec.msgpack.encode(stacks))
+
+    def _answer(self, received: ReceivedWork, end: End, duration_s: float, report: bytes = b"") -> None:
         attempt, (metrics, failure) = received.assignment.attempt, end
         result = Result(attempt.work_id, attempt.attempt, self._session.worker, {}, metrics, duration_s, 0.0, failure)
-        self._session.answer(received, result_to_proto(result))
+        self._session.answer(received, result_to_proto(result._replace(report=report)))
 
     def _run_command(self, start: Mapping[str, Any]) -> End:
         def find_stop(is_running: bool) -> Failure | None:
             if self._is_draining or self._evicted.is_set() or (is_running and self._session.interrupted()):
                 return Failure(Cause.PREEMPTED, "the command was stopped with SIGTERM")
+            if is_running and start["start"] in self._hangs:
+                return Failure(Cause.HUNG, self._hangs[start["start"]])
             if is_running and self._terminated_start == start["start"]:
                 return Failure(Cause.CANCELLED, "the command ended on another node")
             return None
@@ -116,8 +136,9 @@ class _Node:
         with NamedTemporaryFile(prefix="ripieno-engine-", buffering=0) as file:  # scripts log their environment
             labels = {NODE: self._settings.name, "start": str(start["start"])}
             file.write(msgspec.json.encode((self._settings.endpoint, labels)))
+            hooks = json.dumps({"stacks": {"folder": gettempdir()}})
             return NodeProcesses(
-                msgspec.structs.replace(self._settings, variables={ENGINE_FILE: file.name}),
+                msgspec.structs.replace(self._settings, variables={ENGINE_FILE: file.name, HOOKS: hooks}),
                 start,
                 self._address,
                 self._print_line,
@@ -126,6 +147,7 @@ class _Node:
                 lambda: self._replacing_start == start["start"],
                 self._expelled,
                 self._rejected,
+                self._running,
             ).run()
 
     def _print_line(self, rank: int, stream: str, line: str) -> None:

@@ -10,39 +10,24 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from math import inf
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from threading import Thread
-from typing import NamedTuple
 
 import msgspec
 
 from ripieno.cluster.forkserver import Child, ForkServer
 from ripieno.cluster.peer_host_connections import find_interface
+from ripieno.cluster.stack_dumps import DUMP_WAIT_S, PENDING, RankProcess, find_hung_rank, sample_stacks
 from ripieno.orchestrator.workers.rank_messages import ENTRY, LOOPBACK, STOP, RankReply, RankSettings, Rendezvous
 from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 
 DUMP_SIGNAL = signal.SIGUSR1
 """Signal that makes a process dump its stack, even from native code; see `faulthandler.register`."""
 
-DUMP_WAIT_S = 0.5  # wait for the dump; a stopped process, or one blocked in the kernel, writes none
-PENDING = "a collective is pending"
-"""The line that a rank adds to its dump. NCCL's collectives return at once, so a waiting rank's stack shows whichever
-line next needs a result from the device."""
-
-WAITING_MARKERS = (
-    PENDING,
-    "distributed_c10d.py",
-    "rank_collectives.py",
-    "_distributed_broadcast_coalesced",
-    "_engine_run_backward",
-)
-"""Markers in the `TOP_FRAMES` innermost frames of a rank that waits for others."""
-
-TOP_FRAMES = 12
 POLL_S = 0.05  # interval between checks for an interrupt
 
 FAILURE_GRACE_S = 5.0
@@ -53,13 +38,6 @@ TIMEOUT_FACTOR, MIN_TIMEOUT_S = 10, 30.0
 """Hang detection starts after `TIMEOUT_FACTOR` times the longest duration so far, and at least `MIN_TIMEOUT_S`: half
 the pool's
 timeout, so the hung rank is identified before the pool gives up."""
-
-
-class RankProcess(NamedTuple):
-    """A rank's process ID and stack dump file."""
-
-    pid: int
-    stacks: Path
 
 
 def enable_dumps(stacks: Path) -> None:
@@ -90,48 +68,6 @@ def _has_pending_collective() -> bool:
         for dump in filter(None, dumps)
         for group in (json.loads(dump(includeCollectives=False)).get("pg_status") or {}).values()
     )
-
-
-def find_hung_rank(processes: Sequence[RankProcess]) -> tuple[int, str] | None:
-    """Return the index and location of the first rank that is stuck outside a collective, or None.
-
-    Cost: twice `DUMP_WAIT_S`.
-    Source: in each of four observed gloo hangs, all ranks but the hung one were in a collective.
-    """
-    before, now = _dump_stacks(processes), _dump_stacks(processes)
-    for number, process in enumerate(processes):
-        if _is_stopped(process.pid):
-            return number, "the process is stopped"
-        frames = now[number]
-        if frames and frames == before[number] and not _is_waiting(frames[:TOP_FRAMES]):
-            return number, f"it is stuck in {frames[0]}"
-    return None
-
-
-def _is_waiting(frames: Sequence[str]) -> bool:
-    return any(mark in frame for frame in frames for mark in WAITING_MARKERS)
-
-
-def _dump_stacks(processes: Sequence[RankProcess]) -> list[list[str]]:
-    """Dump and return the main thread's stack of each process."""
-    for process in processes:
-        with suppress(ProcessLookupError):
-            os.kill(process.pid, DUMP_SIGNAL)
-    time.sleep(DUMP_WAIT_S)
-    return [_read_frames(process.stacks) for process in processes]
-
-
-def _is_stopped(pid: int) -> bool:
-    with suppress(OSError):
-        return "\nState:\tT" in Path(f"/proc/{pid}/status").read_text()
-    return False
-
-
-def _read_frames(stacks: Path) -> list[str]:
-    """Return the frames of the latest dump, innermost first, as `file, line N in function`, after any `PENDING`."""
-    *_, last = stacks.read_text().rpartition("most recent call first") if stacks.exists() else ("",)
-    frames = [line.strip().removeprefix("File ") for line in last.splitlines() if line.startswith("  File ")]
-    return [PENDING, *frames] if PENDING in last else frames
 
 
 class GangEnded(Exception):
@@ -259,7 +195,7 @@ class LocalRanks:
     def _require_all_waiting(self) -> None:
         """Raise GangEnded if a rank is stuck outside a collective. Otherwise the pool's timeout applies."""
         processes = [RankProcess(child.pid, file) for child, file in zip(self._children, self._stacks, strict=True)]
-        if found := find_hung_rank(processes):
+        if found := find_hung_rank(sample_stacks(processes, DUMP_SIGNAL)):
             number, location = found
             raise GangEnded(
                 f"this worker's {self._names[number]} hung while the other ranks waited for it: {location}"

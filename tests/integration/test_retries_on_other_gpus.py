@@ -81,6 +81,7 @@ def run(cluster, tmp_path, monkeypatch):
             outcome=outcome,
             places=(tmp_path / "places").read_text().split(),
             attempts=[(item.outcome, cluster.names[item.node_id] + item.gpus) for item in pools[-1].attempts],
+            alerts=list(pools[-1].alerts),
             events=Counter(entry["event"] for entry in logs),
         )
 
@@ -125,6 +126,14 @@ def test_a_command_without_another_gpu_fails_and_names_its_place(run):
     ran = run("True", ECC, {"gpu": 2, "labels": {"name": "a"}}, command={"args": COMMAND, "processes": 1})
     assert ran.attempts == [("hardware", "a0,1")]
     assert all(part in ran.outcome.reason for part in (ECC, "0,1", socket.gethostname()))
+
+
+@soak
+def test_an_alert_is_withdrawn_when_output_resumes(run):
+    script = "until [ -d runs/*/stacks ]; do sleep 0.1; done; for i in $(seq 40); do echo; sleep 0.1; done; : > places"
+    alert, withdrawal, *_ = run("False", "", command={"args": ["sh", "-c", script], "silence_s": 2}).alerts
+    assert alert
+    assert not withdrawal
 
 
 def test_an_ordinary_retry_moves_to_another_node(run):

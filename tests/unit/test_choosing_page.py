@@ -10,6 +10,7 @@ from ripieno.cluster import peer_host_connections
 from ripieno.cluster.worker_connections import federated_site_authentication, grpc_server
 from ripieno.orchestrator.core import retry_policy
 from ripieno.orchestrator.own_loop import default_process_group
+from ripieno.orchestrator.spec.external_program_section import Command
 from ripieno.orchestrator.spec.shared_sections import Times
 from ripieno.orchestrator.verbs.command import rank_membership
 from ripieno.orchestrator.worker_pools.worker_health_checks import get_silence_limit_s
@@ -123,6 +124,7 @@ def test_the_timeouts_are_those_of_the_code():
         [local_rank_supervision.TIMEOUT_FACTOR, local_rank_supervision.MIN_TIMEOUT_S],
         [peer_host_connections.SILENCE_TIMEOUT_S],
         [rank_membership.SILENT_S],
+        [Command(args=["python"]).silence_s],
         [sites.HEARTBEAT_S, 1.5 * sites.HEARTBEAT_S, sites.GRACE_S],
     ]
     ours = [time for worker, _, time, _ in read_rows("Timeouts") if "Ray" not in worker]

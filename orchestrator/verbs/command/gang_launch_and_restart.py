@@ -72,6 +72,7 @@ class CommandState(Struct):
     done: list[str] = []  # nodes whose command has exited with 0
     absent: Failure | None = None  # the latest loss of a node that training has survived
     device_errors: int = 0  # starts that ended with one
+    hangs: int = 0
     changes_gpus: bool = False  # before the next start
 
 
@@ -203,6 +204,8 @@ class GangRestarts(Strategy):
             state.exit_code = 0
         elif faults:
             self._count_device_error(*faults[0])
+        elif hung := causes.get(Cause.HUNG):
+            self._count_hang(hung)
         elif lost := causes.get(Cause.LOST_NODE) or causes.get(Cause.LOST_WORKER):
             state.losses = 1 if lasted_s >= HEALTHY_S else state.losses + 1
             if state.losses >= MAX_LOSSES:
@@ -223,6 +226,14 @@ class GangRestarts(Strategy):
         else:
             message = f"{failure.message}. The command failed on other GPUs too, so its code is the likely cause"
             self._count_failure(failure._replace(message=message), code)
+
+    def _count_hang(self, failure: Failure) -> None:
+        state = self.state
+        limit = self._command.hang_restarts
+        state.hangs += 1
+        if state.hangs > limit:
+            raise RunFailed(f"{failure.message}. It has used all its restarts (command.hang_restarts: {limit})")
+        self._announce_restart(f"it was silent for too long ({state.hangs} of {limit} in command.hang_restarts)")
 
     def _count_failure(self, failure: Failure, code: int) -> None:
         state = self.state

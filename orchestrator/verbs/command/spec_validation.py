@@ -39,9 +39,13 @@ def validate_command(spec: Spec) -> Iterator[Violation]:
     for keys in (tuple(key.split(".")) for key in UNUSED_KEYS):
         if reduce(getattr, keys, spec) != reduce(getattr, keys, default):
             yield reject(keys, "does not apply to a run of an external program (`command`). Remove the key.")
-    if command.retries and not spec.schedule.requeue:
-        why = f"is {command.retries}, but with schedule.requeue: false the command never starts again. Set it to 0."
-        yield reject(("command", "retries"), why, ("schedule", "requeue"))
+    for key in ("retries", "hang_restarts"):
+        if (restarts := getattr(command, key)) and not spec.schedule.requeue:
+            why = f"is {restarts}, but with schedule.requeue: false the command never starts again. Set it to 0."
+            yield reject(("command", key), why, ("schedule", "requeue"))
+    if command.hang_restarts and command.silence_s is None:
+        why = f"is {command.hang_restarts}, but with command.silence_s: null no hang is noticed. Set it to 0."
+        yield reject(("command", "hang_restarts"), why, ("command", "silence_s"))
     if not command.args[0].strip():
         yield reject(ARGS, "starts with an empty program name. Start it with a program, such as python.")
     if any("\0" in argument for argument in command.args):

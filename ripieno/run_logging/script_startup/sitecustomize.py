@@ -18,6 +18,8 @@ def _start() -> None:
             recorder = module.WriteRecorder(**arguments)
             sys.addaudithook(recorder.audit)
             call_after_import("torch", recorder.wrap_torch_save)
+        elif name == "stacks":
+            module.install(**arguments)
         else:
             call_after_import(name, partial(module.install, **arguments))
     sys.path[:] = [folder for folder in sys.path if folder != dirname(__file__)]  # noqa: PTH120  # imports less
