@@ -29,6 +29,7 @@ from ripieno.trainers.tabular_files.text_decoding import open_text
 CHUNK_RECORDS = 1_024  # held as Python objects at a time
 CONVERSION_ERRORS = (pa.ArrowException, OverflowError, UnicodeError, RecursionError)
 MAX_FIELD_DEPTH = 3  # of the dotted names within a JSON column; each level stores its values again
+TOOLS = "tools"  # beside a conversation, this column reaches the chat template, whatever its form
 
 
 class JsonCells(Verbatim):
@@ -133,7 +134,10 @@ def _read_columns(
             if name not in columns.by_name:
                 is_json = isinstance(strings, JsonCells) and name in strings
                 columns.by_name[name] = _Column(name, columns.rows, is_json=is_json)
-        for name, column in columns.by_name.items():
+        for name in sorted(columns.by_name, key=lambda name: name == TOOLS):
+            column = columns.by_name[name]
+            if name == TOOLS:
+                column.shape.is_chat = any(other.shape.is_chat for other in columns.by_name.values())
             values = [record.get(name) for record in chunk]
             if name in strings:
                 values = [value if value is None or isinstance(value, str) else json.dumps(value) for value in values]

@@ -12,16 +12,7 @@ from typing import Any
 
 import pyarrow as pa
 
-CHAT_COLUMNS = ("messages", "conversations", "tools", "chat_template_kwargs")
-CHAT_KEYS = (
-    {"role", "content"},
-    {"role", "tool_calls"},
-    {"from", "value"},
-    {"name", "arguments"},
-    {"name", "parameters"},
-    {"name", "input_schema"},
-)
-"""The keys by which a message, tool call or tool definition is recognized in a column with any other name."""
+from ripieno.trainers.tabular_files.chat_recognition import TELLING_KEYS, is_chat_object
 
 MAX_DEPTH = 32  # Arrow files allow 64 levels
 FREE_FIELDS = 100_000
@@ -48,8 +39,9 @@ class ColumnShape:
     """
 
     def __init__(self, name: str) -> None:
-        self.is_chat = name in CHAT_COLUMNS
+        self.is_chat = name == "chat_template_kwargs"
         self.has_objects = False
+        self._name = name
         self._positions = defaultdict[tuple[str | None, ...], _Position](_Position)
         self._is_uniform = True
         self._written_keys = 0
@@ -101,7 +93,10 @@ class ColumnShape:
         for order in set(map(tuple, objects)) - position.key_orders:
             position.key_orders.add(order)
             position.keys.update(order)
-            self.is_chat |= any(keys.issubset(order) for keys in CHAT_KEYS)
+        if not self.is_chat and not TELLING_KEYS.isdisjoint(position.keys):
+            name = next((key for key in reversed(path) if key is not None), self._name)
+            is_in_list = path[-1:] == (None,)
+            self.is_chat = any(is_chat_object(value, name, is_in_list=is_in_list) for value in objects)
         if len(position.key_orders) > 1 or not position.keys:  # Parquet has no empty struct
             self._is_uniform = False
         fields = defaultdict[str, list[Any]](list)

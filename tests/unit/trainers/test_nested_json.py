@@ -11,6 +11,7 @@ import torch
 
 from ripieno.data import ArrowData, read_table
 from ripieno.trainers.errors import DataInvalid
+from ripieno.trainers.standalone_predictor import SHAREGPT_ROLES
 from ripieno.trainers.tabular_files.json_reader import CHUNK_RECORDS
 
 
@@ -90,3 +91,74 @@ def test_a_parquet_file_joins_a_json_file_without_its_added_nulls():
     rows = [{"messages": call(a=1)}, {"messages": call(b="x")}]
     pq.write_table(pa.Table.from_pylist(rows), "a.parquet")
     assert read_table(["a.parquet", write_lines("b.jsonl", rows)]).to_pylist() == rows * 2
+
+
+def vary(cell):
+    """Return the cell twice, with an integer in one row, and a float and one more key in the other."""
+    if isinstance(cell, list):
+        return [[item] for item in vary(cell[0])]
+    return [{**cell, "amount": 20}, {**cell, "amount": 2.5, "fee": 0.5}]
+
+
+@pytest.mark.parametrize(
+    ("column", "cell"),
+    [
+        ("payment", {"from": 3, "to": 1, "value": 20}),
+        ("payment", {"from": "user", "value": 20}),
+        ("transfers", [{"from": "0xab", "value": "1000"}]),
+        ("model", {"name": "resnet", "parameters": 25_000_000}),
+        ("trial", {"name": "a", "description": "b", "parameters": {"lr": 0.1, "type": "sgd"}}),
+        ("trial", {"optimizer": {"name": "sgd", "parameters": [0.1, 0.9]}}),
+        ("job", {"name": "ls", "arguments": ["-l"]}),
+        ("job", {"name": "load", "input_schema": "v2"}),
+        ("element", {"role": "button", "content": "OK"}),
+        ("ingredients", [{"role": "solvent", "content": 0.4}]),
+        ("usage", {"role": "user", "tool_calls": 3}),
+        ("messages", {"sent": 3, "received": 4}),
+        ("messages", [{"from": 7, "value": 0.5}]),
+        ("conversations", [{"minutes": 3}]),
+        ("tools", [{"name": "drill", "watts": 500}]),
+    ],
+    ids=str,
+)
+def test_records_that_only_look_like_chat_are_structs(column, cell):
+    """Release 5829c4c8 gave pyarrow's own result."""
+    rows = [{column: value} for value in vary(cell)]
+    for files in (write_lines("all.jsonl", rows), [write_lines("a.jsonl", rows), write_lines("b.jsonl", rows[1:])]):
+        assert read_table(files)[:2].equals(pa.Table.from_pylist(rows))
+
+
+def test_a_rare_field_of_a_payment_becomes_a_tensor():
+    rows = [{"payment": {"from": number, "value": 20}} for number in range(64)]
+    rows[1]["payment"] |= {"value": 2.5, "fee": 0.5}
+    data = ArrowData(write_lines("a.jsonl", rows), [["payment.value", "payment.fee"]], nulls={"payment.fee": 0})
+    assert data.batch_of(torch.arange(2))[0].tolist() == [[20, 0], [2.5, 0.5]]
+
+
+@pytest.mark.parametrize(
+    ("column", "cell"),
+    [
+        *(("chosen", {"from": speaker, "value": "Hi"}) for speaker in SHAREGPT_ROLES),
+        ("conversations", [{"from": "Kim", "value": "Hi"}]),
+        ("messages", [{"role": "user", "parts": ["Hi"]}]),
+        ("dialog", [{"role": "customer", "content": "Hi"}]),
+        ("reply", {"role": "Assistant", "content": [{"type": "text", "text": "Hi"}]}),
+        ("request", {"body": {"messages": [{"role": "user", "content": "Hi"}]}}),
+        ("answers", [{"name": "f", "arguments": {"a": 1}}]),
+        ("answers", [{"name": "f", "arguments": '{"a": 1}'}]),
+        ("tool_calls", [{"name": "f", "parameters": {"a": 1}}]),
+        ("apis", [{"type": "function", "function": {"name": "f"}}]),
+        ("apis", [{"name": "f", "input_schema": {"type": "object"}}]),
+        ("apis", [{"name": "f", "parameters": {"a": {"type": "int", "description": "b"}}}]),
+        ("chat_template_kwargs", {"enable_thinking": False}),
+    ],
+    ids=str,
+)
+def test_chat_stays_as_written(column, cell):
+    rows = [{column: value} for value in vary(cell)]
+    assert_same_json(read_table(write_lines("a.jsonl", rows)).to_pylist(), rows)
+
+
+def test_tools_of_any_form_stay_as_written_beside_a_conversation():
+    rows = [{"tools": tools, "messages": call(a=1)} for tools in vary([{"type": "web_search"}])]
+    assert_same_json(read_table(write_lines("a.jsonl", rows)).to_pylist(), rows)

@@ -22,7 +22,7 @@ from ripieno.trainers.tabular_files.data_file_reader import (
 from ripieno.trainers.tabular_files.path_resolution import DataFile
 from ripieno.uri_detection import describe_uri
 
-READER_VERSION = 6
+READER_VERSION = 7
 """Increase this when a reader returns something else for the same file, to invalidate the cache."""
 
 
