@@ -385,7 +385,7 @@ class LoopReplica(BackwardHooks):
         if peer is None:
             ranks, differing = self.tensors.synchronize(collectives, self._describe()[0])
             self.registered.shared.add(ModuleState(module, differing))
-            self.registered.start = project(self.tensors.module)
+            self.registered.start = project(self.tensors.parameters)
             self._attach_buffers()
             own = str(torch.initial_seed() % 2**32).encode()  # sent last, so that no step begins before all are ready
             seed = int(collectives.run("BackupWorkers", lambda group, ranks: group.broadcast(own)))

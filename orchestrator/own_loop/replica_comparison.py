@@ -7,7 +7,7 @@ from math import dist, hypot
 from zlib import crc32
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from ripieno.ballots import Checksum, Position
 from ripieno.orchestrator.own_loop.rank_state import RankState, format_ranks
@@ -36,10 +36,10 @@ def sum_tensors(tensors: Iterable[Tensor]) -> int:
     return sum(int(sum_bits(group).sum()) for group in by_device.values()) % (2**48 - 1)
 
 
-def project(module: nn.Module) -> tuple[float, ...]:
+def project(parameters: Sequence[Tensor]) -> tuple[float, ...]:
     """Return a few sums of weights. The distance between two such results estimates that between the weights."""
     sums = [0.0] * PROJECTIONS
-    weights = (parameter.detach().flatten() for parameter in module.parameters() if parameter.is_floating_point())
+    weights = (parameter.detach().flatten() for parameter in parameters if parameter.is_floating_point())
     for number, flat in enumerate(weights):
         for offset in range(2):  # not of the whole tensor, whose sum many updates keep
             sums[(2 * number + offset) % PROJECTIONS] += float(flat[offset::3][: 1 << 16].cpu().double().sum())
@@ -61,7 +61,7 @@ class ReplicaComparison:
         self._first: dict[tuple[int, bool], tuple[int, Checksum]] = {}  # by step: the first rank that had a checksum
 
     def compare(self, positions: Mapping[int, Position], kept_steps: int) -> None:
-        """Fail the rank if a checksum differs from another rank's for the same step."""
+        """Fail the rank if the trained weights or the batch count differ from another rank's for the same step."""
         for rank, position in positions.items():
             own = position.checksum
             if own is None:
@@ -74,27 +74,34 @@ class ReplicaComparison:
             if difference := self._explain(own, expected, where):
                 self.difference = self.difference or difference
                 self._state.fail(difference)
-            elif own.other_modules != expected.other_modules and not self.is_mixed and self._state.rank == first:
-                self._state.warn(
-                    "a registered module, such as a moving average, differs between ranks, so a replacement may get "
-                    "a wrong copy; update it on all ranks"
-                )
+            elif not self.is_mixed and self._state.rank == first:
+                self._warn_of_untrained_state(own, expected)
         while len(self._first) > kept_steps:
             del self._first[min(self._first)]
+
+    def _warn_of_untrained_state(self, own: Checksum, other: Checksum) -> None:
+        """What no gradient updates may differ between ranks, as under DDP."""
+        if own.frozen != other.frozen:
+            self._state.warn(
+                "a frozen parameter differs between ranks, so a replacement gets a peer's value; if it is a moving "
+                "average, update it on all ranks, after `optimizer.step()`"
+            )
+        if own.other_modules != other.other_modules:
+            self._state.warn(
+                "a registered module, such as a moving average, differs between ranks, so a replacement may get "
+                "a wrong copy; update it on all ranks"
+            )
 
     def _explain(self, own: Checksum, other: Checksum, where: str) -> str:
         if own.batches != other.batches:
             return f"the batch counts {where}. All ranks need loaders of one length, and must leave the loop together."
-        is_same = (own.weights, own.frozen) == (other.weights, other.frozen)
-        if is_same or (self.is_mixed and _is_close(own, other)):
+        if own.weights == other.weights or (self.is_mixed and _is_close(own, other)):
             return ""
         if own.rates != other.rates:
             return (
                 f"the learning rates and the weights {where}. Compute a schedule from `model.step` or from "
                 "`enumerate(loader)`, or pass the scheduler to BackupWorkers."
             )
-        if own.weights == other.weights:
-            return f"the frozen parameters {where}. Update a moving average on all ranks, after `optimizer.step()`."
         return f"the weights {where}. {SAME_UPDATE}"
 
 
@@ -105,9 +112,9 @@ def _is_close(own: Checksum, other: Checksum) -> bool:
     return dist(own.movement, other.movement) <= DRIFT * hypot(*own.movement) + own.rounding
 
 
-def measure_movement(module: nn.Module, start: Sequence[float]) -> tuple[tuple[float, ...], float]:
+def measure_movement(parameters: Sequence[Tensor], start: Sequence[float]) -> tuple[tuple[float, ...], float]:
     """Return how far the projections have moved from `start`, and the distance that rounding alone may cause."""
-    now = project(module)
-    dtypes = {parameter.dtype for parameter in module.parameters() if parameter.is_floating_point()}
+    now = project(parameters)
+    dtypes = {parameter.dtype for parameter in parameters if parameter.is_floating_point()}
     rounding = max(torch.finfo(dtype).eps for dtype in dtypes) * hypot(*now)
     return tuple(value - first for value, first in zip(now, start, strict=True)), rounding

@@ -100,7 +100,7 @@ class ReplicaState:
     def compute_checksum(self, tensors: ModelTensors, step: int, batches: int, *, is_mixed: bool) -> Checksum:
         modules = (item for item in self.shared.objects if isinstance(item, nn.Module))
         groups = (group for optimizer in self.optimizers for group in optimizer.param_groups)
-        movement, rounding = measure_movement(tensors.module, self.start) if is_mixed else ((), 0.0)
+        movement, rounding = measure_movement(tensors.parameters, self.start) if is_mixed else ((), 0.0)
         return Checksum(
             step=step,
             weights=sum_tensors(tensors.parameters),

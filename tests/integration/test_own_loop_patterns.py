@@ -14,12 +14,13 @@ RANKS = 3
 WAITING = [loop.__name__ for loop in patterns.WAITING]
 JOINING = [loop.__name__ for loop in patterns.JOINING]
 SKIPPING = [loop.__name__ for loop in patterns.SKIPPING]
+FROZEN = [loop.__name__ for loop in patterns.FROZEN]
 STEPS = 24
 
 
 @pytest.fixture(scope="module")
 def both(tmp_path_factory):
-    options = {"entry": "patterns:run_all", "ranks": RANKS, "names": WAITING + JOINING}
+    options = {"entry": "patterns:run_all", "ranks": RANKS, "names": WAITING + JOINING + FROZEN}
     return [train(tmp_path_factory.mktemp(quorum), quorum=quorum, **options) for quorum in ("dynamic", "ddp")]
 
 
@@ -29,7 +30,7 @@ def skipped(tmp_path_factory):
     return train(tmp_path_factory.mktemp("skipped"), "patterns:run_all", RANKS, quorum="dynamic", **options)
 
 
-@pytest.mark.parametrize("name", WAITING + JOINING)
+@pytest.mark.parametrize("name", WAITING + JOINING + FROZEN)
 def test_each_rank_prints_and_saves_what_it_does_under_ddp(both, name):
     for ours, theirs in zip(*both, strict=True):
         assert ours[name]["printed"] == pytest.approx(theirs[name]["printed"], rel=1e-4, abs=1e-5)
@@ -40,6 +41,13 @@ def test_each_rank_prints_and_saves_what_it_does_under_ddp(both, name):
 def test_one_rank_says_once_which_line_makes_the_steps_wait(both, name):
     (warning,) = [warning for result in both[0] for warning in result[name]["warnings"]]
     assert re.search(r"patterns\.py:\d+", warning)
+
+
+def test_a_frozen_parameter_that_differs_by_rank_gives_a_warning(both):
+    for name in FROZEN:
+        assert len({float(result[name]["weights"][0]["own"].sum()) for result in both[0]}) > 1
+    warnings = [warning for result in both[0] for warning in result[FROZEN[0]]["warnings"]]  # a process warns once
+    assert any("frozen" in warning and "differ" in warning for warning in warnings)
 
 
 @pytest.mark.parametrize("name", SKIPPING)
@@ -70,7 +78,6 @@ def test_an_epoch_that_grows_past_its_length_names_the_option(skipped):
     ("cause", "is_mixed", "named"),
     [
         ("last step", False, "weights"),
-        ("frozen", False, "frozen"),
         pytest.param("rounding", False, "weights", marks=pytest.mark.soak),
         pytest.param("update", True, "weights", marks=pytest.mark.soak),
     ],
@@ -81,6 +88,7 @@ def test_ranks_with_different_models_do_not_all_succeed(tmp_path, cause, is_mixe
     assert any("LoopError" in line and named in line for line in output.splitlines()), output
 
 
-def test_ranks_on_different_processors_may_round_differently(tmp_path):
-    codes, output = launch(tmp_path, "patterns:diverge", cause="rounding", is_mixed=True)
+@pytest.mark.parametrize("cause", ["rounding", "frozen"])
+def test_ranks_on_different_processors_may_differ_by_rounding_and_in_frozen_parameters(tmp_path, cause):
+    codes, output = launch(tmp_path, "patterns:diverge", cause=cause, is_mixed=True)
     assert not any(codes), output

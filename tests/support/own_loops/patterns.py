@@ -291,6 +291,49 @@ WAITING = [
 JOINING = [unequal_streams, unequal_streams_without_zeros]
 
 
+# -- loops with a frozen parameter that differs by rank ----------------------------------------------------------------
+
+
+class Keeper(Net):
+    """Its forward pass replaces the frozen parameter `own` by `update(own, rows)`."""
+
+    def __init__(self, update):
+        super().__init__()
+        self.own = nn.Parameter(torch.zeros(1), requires_grad=False)
+        self.update = update
+
+    def forward(self, rows):
+        self.own.data = self.update(self.own.data, rows)
+        return super().forward(rows)
+
+
+def largest_input(script):
+    script.train(Keeper(lambda own, rows: torch.maximum(own, rows.max())), fit)
+
+
+def growing_history(script):
+    script.train(Keeper(lambda own, rows: torch.cat([own, rows[rows > 1]])), fit)
+
+
+def running_center(script):
+    net = Keeper(lambda own, rows: own.lerp(rows.mean(), 0.5))
+    script.train(net, lambda model, rows, labels: fit(model, rows - net.own, labels))
+
+
+def loss_total(script):
+    net = Keeper(lambda own, rows: own)
+
+    def compute_loss(model, rows, labels):
+        loss = fit(model, rows, labels)
+        net.own += loss.item()
+        return loss
+
+    script.train(net, compute_loss)
+
+
+FROZEN = [largest_input, growing_history, running_center, loss_total]
+
+
 # -- loops in which a rank is skipped ----------------------------------------------------------------------------------
 
 
