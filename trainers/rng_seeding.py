@@ -1,16 +1,25 @@
-"""RNG seeding. Except for privacy noise, random draws depend on the run's seed and never on a worker's history."""
+"""RNG seeding. Random draws depend on the run's seed and never on a worker's history.
+
+The exceptions are privacy noise and the work of a real site, which the server must not be able to predict.
+"""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from hashlib import sha256
-from secrets import randbits
+from secrets import randbits, token_bytes
 
 import numpy
 import torch
+from numpy.typing import NDArray
 
+TWISTER_WORDS = 624  # the 32-bit words in the state of a Mersenne Twister
+TORCH_WORDS_AT = 3  # where they start in `torch.get_rng_state()`, which gives each 64 bits
+
+_is_secret = ContextVar("are draws secret", default=False)  # a forked loader process inherits it
 _claimed = False
 _depth = 0  # nesting depth of `seed_rngs`
 
@@ -37,7 +46,7 @@ def seed_rngs(seed: int, device: torch.device) -> Iterator[None]:
 
     For models on `device` this equals `torch.manual_seed`. It is not thread-safe. Torch's default dtype is restored
     too, so that setting it in `Task.data` does not affect models. After `claim_generators`, the RNGs are restored only
-    in nested blocks.
+    in nested blocks. Within `keep_draws_secret`, the seed is ignored.
 
     Cost: 70 µs on the CPU, mostly for numpy's state; 7 µs if nothing is restored.
     """
@@ -46,19 +55,71 @@ def seed_rngs(seed: int, device: torch.device) -> Iterator[None]:
     restore = save_rngs(device) if _depth or not _claimed else None
     _depth += 1
     try:
-        torch.default_generator.manual_seed(seed)  # torch.manual_seed visits every backend, which takes 70 µs
-        if device.type != "cpu":
-            backend = torch.get_device_module(device)
-            with backend.device(device):
-                backend.manual_seed(seed)
-        random.seed(seed)
-        numpy.random.seed(seed % 2**32)
+        if are_draws_secret():
+            _randomize_rngs()
+        else:
+            _set_seed(seed, device)
         yield
     finally:
         _depth -= 1
         torch.set_default_dtype(dtype)
         if restore is not None:
             restore()
+
+
+@contextmanager
+def seed_shared_rngs(seed: int, device: torch.device) -> Iterator[None]:
+    """Apply `seed_rngs` even on a real site, to build a model or a dataset that must be equal in every process."""
+    token = _is_secret.set(False)
+    try:
+        with seed_rngs(seed, device):
+            yield
+    finally:
+        _is_secret.reset(token)
+        if are_draws_secret():  # the block may have seeded other devices, which are not restored
+            _randomize_rngs()
+
+
+@contextmanager
+def keep_draws_secret(device: torch.device) -> Iterator[None]:
+    """Take the global RNGs' states from the operating system, now and at every `seed_rngs` inside the block.
+
+    No state is used twice, since a server could otherwise cancel a site's noise by repeating a request.
+    """
+    token = _is_secret.set(True)
+    try:
+        with seed_rngs(0, device):
+            yield
+    finally:
+        _is_secret.reset(token)
+
+
+def are_draws_secret() -> bool:
+    return _is_secret.get()
+
+
+def _set_seed(seed: int, device: torch.device) -> None:
+    torch.default_generator.manual_seed(seed)  # torch.manual_seed visits every backend, which takes 70 µs
+    if device.type != "cpu":
+        backend = torch.get_device_module(device)
+        with backend.device(device):
+            backend.manual_seed(seed)
+    random.seed(seed)
+    numpy.random.seed(seed % 2**32)
+
+
+def _randomize_rngs() -> None:
+    """Replace whole states. On the CPU, torch and numpy use 32 bits of an integer seed, and a server could try all."""
+    random.seed()
+    numpy.random.seed(_draw_twister_words())
+    torch.manual_seed(randbits(63))  # for all devices, since a client's own code may choose any
+    state = torch.get_rng_state()
+    state.numpy().view(numpy.uint64)[TORCH_WORDS_AT : TORCH_WORDS_AT + TWISTER_WORDS] = _draw_twister_words()
+    torch.set_rng_state(state)
+
+
+def _draw_twister_words() -> NDArray[numpy.uint32]:
+    return numpy.frombuffer(token_bytes(4 * TWISTER_WORDS), numpy.uint32)
 
 
 def save_rngs(device: torch.device) -> Callable[[], None]:

@@ -221,7 +221,12 @@ def _make_executor(
         raise CannotJoin("the task trains its own clients (Task.fit_client), in one process. Join with --processes 1")
     set_data_folder(task, training.task, site.data)
     context = Context(
-        task, training.seed, torch.device(site.device), interrupted=session.interrupted, site_states=states
+        task,
+        training.seed,
+        torch.device(site.device),
+        interrupted=session.interrupted,
+        is_site=True,
+        site_states=states,
     )
     _require_server_interface(context)
     if site.processes == 1:
@@ -232,6 +237,7 @@ def _make_executor(
         folders=tuple(map(str, site.folders)),
         folder=str(Path.cwd()),
         ranks=site.processes,
+        is_site=True,
         data=str(site.data.resolve()),
     )
     return make_executor(SharedValues(session.folder), context, make_sharded_runner(training, session.interrupted))

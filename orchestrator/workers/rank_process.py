@@ -49,6 +49,8 @@ def serve(argument: str) -> None:
     ranks = _init_process_group(settings)
     values = GangValues(SharedFolder(Path(settings.folder), create=False), ranks)
     context = replace(init_worker_context(settings.training), device=ranks.device, split_step=ranks.split_step)
+    if settings.training.is_site:
+        context = replace(context, is_site=True, share_order=ranks.broadcast_object)
     gang = Gang(ranks)
     replica = ShardedReplica(gang)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from importlib import import_module
 from math import ceil
@@ -49,6 +49,7 @@ from ripieno.trainers.errors import (
     WeightsMismatch,
 )
 from ripieno.trainers.operations.operation_interface import Outputs
+from ripieno.trainers.rng_seeding import keep_draws_secret
 from ripieno.trainers.tasks.previous_stage_outputs import Previous
 from ripieno.trainers.tensors.safetensors_encoding import view_bytes
 from ripieno.trainers.training.worker_context import SingleItemCache
@@ -82,7 +83,7 @@ def make_executor(values: Values, context: Context, run: RunOperation = run_oper
             inputs = {name: values.get(ref) for name, ref in work.inputs.items()}
             if files := {name: inputs.pop(name) for name in PREVIOUS if name in inputs}:
                 context.task.previous = previous.get(0, lambda: open_previous(files, context.device))
-            with _scope_logging(work), intercept_exits():
+            with _scope_logging(work), _scope_draws(context), intercept_exits():
                 outputs, metrics = run(work.kind, inputs, work.params, context.begin_work(work.id))
             if AUDIT in work.params:
                 metrics = _add_audit_metrics(metrics, outputs, context)
@@ -97,6 +98,13 @@ def make_executor(values: Values, context: Context, run: RunOperation = run_oper
             raise WorkFailed(classify_error(error)) from error
 
     return execute
+
+
+def _scope_draws(context: Context) -> AbstractContextManager[None]:
+    """Hide a site's random numbers, whichever operation and behavior version its server asks for."""
+    if context.is_site:
+        return keep_draws_secret(context.device)
+    return nullcontext()
 
 
 def _scope_logging(work: Work) -> AbstractContextManager[None]:

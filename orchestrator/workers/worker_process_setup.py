@@ -38,6 +38,7 @@ class TaskSettings:
         ranks: Number of processes in a gang.
         data: Overrides the task's `folder` attribute, unless empty.
         gpu_fraction: The share of the GPU's memory that the process may allocate.
+        is_site: The gang is a real site's.
     """
 
     task: str
@@ -53,6 +54,7 @@ class TaskSettings:
     data: str = ""
     gpu_fraction: float = 1.0
     compute: ComputeOptions = field(default_factory=ComputeOptions)
+    is_site: bool = False
 
     def encode_for_sites(self) -> bytes:
         """Serialize the settings that sites receive, as JSON."""

@@ -31,7 +31,7 @@ from ripieno.orchestrator.workers.federated_client_process import (
 from ripieno.orchestrator.workers.federated_result_validation import make_result_validator
 from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from ripieno.trainers.models.flat_parameters import FlatModel
-from ripieno.trainers.tensors.safetensors_encoding import encode
+from ripieno.trainers.tensors.safetensors_encoding import Tensors, encode
 from tests.contract.test_pools import History
 from tests.support.faulty_tcp_proxy import Proxy
 from tests.support.fork_server import get_fork_server
@@ -67,21 +67,29 @@ def data(tmp_path: Path) -> Path:
 class SitePool:
     """A pool that sites connect to and that requests their updates."""
 
-    def __init__(self, folder: Path, certificates: Path, task: str = OWN, port: int = 0) -> None:
-        settings = TaskSettings(task, seed=0).encode_for_sites()
+    def __init__(
+        self,
+        folder: Path,
+        certificates: Path,
+        task: str = OWN,
+        port: int = 0,
+        weights: Tensors | None = None,
+        **options: Any,
+    ) -> None:
+        settings = TaskSettings(task, seed=0, **options).encode_for_sites()
         identity = make_site_settings(certificates).identity
         sites = Sites(Address(HOST, port), identity, frozenset({"north"}), settings)
         shutil.rmtree(folder, ignore_errors=True)
         self.pool = OwnedPool(folder, sites=sites, heartbeat_s=5.0)
         self.history = History(self.pool)
         with torch.random.fork_rng():
-            weights = FlatModel(OwnDigits().model(), torch.device("cpu")).weights()
+            weights = weights or FlatModel(OwnDigits().model(), torch.device("cpu")).weights()
         self.pool.folder.write("0.weights", encode(weights))
 
-    def update(self, number: int, **more: Any) -> Result:
+    def update(self, number: int, kind: str = "local_update", **more: Any) -> Result:
         """Wait for north's update and return it."""
         self.history.until(lambda: "north" in self.history.free)
-        work = Work(number, 1, "local_update", {"weights": Ref("0.weights")}, {**UPDATE, **more}, Place("north"))
+        work = Work(number, 1, kind, {"weights": Ref("0.weights")}, {**UPDATE, **more}, Place("north"))
         self.pool.submit([Assignment(work, "north", 1)])
         self.history.until(lambda: any(result.work_id == number for result in self.history.results))
         return next(result for result in self.history.results if result.work_id == number)

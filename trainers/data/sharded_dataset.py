@@ -16,7 +16,7 @@ from torch.utils.data import Dataset, IterableDataset
 
 from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
+from ripieno.trainers.rng_seeding import derive_seed, seed_shared_rngs
 
 P = TypeVar("P")
 
@@ -94,7 +94,7 @@ class Shards(Dataset[Any]):
 
     def _read_shard(self, part: int) -> Any:
         size = self._sizes[part]
-        with seed_rngs(derive_seed(0, "shard", part), CPU), _act_as_single_rank():
+        with seed_shared_rngs(derive_seed(0, "shard", part), CPU), _act_as_single_rank():
             samples: Any = self._read(self._parts[part])
             if isinstance(samples, IterableDataset) or not hasattr(samples, "__getitem__"):
                 samples = list(islice(samples, size))

@@ -27,7 +27,7 @@ from ripieno.trainers.errors import ModelUnsupported
 from ripieno.trainers.models.meta_device_model import build_on_meta
 from ripieno.trainers.models.model_construction import build_model
 from ripieno.trainers.models.sharded_model_metadata import build_on_disk
-from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.rng_seeding import seed_shared_rngs
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, fingerprint
@@ -151,7 +151,7 @@ class Gang:
             training = structs.replace(training, precision="float32")  # or DeepSpeed would add its own loss scaler
 
         def build_whole(task: Task) -> nn.Module:
-            with seed_rngs(context.run_seed, torch.device("cpu")):
+            with seed_shared_rngs(context.run_seed, torch.device("cpu")):
                 return build_model(task, arguments)
 
         def make() -> GangModel:

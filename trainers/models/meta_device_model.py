@@ -23,7 +23,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.models.model_construction import build_model
-from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.rng_seeding import seed_shared_rngs
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import same_bits
 from ripieno.trainers.weights.quantized_parameters import is_quantized
@@ -105,7 +105,7 @@ class _MetaBuild:
         self.used_rng = False
 
     def run(self, task: Task, arguments: Mapping[str, Any], seed: int) -> nn.Module:
-        with seed_rngs(seed, CPU), intercept_parameters(self._replace):
+        with seed_shared_rngs(seed, CPU), intercept_parameters(self._replace):
             model = build_model(task, arguments)
             self.used_rng = self.rng_state is not None and not torch.equal(self.rng_state, torch.get_rng_state())
         return model

@@ -13,7 +13,7 @@ from ripieno.trainers.data.batch_collation import CPU
 from ripieno.trainers.models.meta_device_model import build_on_meta, intercept_parameters
 from ripieno.trainers.models.model_construction import build_model
 from ripieno.trainers.models.trainable_parameters import is_sole_user
-from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.rng_seeding import seed_shared_rngs
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 from ripieno.trainers.tensors.memory_mapped_tensors import MIN_BYTES, copy_to_disk
@@ -60,7 +60,7 @@ def build_on_disk(task: Task, arguments: Mapping[str, Any], seed: int) -> nn.Mod
         waiting.append(weakref.ref(parameter))
         return parameter
 
-    with seed_rngs(seed, CPU), intercept_parameters(add):
+    with seed_shared_rngs(seed, CPU), intercept_parameters(add):
         model = build_model(task, arguments)
     for parameter in model.parameters():
         _try_to_move(parameter)

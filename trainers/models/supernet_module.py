@@ -17,7 +17,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from ripieno import behaviors
 from ripieno.trainers.models.packed_weights import Packing
 from ripieno.trainers.models.supernet_weight_slicing import Share
-from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.rng_seeding import seed_shared_rngs
 
 
 class _Use(NamedTuple):
@@ -66,7 +66,7 @@ class Supernet(nn.Module):
 
     def select(self, arguments: Mapping[str, Any]) -> None:
         """Make this architecture the one that `bind` returns. Cost: builds the model."""
-        with seed_rngs(self._seed, torch.device("cpu")):
+        with seed_shared_rngs(self._seed, torch.device("cpu")):
             model = self._build(arguments)
         uses = list(_list_uses(model, self._behavior))
         for use in uses:

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from ripieno import behaviors
 from ripieno.trainers.model_interface import ModelInterface, find_order, list_label_names
-from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.rng_seeding import seed_shared_rngs
 from ripieno.trainers.standalone_predictor import load_processor
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.huggingface_interface import restore_preprocessing
@@ -209,7 +209,8 @@ class HuggingFaceTask(Task):
         if self._objective not in ("classification", "tagging"):
             return config
         try:
-            with seed_rngs(torch.initial_seed(), torch.device("cpu")):  # a random split must not change the weights
+            # A random split must not change the weights.
+            with seed_shared_rngs(torch.initial_seed(), torch.device("cpu")):
                 rows: Any = self.data(Split.TRAIN)
             first = next(
                 label for index in range(len(rows)) if (label := self._get_label(read_row(self, rows[index]))) != []
@@ -476,7 +477,7 @@ class HuggingFaceTask(Task):
         if not len(names) and self._predicted_targets is not None:
             names = self._predicted_targets.classes
         if not len(names):
-            with suppress(Exception), seed_rngs(0, torch.device("cpu")):  # this machine may have no data
+            with suppress(Exception), seed_shared_rngs(0, torch.device("cpu")):  # this machine may have no data
                 names = find_dataset_classes(self.data(Split.TRAIN), self._label_columns)
         return [*map(str, names)]
 

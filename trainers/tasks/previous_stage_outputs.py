@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 import torch
 from torch import Tensor, nn
 
-from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.rng_seeding import seed_shared_rngs
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, view_bytes
 
 MODEL, TABLE = "previous.model", "previous.table"
@@ -43,7 +43,7 @@ class Previous:
 
     @cached_property
     def _model(self) -> nn.Module:
-        with TemporaryDirectory() as folder, seed_rngs(0, self.model_device):
+        with TemporaryDirectory() as folder, seed_shared_rngs(0, self.model_device):
             file = Path(folder, "model.safetensors")
             file.write_bytes(view_bytes(self._files[MODEL]["file"]))
             return self._load(file).requires_grad_(False)

@@ -286,7 +286,8 @@ class Task(ABC):
     def fit_client(self, model: nn.Module, data: Dataset[Any]) -> tuple[Mapping[str, Tensor], int, Mapping[str, Any]]:
         """Train one federated client for one round. Define this to replace Ripieno's local training.
 
-        The global RNGs are seeded by the client and the round. `get_federated_client` gives its ID, round and state.
+        The global RNGs are seeded by the client and the round, or on a real site by the operating system.
+        `get_federated_client` gives the client's ID, round and state.
 
         Args:
             model: The model with the global weights. It may be trained in place.

@@ -33,7 +33,7 @@ from ripieno.trainers.models.model_construction import build_model
 from ripieno.trainers.models.sharded_model_metadata import Outline, build_outline, build_without_values
 from ripieno.trainers.optimizing.functional_optimizer import Stepper
 from ripieno.trainers.optimizing.lr_schedules import Schedule, Scheduled
-from ripieno.trainers.rng_seeding import derive_seed, seed_rngs
+from ripieno.trainers.rng_seeding import are_draws_secret, derive_seed, make_secret_rng, seed_rngs, seed_shared_rngs
 from ripieno.trainers.secure_aggregation import Party
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.metric_accumulation import FINGERPRINT
@@ -63,6 +63,10 @@ _encode_key = json.JSONEncoder(sort_keys=True).encode  # `json.dumps` would buil
 
 def _never_interrupted() -> bool:
     return False
+
+
+def _keep_order(order: Tensor) -> Tensor:
+    return order
 
 
 def allocate_private(like: Tensors) -> Tensors:
@@ -113,6 +117,9 @@ class Context:
         evaluation_batch: The batch size of evaluation passes.
         evaluation_precision: The autocast precision of evaluation passes.
         split_step: Returns the micro-batches that this process loads for a step's samples and a micro-batch size.
+        is_site: This process belongs to a real site, so its work items run within `keep_draws_secret`.
+        share_order: Returns rank 0's secret order of samples in all processes of a site.
+        unmasked_update: A site's update and metrics in the present round of secure aggregation.
         loaded: The totals of all calls of `batch`.
     """
 
@@ -125,7 +132,10 @@ class Context:
     evaluation_batch: int = EVALUATION_BATCH
     evaluation_precision: Precision = "float32"
     split_step: Callable[[Tensor, int | None], Sequence[Tensor]] = split_into_micro_batches
+    is_site: bool = False
+    share_order: Callable[[Tensor], Tensor] = _keep_order
     parties: dict[str, Party] = field(default_factory=dict)  # secure aggregation state, by site
+    unmasked_update: SingleItemCache[tuple[Tensor, Mapping[str, float]]] = field(default_factory=SingleItemCache)
     site_states: dict[int, Tensors] = field(default_factory=dict)  # a site's client state after its latest rounds
     loaded: LoadedBatches = field(default_factory=LoadedBatches)
     _run_seed: int | None = None  # set if `seed` differs from the run's seed
@@ -196,12 +206,12 @@ class Context:
         if key not in self._keepable:
             layout, seed = self.outline(arguments).layout, derive_seed(self.run_seed, "another drawing", 0)
             build = partial(build_without_values, seed=seed) if self.task._compute.shards_weights else build_model
-            with seed_rngs(seed, self.device):
+            with seed_shared_rngs(seed, self.device):
                 require_loadable(layout, weights, build(self.task, arguments))
             self._keepable.add(key)
 
     def _build_flat_model(self, arguments: Mapping[str, Any], seed: int) -> FlatModel:
-        with seed_rngs(seed, self.device):
+        with seed_shared_rngs(seed, self.device):
             return FlatModel(build_model(self.task, arguments), self.device)
 
     def stepper(self, arguments: Mapping[str, Any], optimizer: Mapping[str, Any]) -> Stepper:
@@ -249,7 +259,7 @@ class Context:
     def order(self, epoch: int) -> Tensor | KeyedPermutation:
         """Return the read-only order of the training samples in an epoch, int64 [samples]. Raises OrderInvalid."""
         count = self.samples(Split.TRAIN)
-        if not has_custom_order(self.task, self.dataset(Split.TRAIN)):
+        if not are_draws_secret() and not has_custom_order(self.task, self.dataset(Split.TRAIN)):
             if count > MAX_STORED_ORDER and self.task._compute.keyed_shuffle:
                 return KeyedPermutation(count, derive_seed(self.seed, "epoch", epoch))
             return make_permutation(count, self.seed, epoch)
@@ -268,7 +278,9 @@ class Context:
     def shuffled(self, split: Split, samples: Tensor, seed: int) -> Tensor:
         """Return the samples (int64 [N]) shuffled, or in the task's custom order. Raises OrderInvalid."""
         if has_custom_order(self.task, dataset := self.dataset(split)):
-            return compute_custom_order(self.task, dataset, samples, seed)
+            return self.share_order(compute_custom_order(self.task, dataset, samples, seed))
+        if are_draws_secret():
+            return self.share_order(samples[torch.from_numpy(make_secret_rng().permutation(len(samples)))])
         return samples[torch.randperm(len(samples), generator=torch.Generator().manual_seed(seed))]
 
     def clients(self, description: Partition) -> ClientIndices:
@@ -400,7 +412,7 @@ class Context:
     def dataset(self, split: Split) -> Dataset[Any]:
         """Return the cached result of `Task.data`."""
         if split not in self._datasets:
-            with seed_rngs(self.run_seed, self.device):
+            with seed_shared_rngs(self.run_seed, self.device):
                 self._datasets[split] = conform_dataset(self.task, self.task.data(split))
         return self._datasets[split]
 

@@ -6,6 +6,7 @@ Each site has one `Party` per round. The params list the sites in the same order
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 import msgspec
 import torch
@@ -68,15 +69,16 @@ def run_masked_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
     """Run `run_local_update`, and output "masked": the update times the client's weight and SCALE, plus masks.
 
     The output is int64 [D]. The extra inputs are "sealed.<number>" of the sites in `there`. The metrics omit
-    update_norm.
+    update_norm. A repeated request gets the same update: a site cannot train the same way twice, and a round's masks
+    may hide only one.
 
     Raises:
         SecureSumRefused, and the errors of `run_local_update`.
     """
     request = msgspec.convert(params, SecureParams)
-    train = with_own_training(run_local_update, run_own_update)
-    outputs, metrics = train({"weights": inputs["weights"]}, params, context)
-    quantized = _quantize_update(outputs["update"], inputs["weights"], metrics["weight"])
+    party = _get_party(request, context)
+    train = partial(_train_and_quantize, inputs["weights"], params, context)
+    quantized, metrics = context.unmasked_update.get(party.keys, train)
     if float(quantized.abs().max()) * len(request.sites) >= 2.0**62:
         raise ClientTooSmall(
             request.client,
@@ -89,7 +91,7 @@ def run_masked_update(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
         for site in request.there
         if site != request.client
     }
-    masked = _get_party(request, context).mask(quantized.long(), sealed)
+    masked = party.mask(quantized.long(), sealed)
     return {"masked": {NUMBERS: masked}}, {name: value for name, value in metrics.items() if name != "update_norm"}
 
 
@@ -143,6 +145,14 @@ def compute_secure_sum(inputs: Mapping[str, Tensors], params: Mapping[str, Json]
             for (name, tensor), part in zip(before.items(), deltas, strict=True)
         }
     }, {}
+
+
+def _train_and_quantize(
+    weights: Tensors, params: Mapping[str, Json], context: Context
+) -> tuple[Tensor, Mapping[str, float]]:
+    train = with_own_training(run_local_update, run_own_update)
+    outputs, metrics = train({"weights": weights}, params, context)
+    return _quantize_update(outputs["update"], weights, metrics["weight"]), metrics
 
 
 def _quantize_update(update: Tensors, weights: Tensors, weight: float) -> Tensor:

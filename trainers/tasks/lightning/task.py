@@ -28,7 +28,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from ripieno.trainers.rng_seeding import seed_rngs
+from ripieno.trainers.rng_seeding import seed_shared_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, make_default_columns
 from ripieno.trainers.tasks.lightning import logged_metrics
@@ -79,7 +79,7 @@ class LightningTask(Task):
         self._require_supported(module)
         vars(module)["_ripieno_arguments"] = arguments
         if any(overrides(module, name) for name in ("prepare_data", "setup", "configure_model")):
-            with seed_rngs(torch.initial_seed(), torch.device("cpu")):  # same random split as in `data`
+            with seed_shared_rngs(torch.initial_seed(), torch.device("cpu")):  # same random split as in `data`
                 _ = self._datamodule
             with self._attach(module, Split.TRAIN):
                 module.prepare_data()
