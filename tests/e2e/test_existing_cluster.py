@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 import time
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -122,13 +123,33 @@ class Job:
 
 
 @contextmanager
-def submit_to_new_cluster(programs, project):
+def submit_to_new_cluster(programs, project, idle_s=15):
     with ExitStack() as stack:
         types = {"spot": node_type(3, count=2)}
-        cluster = stack.enter_context(autoscaling_cluster(types, jobs=True, programs=programs, idle_s=15))
+        cluster = stack.enter_context(autoscaling_cluster(types, jobs=True, programs=programs, idle_s=idle_s))
         assert not cluster.list_workers(ever=True)
         stack.callback((job := Job(cluster, project)).close)
         yield job
+
+
+def test_a_job_starts_a_node_trains_and_gives_the_node_back(tmp_path):
+    """The same route without faults, in this environment."""
+    project = tmp_path / "project"
+    project.mkdir()
+    shutil.copy(ROOT / "tests/compat/compat_task.py", project)
+    storage = str(tmp_path / "storage")
+    train = {"workers": 2, "exchange": "collective", "batch_size": 10, "epochs": 4}
+    train["optimizer"] = {"name": "adamw", "lr": 0.02}
+    spec = {"task": "compat_task:Tiny", "train": train, "storage": storage, "tracking": {"enabled": False}}
+    (project / "train.json").write_text(json.dumps(spec))
+    with submit_to_new_cluster(Path(sys.executable).parent, project, idle_s=5) as job:
+        assert job.process.wait(PATIENCE_S) == 0
+        assert job.cluster.list_workers(ever=True)
+        wait_until(lambda: not job.cluster.list_workers(), PATIENCE_S)
+    assert fetch_run(storage, "reference", tmp_path / "restored") == ()
+    outcome = load_outcome(tmp_path / "restored/reference")
+    assert outcome.outcome == "done"
+    assert outcome.metrics["test_accuracy"] > 0.6
 
 
 @pytest.mark.usefixtures("hub")

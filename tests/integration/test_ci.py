@@ -46,7 +46,9 @@ def test_only_a_complete_run_succeeds(tmp_path, shard, slow_tests, limit_s, resu
     assert done.returncode == (results != {"passed"})
 
 
-def test_the_shards_cover_every_test_and_the_count_notices_a_gap(tmp_path, capfd):
+@pytest.fixture
+def run(tmp_path):
+    """Run a module in a project with the sample tests, and return its exit code."""
     (tmp_path / "test_sample.py").write_text(SAMPLE)
     (tmp_path / "conftest.py").write_text("pytest_plugins = ['tests.support.ci_accounting']")
     (tmp_path / ".ci").mkdir()
@@ -61,6 +63,11 @@ def test_the_shards_cover_every_test_and_the_count_notices_a_gap(tmp_path, capfd
     def run(*words):
         return subprocess.run([sys.executable, "-m", *words], cwd=tmp_path, env=environment).returncode
 
+    return run
+
+
+def test_the_shards_cover_every_test_and_the_count_notices_a_gap(run, tmp_path, capfd):
+    outcomes = tmp_path / "outcomes"
     assert run("pytest", "--shard", "1/2") == 0
     assert [run("tests.support.ci_accounting", shard) for shard in ("1/2", "2/2")] == [0, 1]
     assert set(re.findall(r"test_sample.py::(\w+)", capfd.readouterr().err)) == {"test_long", "test_rotating"}
@@ -72,3 +79,16 @@ def test_the_shards_cover_every_test_and_the_count_notices_a_gap(tmp_path, capfd
     (tmp_path / ".ci/rotation.txt").write_text("1/2 test_sample.py::test_renamed\n")
     assert run("tests.support.ci_accounting", "1/1") == 1
     assert "test_renamed" in capfd.readouterr().err
+
+
+def test_every_shard_runs_the_main_paths_and_may_not_skip_one(run, tmp_path, capfd):
+    main_paths = tmp_path / ".ci/main_paths.txt"
+    main_paths.write_text("one test_sample.py::test_rotating\nanother soak test_sample.py::test_long[3]\n")
+    for shard in ("1/2", "2/2"):
+        assert run("pytest", "--shard", shard) == 0
+    outcomes = (tmp_path / "outcomes").read_text()
+    assert [outcomes.count(name) for name in ("test_rotating", "test_long[3]", "test_long[4]")] == [2, 2, 1]
+    assert run("tests.support.ci_accounting", "1/2") == 0
+    main_paths.write_text("one test_sample.py::test_skipped\nanother soak test_sample.py::test_long[20]\n")
+    assert run("tests.support.ci_accounting", "1/2") == 1
+    assert set(re.findall(r"test_sample.py::(\w+)", capfd.readouterr().err)) == {"test_skipped", "test_long"}

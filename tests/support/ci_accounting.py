@@ -19,6 +19,7 @@ OUTCOMES = "RIPIENO_TEST_OUTCOMES"
 """Names a file with one line for each result: the outcome, a space and the test's ID."""
 
 ROTATION = ".ci/rotation.txt"
+MAIN_PATHS = ".ci/main_paths.txt"
 
 
 def parse_shard(text):
@@ -28,17 +29,25 @@ def parse_shard(text):
     return number, count
 
 
+def read_entries(file):
+    """Return the first word and the test's name of each line of ROTATION or MAIN_PATHS."""
+    lines = file.read_text().splitlines() if file.exists() else []
+    return [line.split(" ", 1) for line in lines if line and not line.startswith("#")]
+
+
+@cache
+def read_main_paths(root):
+    return {name for _, name in read_entries(root / MAIN_PATHS)}
+
+
 @cache
 def read_rotation(root):
     """Return the turn, as (I, N), of each file, test function or case that ROTATION lists."""
-    file = root / ROTATION
-    lines = file.read_text().splitlines() if file.exists() else []
-    entries = (line.split(" ", 1) for line in lines if line and not line.startswith("#"))
-    return {name: parse_shard(turn) for turn, name in entries}
+    return {name: parse_shard(turn) for turn, name in read_entries(root / ROTATION)}
 
 
 def list_names(item):
-    """Return the names by which ROTATION can list a test, the most specific one first."""
+    """Return the names by which ROTATION and MAIN_PATHS can list a test, the most specific one first."""
     prefix = "soak " if item.get_closest_marker("soak") else ""
     return [prefix + name for name in (item.nodeid, item.nodeid.partition("[")[0], item.nodeid.partition("::")[0])]
 
@@ -46,8 +55,11 @@ def list_names(item):
 def is_due(item, shard):
     """Return whether a test belongs to a shard.
 
-    A test that ROTATION lists is in every Nth shard. Any other is in exactly one if it is long, and else in every one.
+    A main path is in every shard, and a test that ROTATION lists in every Nth. Any other is in exactly one if it is
+    long, and else in every one.
     """
+    if not read_main_paths(item.config.rootpath).isdisjoint(list_names(item)):
+        return True
     number, count = shard
     rotation = read_rotation(item.config.rootpath)
     if listed := [rotation[name] for name in list_names(item) if name in rotation]:
@@ -107,12 +119,16 @@ def main(shard):
     stale = read_rotation(Path.cwd()).keys() - {name for item in items for name in list_names(item)}
     for name in sorted(stale):
         print(f"{ROTATION} lists {name}, which is not a test; remove or rename that line", file=sys.stderr)
+    passed = {name for item in items if found[item.nodeid] == "passed" for name in list_names(item)}
+    uncovered = read_main_paths(Path.cwd()) - passed
+    for name in sorted(uncovered):
+        print(f"{MAIN_PATHS} lists {name}, but no such test passed", file=sys.stderr)
     print(
         f"of {len(found):,} tests, {counts['passed']:,} passed, {counts['failed']:,} failed, "
         f"{counts['skipped']:,} were skipped, {counts['missing']:,} were due but did not run, "
         f"and {counts['later']:,} long ones are in other shards"
     )
-    return int(bool(status or counts["failed"] or counts["missing"] or stale))
+    return int(bool(status or counts["failed"] or counts["missing"] or stale or uncovered))
 
 
 if __name__ == "__main__":
