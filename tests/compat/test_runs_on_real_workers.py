@@ -72,7 +72,9 @@ def move_queue(state):
             database.execute(f"UPDATE runs SET {column} = replace({column}, ?, ?)", paths)
         for run, cwd in database.execute("SELECT run, cwd FROM runs"):
             if (files := RunFolder(state / run)).journal.exists():  # its first record has the old path
-                files.resubmission.write_bytes(msgspec.json.encode(Resubmission(cwd, cwd, {})))
+                private = state / "controller/work" / run / "files"
+                folder = str(private) if private.exists() else cwd
+                files.resubmission.write_bytes(msgspec.json.encode(Resubmission(folder, folder, {})))
 
 
 @pytest.mark.soak
