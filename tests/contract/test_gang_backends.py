@@ -13,7 +13,7 @@ import torch
 
 from ripieno.cluster.forkserver import FORK_SERVER_ENV, ForkServer
 from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV
-from ripieno.orchestrator.core.event_and_action_types import Ref, Work
+from ripieno.orchestrator.core.event_and_action_types import COST, LOADING, Ref, Work
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.worker_pools.executor_interface import Execute
 from ripieno.orchestrator.workers.multi_rank_worker import make_gang_executor
@@ -127,6 +127,8 @@ def test_steps_equal_those_of_one_process(gang: Worker, alone: Worker, weights: 
         one.execute("local_steps", FIRST, weights=weights) for one in (alone, gang)
     )
     assert_close(found["gradient"], expected["gradient"])
+    assert metrics.pop(COST) > 0  # only real workers measure their batches
+    assert metrics.pop(LOADING) >= 0
     assert metrics == pytest.approx({**reference, "ranks": gang.ranks}, rel=1e-4)
 
 
@@ -136,6 +138,8 @@ def test_the_gradient_equals_that_of_one_process(gang: Worker, alone: Worker, we
         one.execute("gradient", params, weights=weights) for one in (alone, gang)
     )
     assert_close(found["gradient"], expected["gradient"])
+    assert metrics.pop(COST) > 0  # only real workers measure their batches
+    assert metrics.pop(LOADING) >= 0
     assert metrics == pytest.approx({**reference, "ranks": gang.ranks}, rel=1e-4)
 
 
