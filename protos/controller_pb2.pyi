@@ -202,20 +202,22 @@ class UsageResponse(_message.Message):
     def __init__(self, rows: _Optional[_Iterable[_Union[UsageRow, _Mapping]]] = ...) -> None: ...
 
 class UsageRow(_message.Message):
-    __slots__ = ("user", "project", "cpu_hours", "gpu_hours", "cpus", "gpus")
+    __slots__ = ("user", "project", "cpu_hours", "gpu_hours", "cpus", "gpus", "idle_gpu_hours")
     USER_FIELD_NUMBER: _ClassVar[int]
     PROJECT_FIELD_NUMBER: _ClassVar[int]
     CPU_HOURS_FIELD_NUMBER: _ClassVar[int]
     GPU_HOURS_FIELD_NUMBER: _ClassVar[int]
     CPUS_FIELD_NUMBER: _ClassVar[int]
     GPUS_FIELD_NUMBER: _ClassVar[int]
+    IDLE_GPU_HOURS_FIELD_NUMBER: _ClassVar[int]
     user: str
     project: str
     cpu_hours: float
     gpu_hours: float
     cpus: int
     gpus: int
-    def __init__(self, user: _Optional[str] = ..., project: _Optional[str] = ..., cpu_hours: _Optional[float] = ..., gpu_hours: _Optional[float] = ..., cpus: _Optional[int] = ..., gpus: _Optional[int] = ...) -> None: ...
+    idle_gpu_hours: float
+    def __init__(self, user: _Optional[str] = ..., project: _Optional[str] = ..., cpu_hours: _Optional[float] = ..., gpu_hours: _Optional[float] = ..., cpus: _Optional[int] = ..., gpus: _Optional[int] = ..., idle_gpu_hours: _Optional[float] = ...) -> None: ...
 
 class GetPolicyRequest(_message.Message):
     __slots__ = ()
@@ -234,6 +236,16 @@ class Maintenance(_message.Message):
     mode: str
     reason: str
     def __init__(self, mode: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+
+class NodeOrder(_message.Message):
+    __slots__ = ("nodes", "mode", "reason")
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    MODE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    nodes: _containers.RepeatedScalarFieldContainer[str]
+    mode: str
+    reason: str
+    def __init__(self, nodes: _Optional[_Iterable[str]] = ..., mode: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class DeleteRequest(_message.Message):
     __slots__ = ("runs", "without_mlflow")
@@ -335,7 +347,7 @@ class ReadLogResponse(_message.Message):
     def __init__(self, text: _Optional[bytes] = ..., run: _Optional[_Union[RunInfo, _Mapping]] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("run", "done", "total", "unit", "present", "workers", "frame", "doubled_speed", "unrecorded_s", "gpu_ids")
+    __slots__ = ("run", "done", "total", "unit", "present", "workers", "frame", "doubled_speed", "unrecorded_s", "gpu_ids", "grant_serial", "attempts", "moves", "node_speeds", "alerts", "idle_gpu_s")
     class GpuIdsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -343,6 +355,13 @@ class Progress(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class NodeSpeedsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: float
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
     RUN_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     TOTAL_FIELD_NUMBER: _ClassVar[int]
@@ -353,6 +372,12 @@ class Progress(_message.Message):
     DOUBLED_SPEED_FIELD_NUMBER: _ClassVar[int]
     UNRECORDED_S_FIELD_NUMBER: _ClassVar[int]
     GPU_IDS_FIELD_NUMBER: _ClassVar[int]
+    GRANT_SERIAL_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
+    MOVES_FIELD_NUMBER: _ClassVar[int]
+    NODE_SPEEDS_FIELD_NUMBER: _ClassVar[int]
+    ALERTS_FIELD_NUMBER: _ClassVar[int]
+    IDLE_GPU_S_FIELD_NUMBER: _ClassVar[int]
     run: str
     done: float
     total: float
@@ -363,15 +388,47 @@ class Progress(_message.Message):
     doubled_speed: float
     unrecorded_s: float
     gpu_ids: _containers.ScalarMap[str, str]
-    def __init__(self, run: _Optional[str] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., unit: _Optional[str] = ..., present: _Optional[int] = ..., workers: _Optional[int] = ..., frame: _Optional[bytes] = ..., doubled_speed: _Optional[float] = ..., unrecorded_s: _Optional[float] = ..., gpu_ids: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    grant_serial: int
+    attempts: _containers.RepeatedCompositeFieldContainer[NodeAttempt]
+    moves: _containers.RepeatedCompositeFieldContainer[MoveRequest]
+    node_speeds: _containers.ScalarMap[str, float]
+    alerts: _containers.RepeatedScalarFieldContainer[str]
+    idle_gpu_s: float
+    def __init__(self, run: _Optional[str] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., unit: _Optional[str] = ..., present: _Optional[int] = ..., workers: _Optional[int] = ..., frame: _Optional[bytes] = ..., doubled_speed: _Optional[float] = ..., unrecorded_s: _Optional[float] = ..., gpu_ids: _Optional[_Mapping[str, str]] = ..., grant_serial: _Optional[int] = ..., attempts: _Optional[_Iterable[_Union[NodeAttempt, _Mapping]]] = ..., moves: _Optional[_Iterable[_Union[MoveRequest, _Mapping]]] = ..., node_speeds: _Optional[_Mapping[str, float]] = ..., alerts: _Optional[_Iterable[str]] = ..., idle_gpu_s: _Optional[float] = ...) -> None: ...
+
+class NodeAttempt(_message.Message):
+    __slots__ = ("outcome", "work", "node_id", "gpus", "message")
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    WORK_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    GPUS_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    outcome: str
+    work: str
+    node_id: str
+    gpus: str
+    message: str
+    def __init__(self, outcome: _Optional[str] = ..., work: _Optional[str] = ..., node_id: _Optional[str] = ..., gpus: _Optional[str] = ..., message: _Optional[str] = ...) -> None: ...
+
+class MoveRequest(_message.Message):
+    __slots__ = ("node_id", "cause", "is_aggregator")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    IS_AGGREGATOR_FIELD_NUMBER: _ClassVar[int]
+    node_id: str
+    cause: str
+    is_aggregator: bool
+    def __init__(self, node_id: _Optional[str] = ..., cause: _Optional[str] = ..., is_aggregator: _Optional[bool] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("workers", "stop")
+    __slots__ = ("workers", "stop", "grant")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
+    GRANT_FIELD_NUMBER: _ClassVar[int]
     workers: int
     stop: bool
-    def __init__(self, workers: _Optional[int] = ..., stop: _Optional[bool] = ...) -> None: ...
+    grant: str
+    def __init__(self, workers: _Optional[int] = ..., stop: _Optional[bool] = ..., grant: _Optional[str] = ...) -> None: ...
 
 class ListChangesRequest(_message.Message):
     __slots__ = ("since_s", "offset")
@@ -417,7 +474,7 @@ class Overview(_message.Message):
     def __init__(self, pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., dashboard: _Optional[str] = ..., hold: _Optional[str] = ...) -> None: ...
 
 class Pool(_message.Message):
-    __slots__ = ("name", "size", "allocated", "taken", "holders", "waiting", "waiting_count", "position", "shares")
+    __slots__ = ("name", "size", "allocated", "taken", "holders", "waiting", "waiting_count", "position", "shares", "unusable")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
     ALLOCATED_FIELD_NUMBER: _ClassVar[int]
@@ -427,6 +484,7 @@ class Pool(_message.Message):
     WAITING_COUNT_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     SHARES_FIELD_NUMBER: _ClassVar[int]
+    UNUSABLE_FIELD_NUMBER: _ClassVar[int]
     name: str
     size: int
     allocated: int
@@ -436,23 +494,26 @@ class Pool(_message.Message):
     waiting_count: int
     position: int
     shares: _containers.RepeatedCompositeFieldContainer[AccountShare]
-    def __init__(self, name: _Optional[str] = ..., size: _Optional[int] = ..., allocated: _Optional[int] = ..., taken: _Optional[int] = ..., holders: _Optional[_Iterable[_Union[PoolRun, _Mapping]]] = ..., waiting: _Optional[_Iterable[_Union[PoolRun, _Mapping]]] = ..., waiting_count: _Optional[int] = ..., position: _Optional[int] = ..., shares: _Optional[_Iterable[_Union[AccountShare, _Mapping]]] = ...) -> None: ...
+    unusable: int
+    def __init__(self, name: _Optional[str] = ..., size: _Optional[int] = ..., allocated: _Optional[int] = ..., taken: _Optional[int] = ..., holders: _Optional[_Iterable[_Union[PoolRun, _Mapping]]] = ..., waiting: _Optional[_Iterable[_Union[PoolRun, _Mapping]]] = ..., waiting_count: _Optional[int] = ..., position: _Optional[int] = ..., shares: _Optional[_Iterable[_Union[AccountShare, _Mapping]]] = ..., unusable: _Optional[int] = ...) -> None: ...
 
 class PoolRun(_message.Message):
-    __slots__ = ("run", "user", "size", "priority", "since_s", "why")
+    __slots__ = ("run", "user", "size", "priority", "since_s", "why", "amount")
     RUN_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     SINCE_S_FIELD_NUMBER: _ClassVar[int]
     WHY_FIELD_NUMBER: _ClassVar[int]
+    AMOUNT_FIELD_NUMBER: _ClassVar[int]
     run: str
     user: str
     size: int
     priority: int
     since_s: float
     why: str
-    def __init__(self, run: _Optional[str] = ..., user: _Optional[str] = ..., size: _Optional[int] = ..., priority: _Optional[int] = ..., since_s: _Optional[float] = ..., why: _Optional[str] = ...) -> None: ...
+    amount: float
+    def __init__(self, run: _Optional[str] = ..., user: _Optional[str] = ..., size: _Optional[int] = ..., priority: _Optional[int] = ..., since_s: _Optional[float] = ..., why: _Optional[str] = ..., amount: _Optional[float] = ...) -> None: ...
 
 class AccountShare(_message.Message):
     __slots__ = ("account", "held", "requested", "fair", "weight", "quota")
@@ -471,7 +532,7 @@ class AccountShare(_message.Message):
     def __init__(self, account: _Optional[str] = ..., held: _Optional[int] = ..., requested: _Optional[int] = ..., fair: _Optional[float] = ..., weight: _Optional[float] = ..., quota: _Optional[int] = ...) -> None: ...
 
 class Node(_message.Message):
-    __slots__ = ("name", "address", "cpus", "gpus", "gpu_type", "memory_gb", "holders")
+    __slots__ = ("name", "address", "cpus", "gpus", "gpu_type", "memory_gb", "holders", "state", "reason", "speed", "faults")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     CPUS_FIELD_NUMBER: _ClassVar[int]
@@ -479,6 +540,10 @@ class Node(_message.Message):
     GPU_TYPE_FIELD_NUMBER: _ClassVar[int]
     MEMORY_GB_FIELD_NUMBER: _ClassVar[int]
     HOLDERS_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    SPEED_FIELD_NUMBER: _ClassVar[int]
+    FAULTS_FIELD_NUMBER: _ClassVar[int]
     name: str
     address: str
     cpus: float
@@ -486,21 +551,43 @@ class Node(_message.Message):
     gpu_type: str
     memory_gb: float
     holders: _containers.RepeatedCompositeFieldContainer[NodeHolder]
-    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., cpus: _Optional[float] = ..., gpus: _Optional[float] = ..., gpu_type: _Optional[str] = ..., memory_gb: _Optional[float] = ..., holders: _Optional[_Iterable[_Union[NodeHolder, _Mapping]]] = ...) -> None: ...
+    state: str
+    reason: str
+    speed: float
+    faults: _containers.RepeatedCompositeFieldContainer[NodeFault]
+    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., cpus: _Optional[float] = ..., gpus: _Optional[float] = ..., gpu_type: _Optional[str] = ..., memory_gb: _Optional[float] = ..., holders: _Optional[_Iterable[_Union[NodeHolder, _Mapping]]] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., speed: _Optional[float] = ..., faults: _Optional[_Iterable[_Union[NodeFault, _Mapping]]] = ...) -> None: ...
+
+class NodeFault(_message.Message):
+    __slots__ = ("at_s", "kind", "run", "gpus", "message", "verdict")
+    AT_S_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    GPUS_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    VERDICT_FIELD_NUMBER: _ClassVar[int]
+    at_s: float
+    kind: str
+    run: str
+    gpus: str
+    message: str
+    verdict: str
+    def __init__(self, at_s: _Optional[float] = ..., kind: _Optional[str] = ..., run: _Optional[str] = ..., gpus: _Optional[str] = ..., message: _Optional[str] = ..., verdict: _Optional[str] = ...) -> None: ...
 
 class NodeHolder(_message.Message):
-    __slots__ = ("run", "user", "cpus", "gpus", "gpu_ids")
+    __slots__ = ("run", "user", "cpus", "gpus", "gpu_ids", "memory_gb")
     RUN_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     CPUS_FIELD_NUMBER: _ClassVar[int]
     GPUS_FIELD_NUMBER: _ClassVar[int]
     GPU_IDS_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_GB_FIELD_NUMBER: _ClassVar[int]
     run: str
     user: str
     cpus: float
     gpus: float
     gpu_ids: str
-    def __init__(self, run: _Optional[str] = ..., user: _Optional[str] = ..., cpus: _Optional[float] = ..., gpus: _Optional[float] = ..., gpu_ids: _Optional[str] = ...) -> None: ...
+    memory_gb: float
+    def __init__(self, run: _Optional[str] = ..., user: _Optional[str] = ..., cpus: _Optional[float] = ..., gpus: _Optional[float] = ..., gpu_ids: _Optional[str] = ..., memory_gb: _Optional[float] = ...) -> None: ...
 
 class PageRequest(_message.Message):
     __slots__ = ("url", "with_charts")

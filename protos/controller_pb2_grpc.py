@@ -91,6 +91,11 @@ class ControllerStub:
                 request_serializer=ripieno_dot_protos_dot_controller__pb2.Maintenance.SerializeToString,
                 response_deserializer=ripieno_dot_protos_dot_controller__pb2.Maintenance.FromString,
                 _registered_method=True)
+        self.OrderNodes = channel.unary_unary(
+                '/ripieno.v1.Controller/OrderNodes',
+                request_serializer=ripieno_dot_protos_dot_controller__pb2.NodeOrder.SerializeToString,
+                response_deserializer=ripieno_dot_protos_dot_controller__pb2.NodeOrder.FromString,
+                _registered_method=True)
         self.Delete = channel.unary_unary(
                 '/ripieno.v1.Controller/Delete',
                 request_serializer=ripieno_dot_protos_dot_controller__pb2.DeleteRequest.SerializeToString,
@@ -206,6 +211,12 @@ class ControllerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def OrderNodes(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Delete(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -307,6 +318,11 @@ def add_ControllerServicer_to_server(servicer, server):
                     servicer.SetMaintenance,
                     request_deserializer=ripieno_dot_protos_dot_controller__pb2.Maintenance.FromString,
                     response_serializer=ripieno_dot_protos_dot_controller__pb2.Maintenance.SerializeToString,
+            ),
+            'OrderNodes': grpc.unary_unary_rpc_method_handler(
+                    servicer.OrderNodes,
+                    request_deserializer=ripieno_dot_protos_dot_controller__pb2.NodeOrder.FromString,
+                    response_serializer=ripieno_dot_protos_dot_controller__pb2.NodeOrder.SerializeToString,
             ),
             'Delete': grpc.unary_unary_rpc_method_handler(
                     servicer.Delete,
@@ -734,6 +750,33 @@ class Controller:
             '/ripieno.v1.Controller/SetMaintenance',
             ripieno_dot_protos_dot_controller__pb2.Maintenance.SerializeToString,
             ripieno_dot_protos_dot_controller__pb2.Maintenance.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def OrderNodes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ripieno.v1.Controller/OrderNodes',
+            ripieno_dot_protos_dot_controller__pb2.NodeOrder.SerializeToString,
+            ripieno_dot_protos_dot_controller__pb2.NodeOrder.FromString,
             options,
             channel_credentials,
             insecure,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from ripieno.lazy_exports import import_export
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.client.admin_calls import AuditEntry, Usage, User
+    from ripieno.orchestrator.client.admin_calls import AuditEntry, Node, NodeFault, NodeHolder, Usage, User
     from ripieno.orchestrator.client.credentials_file import Access
     from ripieno.orchestrator.client.response_types import Cluster, Holder, SubmittedRun
     from ripieno.orchestrator.client.run_status import Status
@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 
 _EXPORTS = {
     "AuditEntry": "ripieno.orchestrator.client.admin_calls",
+    "Node": "ripieno.orchestrator.client.admin_calls",
+    "NodeFault": "ripieno.orchestrator.client.admin_calls",
+    "NodeHolder": "ripieno.orchestrator.client.admin_calls",
     "Usage": "ripieno.orchestrator.client.admin_calls",
     "User": "ripieno.orchestrator.client.admin_calls",
     "Access": "ripieno.orchestrator.client.credentials_file",
@@ -57,6 +60,9 @@ __all__ = [
     "Frame",
     "Holder",
     "LockHolder",
+    "Node",
+    "NodeFault",
+    "NodeHolder",
     "Outcome",
     "Point",
     "ReplayResult",

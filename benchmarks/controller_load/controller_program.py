@@ -34,7 +34,7 @@ class FileEngines:
         self._capacity["CPU"] = FINAL_CPUS if (self._folder / "submitted").exists() else CPUS
         return ""
 
-    def start(self, entry: Entry) -> Process:
+    def start(self, entry: Entry, grant: object = None) -> Process:
         with (self._folder / "starts").open("a") as starts:
             starts.write(f"{entry.run} {entry.changed_s!r}\n")
         return Process(1, time.time())

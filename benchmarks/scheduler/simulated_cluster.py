@@ -9,7 +9,8 @@ from random import Random
 
 from benchmarks.scheduler.simulated_job import GPUS_PER_NODE, SimulatedJob
 from benchmarks.scheduler.workload_performance import Application, read_rows
-from ripieno.orchestrator.scheduling import Policy, State
+from ripieno.orchestrator.scheduling import Policy, decide
+from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Shape, Slot, Strategy, make_gpu_nodes
 
 NODES = 16
 WORKLOADS = 8  # published workloads per load
@@ -40,7 +41,11 @@ class Simulator:
         return [{**job, "name": f"{job['application']}-{number}", "time": str(time)} for number, (job, time) in kinds]
 
     def simulate(
-        self, workload: Sequence[Mapping[str, str]], policy: Policy, elastic: Callable[[int], bool]
+        self,
+        workload: Sequence[Mapping[str, str]],
+        policy: Policy,
+        elastic: Callable[[int], bool],
+        strategy: Strategy = "pack",
     ) -> Sequence[SimulatedJob]:
         """Simulate a workload to its end and return its jobs. `elastic` selects the elastic ones by number."""
         jobs = [
@@ -48,6 +53,8 @@ class Simulator:
             for number, row in enumerate(workload)
         ]
         alone_s = {job.id: self._compute_solo_s(row) for job, row in zip(jobs, workload, strict=True)}
+        nodes = make_gpu_nodes(NODES, GPUS_PER_NODE)
+        shape = Shape(gpu=UNITS, strategy=strategy, gathers=True)
         now_s, arrived, active = 0, 0, list[SimulatedJob]()
         while active or arrived < len(jobs):
             for job in active:
@@ -57,9 +64,10 @@ class Simulator:
             while arrived < len(jobs) and jobs[arrived].arrived_s <= now_s:
                 active.append(jobs[arrived])
                 arrived += 1
-            placed = policy.place(State(now_s, NODES, GPUS_PER_NODE, [job.to_job(alone_s[job.id]) for job in active]))
+            runs = [job.to_run(alone_s[job.id], shape) for job in active]
+            placed = decide(Cluster(now_s, nodes, runs), policy).slots
             for job in active:
-                if (held := placed.get(job.id, {})) != job.held:
+                if (held := placed.get(job.id, ())) != job.held:
                     job.move(held, now_s)
         return jobs
 
@@ -68,8 +76,7 @@ class Simulator:
         key = row["application"], row["num_replicas"], row["batch_size"]
         if key not in self._alone_s:
             job = SimulatedJob(0, {**row, "time": "0"}, self.application(row["application"]), elastic=False)
-            full_nodes, rest = divmod(job.size, GPUS_PER_NODE)
-            job.move(dict(enumerate([GPUS_PER_NODE] * full_nodes + [rest] * bool(rest))), 0)
+            job.move(tuple(Slot(str(gpu // GPUS_PER_NODE)) for gpu in range(job.size)), 0)
             job.run(1e9, 0)
             assert job.done_s is not None
             self._alone_s[key] = job.done_s

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from math import log
 from typing import Any
@@ -10,7 +11,8 @@ import numpy as np
 
 from benchmarks.scheduler.throughput_model import Estimate, fit_estimate
 from benchmarks.scheduler.workload_performance import Application, Batches, Noise
-from ripieno.orchestrator.scheduling import LONG_GPU_S, Gpus, Job
+from ripieno.orchestrator.scheduling import LONG_GPU_S
+from ripieno.orchestrator.scheduling.cluster_model import Run, Shape, Slots
 
 SIZES = (1, 2, 4, 8, 16, 32, 64)
 GROWTH = 4  # a job offers at most this multiple of the most GPUs that it has run on
@@ -30,7 +32,8 @@ class SimulatedJob:
         self.batch: int | None = int(row["batch_size"])
         if elastic:
             self.batch = ALWAYS_ONE.get(application.name)
-        self.held: Gpus = {}
+        self.held: Slots = ()
+        self.placement: tuple[int, ...] = ()  # GPUs on each of its nodes
         self.progress, self.epoch, self.restart_s = 0.0, 0, 0
         self.done_s: int | None = None
         self.changed_s: float | None = None
@@ -49,22 +52,19 @@ class SimulatedJob:
         assert self.done_s is not None
         return self.done_s - self.arrived_s
 
-    @property
-    def placement(self) -> tuple[int, ...]:
-        return tuple(self.held.values())
-
-    def to_job(self, alone_s: float) -> Job:
-        """Return the job as a policy sees it. `alone_s` is its duration on the workload's GPU count."""
+    def to_run(self, alone_s: float, shape: Shape) -> Run:
+        """Return the job as the decision sees it. `alone_s` is its duration on the workload's GPU count."""
         end = self.application.progress[-1]
         sizes, speeds = self._elastic_offers() if self.elastic else ((self.size,), (end / alone_s,))
-        return Job(
-            self.id, "", self.arrived_s, sizes, speeds, end - self.progress, self.held, self.changed_s,
+        return Run(
+            self.id, "", self.arrived_s, shape, sizes, speeds, end - self.progress, self.held, self.changed_s,
             self.served_gpu_s, self.long_s,
         )  # fmt: skip
 
-    def move(self, held: Gpus, now_s: float) -> None:
+    def move(self, held: Slots, now_s: float) -> None:
         """Assign these GPUs from now on."""
         self.held, self.changed_s = held, now_s
+        self.placement = tuple(Counter(slot.node for slot in held).values())
         if held:
             self._choose_batch()
             self.restart_s = RESTART_S

@@ -16,6 +16,8 @@ class NodeState(NamedTuple):
         taken: What is reserved on it, except by the placement groups of the owner that the query names.
         held: What that owner's groups reserve on it. The key of a group named OWNER-KEY-RANDOM is KEY.
         name, hostname: Ray's `--node-name` or else the host name, and the host name. Set if the query names an owner.
+        port, started_ms: The raylet's port and start time. Likewise.
+        id: Ray's ID, which changes when Ray restarts on the node.
     """
 
     host: str
@@ -24,6 +26,9 @@ class NodeState(NamedTuple):
     held: Mapping[str, ResourceRequest] = {}
     name: str = ""
     hostname: str = ""
+    port: int = 0
+    started_ms: int = 0
+    id: str = ""
 
 
 class ClusterState(NamedTuple):

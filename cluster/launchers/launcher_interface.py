@@ -72,6 +72,7 @@ class Member:
             evictable members on other nodes get SIGTERM at the same time, unless it is `independent` of them.
         grace_s: Additional time to exit by itself when the launcher closes.
         defaults: Environment variables that apply only on hosts that do not set them.
+        is_aggregator: It takes the aggregator's place in a controller's grant.
     """
 
     name: str
@@ -88,6 +89,7 @@ class Member:
     independent: bool = False
     grace_s: float = 0.0
     defaults: Mapping[str, str] = field(default_factory=dict)
+    is_aggregator: bool = False
 
 
 class Watcher(Protocol):

@@ -46,3 +46,12 @@ def is_node_reachable(node: Node) -> bool:
     except OSError:
         return False
     return True
+
+
+def is_port_closed(node: Node) -> bool:
+    """Return whether the raylet's host refuses a connection, which proves that the raylet has ended."""
+    try:
+        socket.create_connection((node.host, node.port), timeout=NODE_ANSWER_S).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False

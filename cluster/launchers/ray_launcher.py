@@ -141,11 +141,7 @@ class RayLauncher:
             self._code_refs = {**self._code_refs, **{folder: ray.put(files) for folder, files in self._code.items()}}
             self._code = {}  # up to 100 MB, which Ray can spill to disk
         self._remove_members(self._allocations.keys() - {member.name for member in members})
-        new = [member for member in members if member.name not in self._allocations]
-        allocations = self._reserve_gang([member for member in new if member.needed])
-        allocations += [
-            Allocation(member, self._reserve(_list_host_needs(member)), 0) for member in new if not member.needed
-        ]
+        allocations = self._allocate([member for member in members if member.name not in self._allocations])
         with self._lock:
             self._allocations.update((allocation.member.name, allocation) for allocation in allocations)
             checks = [(allocation.member.needed, self._run(allocation)) for allocation in allocations]
@@ -249,6 +245,12 @@ class RayLauncher:
     def _list_quarantines(self) -> list[Quarantine]:
         return [quarantine for key, quarantine in self._quarantined.items() if key not in self._reinstated]
 
+    def _allocate(self, members: Sequence[Member]) -> list[Allocation]:
+        """Reserve resources for new members, and wait for those of the required ones. Raises ClusterError."""
+        gang = self._reserve_gang([member for member in members if member.needed])
+        optional = (member for member in members if not member.needed)
+        return gang + [Allocation(member, self._reserve(_list_host_needs(member)), 0) for member in optional]
+
     def _reserve_gang(self, members: Sequence[Member]) -> list[Allocation]:
         """Reserve resources for all members together, waiting until they are free. Raises ClusterError."""
         if not members:
@@ -326,10 +328,7 @@ class RayLauncher:
                 for call_ref in ended:
                     if call_ref in self._running and not self._closing.is_set():
                         self._handle_exit(call_ref, watcher)
-                self._move_draining_members(watcher)
-                self._move_slow_members(watcher)
-                self._place_stranded_members()
-                self._preempt_optional_member(watcher)
+                self._rebalance(watcher)
                 self._run_due()
 
     def _report_hidden_gpus(self) -> None:
@@ -341,6 +340,13 @@ class RayLauncher:
                 self._unreported.remove(launch.id)
                 if any(node.has_gpus for node in nodes):
                     _warn_of_hidden_gpus()
+
+    def _rebalance(self, watcher: Watcher) -> None:
+        """Move the members that should not stay where they are."""
+        self._move_draining_members(watcher)
+        self._move_slow_members(watcher)
+        self._place_stranded_members()
+        self._preempt_optional_member(watcher)
 
     def _run_due(self) -> None:
         now_s = time.monotonic()

@@ -32,7 +32,7 @@ _GROUP_RESOURCE = re.compile(r"(CPU|GPU|memory)_group_([0-9a-f]+)")
 """A node's resource that stands for what one placement group has reserved there."""
 
 _group_names: dict[str, str] = {}  # of the placement groups in the last reply, by ID
-_node_names: dict[bytes, tuple[str, str]] = {}  # name and host name, by ID
+_node_names: dict[bytes, tuple[str, str, int, int]] = {}  # name, host name, port and start time, by ID
 
 
 def reload_ray_settings(*, loopback: bool = False) -> None:
@@ -96,7 +96,7 @@ def read_cluster(address: str, owner: str = "") -> ClusterState:
         names = _find_node_names(channel, nodes) if owner else {}
         autoscaler, scaling = _detect_autoscaler(channel, nodes), status.autoscaling_state
     return ClusterState(
-        [_describe_node(node, owned, *names.get(node.node_id, ("", ""))) for node in nodes],
+        [_describe_node(node, owned, *names.get(node.node_id, ("", "", 0, 0))) for node in nodes],
         autoscaler,
         sorted({each.ray_node_type_name for each in (*scaling.pending_instance_requests, *scaling.pending_instances)}),
         {gang.details.partition(":")[0] for gang in scaling.infeasible_gang_resource_requests},
@@ -114,14 +114,15 @@ def _detect_autoscaler(channel: grpc.Channel, nodes: Sequence[Any]) -> Literal["
     return "v2" if any(node.ray_node_type_name for node in nodes) else ""
 
 
-def _find_node_names(channel: grpc.Channel, nodes: Sequence[Any]) -> Mapping[bytes, tuple[str, str]]:
+def _find_node_names(channel: grpc.Channel, nodes: Sequence[Any]) -> Mapping[bytes, tuple[str, str, int, int]]:
     global _node_names
     if any(node.node_id not in _node_names for node in nodes):
         service, names = gcs_service_pb2_grpc.NodeInfoGcsServiceStub(channel), {}
         reply = service.GetAllNodeInfo(gcs_service_pb2.GetAllNodeInfoRequest(), timeout=REQUEST_TIMEOUT_S)
         for node in reply.node_info_list:
             is_named = node.node_name not in ("", node.node_manager_address)
-            names[node.node_id] = node.node_name if is_named else node.node_manager_hostname, node.node_manager_hostname
+            name = node.node_name if is_named else node.node_manager_hostname
+            names[node.node_id] = name, node.node_manager_hostname, node.node_manager_port, node.start_time_ms
         _node_names = names
     return _node_names
 
@@ -141,7 +142,9 @@ def _find_owned_groups(channel: grpc.Channel, nodes: Sequence[Any], owner: str) 
     return {group: name[len(owner) + 1 :].rpartition("-")[0] for group, name in names.items() if name.startswith(owner)}
 
 
-def _describe_node(node: Any, owned: Mapping[str, str], node_name: str, hostname: str) -> NodeState:
+def _describe_node(
+    node: Any, owned: Mapping[str, str], node_name: str, hostname: str, port: int, started_ms: int
+) -> NodeState:
     held = defaultdict[str, dict[str, float]](lambda: defaultdict(float))
     total, free = dict(node.total_resources), dict(node.available_resources)
     taken = {name: amount - free.get(name, 0.0) for name, amount in total.items()}
@@ -157,6 +160,9 @@ def _describe_node(node: Any, owned: Mapping[str, str], node_name: str, hostname
         {key: parse_resources(amounts) for key, amounts in held.items()},
         node_name,
         hostname,
+        port,
+        started_ms,
+        node.node_id.hex(),
     )
 
 

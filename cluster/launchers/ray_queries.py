@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Set
+from collections.abc import Callable, Mapping, Set
 from functools import cache, wraps
 from importlib import import_module
 from pathlib import Path
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import psutil
 import ray
@@ -70,10 +70,15 @@ def read_cluster(address: str, owner: str = "") -> ClusterState:
             ray.init(address, configure_logging=False, log_to_driver=False)
         except Exception as error:  # Ray raises a plain Exception on a timeout
             raise NoCluster(address, str(error)) from error
-    alive = (node for node in ray.nodes() if node["Alive"])
-    return ClusterState(
-        [NodeState(node["NodeManagerAddress"], parse_resources(node["Resources"], node["Labels"])) for node in alive]
-    )
+    return ClusterState([_describe_node(node) for node in ray.nodes() if node["Alive"]])
+
+
+def _describe_node(node: Mapping[str, Any]) -> NodeState:
+    address = node["NodeManagerAddress"]
+    hostname = node["NodeManagerHostname"]
+    name = hostname if node["NodeName"] in ("", address) else node["NodeName"]
+    total = parse_resources(node["Resources"], node["Labels"])
+    return NodeState(address, total, name=name, hostname=hostname, port=node["NodeManagerPort"], id=node["NodeID"])
 
 
 def list_nodes(address: str) -> list[ResourceRequest]:

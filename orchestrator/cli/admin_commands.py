@@ -13,15 +13,9 @@ import typer
 
 from ripieno.orchestrator.cli.json_output import encode_json
 from ripieno.orchestrator.cli.shared_options import RUNS, Json, State
-from ripieno.orchestrator.text_formatting import format_count
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.client.controller_client import Client
-
-Reason = Annotated[
-    str, typer.Option(metavar="TEXT", help="Reason for the maintenance, shown to users whose runs have to wait.")
-]
-POLL_S = 1.0
 
 
 def usage(
@@ -34,9 +28,9 @@ def usage(
     json: Json = False,
 ) -> None:
     """Show CPU-hours and GPU-hours by user and project."""
-    keys, amounts = [by] if by else ["user", "project"], ("gpu_hours", "cpu_hours", "gpus", "cpus")
+    keys, amounts = [by] if by else ["user", "project"], ("gpu_hours", "idle_gpu_hours", "cpu_hours", "gpus", "cpus")
     totals: dict[tuple[str, ...], dict[str, Any]] = {}
-    for row in _connect(state).usage(days):
+    for row in connect(state).usage(days):
         group = {key: getattr(row, key) for key in keys}
         total = totals.setdefault(tuple(group.values()), group | dict.fromkeys(amounts, 0))
         for amount in amounts:
@@ -46,8 +40,8 @@ def usage(
         [*(total[key] or "-" for key in keys), *(f"{total[name]:,.{2 * ('hours' in name)}f}" for name in amounts)]
         for total in records
     )
-    header = [*keys, "GPU-hours", "CPU-hours", "GPUs now", "CPUs now"]
-    _print_table(records, header, rows, f"no usage in the last {days:g} days", json, right=len(amounts))
+    header = [*keys, "GPU-hours", "of them idle", "CPU-hours", "GPUs now", "CPUs now"]
+    print_table(records, header, rows, f"no usage in the last {days:g} days", json, right=len(amounts))
 
 
 def delete(
@@ -80,7 +74,7 @@ def delete(
                 "controller, use this command in a folder that has no local run of that name."
             )
     if (access := find_access_file(state)).exists() or not access.is_relative_to(state.resolve()):
-        kept = _connect(state).delete(*names, check_registry=not without_mlflow)
+        kept = connect(state).delete(*names, check_registry=not without_mlflow)
     else:
         from ripieno.orchestrator.run_deletion import delete_local_runs
 
@@ -110,7 +104,7 @@ def policy(
     from ripieno.trainers.yaml_reader import UnreadableYaml, parse_yaml, read_text
 
     if file is None:
-        print(yaml.safe_dump(_connect(state).policy(), sort_keys=False), end="")
+        print(yaml.safe_dump(connect(state).policy(), sort_keys=False), end="")
         return
     try:
         document = parse_yaml(read_text(file))
@@ -119,49 +113,19 @@ def policy(
     except UnreadableYaml as error:
         place = f"{file}:{error.line}" if error.line else f"{file}:"
         raise Refused(f"{place} {error.problem}. The policy was not changed.") from None
-    _connect(state).set_policy(document.data)
+    connect(state).set_policy(document.data)
     print(f"the quotas and limits in {file} are now in effect")
-
-
-def hold(reason: Reason = "", state: State = RUNS) -> None:
-    """Start no more runs until `ripieno controller release`. Running runs continue, and submissions are queued."""
-    _connect(state).set_maintenance("hold", reason)
-    print("no queued runs will start until you run: ripieno controller release")
-
-
-def drain(
-    reason: Reason = "",
-    detach: Annotated[bool, typer.Option("--detach", help="Return without waiting for the runs to stop.")] = False,
-    state: State = RUNS,
-) -> None:
-    """Hold the queue, and stop every run at a snapshot. The runs resume after `ripieno controller release`."""
-    client, reported = _connect(state), 0
-    client.set_maintenance("drain", reason)
-    while not detach:
-        time.sleep(POLL_S)  # a scheduling pass under way may still start runs
-        if not (active := sum(run.status in ("running", "stopping") for run in client.runs())):
-            print("all runs have stopped")
-            break
-        if active != reported:
-            print(f"waiting for {format_count(reported := active, 'runs')} to stop", flush=True)
-    print("no queued runs will start until you run: ripieno controller release")
-
-
-def release(state: State = RUNS) -> None:
-    """End a hold or drain, so that queued runs start again."""
-    _connect(state).set_maintenance("")
-    print("queued runs can start")
 
 
 def users(state: State = RUNS, json: Json = False) -> None:
     """List the users who were given an access file."""
-    records, rows = _connect(state).users(), []
+    records, rows = connect(state).users(), []
     for user, role, projects, expires_s in (
         (record.user, record.role, record.projects, record.expires_s) for record in records
     ):
-        expiry = f"{_format_time(expires_s)}{' (expired)' * (expires_s < time.time())}" if expires_s else "never"
+        expiry = f"{format_time(expires_s)}{' (expired)' * (expires_s < time.time())}" if expires_s else "never"
         rows.append([user, role, ", ".join(projects) or "-", expiry])
-    _print_table(records, ["user", "role", "projects", "expires"], rows, "no users; add one: ripieno access USER", json)
+    print_table(records, ["user", "role", "projects", "expires"], rows, "no users; add one: ripieno access USER", json)
 
 
 def audit(
@@ -173,22 +137,22 @@ def audit(
     json: Json = False,
 ) -> None:
     """Show who submitted, changed or deleted what, and which requests were refused."""
-    records = _connect(state).audit(last, name=name)
-    rows = ([_format_time(entry.at_s), entry.user, entry.action, entry.about, entry.refused] for entry in records)
-    _print_table(records, ["time", "user", "action", "about", "refused"], rows, "no entries", json)
+    records = connect(state).audit(last, name=name)
+    rows = ([format_time(entry.at_s), entry.user, entry.action, entry.about, entry.refused] for entry in records)
+    print_table(records, ["time", "user", "action", "about", "refused"], rows, "no entries", json)
 
 
-def _connect(state: Path) -> Client:
+def connect(state: Path) -> Client:
     from ripieno.orchestrator.client.controller_client import Client
 
     return Client(state)
 
 
-def _format_time(time_s: float) -> str:
+def format_time(time_s: float) -> str:
     return f"{datetime.fromtimestamp(time_s):%Y-%m-%d %H:%M:%S}"
 
 
-def _print_table(
+def print_table(
     records: Sequence[object],
     header: Sequence[str],
     rows: Iterable[Sequence[str]],

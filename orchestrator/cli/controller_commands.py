@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from ripieno.orchestrator.cli import admin_commands, scheduling_commands
+from ripieno.orchestrator.cli import admin_commands, node_commands, scheduling_commands
 from ripieno.orchestrator.cli.interrupt_handling import end_command
 from ripieno.orchestrator.cli.scheduling_commands import Database, require_policy
 from ripieno.orchestrator.cli.shared_options import RUNS, State, parse_address
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 LOOPBACK = ("127.", "localhost", "[::1]")
 MAX_LIMIT = 1e6
+CHECK_TIMEOUT_S = 300.0
 T = TypeVar("T", int, float)
 
 Local = Annotated[bool, typer.Option("--local", help="Use this machine's CPUs and GPUs instead of a cluster.")]
@@ -83,6 +84,25 @@ Tasks = Annotated[
     list[str] | None,
     typer.Option(metavar="MODULE", help="Accept only runs whose Task class is in this module or package. Repeatable."),
 ]
+NodeCheckCommand = Annotated[
+    str | None,
+    typer.Option(
+        metavar="COMMAND",
+        help="Shell command that runs on a node after a fault and before the node returns to service. The node is "
+        "cordoned unless the command exits with 0.",
+    ),
+]
+NodeCheckTimeout = Annotated[
+    float | None,
+    typer.Option(metavar="SECONDS", help=f"Time after which --node-check is killed. Default: {CHECK_TIMEOUT_S:g}."),
+]
+MaxCordoned = Annotated[
+    float | None,
+    typer.Option(
+        metavar="FRACTION",
+        help="Largest part of a node pool that the controller cordons by itself; 0 turns that off. Default: 0.25.",
+    ),
+]
 Listen = Annotated[str, typer.Option(metavar="HOST:PORT", help="Address to listen on; port 0 picks a free port.")]
 Metrics = Annotated[str | None, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics at this address.")]
 Tracking = Annotated[
@@ -107,6 +127,9 @@ def controller(
     engines_on_ray: EnginesOnRay = False,
     stop_engines: StopEngines = False,
     task: Tasks = None,
+    node_check: NodeCheckCommand = None,
+    node_check_timeout: NodeCheckTimeout = None,
+    max_cordoned: MaxCordoned = None,
     listen: Listen = "127.0.0.1:0",
     metrics: Metrics = None,
     database: Database = "",
@@ -149,7 +172,26 @@ def controller(
     options = ControllerOptions(
         os.environ.get("RAY_ADDRESS"), address, policy, limits, max_capacity, task or (), tracking, engines_on_ray
     )
+    options = _add_node_options(options, node_check, node_check_timeout, max_cordoned)
     _run_until_interrupted(options, state, database, metrics_address, stop_engines=stop_engines)
+
+
+def _add_node_options(
+    options: ControllerOptions, command: str | None, timeout_s: float | None, max_cordoned: float | None
+) -> ControllerOptions:
+    from ripieno.cluster.launchers.node_check import NodeCheck
+
+    if max_cordoned is not None:
+        if not 0 <= max_cordoned <= 1:
+            raise typer.BadParameter(f"--max-cordoned is {max_cordoned:g}; give a fraction from 0 to 1, such as 0.25")
+        options = options._replace(max_cordoned=max_cordoned)
+    if timeout_s is not None and not 0 < timeout_s <= MAX_LIMIT:
+        raise typer.BadParameter(f"--node-check-timeout is {timeout_s:g}; give a positive number of seconds")
+    if command is None and timeout_s is None:
+        return options
+    if not (command and command.strip()):
+        raise typer.BadParameter("--node-check is missing or empty; give a command, such as --node-check nvidia-smi")
+    return options._replace(node_check=NodeCheck(command, timeout_s or CHECK_TIMEOUT_S))
 
 
 def _run_until_interrupted(
@@ -187,9 +229,11 @@ def _run_until_interrupted(
 
 for command in (
     admin_commands.policy,
-    admin_commands.hold,
-    admin_commands.drain,
-    admin_commands.release,
+    node_commands.nodes,
+    node_commands.cordon,
+    node_commands.hold,
+    node_commands.drain,
+    node_commands.release,
     admin_commands.users,
     admin_commands.audit,
     scheduling_commands.replay,

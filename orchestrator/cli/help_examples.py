@@ -49,6 +49,8 @@ EXAMPLES: Mapping[str, str] = {
     "usage": "--by project --days 7",
     "delete": "r-7f3a2c r-ee1313",
     "controller policy": "team.yaml",
+    "controller nodes": "--faults",
+    "controller cordon": "gpu-7 --reason 'noisy fan'",
     "controller hold": "",
     "controller drain": "--reason 'driver upgrade until 14:00'",
     "controller release": "",

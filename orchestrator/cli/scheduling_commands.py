@@ -5,15 +5,20 @@ from __future__ import annotations
 import math
 import re
 import sys
+from collections import Counter
 from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from ripieno.orchestrator.cli.shared_options import RUNS, State
 from ripieno.orchestrator.text_formatting import format_count
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.scheduling import Gpus
+    from ripieno.orchestrator.scheduling.cluster_model import Slots
 
 Database = Annotated[
     str,
@@ -47,7 +52,7 @@ def replay(
     logged = list(DecisionLog(Queue(state.resolve(), database)).iter_all())
     others = []
     for time_s, kind, decision in logged:
-        placed = POLICIES[policy]().place(decision.state) if policy else decision.recompute()
+        placed = decision.recompute(POLICIES[policy]() if policy else None)
         if placed != decision.placed:
             others.append(
                 f"{datetime.fromtimestamp(time_s):%b %d %H:%M:%S} {kind}: "
@@ -106,11 +111,22 @@ def simulate(
     print(f"plot  {plot}")
 
 
-def _describe_difference(before: Mapping[str, Mapping[int, int]], now: Mapping[str, Mapping[int, int]]) -> str:
+def _describe_difference(before: Mapping[str, Slots | Gpus], now: Mapping[str, Slots | Gpus]) -> str:
     """Describe the runs whose allocation differs between two placements."""
     runs = sorted(run for run in before.keys() | now.keys() if before.get(run) != now.get(run))
-    old, new = ({run: sum(placed.get(run, {}).values()) for run in runs} for placed in (before, now))
-    return ", ".join(f"{run} gets {new[run]} instead of {old[run]}" for run in runs)
+    return ", ".join(
+        f"{run} gets {_describe_allocation(now.get(run))} instead of {_describe_allocation(before.get(run))}"
+        for run in runs
+    )
+
+
+def _describe_allocation(allocation: Slots | Gpus | None) -> str:
+    if not allocation:
+        return "0"
+    if not isinstance(allocation, tuple):
+        return str(sum(allocation.values()))
+    workers = Counter(slot.node for slot in allocation if not slot.is_aggregator)
+    return " + ".join(f"{count} on {node}" for node, count in workers.items())
 
 
 def require_policy(policy: str) -> None:

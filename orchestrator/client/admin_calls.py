@@ -1,4 +1,4 @@
-"""The client's calls for usage, users, policy, maintenance and deletion."""
+"""The client's calls for usage, users, policy, nodes, maintenance and deletion."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ class Usage(msgspec.Struct, frozen=True):
         gpu_hours: Hours of runs with GPUs.
         cpus: CPUs that runs without GPUs hold now.
         gpus: GPUs held now.
+        idle_gpu_hours: The part of `gpu_hours` in which the GPUs were measured to be idle.
     """
 
     user: str
@@ -32,6 +33,7 @@ class Usage(msgspec.Struct, frozen=True):
     gpu_hours: float
     cpus: int
     gpus: int
+    idle_gpu_hours: float = 0.0
 
 
 class User(msgspec.Struct, frozen=True):
@@ -66,6 +68,75 @@ class AuditEntry(msgspec.Struct, frozen=True):
     action: str
     about: str
     refused: str
+
+
+class NodeHolder(msgspec.Struct, frozen=True):
+    """What one run has reserved on a node.
+
+    Attributes:
+        run: The run's name, or "" for all other Ray jobs.
+        user: The submitter.
+        cpus: Reserved CPUs.
+        gpus: Reserved GPUs.
+        memory_gb: Reserved host memory.
+    """
+
+    run: str
+    user: str
+    cpus: float
+    gpus: float
+    memory_gb: float
+
+
+class NodeFault(msgspec.Struct, frozen=True):
+    """A failure on a node.
+
+    Attributes:
+        at_s: Unix time of the failure.
+        kind: "hardware", "device" for a GPU error that code can cause too, or "error" for any other failed command.
+        run: The run that failed.
+        gpus: The GPUs that it used, such as "0,1".
+        message: The error.
+        verdict: "open", "confirmed" if the work then succeeded elsewhere, "dismissed" if the node is not at fault, or
+            "served" once the node has returned to service.
+    """
+
+    at_s: float
+    kind: str
+    run: str
+    gpus: str
+    message: str
+    verdict: str
+
+
+class Node(msgspec.Struct, frozen=True):
+    """A node of the controller's cluster.
+
+    Attributes:
+        name: The node's name.
+        address: Its IP address.
+        state: "ready", "suspect", "cordoned", "draining", "checking" or "absent".
+        reason: The reason for that state, or "".
+        cpus: All its CPUs.
+        gpus: All its GPUs.
+        gpu_type: Such as "H100", or "".
+        memory_gb: The host memory that Ray can reserve.
+        speed: Its measured speed, where 1 is typical, or None.
+        holders: Who has reserved its resources.
+        faults: Its latest faults, oldest first.
+    """
+
+    name: str
+    address: str
+    state: str
+    reason: str
+    cpus: float
+    gpus: float
+    gpu_type: str
+    memory_gb: float
+    speed: float | None
+    holders: Sequence[NodeHolder]
+    faults: Sequence[NodeFault]
 
 
 class AdminCalls(Connection):
@@ -130,6 +201,34 @@ class AdminCalls(Connection):
         """
         self._call_with_failover("SetMaintenance", pb.Maintenance(mode=mode, reason=reason))
 
+    def nodes(self) -> Sequence[Node]:
+        """List the nodes.
+
+        Returns:
+            The nodes by name, including those that have left the cluster recently.
+        """
+        return [*map(_convert_node, self._call_with_failover("GetOverview", pb.OverviewRequest()).nodes)]
+
+    def cordon_nodes(self, *names: str, reason: str = "", drain: bool = False) -> None:
+        """Give nodes no new work until they are released. Needs the role `operate`.
+
+        Args:
+            names: The nodes' names.
+            reason: Shown with the nodes' state.
+            drain: Also move their runs to other nodes, or back to the queue. This call does not wait for that.
+        """
+        order = pb.NodeOrder(nodes=names, mode="drain" if drain else "cordon", reason=reason)
+        self._call_with_failover("OrderNodes", order)
+
+    def release_nodes(self, *names: str, check: bool = True) -> None:
+        """Return nodes to service, whoever cordoned them. Needs the role `operate`.
+
+        Args:
+            names: The nodes' names.
+            check: Each node must first pass the controller's `--node-check`. This call does not wait for that.
+        """
+        self._call_with_failover("OrderNodes", pb.NodeOrder(nodes=names, mode="release" if check else "force"))
+
     def delete(self, *names: str, check_registry: bool = True) -> Mapping[str, str]:
         """Delete finished runs, except those that a live run or a registered model needs.
 
@@ -142,6 +241,15 @@ class AdminCalls(Connection):
         """
         request = pb.DeleteRequest(runs=names, without_mlflow=not check_registry)
         return dict(self._call_with_failover("Delete", request).kept)
+
+
+def _convert_node(node: pb.Node) -> Node:
+    return msgspec.structs.replace(
+        _convert([node], Node)[0],
+        speed=node.speed if node.HasField("speed") else None,
+        holders=_convert(node.holders, NodeHolder),
+        faults=_convert(node.faults, NodeFault),
+    )
 
 
 def _convert(messages: Sequence[Any], kind: type[Record]) -> list[Record]:

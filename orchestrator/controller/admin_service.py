@@ -1,9 +1,10 @@
-"""The RPCs that manage users, the team's policy and maintenance."""
+"""The RPCs that manage users, the team's policy, nodes and maintenance."""
 # ruff: noqa: N802 (gRPC method names)
 
 from __future__ import annotations
 
 import time
+from typing import cast, get_args
 
 from msgspec import structs
 
@@ -17,9 +18,11 @@ from ripieno.orchestrator.controller.admin_settings import (
     save_setting,
 )
 from ripieno.orchestrator.controller.auth import Caller, Role
+from ripieno.orchestrator.controller.node_table import load_nodes, save_order
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, GuardedService, require_role
 from ripieno.orchestrator.controller.run_deletion import DAY_S, delete_runs
-from ripieno.orchestrator.controller.usage_and_quotas import Consumer, count_held, sum_usage_h
+from ripieno.orchestrator.controller.usage_and_quotas import IDLE_GPU, Consumer, count_held, sum_usage_h
+from ripieno.orchestrator.scheduling.node_health import Order, OrderMode
 from ripieno.protos import controller_pb2 as pb
 
 MAX_NAME_CHARS = 200
@@ -95,6 +98,7 @@ class AdminService(GuardedService):
             cpu, gpu = Consumer(user, account, "CPU"), Consumer(user, account, "GPU")
             row = pb.UsageRow(user=user, project="" if account == user else account, cpus=in_use[cpu], gpus=in_use[gpu])
             row.cpu_hours, row.gpu_hours = hours.get(cpu, 0.0), hours.get(gpu, 0.0)
+            row.idle_gpu_hours = min(row.gpu_hours, hours.get(Consumer(user, account, IDLE_GPU), 0.0))
             rows.append(row)
         return pb.UsageResponse(rows=rows)
 
@@ -114,6 +118,23 @@ class AdminService(GuardedService):
             raise Refused(f"unknown maintenance mode {request.mode[:MAX_NAME_CHARS]!r}; use hold, drain or none")
         reason = sanitize_text(" ".join(request.reason.split()), MAX_NAME_CHARS)
         save_setting(self._queue, Maintenance.model_validate({"mode": request.mode, "reason": reason}))
+        self._heartbeats.reconcile_requested.set()
+        return request
+
+    @require_role(Role.OPERATE, action=lambda request: " ".join([request.mode, *request.nodes, request.reason]).strip())
+    def OrderNodes(self, request: pb.NodeOrder, caller: Caller) -> pb.NodeOrder:
+        if not request.mode or request.mode not in get_args(OrderMode):
+            raise Refused(f"unknown order {request.mode[:MAX_NAME_CHARS]!r}; use cordon, drain, release or force")
+        known = load_nodes(self._queue)
+        if unknown := [name for name in request.nodes if name not in known]:
+            raise Refused(
+                f"there is no node {unknown[0][:MAX_NAME_CHARS]!r}, so no node was changed; "
+                "`ripieno controller nodes` lists their names"
+            )
+        reason = sanitize_text(" ".join(request.reason.split()), MAX_NAME_CHARS)
+        save_order(
+            self._queue, [*request.nodes], Order(cast(OrderMode, request.mode), reason, caller.user, time.time())
+        )
         self._heartbeats.reconcile_requested.set()
         return request
 

@@ -56,15 +56,17 @@ class AccountPolicy(Section):
 
 
 class Webhook(Section):
-    """A destination for notifications about runs that end in one of `statuses`.
+    """A destination for notifications about runs that end in one of `statuses`, or are "hung".
 
     Attributes:
         all_runs: Notify about every run, not only those that name this webhook in `schedule.notify`.
+        nodes: Also notify when a node's state changes.
     """
 
     url: str = Field(max_length=2000, pattern=r"^[!-~]+$")
-    statuses: list[Literal["done", "failed", "cancelled"]] = Field(default=["done", "failed", "cancelled"])
+    statuses: list[Literal["done", "failed", "cancelled", "hung"]] = Field(default=["done", "failed", "cancelled"])
     all_runs: bool = False
+    nodes: bool = False
 
     @field_validator("url")
     @classmethod

@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from functools import lru_cache
 from itertools import islice
 
 from ripieno.cluster.launchers import ResourceRequest
+from ripieno.cluster.launchers.node_labels import NODE_ID, exclude_values
 from ripieno.cluster.launchers.ray_demand import Gangs
 from ripieno.cluster.launchers.ray_reservations_and_actors import Outlook
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.node_pools import count_pools, get_resource_kind, match_pools, parse_pool_labels
 from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_queue import Entry
+from ripieno.orchestrator.controller.run_shapes import list_stages
 from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation
-from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.workers.resource_reservations import list_initial_resources
 
 UNLIMITED = {"CPU": 1_000_000, "GPU": 1_000_000}
@@ -64,7 +60,7 @@ class Autoscaling:
         self._holds: dict[tuple[RunResources, str], bool] = {}  # until the next `serve`
         self.outlooks: Mapping[str, Outlook] = {}
 
-    def can_hold(self, run: Entry, part: str) -> bool:
+    def _can_hold(self, run: Entry, part: str) -> bool:
         """Return False if a waiting run needs a larger node than the pool has now, which the autoscaler must add."""
         if not (self.limits and self._nodes) or has_allocation(run):
             return True
@@ -78,50 +74,53 @@ class Autoscaling:
             )
         return self._holds[key]
 
-    def serve(self, entries: Mapping[str, Sequence[Entry]], available: Mapping[str, int]) -> None:
-        """State the demand of the waiting runs. A run that has started states its own.
+    def serve(
+        self, entries: Mapping[str, Sequence[Entry]], available: Mapping[str, int], unusable: Sequence[str] = ()
+    ) -> None:
+        """State the demand of the waiting runs, and of those that have lost workers.
 
         Args:
             entries: By node pool and in order of precedence, the runs that are within their quotas.
             available: Current size of each pool.
+            unusable: Ray's IDs of the nodes that are out of service.
         """
         max_capacity, gangs = get_max_capacity(available, self.limits), {}
         for part, runs in entries.items():
             if not (growing := [words for words in self.limits if match_pools(words, [part])]):
                 continue
-            for run in islice(_select_waiting(runs, max_capacity[part]), MAX_GANGS):
+            for run in islice(_select_waiting(runs, max_capacity.get(part, 0)), MAX_GANGS):
                 # Ray would spread a gang over several pools, where a run cannot start, and so see no demand.
                 is_split = sum(available[pool] > 0 for pool in match_pools(run.kind, available)) > 1
-                labels = parse_pool_labels(part if is_split and self.can_hold(run, part) else min(growing, key=len))
-                gangs[run.run] = [need._replace(labels={**labels, **need.labels}) for need in list_bundles(run)]
+                labels = parse_pool_labels(part if is_split and self._can_hold(run, part) else min(growing, key=len))
+                bundles = list_bundles(run)
+                if run.status is Status.RUNNING:
+                    labels = parse_pool_labels(part)
+                    bundles = bundles[(run.workers - run.least) * run.hosts :]
+                if unusable:
+                    labels[NODE_ID] = exclude_values(unusable)
+                gangs[run.run] = [need._replace(labels={**labels, **need.labels}) for need in bundles]
         self.outlooks = self._ask(gangs)
         self._holds = {}
 
 
 def _select_waiting(runs: Sequence[Entry], limit: int) -> Iterator[Entry]:
-    """Yield the waiting runs that fit beside the others in a pool of the maximum size, with their fewest workers."""
-    size = sum(run.size(run.least) for run in runs if run.status is not Status.WAITING)
+    """Yield the runs that lack workers, and fit beside the others in a pool of the maximum size."""
+    size = sum(run.amount(run.least) for run in runs if run.status is not Status.WAITING)
     for run in runs:
-        if run.status is Status.WAITING and size + run.size(run.least) <= limit:
-            size += run.size(run.least)
+        if run.status is Status.WAITING and size + run.amount(run.least) <= limit:
+            size += run.amount(run.least)
+            yield run
+        elif run.status is Status.RUNNING and run.workers < run.least:
             yield run
 
 
 def list_bundles(run: Entry) -> Sequence[ResourceRequest]:
     """Return the resource bundles with which a run starts, each of which must fit on one node."""
     labels, on_gpus = parse_pool_labels(run.kind), get_resource_kind(run.kind) == "GPU"
-    if not run.each:  # a chain's entry has only the totals of its largest stage
-        with suppress(ValueError, BadInput):
-            return _list_largest_stage(json.dumps(run.spec), on_gpus)
+    if not run.each and (stages := list_stages(run)):  # a chain's entry has only the totals of its largest stage
+        gangs = map(list_initial_resources, stages)
+        return max(gangs, key=lambda gang: sum(need.gpu if on_gpus else need.cpu for need in gang))
     cpus, gpus, shared_cpus = (run.cpus_each, run.each, run.cpus) if on_gpus else (run.each, 0.0, run.base)
     worker = ResourceRequest(round(cpus / run.hosts, 4), gpus / run.hosts, labels, run.memory_each / run.hosts)
     bundles = [ResourceRequest(shared_cpus, 0.0, labels), *[worker] * (run.least * run.hosts)]
     return [bundle for bundle in bundles if bundle.bundle]
-
-
-@lru_cache(maxsize=4 * MAX_GANGS)
-def _list_largest_stage(stored: str, on_gpus: bool) -> Sequence[ResourceRequest]:
-    spec = parse_stored(json.loads(stored))
-    stages = [spec, *(extract_stage(spec, number) for number in range(1, len(spec.then) + 1))]
-    gangs = map(list_initial_resources, stages)
-    return max(gangs, key=lambda gang: sum(need.gpu if on_gpus else need.cpu for need in gang))

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from math import ceil
+from socket import gethostname
 from threading import Event, Thread
 from typing import NamedTuple
 
@@ -17,12 +18,15 @@ from ripieno.cluster.gpu_count_and_ip import count_local_gpus
 from ripieno.cluster.launchers import ClusterError, ResourceRequest, read_cluster
 from ripieno.cluster.launchers.cluster_state import NodeState
 from ripieno.cluster.launchers.launcher_interface import GB
-from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable
+from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable, is_port_closed
 from ripieno.orchestrator.controller.autoscaling import UNLIMITED
-from ripieno.orchestrator.controller.node_pools import count_pools
+from ripieno.orchestrator.controller.node_pools import count_pools, get_resource_kind
+from ripieno.orchestrator.controller.run_queue import Entry
+from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation
 from ripieno.orchestrator.errors import NoPlace
 
 POLL_S = 2.0
+LOCAL_ID = "local"
 _log = structlog.get_logger()
 _head_silent = Event()  # the last poll failed, although the port may accept connections
 
@@ -31,7 +35,6 @@ class Capacity(NamedTuple):
     """CPUs or GPUs, and memory, by node pool: the current total, and the most seen on one node.
 
     Attributes:
-        taken, taken_gb: What other Ray jobs hold.
         grows_to: The limits of autoscaling; empty if the cluster has a fixed size.
         states: The nodes with their reservations, or None if the controller uses its own machine.
     """
@@ -40,8 +43,6 @@ class Capacity(NamedTuple):
     largest_node: Mapping[str, int]
     memory_gb: Mapping[str, float]
     node_memory_gb: Mapping[str, float]
-    taken: Mapping[str, int] = {}
-    taken_gb: Mapping[str, float] = {}
     grows_to: Mapping[str, int] = {}
     nodes: Sequence[ResourceRequest] = ()
     states: Sequence[NodeState] | None = None
@@ -58,11 +59,12 @@ def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str
         NoPlace: The cluster is unreachable.
     """
     largest_node, memory_gb, node_memory_gb = dict[str, int](), dict[str, float](), dict[str, float]()
-    taken, taken_gb, limits = dict[str, int](), dict[str, float](), dict(grows_to)
+    limits = dict(grows_to)
     shapes, states = list[ResourceRequest](), list[NodeState]()
 
     def poll() -> Mapping[str, int]:
         state = read_cluster(address, owner)
+        state = state._replace(nodes=drop_replaced_nodes(state.nodes))
         shapes[:], states[:] = [node.total for node in state.nodes], state.nodes
         if not (state.autoscaler or grows_to):
             limits.clear()
@@ -70,18 +72,15 @@ def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str
             limits.update(UNLIMITED)
             for sizes in (largest_node, memory_gb, node_memory_gb):
                 sizes.clear()
-        total_gb, used_gb = dict.fromkeys(memory_gb, 0.0), dict.fromkeys(memory_gb, 0.0)
+        total_gb = dict.fromkeys(memory_gb, 0.0)
         # An autoscaler's later nodes may be larger, and it adds nodes for memory requests itself.
-        for _, node, used, *_ in () if limits else state.nodes:
+        for node in () if limits else shapes:
             for part, count in count_pools([node]).items():
                 largest_node[part] = max(count, largest_node.get(part, 0))
                 if count:
                     node_memory_gb[part] = max(node.memory_gb, node_memory_gb.get(part, 0.0))
                     total_gb[part] = total_gb.get(part, 0.0) + node.memory_gb
-                    used_gb[part] = used_gb.get(part, 0.0) + used.memory_gb
         memory_gb.update(total_gb)
-        taken_gb.update(used_gb)
-        taken.update(dict.fromkeys(taken, 0) | _count_taken(state.nodes))
         return count_pools(node.total for node in state.nodes)
 
     try:
@@ -103,7 +102,7 @@ def watch_cluster_capacity(address: str, grows_to: Mapping[str, int], owner: str
                 total.update(now)
 
     Thread(target=watch, name="capacity", daemon=True).start()
-    return Capacity(total, largest_node, memory_gb, node_memory_gb, taken, taken_gb, limits, shapes, states)
+    return Capacity(total, largest_node, memory_gb, node_memory_gb, limits, shapes, states)
 
 
 def get_local_capacity() -> Capacity:
@@ -114,7 +113,35 @@ def get_local_capacity() -> Capacity:
     return Capacity(total, total, memory_gb, memory_gb)
 
 
-def _count_taken(nodes: Iterable[NodeState]) -> dict[str, int]:
+def build_local_node(capacity: Mapping[str, int], memory_gb: float, entries: Iterable[Entry]) -> NodeState:
+    """Return the only node of a controller that uses its own machine."""
+    held = {}
+    for entry in filter(has_allocation, entries):
+        amount = entry.amount(entry.workers)
+        memory = entry.memory_each * entry.workers
+        if get_resource_kind(entry.kind) == "GPU":
+            held[entry.run] = ResourceRequest(entry.cpus + entry.cpus_each * entry.workers, amount, {}, memory)
+        else:
+            held[entry.run] = ResourceRequest(amount, 0.0, {}, memory)
+    total = ResourceRequest(capacity.get("CPU", 0), capacity.get("GPU", 0), {}, memory_gb)
+    return NodeState("", total, held=held, name=gethostname(), hostname=gethostname(), id=LOCAL_ID)
+
+
+def drop_replaced_nodes(nodes: Sequence[NodeState]) -> Sequence[NodeState]:
+    """Drop each node that Ray still lists, although Ray has been started again on its host."""
+    by_host = defaultdict[tuple[str, str], list[NodeState]](list)
+    for node in sorted(nodes, key=lambda node: node.started_ms):
+        by_host[node.name, node.hostname].append(node)
+    replaced = set()
+    for *older, newest in by_host.values():
+        for node in older:
+            has_same_port = (node.host, node.port) == (newest.host, newest.port)
+            if node.port and (has_same_port or is_port_closed(Node(node.host, node.port))):
+                replaced.add(node.id)
+    return [node for node in nodes if node.id not in replaced]
+
+
+def count_taken(nodes: Iterable[NodeState]) -> dict[str, int]:
     """Return the CPUs or GPUs of each pool that other jobs hold. GPUs on a node without free CPUs count too."""
     taken = Counter[str]()
     for _, total, used, *_ in nodes:

@@ -19,6 +19,7 @@ import psutil
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.forkserver import ChildEnded, ForkServer, ForkServerUnavailable
 from ripieno.cluster.launchers import RayJobs
+from ripieno.cluster.launchers.node_grant import GRANT_VARIABLE, Grant, encode_grant
 from ripieno.cluster.launchers.ray_reservations_and_actors import OWNER_VARIABLE
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.client.credentials_file import FILE
@@ -104,8 +105,8 @@ class Engines(Protocol):
     def explain_unavailable(self) -> str:
         """Return why no engine can be started now, or ""."""
 
-    def start(self, entry: Entry) -> Process:
-        """Start or resume a run. An engine that is already running is adopted. Raises OSError."""
+    def start(self, entry: Entry, grant: Grant | None = None) -> Process:
+        """Start or resume a run on the granted nodes. An engine that is already running is adopted. Raises OSError."""
 
     def alive(self, entry: Entry) -> bool: ...
     def stop(self, entry: Entry) -> None:
@@ -157,10 +158,10 @@ class LocalEngines:
             return str(error)
         return ""
 
-    def start(self, entry: Entry) -> Process:
+    def start(self, entry: Entry, grant: Grant | None = None) -> Process:
         if (found := find_local_engine(entry)) is not None:
             return _identify_process(found)
-        words, environment = self._build_command(entry)
+        words, environment = self._build_command(entry, grant)
         with (
             private_files(),
             Path(os.devnull).open() as devnull,
@@ -181,7 +182,7 @@ class LocalEngines:
             except (ForkServerUnavailable, ChildEnded, psutil.NoSuchProcess) as error:
                 raise OSError(f"could not start the engine process: {error}") from error
 
-    def _build_command(self, entry: Entry) -> tuple[Sequence[str], Mapping[str, str]]:
+    def _build_command(self, entry: Entry, grant: Grant | None = None) -> tuple[Sequence[str], Mapping[str, str]]:
         """Write the spec file and the working directory, and return the engine's arguments and extra environment."""
         folders = prepare_code(self._folder, entry)
         spec, refusal = get_spec_path(self._folder, entry.run), get_refusal_path(self._folder, entry.run)
@@ -196,6 +197,7 @@ class LocalEngines:
             NODES_VARIABLE: json.dumps(
                 {**make_label_selector(entry.part, self._parts), **parse_host_labels(entry.kind)}
             ),
+            GRANT_VARIABLE: encode_grant(grant),
             **self._ray(),
             **make_submission_environment(self._folder, entry),
             **encode_queue_tags(entry.user, entry.waited_s, entry.evictions, entry.part),
@@ -343,9 +345,9 @@ class RayJobEngines(LocalEngines):
         super().__init__(folder, ForkServer.new(), parts, ray)
         self._jobs = jobs
 
-    def start(self, entry: Entry) -> Process:
+    def start(self, entry: Entry, grant: Grant | None = None) -> Process:
         """Submit the engine. Idempotent until the entry changes."""
-        words, environment = self._build_command(entry)
+        words, environment = self._build_command(entry, grant)
         command, log = (
             shlex.join(make_python_command("ripieno", *words)),
             shlex.quote(str(get_log_path(self._folder, entry.run))),

@@ -7,7 +7,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -20,7 +20,7 @@ import msgspec
 from ripieno.behaviors import BEHAVIOR
 from ripieno.cluster.certificates.public_key_pinning import issue_pinned_server
 from ripieno.cluster.gpu_count_and_ip import get_host_address
-from ripieno.cluster.launchers.cluster_state import NodeState
+from ripieno.cluster.launchers.node_grant import encode_grant
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.client.credentials_file import Access
 from ripieno.orchestrator.client.errors import Refused
@@ -36,16 +36,18 @@ from ripieno.orchestrator.controller.admission_control import (
     resolve_tracking_uri,
 )
 from ripieno.orchestrator.controller.auth import Caller, Role, UserStore
-from ripieno.orchestrator.controller.cluster_overview import build_local_node, describe_node, describe_pool_usage
+from ripieno.orchestrator.controller.cluster_capacity import build_local_node, count_taken
+from ripieno.orchestrator.controller.cluster_overview import count_unusable, describe_node, describe_pool_usage
 from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.heartbeats import Heartbeats, HeartbeatState
+from ripieno.orchestrator.controller.node_table import load_ordered_nodes
 from ripieno.orchestrator.controller.page_process import PageProcess
 from ripieno.orchestrator.controller.remote_command_service import CommandService
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_role
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_submission import Submission, lock_name, submit
-from ripieno.orchestrator.controller.scheduling_policy_inputs import count_allocated, has_allocation, list_size_options
+from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation, list_worker_counts
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES, Packages
 from ripieno.orchestrator.environment.secrets import read_secrets
 from ripieno.orchestrator.progress import Frame
@@ -85,15 +87,14 @@ class ServiceSettings(NamedTuple):
         address: host:port; port 0 picks a free one.
         tracking: Default MLflow URI for specs without one, or None.
         dashboard: host:port of the Ray dashboard, or "".
-        nodes, taken: `Capacity.states` and `Capacity.taken`.
+        is_local: The controller uses its own machine.
     """
 
     address: str
     rules: AdmissionRules
     tracking: str | None = None
     dashboard: str = ""
-    nodes: Sequence[NodeState] | None = None
-    taken: Mapping[str, int] = {}
+    is_local: bool = True
 
 
 @contextmanager
@@ -140,7 +141,8 @@ class _Service(AdminService, CommandService):
         self._tracking = settings.tracking and resolve_tracking_uri(settings.tracking)
         self._packages = Packages(queue.folder / PACKAGES)
         self._describer = RunDescriber(queue.state, heartbeats)
-        self._nodes, self._taken, self.pages = settings.nodes, settings.taken, PageProcess(queue.state)
+        self._is_local = settings.is_local
+        self.pages = PageProcess(queue.state)
 
     @require_role(Role.SUBMIT)
     def Submit(self, request: pb.SubmitRequest, caller: Caller) -> pb.RunInfo:
@@ -252,7 +254,9 @@ class _Service(AdminService, CommandService):
     @require_role(Role.OPERATE, audited=False, metered=False)
     def Beat(self, request: pb.Progress, _: Caller) -> pb.HeartbeatResponse:
         return pb.HeartbeatResponse(
-            workers=self._heartbeats.record(request), stop=self._heartbeats.stopped(request.run)
+            workers=self._heartbeats.record(request),
+            stop=self._heartbeats.stopped(request.run),
+            grant=encode_grant(self._heartbeats.get_grant(request.run)),
         )
 
     @require_role(Role.VIEW, audited=False)
@@ -274,14 +278,19 @@ class _Service(AdminService, CommandService):
             self._load_rules(),
         )
         overview, by_name = pb.Overview(dashboard=self._dashboard, hold=hold), {entry.run: entry for entry in allocated}
+        nodes = load_ordered_nodes(self._queue)
+        taken_by_pool = count_taken(record.seen for record in nodes.values() if record.absent_s is None)
+        unusable = count_unusable(nodes.values())
         for name, size in sorted({**dict.fromkeys(waiting, 0), **rules.capacity}.items()):
-            taken, order = self._taken.get(name, 0), waiting.get(name, ())
+            taken, order = taken_by_pool.get(name, 0), waiting.get(name, ())
             pool = describe_pool_usage(name, size, taken, allocated, order, rules.limits, request.run)
+            pool.unusable = unusable.get(name, 0)
             if pool.size or pool.holders or pool.waiting:
                 overview.pools.append(pool)
-        if (nodes := self._nodes) is None:
-            nodes = [build_local_node(rules.capacity, rules.memory_gb.get("CPU", 0.0), allocated)]
-        overview.nodes.extend(describe_node(node, by_name, self._heartbeats) for node in list(nodes))
+        for name, record in nodes.items():
+            if self._is_local:  # the table lags one pass behind the queue
+                record.seen = build_local_node(rules.capacity, record.seen.total.memory_gb, allocated)
+            overview.nodes.append(describe_node(name, record, by_name, self._heartbeats))
         return overview
 
     @require_role(Role.VIEW, audited=False)
@@ -337,7 +346,7 @@ def _describe_allocation(entry: Entry, capacity: int, heartbeat: HeartbeatState)
     return pb.Allocation(
         run=entry.run,
         part=entry.part,
-        size=count_allocated(entry, capacity),
+        size=entry.size(entry.workers),
         workers=entry.workers,
         more=_estimate_speedup(entry, capacity, heartbeat.rates),
         hosts=_count_workers_by_host(heartbeat),
@@ -346,9 +355,7 @@ def _describe_allocation(entry: Entry, capacity: int, heartbeat: HeartbeatState)
 
 def _estimate_speedup(entry: Entry, capacity: int, rates: Mapping[int, float]) -> float:
     """Return the speedup at the run's next possible worker count, or 0 if it is unknown or there is none."""
-    following = next(
-        (workers for workers in list_size_options(entry, capacity).values() if workers > entry.workers), None
-    )
+    following = next((workers for workers in list_worker_counts(entry, capacity) if workers > entry.workers), None)
     if following is None or not (found := predict_speeds(rates, (entry.workers, following))):
         return 0.0
     now, larger = found

@@ -1,15 +1,27 @@
-"""Heartbeats from engines, every half second, and the worker counts that the controller sends in reply."""
+"""Heartbeats from engines, every half second, and the worker counts and nodes that the controller sends in reply."""
 
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from threading import Event, Lock
 from typing import NamedTuple
 
+from ripieno.cluster.launchers.node_grant import Grant
 from ripieno.orchestrator.controller.run_queue import Entry
 from ripieno.orchestrator.scheduling.speedup_model import ThroughputMeter, add_expected_rate
 from ripieno.protos import controller_pb2 as pb
+
+MAX_REPORTS = 10_000
+
+
+class EngineOrder(NamedTuple):
+    """A target worker count, or 0 for no change, with the serial of the placement and its nodes."""
+
+    workers: int = 0
+    serial: int = 0
+    grant: Grant | None = None
 
 
 class HeartbeatState(NamedTuple):
@@ -24,11 +36,6 @@ class HeartbeatState(NamedTuple):
     latest: pb.Progress | None = None
     rates: Mapping[int, float] = {}
     has_progressed: bool = False
-
-    @property
-    def is_pending(self) -> bool:
-        """True if the engine reports that its first workers are not placed yet."""
-        return self.latest is not None and not self.latest.workers
 
 
 class QueueOrder(NamedTuple):
@@ -55,22 +62,39 @@ class Heartbeats:
         self.queue_order = QueueOrder()
         self._latest: dict[str, pb.Progress] = {}
         self._meters: dict[str, ThroughputMeter] = {}
-        self._orders: dict[str, int] = {}
-        self._acknowledged: dict[str, int] = {}  # runs that have confirmed their latest target
+        self._orders: dict[str, EngineOrder] = {}
+        self._reports = deque[pb.Progress](maxlen=MAX_REPORTS)
+        self._acknowledged: dict[str, EngineOrder] = {}  # runs that have confirmed their latest target
         self._stopped: dict[str, None] = {}  # runs that were told to stop
 
     def record(self, progress: pb.Progress) -> int:
         """Record a heartbeat and return the run's target worker count, or 0 for no change."""
         with self._lock:
             self._latest[progress.run] = progress
+            if progress.attempts or progress.moves or progress.alerts or progress.node_speeds or progress.idle_gpu_s:
+                self._reports.append(progress)
+                self.reconcile_requested.set()
             if not progress.workers:
                 return 0
             self._meters.setdefault(progress.run, ThroughputMeter()).add(self._clock(), progress.done, progress.present)
-            order = self._orders.get(progress.run, 0)
-            if progress.workers == order != self._acknowledged.get(progress.run):
+            order = self._orders.get(progress.run, EngineOrder())
+            # An engine that follows no grant, such as one of an earlier release, sends no serial.
+            has_moved = progress.grant_serial == order.serial or not progress.HasField("grant_serial")
+            if has_moved and order.workers in (0, progress.workers) and order != self._acknowledged.get(progress.run):
                 self._acknowledged[progress.run] = order
                 self.reconcile_requested.set()
-            return order
+            return order.workers
+
+    def get_grant(self, run: str) -> Grant | None:
+        with self._lock:
+            return self._orders.get(run, EngineOrder()).grant
+
+    def take_reports(self) -> list[pb.Progress]:
+        """Return the heartbeats since the last call that report something only once, such as a fault."""
+        with self._lock:
+            reports = list(self._reports)
+            self._reports.clear()
+            return reports
 
     def latest(self, run: str) -> pb.Progress | None:
         """Return the run's last heartbeat, if any."""
@@ -93,18 +117,20 @@ class Heartbeats:
         self.order(run, 0)
         with self._lock:
             self._stopped.pop(run, None)
+            self._latest.pop(run, None)
             self._meters.setdefault(run, ThroughputMeter()).updated = False
 
-    def get_confirmed_workers(self, run: str) -> int | None:
-        """Return the target worker count once the engine has confirmed it, else None."""
+    def has_confirmed(self, run: str, serial: int = 0) -> bool:
+        """Return whether the engine has followed the order with this serial."""
         with self._lock:
-            return self._acknowledged.get(run)
+            return run in self._acknowledged and self._acknowledged[run].serial == serial
 
-    def order(self, run: str, workers: int) -> None:
-        """Set the target worker count that heartbeat replies carry."""
+    def order(self, run: str, workers: int, serial: int = 0, grant: Grant | None = None) -> None:
+        """Set the order that heartbeat replies carry."""
+        order = EngineOrder(workers, serial, grant)
         with self._lock:
-            if self._orders.get(run) != workers:
-                self._orders[run] = workers
+            if self._orders.get(run) != order:
+                self._orders[run] = order
                 self._acknowledged.pop(run, None)  # the engine may still be applying the previous target
 
     def stop(self, run: str) -> None:

@@ -84,6 +84,7 @@ def _serve_once(
         leadership_stack.callback(reconciler.withdraw_demand)
         leadership_stack.callback(prometheus_metrics.IS_LEADER.set, 0)
         leadership_stack.callback(prometheus_metrics.CAPACITY.clear)  # stale values would hide the next leader's
+        leadership_stack.callback(prometheus_metrics.NODES.clear)
         prometheus_metrics.IS_LEADER.set(1)
         while lead.is_leading():
             start_s = time.thread_time()

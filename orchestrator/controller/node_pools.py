@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 
 from ripieno.cluster.launchers import GPU_TYPE, ResourceRequest, exclude_values
 
@@ -17,7 +18,7 @@ RAY_LABEL_PREFIX = "ray.io/"
 """Prefix of Ray's built-in labels. Except for the GPU type, they do not define pools."""
 
 HOST_LABEL = re.compile(r"(.*/)?((host|node|pod|instance)[-_.]?(name|id|ip)|host|node|pod)", re.IGNORECASE)
-"""Names of labels that identify one node, such as kubernetes.io/hostname. Only Ray's placement uses them."""
+"""Names of labels that identify one node, such as kubernetes.io/hostname. They do not define pools."""
 
 
 def make_pool_name(kind: str, labels: Mapping[str, str]) -> str:
@@ -26,18 +27,23 @@ def make_pool_name(kind: str, labels: Mapping[str, str]) -> str:
     return " ".join([kind, *type_, *sorted(f"{name}={value}" for name, value in labels.items() if name != GPU_TYPE)])
 
 
+def get_node_pool(kind: str, node: ResourceRequest) -> str:
+    """Return the pool of a node's CPUs or GPUs."""
+    return make_pool_name(kind, {name: value for name, value in node.labels.items() if _defines_pools(name)})
+
+
+@lru_cache(maxsize=1024)
+def _defines_pools(label: str) -> bool:
+    return label == GPU_TYPE or not (label.startswith(RAY_LABEL_PREFIX) or HOST_LABEL.fullmatch(label))
+
+
 def count_pools(nodes: Iterable[ResourceRequest]) -> Mapping[str, int]:
     """Return the number of CPUs or GPUs in each pool."""
-    totals = dict.fromkeys(KINDS, 0.0)
-    for cpu, gpu, labels, _ in nodes:
-        pool_labels = {
-            name: value
-            for name, value in labels.items()
-            if name == GPU_TYPE or not (name.startswith(RAY_LABEL_PREFIX) or HOST_LABEL.fullmatch(name))
-        }
-        for kind, amount in (("CPU", cpu), ("GPU", gpu)):
+    totals = defaultdict(float, dict.fromkeys(KINDS, 0.0))
+    for node in nodes:
+        for kind, amount in (("CPU", node.cpu), ("GPU", node.gpu)):
             if amount:
-                totals[make_pool_name(kind, pool_labels)] = totals.get(make_pool_name(kind, pool_labels), 0.0) + amount
+                totals[get_node_pool(kind, node)] += amount
     return {part: int(amount) for part, amount in totals.items()}
 
 

@@ -12,6 +12,7 @@ from prometheus_client.metrics_core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
+from ripieno.orchestrator.controller.node_table import NodeStatus
 from ripieno.orchestrator.controller.run_queue import Entry
 from ripieno.orchestrator.controller.scheduling_policy_inputs import count_allocated
 from ripieno.orchestrator.progress import Frame
@@ -31,6 +32,7 @@ ENGINE_DEATHS = Counter(
     "ripieno_engine_deaths", "Times that a run's main process died without recording how the run ended"
 )
 PREEMPTIONS = Counter("ripieno_preemptions", "Preempted runs")
+NODE_FAULTS = Counter("ripieno_node_faults", "Failures that runs have reported on nodes", ["kind"])
 DATABASE_ERRORS = Counter("ripieno_database_errors", "Scheduling passes that failed with a database error")
 PASS_ERRORS = Counter("ripieno_scheduling_errors", "Errors in scheduling passes, other than database errors")
 WEBHOOK_FAILURES = Counter(
@@ -78,6 +80,28 @@ class RunCollector(Collector):
             yield family
 
 
+class NodeCollector(Collector):
+    """Collector of each node's status and speed, as of the last scheduling pass."""
+
+    def __init__(self) -> None:
+        self.latest: dict[str, tuple[NodeStatus, float | None]] = {}
+
+    def clear(self) -> None:
+        self.latest = {}
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        states = GaugeMetricFamily("ripieno_node_state", "1 for each node's state", labels=["node", "state", "reason"])
+        speeds = GaugeMetricFamily("ripieno_node_speed", "A node's measured speed, where 1 is typical", labels=["node"])
+        for name, (status, speed) in self.latest.items():
+            states.add_metric([name, *status], 1)
+            if speed is not None:
+                speeds.add_metric([name], speed)
+        yield states
+        yield speeds
+
+
+NODES = NodeCollector()
+REGISTRY.register(NODES)
 ENGINES = RunCollector()
 REGISTRY.register(ENGINES)
 
@@ -90,6 +114,6 @@ def update_gauges(entries: Iterable[Entry], capacity: Mapping[str, int], now_s: 
         RUNS.labels(status.value).set(by_status[status])
     for part, total in capacity.items():
         CAPACITY.labels(part).set(total)
-        USED.labels(part).set(sum(count_allocated(entry, total) for entry in listed if entry.part == part))
+        USED.labels(part).set(sum(count_allocated(entry) for entry in listed if entry.part == part))
     waiting = (now_s - entry.submitted_s for entry in listed if entry.status is Status.WAITING and not entry.changed_s)
     OLDEST_WAIT.set(max(waiting, default=0.0))

@@ -44,10 +44,45 @@ from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredSta
 from ripieno.orchestrator.controller.database import QueueUnusable, SafeString, connect, upgrade
 from ripieno.orchestrator.controller.resource_request import RunResources, count_whole
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.scheduling.cluster_model import Shape, Slots
 from ripieno.orchestrator.storage.safe_file_writes import private_files
 
 Amount = Annotated[float, msgspec.Meta(ge=0, le=1e15)]
 Count = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class Placement(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """A run's place on the nodes.
+
+    Attributes:
+        shape: None if the run holds nothing, or was started by a release that did not choose nodes.
+        slots: Where its processes should be.
+        releasing: Slots that it has been asked to leave, until its engine confirms that.
+        serial: Grows with each change that the engine must confirm.
+        is_placed: The engine has got its first workers.
+    """
+
+    shape: Shape | None = None
+    slots: Slots = ()
+    releasing: Slots = ()
+    serial: int = 1
+    is_placed: bool = False
+
+    @property
+    def workers(self) -> int:
+        return self.shape.count_workers(self.slots) if self.shape else 0
+
+    @property
+    def occupied(self) -> Slots:
+        return self.slots + self.releasing
+
+    @property
+    def nodes(self) -> set[str]:
+        return {slot.node for slot in self.slots}
+
+
+NO_PLACEMENT = Placement()
+_decode_placement = msgspec.json.Decoder(Placement).decode
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -65,6 +100,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         memory_each: GB of memory per worker, or 0 if none is reserved.
         workers: Workers allocated, including those being released; while waiting, the last allocation.
         part: Node pool of the current or last allocation.
+        placement: The nodes of the current allocation.
         why: Reason for waiting or ending.
         wish: The state that the user requested.
         user: The submitter.
@@ -97,6 +133,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     memory_each: Amount = 0.0
     workers: Count = 0
     part: str = ""
+    placement: Placement = NO_PLACEMENT
     status: Status = Status.WAITING
     why: str = ""
     wish: DesiredState = DesiredState.RUN
@@ -131,9 +168,13 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
             self.memory_each,
         )
 
+    def amount(self, workers: int) -> float:
+        """Return the CPUs or GPUs needed for this many workers, which may be a fraction."""
+        return round(self.base + self.each * workers, 4) if workers else 0.0
+
     def size(self, workers: int) -> int:
-        """Return the CPUs or GPUs needed for this many workers."""
-        return count_whole(self.base + self.each * workers)
+        """Return `amount`, rounded up."""
+        return count_whole(self.amount(workers))
 
     def get_schedule(self, key: str) -> Any:
         """Return a key of the spec's `schedule`, or None if it is not set."""
@@ -174,6 +215,7 @@ _TABLE = Table(
     Column("preemptible", Boolean, nullable=False),
     *(Column(name, Double, nullable=False) for name in ("cpus", "cpus_each", "memory_each", "ran_s")),
     Column("hosts", Integer, nullable=False),
+    Column("placement", Text, nullable=False),
 )
 _FIELDS = tuple(str(column.name) for column in _TABLE.columns if column.name != "number")
 
@@ -251,7 +293,7 @@ class Queue:
     def add(self, entry: Entry) -> None:
         """Queue a run. Submitting the same run again resumes it unless it is done. Raises NameTaken."""
         try:
-            self.execute(_INSERT, {name: getattr(entry, name) for name in _FIELDS})
+            self.execute(_INSERT, _encode_values({name: getattr(entry, name) for name in _FIELDS}))
         except IntegrityError:
             before = self.get(entry.run)
             if not is_same_spec(before.spec, entry.spec):
@@ -328,7 +370,7 @@ class Queue:
         """
         update = _UPDATE_IF_CANCELLED if values.get("status") is Status.CANCELLED else _UPDATE
         with self.transaction() as connection:
-            if connection.execute(update, {"name": run, **values}).rowcount:
+            if connection.execute(update, {"name": run, **_encode_values(values)}).rowcount:
                 for statement in extra:
                     connection.execute(statement)
 
@@ -403,9 +445,19 @@ class Queue:
         return [cached[run][1] for run in versions]
 
 
+def _encode_values(values: Mapping[str, Any]) -> Mapping[str, Any]:
+    if "placement" not in values:
+        return values
+    return {**values, "placement": msgspec.json.encode(values["placement"]).decode()}
+
+
 def _parse_row(row: Sequence[Any]) -> Entry:
     """Return a row's entry. Unreadable fields get their defaults and are named in `damage`."""
     fields = dict(zip(_FIELDS, row, strict=True))
+    try:
+        fields["placement"] = _decode_placement(fields["placement"])
+    except (msgspec.DecodeError, TypeError):  # the next pass derives it from Ray's reservations
+        fields["placement"] = NO_PLACEMENT
     try:
         return msgspec.convert({**fields, "spec": msgspec.json.decode(fields["spec"])}, Entry)
     except (msgspec.MsgspecError, TypeError, RecursionError):  # json reads more than msgspec, such as NaN

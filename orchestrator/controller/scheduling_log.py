@@ -11,7 +11,8 @@ import msgspec
 from sqlalchemy import Column, Double, Integer, LargeBinary, MetaData, String, Table, delete, func, insert, select
 
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.scheduling import POLICIES, Gpus, Policy, State
+from ripieno.orchestrator.scheduling import POLICIES, Gpus, Policy, State, decide
+from ripieno.orchestrator.scheduling.cluster_model import Cluster, Slots
 
 MAX_DECISIONS = 10_000
 """Number of decisions retained. One with a hundred runs takes about 3 kB."""
@@ -27,25 +28,42 @@ _TABLE = Table(
 )
 
 
+CLUSTER = "cluster"
+"""The kind of a `Decision`. That of a `PoolDecision` is its node pool."""
+
+
 class Decision(msgspec.Struct, frozen=True):
-    """A policy's name and options, its input state, and the placement that it returned."""
+    """A policy's name and options, the cluster, and the slots that each run got."""
+
+    policy: str
+    options: Mapping[str, str | float]
+    cluster: Cluster
+    placed: Mapping[str, Slots]
+
+    def recompute(self, policy: Policy | None = None) -> Mapping[str, Slots]:
+        """Recompute the slots with the current code, and with the recorded policy unless another is given."""
+        return decide(self.cluster, policy or POLICIES[self.policy](**self.options)).slots
+
+
+class PoolDecision(msgspec.Struct, frozen=True):
+    """A record of a release that chose no nodes: a policy's input for one pool, and its answer."""
 
     policy: str
     options: Mapping[str, str | float]
     state: State
     placed: Mapping[str, Gpus]
 
-    def recompute(self) -> Mapping[str, Gpus]:
-        """Recompute the placement with the current code."""
-        return POLICIES[self.policy](**self.options).place(self.state)
+    def recompute(self, policy: Policy | None = None) -> Mapping[str, Gpus]:
+        """Recompute the answer, like `Decision.recompute`."""
+        return (policy or POLICIES[self.policy](**self.options)).place(self.state)
 
 
 class LoggedDecision(NamedTuple):
-    """A logged decision, with its Unix time and node pool."""
+    """A logged decision, with its Unix time and its kind."""
 
     time_s: float
     kind: str
-    decision: Decision
+    decision: Decision | PoolDecision
 
 
 class DecisionLog:
@@ -54,13 +72,13 @@ class DecisionLog:
     def __init__(self, queue: Queue) -> None:
         self._queue = queue
 
-    def record(self, kind: str, policy: Policy, state: State, placed: Mapping[str, Gpus]) -> None:
-        if placed == {job.id: job.held for job in state.jobs if job.held}:
+    def record(self, policy: Policy, cluster: Cluster, placed: Mapping[str, Slots]) -> None:
+        if placed == {run.id: run.slots for run in cluster.runs if run.slots}:
             return
         name = next(name for name, policy_type in POLICIES.items() if policy_type is type(policy))
-        record = compress(msgspec.msgpack.encode(Decision(name, msgspec.to_builtins(policy), state, placed)), level=1)
+        record = compress(msgspec.msgpack.encode(Decision(name, msgspec.to_builtins(policy), cluster, placed)), level=1)
         with self._queue.transaction() as connection:
-            connection.execute(insert(_TABLE).values(at_s=time.time(), kind=kind, record=record))
+            connection.execute(insert(_TABLE).values(at_s=time.time(), kind=CLUSTER, record=record))
             newest = select(func.max(_TABLE.c.number)).scalar_subquery()
             connection.execute(delete(_TABLE).where(_TABLE.c.number <= newest - MAX_DECISIONS))
 
@@ -75,4 +93,5 @@ class DecisionLog:
             if row is None:
                 return
             last = row.number
-            yield LoggedDecision(row.at_s, row.kind, msgspec.msgpack.decode(decompress(row.record), type=Decision))
+            record_type: type[Decision | PoolDecision] = Decision if row.kind == CLUSTER else PoolDecision
+            yield LoggedDecision(row.at_s, row.kind, msgspec.msgpack.decode(decompress(row.record), type=record_type))

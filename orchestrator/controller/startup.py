@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ripieno.cluster.launchers import RayJobs, get_dashboard_address, use_shared_ray
+from ripieno.cluster.launchers.node_check import NodeCheck
 from ripieno.cluster.launchers.ray_demand import Demand
 from ripieno.orchestrator.client.credentials_file import FOLDER
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
@@ -29,11 +30,13 @@ from ripieno.orchestrator.controller.engine_processes import (
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.main_loop import serve
+from ripieno.orchestrator.controller.node_monitor import NodeSettings
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
 from ripieno.orchestrator.journal.code_version import hash_sources
 from ripieno.orchestrator.scheduling import POLICIES
+from ripieno.orchestrator.scheduling.node_health import MAX_CORDONED
 
 
 class ControllerOptions(NamedTuple):
@@ -47,6 +50,8 @@ class ControllerOptions(NamedTuple):
     tasks: Sequence[str]
     tracking: str | None
     engines_on_ray: bool
+    node_check: NodeCheck | None = None
+    max_cordoned: float = MAX_CORDONED
 
 
 def detect_capacity(options: ControllerOptions, state: Path) -> Capacity:
@@ -70,6 +75,8 @@ def run_controller(queue: Queue, capacity: Capacity, options: ControllerOptions,
         capacity.node_memory_gb,
     )
     demand = Demand(address, name_owner(queue.folder))
+    start_check = options.node_check and partial(options.node_check.start, options.ray_address)
+    nodes = NodeSettings(capacity.states, capacity.memory_gb.get("CPU", 0.0), start_check, options.max_cordoned)
     # Another release's Ray, which its runs keep alive, could not import this one's actors.
     ray_file = queue.folder / f"ray-{hash_sources(('cluster/launchers/*.py',))[:8]}-{socket.gethostname()}"
     with (
@@ -95,11 +102,9 @@ def run_controller(queue: Queue, capacity: Capacity, options: ControllerOptions,
                 policy,
                 options.limits,
                 autoscaling,
-                capacity.memory_gb,
-                capacity.taken,
-                capacity.taken_gb,
+                nodes,
             )
 
         dashboard = "" if is_local else get_dashboard_address(address)
-        settings = ServiceSettings(options.listen, rules, options.tracking, dashboard, capacity.states, capacity.taken)
+        settings = ServiceSettings(options.listen, rules, options.tracking, dashboard, is_local)
         serve(queue, make_controller, settings, log)

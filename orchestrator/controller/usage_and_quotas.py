@@ -16,11 +16,14 @@ from sqlalchemy import Column, Double, Insert, Integer, MetaData, Table, case, f
 from ripieno.orchestrator.controller.admin_settings import AccountPolicy, TeamPolicy
 from ripieno.orchestrator.controller.database import SafeString
 from ripieno.orchestrator.controller.node_pools import describe_pool, get_resource_kind
-from ripieno.orchestrator.controller.resource_request import RunResources
+from ripieno.orchestrator.controller.resource_request import RunResources, count_whole
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation
 
 MONTH_S = 30 * 24 * 3600.0
+IDLE_GPU = "idle GPU"
+"""The kind of the records of GPU time that was held but not used. That time is also in the records of kind GPU."""
+
 _TABLE = Table(
     "usage",
     MetaData(),
@@ -93,19 +96,23 @@ def apply_guarantees(entries: Sequence[Entry], limits: Limits) -> tuple[list[Ent
     Returns:
         The runs to schedule, and the new waiting reasons of the others.
     """
-    eligible, reasons, used = {entry.run: entry for entry in entries}, dict[str, str](), Counter[tuple[str, str]]()
+    eligible, reasons, used = (
+        {entry.run: entry for entry in entries},
+        dict[str, str](),
+        defaultdict[tuple[str, str], float](float),
+    )
     protected = (entry for entry in entries if not entry.preemptible)
     for entry in sorted(protected, key=lambda entry: (not has_allocation(entry), -entry.priority)):
-        kind, size = get_resource_kind(entry.kind), entry.size(entry.least)
+        kind, size = get_resource_kind(entry.kind), entry.amount(entry.least)
         guarantee = limits.get(entry.account).get_guarantee(kind)
-        if guarantee is None or used[entry.account, kind] + size <= guarantee:
+        if guarantee is None or round(used[entry.account, kind] + size, 4) <= guarantee:
             used[entry.account, kind] += size
         elif has_allocation(entry):
             eligible[entry.run] = structs.replace(entry, preemptible=True)
         else:
             del eligible[entry.run]
             why = (
-                f"needs {size} non-preemptible {kind}s, but {entry.account} may hold only {guarantee} at a time "
+                f"needs {size:g} non-preemptible {kind}s, but {entry.account} may hold only {guarantee} at a time "
                 f"(guaranteed_{kind.lower()}s in the team's policy)"
             )
             if why != entry.why:
@@ -114,7 +121,7 @@ def apply_guarantees(entries: Sequence[Entry], limits: Limits) -> tuple[list[Ent
 
 
 class Consumer(NamedTuple):
-    """A user, the account that was charged, and "CPU" or "GPU"."""
+    """A user, the account that was charged, and "CPU", "GPU" or IDLE_GPU."""
 
     user: str
     account: str
@@ -127,8 +134,17 @@ def get_consumer(entry: Entry) -> Consumer:
 
 def build_usage_record(entry: Entry, now_s: float) -> Insert:
     """Return the statement that records a run's allocation from its last change until now."""
-    allocation = {"size": entry.size(entry.workers), "start_s": entry.changed_s, "end_s": now_s}
+    allocation = {"size": entry.amount(entry.workers), "start_s": entry.changed_s, "end_s": now_s}
     return insert(_TABLE).values(run=entry.run, **get_consumer(entry)._asdict(), **allocation)
+
+
+def record_idle_gpus(queue: Queue, entry: Entry, idle_gpu_s: float, now_s: float) -> None:
+    """Record GPU-seconds that a run has just left idle. Raises QueueUnusable."""
+    gpus = entry.amount(entry.workers) or 1.0
+    consumer = Consumer(entry.user, entry.account, IDLE_GPU)
+    period = {"start_s": now_s - idle_gpu_s / gpus, "end_s": now_s}
+    with queue.transaction() as connection:
+        connection.execute(insert(_TABLE).values(run=entry.run, size=gpus, **consumer._asdict(), **period))
 
 
 def sum_usage_h(queue: Queue, entries: Iterable[Entry], since_s: float, now_s: float) -> Mapping[Consumer, float]:
@@ -140,13 +156,13 @@ def sum_usage_h(queue: Queue, entries: Iterable[Entry], since_s: float, now_s: f
     with queue.transaction() as connection:
         hours = defaultdict(float, {Consumer(*row[:3]): row[3] / 3600 for row in connection.execute(query)})
     for entry in filter(has_allocation, entries):
-        hours[get_consumer(entry)] += entry.size(entry.workers) * (now_s - max(entry.changed_s, since_s)) / 3600
+        hours[get_consumer(entry)] += entry.amount(entry.workers) * (now_s - max(entry.changed_s, since_s)) / 3600
     return hours
 
 
 def count_held(entries: Iterable[Entry]) -> Counter[Consumer]:
-    """Return the CPUs or GPUs that are allocated now."""
-    allocated = Counter[Consumer]()
+    """Return the CPUs or GPUs that are allocated now, rounded up for each consumer."""
+    allocated = defaultdict[Consumer, float](float)
     for entry in filter(has_allocation, entries):
-        allocated[get_consumer(entry)] += entry.size(entry.workers)
-    return allocated
+        allocated[get_consumer(entry)] += entry.amount(entry.workers)
+    return Counter({consumer: count_whole(amount) for consumer, amount in allocated.items()})

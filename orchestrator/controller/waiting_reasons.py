@@ -2,24 +2,69 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from ripieno.cluster.launchers.ray_reservations_and_actors import describe_bundles
+from ripieno.orchestrator.controller.autoscaling import list_bundles
 from ripieno.orchestrator.controller.node_pools import describe_pool
 from ripieno.orchestrator.controller.run_queue import Entry
+from ripieno.orchestrator.scheduling.cluster_model import Plan, Run
 
 EXACT_POSITIONS = 100
 """Queue positions beyond this are not shown, or every start would rewrite the reason of every waiting run."""
 
+MAX_NAMES = 3
 
-def explain_wait(entry: Entry, part: str, capacity: int, free: int, quota: int | None, runs_ahead: int | None) -> str:
-    """Explain why a run waits for a pool. `runs_ahead` counts the runs before it, or is None if it has been placed."""
-    size = entry.size(entry.least)
-    if size > capacity:
-        return f"needs {size} {describe_pool(entry.kind)}, but the cluster currently has {capacity or 'none'}"
-    if runs_ahead is not None and quota is not None and (size <= free or size > quota):
-        return f"needs {size} {describe_pool(entry.kind)}, but the quota of {entry.account} is {quota} at a time"
-    if runs_ahead is not None and runs_ahead > EXACT_POSITIONS:
+
+class PoolSummary(NamedTuple):
+    """A node pool's CPUs or GPUs in all, free, and held by other Ray jobs, and its nodes that are out of service."""
+
+    name: str
+    size: int
+    free: float
+    taken: int
+    out_of_service: Sequence[str]
+
+
+def explain_wait(entry: Entry, run: Run, plan: Plan, pool: PoolSummary, quota: int | None, runs_ahead: int) -> str:
+    """Explain why a run waits. `runs_ahead` counts the waiting runs before it."""
+    amount = entry.amount(entry.least)
+    obstacle = plan.obstacles.get(run.id)
+    if amount > pool.size:
+        return f"needs {amount:g} {describe_pool(entry.kind)}, but the cluster currently has {pool.size or 'none'}"
+    if obstacle == "quota":
+        return f"needs {amount:g} {describe_pool(entry.kind)}, but the quota of {entry.account} is {quota} at a time"
+    if runs_ahead > EXACT_POSITIONS and run.id not in plan.slots:
         return f"more than {EXACT_POSITIONS} runs are ahead in the queue"
-    needs = f"needs {size} of {capacity} {describe_pool(part)}, of which {free} {'is' if free == 1 else 'are'} free"
-    if runs_ahead is None:
+    if obstacle is None:
+        reasons = [_explain_turn(amount, pool, runs_ahead, is_planned=run.id in plan.slots)]
+    elif obstacle == "too_large":
+        reasons = [f"needs {describe_bundles(list_bundles(entry))}, but the usable nodes cannot hold that"]
+    else:
+        reasons = [f"needs {describe_bundles(list_bundles(entry))}, which does not fit beside the runs on the nodes"]
+    if run.id in plan.reserved:
+        reasons.append(f"being emptied for it: {format_names(plan.reserved[run.id])}")
+    elif plan.reserved and obstacle == "no_place":
+        reasons.append(f"nodes are being emptied for {format_names(plan.reserved)}")
+    if pool.taken:
+        reasons.append(f"other Ray jobs hold {pool.taken}")
+    if pool.out_of_service:
+        reasons.append(f"out of service: {format_names(pool.out_of_service)} (see `ripieno controller nodes`)")
+    if avoided := run.avoided.difference(pool.out_of_service):
+        reasons.append(f"the run avoids {format_names(avoided)}, where it failed")
+    return "; ".join(reasons)
+
+
+def _explain_turn(amount: float, pool: PoolSummary, runs_ahead: int, *, is_planned: bool) -> str:
+    verb = "is" if pool.free == 1 else "are"
+    needs = f"needs {amount:g} of {pool.size} {describe_pool(pool.name)}, of which {pool.free:g} {verb} free"
+    if is_planned:
         return f"{needs}; waiting for other runs to release resources"
     runs = "1 run is" if runs_ahead == 1 else f"{runs_ahead:,} runs are"
     return f"{needs}; {f'{runs} ahead' if runs_ahead else 'next'} in the queue"
+
+
+def format_names(names: Collection[str]) -> str:
+    shown = ", ".join(sorted(names)[:MAX_NAMES])
+    return f"{shown} and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else shown

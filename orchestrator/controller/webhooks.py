@@ -1,4 +1,4 @@
-"""Notifications about finished runs. Each is stored with the status change, and delivered at least once."""
+"""Notifications about runs and nodes. Each is stored with the status change, and delivered at least once."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from sqlalchemy import Column, Double, Insert, Integer, MetaData, String, Table,
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.admin_settings import TeamPolicy, Webhook, load_setting
 from ripieno.orchestrator.controller.database import SafeString
+from ripieno.orchestrator.controller.node_table import NodeStatus
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 
 TIMEOUT_S = 10.0
@@ -34,26 +35,42 @@ _TABLE = Table(
 _log = structlog.get_logger()
 
 
-def build_notifications(ended: Entry, webhooks: Mapping[str, Webhook]) -> Sequence[Insert]:
-    """Return the statements that queue the notifications about a run that has just ended."""
-    requested = ended.get_schedule("notify")
-    summary = f"Run {ended.run} of {ended.user}: {ended.status}" + (f". {ended.why}" if ended.why else "")
+def build_notifications(entry: Entry, webhooks: Mapping[str, Webhook], hung_s: float | None = None) -> Sequence[Insert]:
+    """Return the statements that queue the notifications about a run that has just ended, or hangs at `hung_s`."""
+    requested = entry.get_schedule("notify")
+    status = entry.status.value if hung_s is None else "hung"
     body = {
-        "text": escape(summary, quote=False),  # chat services read <…> as a mention or link
-        "run": ended.run,
-        "status": ended.status,
-        "why": ended.why,
-        "user": ended.user,
-        "project": None if ended.account == ended.user else ended.account,
-        "submitted_s": ended.submitted_s,
-        "ended_s": ended.since_s,
+        "text": _format_text(f"Run {entry.run} of {entry.user}: {status}", entry.why),
+        "run": entry.run,
+        "status": status,
+        "why": entry.why,
+        "user": entry.user,
+        "project": None if entry.account == entry.user else entry.account,
+        "submitted_s": entry.submitted_s,
+        "ended_s": entry.since_s if hung_s is None else None,
     }
     return [
-        insert(_TABLE).values(webhook=name, body=json.dumps(body), attempts=0, due_s=ended.since_s)
+        _build_insert(name, body, hung_s or entry.since_s)
         for name, webhook in webhooks.items()
-        if ended.status in webhook.statuses
-        and (webhook.all_runs or (isinstance(requested, list) and name in requested))
+        if status in webhook.statuses and (webhook.all_runs or (isinstance(requested, list) and name in requested))
     ]
+
+
+def build_node_notifications(
+    node: str, status: NodeStatus, webhooks: Mapping[str, Webhook], now_s: float
+) -> Sequence[Insert]:
+    """Return the statements that queue the notifications about a node's new state."""
+    text = _format_text(f"Node {node}: {status.state}", status.reason)
+    body = {"text": text, "node": node, "state": status.state, "why": status.reason, "at_s": now_s}
+    return [_build_insert(name, body, now_s) for name, webhook in webhooks.items() if webhook.nodes]
+
+
+def _format_text(summary: str, why: str) -> str:
+    return escape(f"{summary}. {why}" if why else summary, quote=False)  # chat services read <…> as a mention or link
+
+
+def _build_insert(webhook: str, body: Mapping[str, object], due_s: float) -> Insert:
+    return insert(_TABLE).values(webhook=webhook, body=json.dumps(body), attempts=0, due_s=due_s)
 
 
 def deliver_notifications(queue: Queue, now_s: float) -> None:

@@ -1,16 +1,20 @@
-"""Heartbeats from an engine to its controller: they report progress and receive resize and stop orders."""
+"""Heartbeats from an engine to its controller: they report progress and faults, and receive orders."""
 
 from __future__ import annotations
 
 import os
+import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
+from ripieno.cluster.launchers.node_grant import decode_grant, get_grant_channel
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
@@ -24,12 +28,16 @@ from ripieno.orchestrator.running.stop_signal import Stop
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking.run_id_file import load_recorded_s
 from ripieno.orchestrator.verbs.registry import get_verb
+from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.workers.worker_launch import Resize, Scaling, request_all_workers
 from ripieno.protos import controller_pb2 as pb
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 
 HEARTBEAT_INTERVAL_S = 0.5
 COMMAND_INTERVAL_S = 2.0  # a command reports no more often
+MAX_UNSENT = 100  # reports of each kind that are kept while the controller is away
+
+T = TypeVar("T")
 
 
 @contextmanager
@@ -56,6 +64,10 @@ class _Heartbeat:
         self._run, self._workers = "", 0  # empty until workers are launched
         self._resize: Resize = lambda workers: None
         self._has_started = False
+        self._channel = get_grant_channel()
+        self._pool: RemotePool | None = None
+        self._unsent = pb.Progress()  # the fields that are sent once
+        self._sent_speeds: object = None
         self._gpus: dict[str, tuple[str, str]] = {}  # host and GPU ids, by connected worker
         self._metrics_s = 0.0  # run clock at the last metric update
         self._recorded_s: Callable[[], float] = lambda: inf  # run clock up to which MLflow has the metrics
@@ -81,8 +93,9 @@ class _Heartbeat:
             elif isinstance(event, Left):
                 self._gpus.pop(event.worker, None)
 
-    def scaling(self, started: Started, spec: Spec, resize: Resize) -> None:
+    def scaling(self, started: Started, spec: Spec, resize: Resize, pool: RemotePool | None = None) -> None:
         """Start with the minimum number of workers; the controller decides from then on."""
+        self._pool = pool
         self._run, self._resize = started.parent or started.run, resize
         if spec.tracking.enabled:
             state = Path(spec.state).resolve()
@@ -95,15 +108,58 @@ class _Heartbeat:
         if not self._run:
             return
         with suppress(ControllerUnreachable, Refused):
-            order = self._client.beat(self._describe_progress(frame))
-            while self._workers and order.workers not in (0, self._workers):
-                self._resize(order.workers)
-                self._workers = order.workers  # report immediately: other runs wait for the freed resources
-                order = self._client.beat(self._describe_progress(frame))
+            order = self._send(frame)
+            while self._workers and self._follow(order):  # report immediately: other runs wait for the freed resources
+                order = self._send(frame)
             if order.stop and not self._stopped:
                 self._stopped = True
                 for callback in self._callbacks:
                     callback()
+
+    def _follow(self, order: pb.HeartbeatResponse) -> bool:
+        """Apply the number of workers and the grant in a reply. Return whether either is new."""
+        channel = self._channel
+        if channel is not None and order.grant:
+            channel.announced = decode_grant(order.grant)
+        is_new = order.workers not in (0, self._workers)
+        if is_new:
+            self._resize(order.workers)
+            self._workers = order.workers
+        if channel is not None and order.grant:
+            is_new |= channel.grant != channel.announced
+            channel.grant = channel.announced
+            channel.heard_s = time.monotonic()
+        return is_new
+
+    def _send(self, frame: Frame) -> pb.HeartbeatResponse:
+        self._collect_reports()
+        progress = self._describe_progress(frame)
+        progress.MergeFrom(self._unsent)
+        if self._channel is not None:
+            progress.grant_serial = self._channel.grant.serial if self._channel.is_followed() else 0
+        order = self._client.beat(progress)
+        self._unsent.Clear()
+        # A new leader sends no grant until it has adopted the nodes that the run chose in the meantime.
+        if self._channel is not None and not self._channel.is_silent:
+            self._channel.heard_s = time.monotonic()
+        return order
+
+    def _collect_reports(self) -> None:
+        """Take the moves first, so that each is sent no earlier than the attempt that caused it."""
+        unsent = self._unsent
+        if self._channel is not None:
+            unsent.moves.extend(pb.MoveRequest(**move._asdict()) for move in _take_all(self._channel.moves))
+            if self._channel.is_silent:  # the launcher has stopped waiting for the answers
+                del unsent.moves[:]
+        if (pool := self._pool) is None:
+            return
+        unsent.attempts.extend(pb.NodeAttempt(**attempt._asdict()) for attempt in _take_all(pool.attempts))
+        unsent.alerts.extend(_take_all(pool.alerts))
+        del unsent.attempts[:-MAX_UNSENT]
+        del unsent.alerts[:-MAX_UNSENT]
+        if (speeds := pool.node_speeds) is not self._sent_speeds:
+            self._sent_speeds = speeds
+            unsent.node_speeds.update(speeds)
 
     def _describe_progress(self, frame: Frame) -> pb.Progress:
         gpus: dict[str, set[str]] = {}
@@ -121,3 +177,8 @@ class _Heartbeat:
             unrecorded_s=max(0.0, self._metrics_s - self._recorded_s()),
             gpu_ids={host: ",".join(sorted(ids)) for host, ids in gpus.items()},
         )
+
+
+def _take_all(items: deque[T]) -> Iterator[T]:
+    while items:
+        yield items.popleft()

@@ -1,6 +1,6 @@
-"""Scheduling policies that assign a cluster's GPUs to jobs. Each is a pure function of a `State`.
+"""Pure scheduling: `decide` places runs on nodes, and asks a policy how much each run gets.
 
-To add one, add a file and a line in `POLICIES`. Its options are its fields, annotated with `Meta`.
+To add a policy, add a file and a line in `POLICIES`. Its options are its fields, annotated with `Meta`.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from ripieno.orchestrator.scheduling.backfill import Backfill
+from ripieno.orchestrator.scheduling.decision import decide
 from ripieno.orchestrator.scheduling.fair_share import apply_quotas, sort_by_precedence
 from ripieno.orchestrator.scheduling.fifo import Fifo
 from ripieno.orchestrator.scheduling.goodput_policy import Goodput
@@ -27,6 +28,7 @@ __all__ = [
     "Policy",
     "State",
     "apply_quotas",
+    "decide",
     "sort_by_precedence",
 ]
 

@@ -41,6 +41,8 @@ class Backfill:
         ),
     ] = 16
 
+    shares_gpus = True
+
     def place(self, state: State) -> Mapping[str, Gpus]:
         order = sort_by_precedence(state)
         keep = _keep_running(order, state.gpus)
@@ -60,7 +62,7 @@ class Backfill:
                     continue
                 start, end = slot
                 reserved += 1
-            elif gpus := free_gpus.spread(size):
+            elif gpus := free_gpus.allocate(size):
                 placed[job.id] = gpus
             free[start:end] -= size
             min_free = np.minimum.accumulate(free)

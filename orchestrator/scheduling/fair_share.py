@@ -72,7 +72,7 @@ def apply_quotas(jobs: Sequence[Job], quotas: Mapping[str, int]) -> Sequence[Job
     return [admitted[job.id] for job in jobs if job.id in admitted]
 
 
-def compute_fair_shares(demand: Mapping[str, int], shares: Mapping[str, float], gpus: int) -> Mapping[str, float]:
+def compute_fair_shares(demand: Mapping[str, float], shares: Mapping[str, float], gpus: int) -> Mapping[str, float]:
     """Compute each user's weighted max-min fair share of the GPUs."""
     entitled, left = dict[str, float](), float(gpus)
     weights = {user: shares.get(user, 1.0) for user, count in demand.items() if count}

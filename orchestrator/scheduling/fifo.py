@@ -18,6 +18,9 @@ class Fifo:
     each other. Elastic jobs run at their smallest size.
     """
 
+    shares_gpus = True
+    preempts = True
+
     def place(self, state: State) -> Mapping[str, Gpus]:
         left, blocked, chosen = state.gpus, False, list[Job]()
         for job in sort_by_precedence(state):
@@ -30,6 +33,6 @@ class Fifo:
         placed = {job.id: job.held for job in chosen if job.held}
         free = FreeGpus(state, placed.values())
         for job in chosen:
-            if not job.held and (gpus := free.spread(job.sizes[0])):
+            if not job.held and (gpus := free.allocate(job.sizes[0])):
                 placed[job.id] = gpus
         return placed

@@ -20,6 +20,9 @@ class Las:
     Source: Gu et al. 2019, NSDI (Tiresias), discretized 2D-LAS with one threshold, LONG_GPU_S.
     """
 
+    shares_gpus = True
+    preempts = True
+
     def place(self, state: State) -> Mapping[str, Gpus]:
         long_s = np.array([0.0 if job.long_s is None else job.long_s for job in state.jobs])
         return place_in_order(state, np.argsort(long_s, kind="stable"))
@@ -44,6 +47,6 @@ def place_in_order(state: State, order: Ints) -> Mapping[str, Gpus]:
     placed = {job.id: job.held for job in chosen if job.held}
     free = FreeGpus(state, placed.values())
     for job in chosen:
-        if not job.held and (gpus := free.spread(job.sizes[0])):
+        if not job.held and (gpus := free.allocate(job.sizes[0])):
             placed[job.id] = gpus
     return placed

@@ -82,13 +82,21 @@ class State(Struct, frozen=True):
 
 
 class Policy(Protocol):
-    """A scheduling policy: a pure function, without clock, state or randomness."""
+    """A scheduling policy: a pure function, without clock, state or randomness.
+
+    A policy divides a node pool, which it sees as one node. Ripieno then places the jobs on the real nodes, in the
+    order of the policy's answer, and asks again without the jobs that do not fit. Two class attributes are optional:
+
+    - `shares_gpus = True` lets jobs with fractions share a GPU. All GPU counts are then in the largest fraction that
+      divides the jobs' sizes. Otherwise, each job is rounded up to whole GPUs.
+    - `preempts = True` lets Ripieno preempt jobs of a lower priority that the policy did not name, to free a node.
+    """
 
     def place(self, state: State) -> Mapping[str, Gpus]:
         """Decide which GPUs each job has from now on.
 
         No node may give more GPUs than it has. A rigid job gets its full size or nothing. A job that keeps its size
-        keeps its nodes, unless a job that takes whole nodes needs them.
+        keeps its nodes.
 
         Args:
             state: The cluster and its jobs.

@@ -1,4 +1,4 @@
-"""Simulation of a job trace on a virtual cluster, using the real scheduling policies."""
+"""Simulation of a job trace on a virtual cluster, with the controller's decision."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from math import ceil, inf
 from random import Random
 from typing import NamedTuple
 
+from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Run, Shape, Slots, make_gpu_nodes
+from ripieno.orchestrator.scheduling.decision import decide
 from ripieno.orchestrator.scheduling.fair_share import compute_fair_shares
-from ripieno.orchestrator.scheduling.policy_interface import LONG_GPU_S, Gpus, Job, Policy, State
+from ripieno.orchestrator.scheduling.policy_interface import LONG_GPU_S, Policy
 
 CYCLE_S = 60.0  # between decisions while jobs are waiting
 START_S = 30.0  # start-up time without progress
 LOST_S = 15.0  # progress lost per failure: half the snapshot interval
 RACK = 1024  # number of GPUs for which the mean time between failures is usually quoted
+ONE_GPU = Shape(gpu=UNITS)  # a trace does not say which GPUs must be on one node
 
 
 class Arrival(NamedTuple):
@@ -96,6 +99,7 @@ def simulate_trace(
         failure_h: Mean hours between failures per `RACK` GPUs. Each failure costs `LOST_S` and a restart.
     """
     result, random, now_s, next_ = TraceResult(nodes * gpus_per_node), Random(seed), 0.0, 0
+    cluster_nodes = make_gpu_nodes(nodes, gpus_per_node)
     active: dict[str, _SimulatedJob] = {}
     ends: list[tuple[float, str]] = []  # a heap, with stale entries for preempted jobs
     while active or next_ < len(arrivals):
@@ -112,10 +116,10 @@ def simulate_trace(
             arrival = arrivals[next_]
             active[arrival.name] = _SimulatedJob(arrival, min(arrival.gpus, result.gpus), arrival.duration_s)
             next_ += 1
-        state = State(now_s, nodes, gpus_per_node, [job.to_job(now_s) for job in active.values()], shares)
-        placed = policy.place(state)
+        state = Cluster(now_s, cluster_nodes, [job.to_run(now_s) for job in active.values()], shares)
+        placed = decide(state, policy).slots
         for name, job in active.items():
-            if (allocation := placed.get(name, {})) != job.held:
+            if (allocation := placed.get(name, ())) != job.held:
                 job.move(allocation, now_s, random, failure_h)
                 if allocation:
                     heappush(ends, (job.ends_s, name))
@@ -123,12 +127,12 @@ def simulate_trace(
     return result
 
 
-def _record_usage(result: TraceResult, state: State, placed: Mapping[str, Gpus]) -> None:
+def _record_usage(result: TraceResult, state: Cluster, placed: Mapping[str, Slots]) -> None:
     """Record GPU usage and each user's satisfaction."""
     demand, allocated = Counter[str](), Counter[str]()
-    for job in state.jobs:
-        demand[job.user] += job.sizes[0]
-        allocated[job.user] += job.sizes[0] if job.id in placed else 0
+    for job in state.runs:
+        demand[job.user] += job.counts[0]
+        allocated[job.user] += job.counts[0] if job.id in placed else 0
     result.moments.append(UsageSample(state.now_s, allocated.total(), demand.total()))
     if demand.total() > result.gpus:
         for user, entitled in compute_fair_shares(demand, state.shares, result.gpus).items():
@@ -142,32 +146,33 @@ class _SimulatedJob:
     arrival: Arrival
     gpus: int
     left_s: float
-    held: Gpus = field(default_factory=dict)
+    held: Slots = ()
     changed_s: float | None = None
     ends_s: float = inf
     served_gpu_s: float = 0.0
     long_s: float | None = None
     waited_s: float = 0.0
     stopped: int = 0
-    waits: Job | None = None  # cached `Job` while it is waiting
+    waits: Run | None = None  # cached `Run` while it is waiting
 
-    def to_job(self, now_s: float) -> Job:
-        """Return the job as a policy sees it."""
+    def to_run(self, now_s: float) -> Run:
+        """Return the job as the decision sees it."""
         if self.waits is None:
-            job = self._make_job(now_s)
+            job = self._make_run(now_s)
             self.waits = None if self.held else job
             return job
         return self.waits
 
-    def _make_job(self, now_s: float) -> Job:
+    def _make_run(self, now_s: float) -> Run:
         name, user, arrived_s, _, _ = self.arrival
         served_gpu_s = self._get_served_gpu_s(now_s)
         if self.long_s is None and served_gpu_s >= LONG_GPU_S:
             self.long_s = now_s - (served_gpu_s - LONG_GPU_S) / self.gpus
-        return Job(
+        return Run(
             name,
             user,
             arrived_s,
+            ONE_GPU,
             (self.gpus,),
             (1.0,),
             self._get_remaining_s(now_s),
@@ -177,7 +182,7 @@ class _SimulatedJob:
             self.long_s,
         )
 
-    def move(self, allocation: Gpus, now_s: float, random: Random, failure_h: float) -> None:
+    def move(self, allocation: Slots, now_s: float, random: Random, failure_h: float) -> None:
         """Move the job to other GPUs, or to none."""
         self.left_s, self.served_gpu_s = self._get_remaining_s(now_s), self._get_served_gpu_s(now_s)
         if self.changed_s is None:

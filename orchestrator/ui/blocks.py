@@ -150,6 +150,8 @@ class NodeCard(NamedTuple):
     facts: str
     meters: Sequence[Meter]
     users: Sequence[NodeUser]
+    badge: str
+    reason: str
 
 
 class Nodes(NamedTuple):

@@ -1,7 +1,8 @@
-"""The cluster page: free resources, each account's share, and the runs on each node."""
+"""The cluster page: free resources, each account's share, and each node's health and runs."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, cycle
 from math import ceil
@@ -36,11 +37,13 @@ def collect_cluster(source: Source, _: PageUrl) -> PageContent:
         return PageContent({"heading": Heading("Cluster"), "problem": explain_no_controller(problem)})
     links = [Link("Ray dashboard", f"http://{overview.dashboard}")] if overview.dashboard else []
     nodes = _build_nodes(overview)
-    idle = sum(not card.users for card in nodes.cards)
+    badges = Counter(card.badge for card in nodes.cards if card.badge)
+    counts = [format_count(len(nodes.cards), "nodes"), f"{badges.pop('idle', 0)} idle"]
+    counts += [f"{count} {badge}" for badge, count in sorted(badges.items())]
     nothing = Notice("Runs wait until a node with CPUs or GPUs joins the Ray cluster.", "No nodes", "empty")
     return PageContent(
         {
-            "heading": Heading("Cluster", [f"{format_count(len(nodes.cards), 'nodes')}, {idle} idle"], links=links),
+            "heading": Heading("Cluster", [", ".join(counts)], links=links),
             "problem": Notice(overview.hold, "No run can start") if overview.hold else None,
             "pools": _build_pools(overview.pools) if overview.pools else None,
             "nodes": nodes if nodes.cards else nothing,
@@ -51,7 +54,7 @@ def collect_cluster(source: Source, _: PageUrl) -> PageContent:
 
 def _build_pools(pools: Sequence[pb.Pool]) -> Table:
     def describe_use(pool: pb.Pool) -> Cell:
-        used = pool.size - count_free(pool)
+        used = min(pool.size, pool.allocated + pool.taken)
         text = f"{used:,} of {pool.size:,}" if pool.size else "no nodes"
         lacking = f"; started runs need {pool.allocated - pool.size:,} more" if pool.allocated > pool.size else ""
         return Cell(text + lacking, bar=used / (pool.size or 1))
@@ -60,6 +63,7 @@ def _build_pools(pools: Sequence[pb.Pool]) -> Table:
         Column("pool", lambda pool: pool.name),
         Column("in use", lambda pool: pool.allocated, describe_use),
         Column("free", count_free, style="number"),
+        Column("out of service", lambda pool: pool.unusable, style="number wide"),
         Column("held by other Ray jobs", lambda pool: pool.taken, style="number wide"),
         Column(
             "runs waiting",
@@ -97,7 +101,7 @@ def _build_nodes(overview: pb.Overview) -> Nodes:
     holders = [holder for node in overview.nodes for holder in node.holders if holder.run]
     colors = dict(zip(sorted({holder.user for holder in holders}), cycle(COLORS)))
     nodes = sort_items(
-        [node for node in overview.nodes if node.cpus or node.gpus],
+        [node for node in overview.nodes if (node.cpus or node.gpus) and (node.state != "absent" or node.reason)],
         lambda node: f"{node.name} {node.address}",
         descends=False,
     )
@@ -125,8 +129,14 @@ def _build_card(node: pb.Node, colors: Mapping[str, str]) -> NodeCard:
             widths = [round(100 * amount / total, 2) for amount in amounts]
             parts = zip((user.color for user in users), accumulate(widths, initial=0.0), widths, strict=False)
             meters.append(Meter(label, f"{round(max(0.0, total - sum(amounts)), 2):g} of {total:g} idle", list(parts)))
-    facts = node.address, f"{node.memory_gb:,.0f} GB" if node.memory_gb else ""
-    return NodeCard(node.name, " · ".join(filter(None, facts)), meters, users)
+    memory = f"{node.memory_gb:,.0f} GB" if node.memory_gb else ""
+    speed = f"speed {node.speed:.2f}" if node.HasField("speed") else ""
+    badge = node.state
+    if badge in ("", "ready"):
+        badge = "" if users else "idle"
+    return NodeCard(
+        node.name, " · ".join(filter(None, (node.address, memory, speed))), meters, users, badge, node.reason
+    )
 
 
 def _list_amounts(holder: pb.NodeHolder) -> Iterator[str]:

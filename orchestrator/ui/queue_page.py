@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 
+from ripieno.orchestrator.text_formatting import format_amount
 from ripieno.orchestrator.ui.blocks import Cell, Heading, Link, Notice, PageContent, Table
 from ripieno.orchestrator.ui.page_url import PageUrl, link_run
 from ripieno.orchestrator.ui.run_data_cache import Source
@@ -47,7 +48,7 @@ def explain_no_controller(problem: str) -> Notice:
 
 
 def count_free(pool: pb.Pool) -> int:
-    return max(0, pool.size - pool.allocated - pool.taken)
+    return max(0, pool.size - pool.allocated - pool.taken - pool.unusable)
 
 
 def _build_waiting(title: str, pool: pb.Pool, count: int) -> Table:
@@ -75,7 +76,12 @@ def _list_columns(size: str, age: str) -> Sequence[Column[pb.PoolRun]]:
     return [
         Column("run", lambda run: run.run, lambda run: Cell(run.run, link_run(run.run))),
         Column("user", lambda run: run.user),
-        Column(size, lambda run: run.size, style="number"),
+        Column(
+            size,
+            lambda run: run.amount or run.size,
+            lambda run: Cell(format_amount(run.amount or run.size)),
+            style="number",
+        ),
         Column("priority", lambda run: run.priority, style="number wide"),
         Column(age, lambda run: format_age(time.time() - run.since_s), style="number wide"),
     ]

@@ -17,6 +17,8 @@ import msgspec
 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.launchers import READY_S, ClusterError, Member, RayLauncher, check_fits, has_other_hosts
+from ripieno.cluster.launchers.node_grant import get_grant_channel
+from ripieno.cluster.launchers.node_labels import NODE_ID
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import WorkerSession
 from ripieno.orchestrator.core.event_and_action_types import DEVICE, WORKER, Cause, Failure, Json, Ref, Work
@@ -138,8 +140,11 @@ def launch_single_worker(spec: Spec, cluster: Prestart, code: CodeLocation | Non
     Raises:
         NoPlace: The cluster is unreachable, too small or busy, or the worker did not start.
     """
+    channel = get_grant_channel() if code is None else None  # only the engine itself knows the current grant
     code = code or CodeLocation(str(Path.cwd()), list_user_folders(), get_hash_seed())
     name, needs = f"call-{secrets.token_hex(4)}", get_worker_resources(spec)
+    if channel is not None and channel.grant.nodes and channel.grant.count_per_bundle(needs):
+        needs = needs._replace(labels={NODE_ID: channel.grant.nodes[0]})
     assigned = NODES_VARIABLE in os.environ
     try:
         if not assigned:

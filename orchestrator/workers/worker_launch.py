@@ -23,6 +23,8 @@ from ripieno.cluster.launchers import (
     ResourceRequest,
     get_node_host,
 )
+from ripieno.cluster.launchers.granted_ray_launcher import GrantedRayLauncher
+from ripieno.cluster.launchers.node_grant import get_grant_channel
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.core.engine_interfaces import Pool
@@ -73,10 +75,10 @@ class OpenPool(Protocol):
 class Scaling(Protocol):
     """A policy that calls `resize` immediately and again, from one thread, whenever the worker count changes."""
 
-    def __call__(self, started: Started, spec: Spec, resize: Resize) -> None: ...
+    def __call__(self, started: Started, spec: Spec, resize: Resize, pool: RemotePool | None = None) -> None: ...
 
 
-def request_all_workers(started: Started, spec: Spec, resize: Resize) -> None:
+def request_all_workers(started: Started, spec: Spec, resize: Resize, pool: RemotePool | None = None) -> None:
     """Request the maximum number of workers. Those without capacity wait for it."""
     resize(spec.section.max_worker_count)
 
@@ -104,7 +106,9 @@ def make_ray_pool_opener(
                 find_own_host(prestart.address),
             )
             code = pack_code(started.folder, started.paths) if host else {}
-            launcher = RayLauncher(prestart.address, fork_server, code, should_wait, spec.resources.placement)
+            options = prestart.address, fork_server, code, should_wait, spec.resources.placement
+            channel = get_grant_channel()
+            launcher = RayLauncher(*options) if channel is None else GrantedRayLauncher(channel, *options)
             return open_remote_pool(started, spec, values, launcher, host=host, scaling=scaling, describe=describe)
         except ClusterError as error:  # the run can still be resumed
             raise NoPlace(f"{error} Then continue with `ripieno resume {started.run}`.") from error
@@ -154,7 +158,15 @@ def open_remote_pool(
             replace(member, environment={**member.environment, **output}, engine=pool.endpoint.address, defaults=nccl)
             for member in (describe or describe_members)(started, spec, pool.endpoint)
         ]
-        scaling(started, spec, lambda workers: pool.set_members(members[: spec.has_aggregator + workers]))
+
+        def resize(workers: int) -> None:
+            count = spec.has_aggregator + workers
+            if isinstance(launcher, GrantedRayLauncher):
+                pool.set_members(launcher.select_members(members, count))
+            else:
+                pool.set_members(members[:count])
+
+        scaling(started, spec, resize, pool)
     except BaseException:
         pool.close()
         raise
@@ -266,4 +278,5 @@ def _describe_member(
     # one trial may crash a worker without affecting the others
     restarts = inf if spec.section.independent else RESTARTS
     entry = AGGREGATOR_ENTRY if settings.role == AGGREGATOR else ENTRY
-    return Member(settings.name, entry, settings.to_json(), needs, environment, needed, hosts, FURTHER, restarts)
+    member = Member(settings.name, entry, settings.to_json(), needs, environment, needed, hosts, FURTHER, restarts)
+    return replace(member, is_aggregator=settings.role == AGGREGATOR)

@@ -97,14 +97,10 @@ def test_las_leaves_no_gpus_idle_that_a_waiting_gang_could_use(seed: int) -> Non
 
 
 @given(st.integers(0, 10**6))
-def test_goodput_leaves_no_gpu_idle_while_an_elastic_job_waits_and_wide_jobs_share_no_node(seed: int) -> None:
+def test_goodput_leaves_no_gpu_idle_while_an_elastic_job_waits(seed: int) -> None:
     for state, placed in simulate_cluster(Goodput(), seed):
         free = state.gpus - sum(sum(held.values()) for held in placed.values())
         assert not free or all(job.id in placed for job in state.jobs if not job.rigid)
-        elastic = [placed[job.id] for job in state.jobs if job.id in placed and not job.rigid]
-        assert all(len(held) == -(-sum(held.values()) // state.gpus_per_node) for held in elastic)
-        wide = Counter(node for held in elastic if len(held) > 1 for node in held)
-        assert set(wide.values()) <= {1}
 
 
 @given(st.lists(st.tuples(st.integers(1, 4), st.integers(0, 30)), min_size=1, max_size=5), st.integers(1, 40))

@@ -12,6 +12,7 @@ from ripieno.orchestrator.controller.autoscaling import Autoscaling
 from ripieno.orchestrator.controller.cluster_capacity import watch_cluster_capacity
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.main_loop import RECONCILE_S
+from ripieno.orchestrator.controller.node_monitor import NodeSettings
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.scheduling import POLICIES
@@ -30,7 +31,8 @@ def test_a_node_is_added_for_a_waiting_run_and_removed_when_idle(tmp_path: Path,
     types = {name: node_type(1, 1, name, zone="a") for name in ("H100", "A100")}
     with autoscaling_cluster(types, newer=newer) as cluster:
         address = cluster.address
-        capacity = watch_cluster_capacity(address, GROWS_TO).total
+        watched = watch_cluster_capacity(address, GROWS_TO)
+        capacity = watched.total
         controller = Controller(
             queue,
             engines,
@@ -38,6 +40,7 @@ def test_a_node_is_added_for_a_waiting_run_and_removed_when_idle(tmp_path: Path,
             capacity,
             POLICIES["goodput"](),
             growth=Autoscaling(GROWS_TO, Demand(address, "test").update),
+            nodes=NodeSettings(watched.states),
         )
         queue.add(Entry(run="run", spec={}, cwd="", folder="", kind="GPU A100", submitted_s=0.0))
 

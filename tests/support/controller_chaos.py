@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from random import Random
 from typing import NamedTuple
@@ -10,17 +10,22 @@ from typing import NamedTuple
 from msgspec import structs
 from sqlalchemy import Connection
 
+from ripieno.cluster.launchers import GPU_TYPE
+from ripieno.cluster.launchers.node_grant import Grant
 from ripieno.orchestrator.client.run_status import DesiredState, Status
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.engine_processes import EngineExit, Process
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
-from ripieno.orchestrator.controller.node_pools import get_resource_kind
+from ripieno.orchestrator.controller.node_monitor import NodeSettings
+from ripieno.orchestrator.controller.node_pools import count_pools, get_resource_kind
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
 from ripieno.orchestrator.scheduling import POLICIES
+from ripieno.protos import controller_pb2 as pb
 from tests.support.virtual_engines import VirtualEngines
+from tests.support.virtual_nodes import make_node
 
 RUNS = 10
 FAULTY_STEPS = 80  # reconciliations with faults
@@ -67,7 +72,7 @@ class EngineStart(NamedTuple):
 
 
 class ClusterSimulation(VirtualEngines):
-    """A cluster with changing capacity, engines that progress, die or finish, three users and successive controllers.
+    """A cluster whose nodes come and go, engines that progress, fail, die or finish, users and successive controllers.
 
     Invariants are asserted wherever they could break.
     """
@@ -76,16 +81,16 @@ class ClusterSimulation(VirtualEngines):
         super().__init__()
         self._random = random = Random(f"controllers {seed}")
         with queue.transaction() as connection:
-            for table in ("runs", "decisions"):  # left by the previous simulation
+            for table in ("runs", "decisions", "nodes"):  # left by the previous simulation
                 connection.exec_driver_sql(f"delete from {table}")
         self._queue, self._now_s, self._faults_on, self._expects_reasons = queue, 0.0, True, False
-        self._max_capacity = {
-            "CPU": random.randint(3, 12),
-            "GPU H100": random.randint(1, 6),
-            "GPU A100": random.randint(1, 6),
-        }
-        self._capacity = dict(self._max_capacity)
-        self._allowed = dict(self._max_capacity)  # the capacity when the current runs were started
+        nodes = [make_node(f"cpu-{number}", random.randint(3, 5)) for number in range(random.randint(1, 3))]
+        for model in ("H100", "A100"):
+            sizes = [random.randint(1, 3) for _ in range(random.randint(1, 3))]
+            nodes += [make_node(f"{model}-{n}", 4, gpus, labels={GPU_TYPE: model}) for n, gpus in enumerate(sizes)]
+        self._all_nodes = {node.name: node for node in nodes}
+        self._nodes = nodes
+        self._capacity = dict(count_pools(node.total for node in nodes))
         self._policy = POLICIES[list(POLICIES)[seed % len(POLICIES)]]()
         self._shares = random.choice([{}, {"ann": 3.0}])
         self._quotas = random.choice([{}, {"ann": 3, "ben": 5}])
@@ -97,14 +102,14 @@ class ClusterSimulation(VirtualEngines):
         self._desired = dict.fromkeys(self._entries, DesiredState.RUN)
         self._database_outage = 0  # remaining injection points at which the database is down
         self._starts: list[EngineStart] = []
-        self._pool: dict[str, str] = {}  # node pool by run
         self._fail_over()
 
     def _draw_entry(self, run: str) -> Entry:
         random = self._random
         kind, least = random.choice(["CPU", "CPU", "GPU", "GPU H100"]), random.choice([1, 1, 2])
         base = float(kind == "CPU" and random.random() < 0.5)
-        most = max(count for part, count in self._max_capacity.items() if part.startswith(kind))
+        sizes = [size for node in self._nodes for size in count_pools([node.total]).items()]
+        most = max(count for part, count in sizes if part.startswith(kind))
         return Entry(
             run=run,
             spec={"task": run},
@@ -112,7 +117,7 @@ class ClusterSimulation(VirtualEngines):
             folder="",
             kind=kind,
             base=base,
-            each=min(random.choice([0.5, 1.0, 1.0, 2.0]), (most - base) / least),
+            each=min(random.choice([0.5, 1.0, 1.0, 2.0]), (most - base) // least or 0.5),
             least=least,
             most=least + random.choice([0, 0, 2, 5]),
             cpus_each=float(kind != "CPU"),
@@ -128,8 +133,7 @@ class ClusterSimulation(VirtualEngines):
         for _ in range(FAULTY_STEPS):
             self._step(self._random.choice([0.5, 0.5, 2.0, 10.0, 60.0, 200.0]))
         self._faults_on, self._database_outage = False, 0
-        for kind, most in self._max_capacity.items():
-            self._resize(kind, most)
+        self._set_nodes(self._all_nodes)
         while self._unsubmitted:
             self._submit()
         for run, desired in self._desired.items():
@@ -151,7 +155,6 @@ class ClusterSimulation(VirtualEngines):
         for run in list(self.running):
             self._advance(run, after_s)
         self.outage_reason = "its head is gone" if self._faults_on and self._random.random() < 0.1 else ""
-        capacity = dict(self._capacity)
         try:
             self._controller.reconcile(self._now_s)
         except Killed:
@@ -161,10 +164,6 @@ class ClusterSimulation(VirtualEngines):
                 self._fail_over()
         else:
             self._expects_reasons = not self._faults_on
-            for part, count in self._capacity.items():
-                used = sum(self._used(run) for run in self.running if self._pool[run] == part)
-                if used <= count == capacity[part]:
-                    self._allowed[part] = count
 
     def _fail_over(self) -> None:
         """Replace the controller with a new one."""
@@ -176,6 +175,7 @@ class ClusterSimulation(VirtualEngines):
             self._capacity,
             self._policy,
             Limits(self._shares, self._quotas),
+            nodes=NodeSettings(self._nodes),
         )
 
     def _inject(self) -> None:
@@ -193,13 +193,11 @@ class ClusterSimulation(VirtualEngines):
         elif draw < 0.13:
             self._make_user_request()
         elif draw < 0.14:
-            kind = self._random.choice(list(self._max_capacity))
-            self._resize(kind, self._random.randint(0, self._max_capacity[kind]))
+            self._set_nodes({node.name for node in self._nodes} ^ {self._random.choice([*self._all_nodes])})
 
-    def _resize(self, kind: str, capacity: int) -> None:
-        """Change the capacity of a node pool."""
-        self._capacity[kind] = capacity
-        self._allowed[kind] = max(self._allowed[kind], capacity)
+    def _set_nodes(self, names: Collection[str]) -> None:
+        self._nodes[:] = [node for name, node in self._all_nodes.items() if name in names]
+        self._capacity.update(dict.fromkeys(self._capacity, 0) | count_pools(node.total for node in self._nodes))
 
     def _make_user_request(self) -> None:
         known = sorted(self._submitted)
@@ -222,12 +220,11 @@ class ClusterSimulation(VirtualEngines):
         self._queue.set_desired_state(run, desired, self._now_s)
         self._desired[run] = desired
 
-    def start(self, entry: Entry) -> Process:
+    def start(self, entry: Entry, grant: Grant | None = None) -> Process:
         self._inject()
         if self._faults_on and entry.run not in self.running and self._random.random() < 0.02:
             raise OSError("no memory for another process")
-        process = super().start(entry)
-        self._pool[entry.run] = entry.part
+        process = super().start(entry, grant)
         with self._queue.transaction() as connection:
             decisions = connection.exec_driver_sql("select coalesce(max(number), 0) from decisions").scalar_one()
         self._starts.append(EngineStart(entry, decisions))
@@ -253,24 +250,35 @@ class ClusterSimulation(VirtualEngines):
         elif self._faults_on and self._random.random() < 0.03:
             self.ended(run, self._random.choice(["", "", "interrupted"]))
         elif self._random.random() < 0.7:  # otherwise its heartbeat is late
-            previous = self.workers[run]
-            self.beat(run, self._heartbeats)
-            if self.workers[run] > previous:
+            previous = self.grants[run]
+            self.beat(run, self._heartbeats, **self._draw_reports(previous))
+            if self.grants[run] != previous:
                 self._require_capacity(run)
 
-    def _used(self, run: str) -> int:
-        return self._entries[run].size(self.workers[run])
+    def _draw_reports(self, grant: Grant) -> dict:
+        if not (self._faults_on and grant.nodes and self._random.random() < 0.05):
+            return {}
+        node = self._random.choice(grant.nodes)
+        if self._random.random() < 0.5:
+            return {"moves": [pb.MoveRequest(node_id=node, cause="slow")]}
+        return {"attempts": [pb.NodeAttempt(outcome="hardware", work="command", node_id=node)]}
 
     def _require_capacity(self, run: str) -> None:
-        """Assert that capacity and quota suffice for a run that has just grown."""
-        entry, part = self._entries[run], self._pool[run]
-        used = sum(self._used(other) for other in self.running if self._pool[other] == part)
-        assert used <= self._allowed[part], f"{used} of {part} are used, and there are {self._capacity}"
+        """Assert that its nodes and its quota suffice for a run that has just grown or moved."""
+        entry = self._entries[run]
+        grants = [(self._entries[other], self.grants[other]) for other in self.running]
+        for name in self.grants[run].nodes:
+            cpus = sum(grant.bundle.cpu * grant.nodes.count(name) for _, grant in grants)
+            cpus += sum(other.base for other, grant in grants if grant.aggregator_node == name)
+            gpus = sum(grant.bundle.gpu * grant.nodes.count(name) for _, grant in grants)
+            assert cpus <= self._all_nodes[name].total.cpu, f"{name} is overbooked: {grants}"
+            assert gpus <= self._all_nodes[name].total.gpu, f"{name} is overbooked: {grants}"
         if entry.account in self._quotas:
-            same_kind = (
-                other for other in self.running if get_resource_kind(self._pool[other]) == get_resource_kind(part)
+            usage = sum(
+                other.amount(len(grant.nodes))
+                for other, grant in grants
+                if other.account == entry.account and get_resource_kind(other.kind) == get_resource_kind(entry.kind)
             )
-            usage = sum(self._used(other) for other in same_kind if self._entries[other].account == entry.account)
             assert usage <= self._quotas[entry.account], f"{entry.account} has {usage}, and may have {self._quotas}"
 
     def _require_consistent(self, seen: Sequence[Entry]) -> None:
@@ -301,6 +309,5 @@ class ClusterSimulation(VirtualEngines):
         for entry, count in self._starts:
             if entry.deaths:  # a restart keeps its allocation
                 continue
-            last = next((decision for _, kind, decision in reversed(noted[:count]) if kind == entry.part), None)
-            assert last is not None
+            last = noted[:count][-1].decision
             assert entry.run in last.placed, f"nobody decided to start {entry}"

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import Any
 
+from ripieno.cluster.launchers.node_grant import Grant
 from ripieno.orchestrator.controller.engine_processes import EngineExit, Process
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry
@@ -15,6 +17,7 @@ class VirtualEngines:
 
     Attributes:
         workers: The number of workers that each run reports.
+        grants: The nodes that each run is on.
         done: Each run's steps, out of 1e6.
         stop_requested: Runs that were asked to stop.
         unplaced: Runs that still wait for resources for their first workers.
@@ -24,6 +27,7 @@ class VirtualEngines:
     def __init__(self) -> None:
         self.running: dict[str, Process] = {}
         self.workers: dict[str, int] = {}
+        self.grants: dict[str, Grant | None] = {}
         self.done: Counter[str] = Counter()
         self.ends: dict[str, EngineExit] = {}
         self.started: list[str] = []
@@ -34,11 +38,12 @@ class VirtualEngines:
     def explain_unavailable(self) -> str:
         return self.outage_reason
 
-    def start(self, entry: Entry) -> Process:
+    def start(self, entry: Entry, grant: Grant | None = None) -> Process:
         if entry.run not in self.running:
             self.started.append(entry.run)
             self.running[entry.run] = Process(len(self.started), 0.0)
             self.workers[entry.run] = entry.least
+            self.grants[entry.run] = grant
             self.stop_requested.discard(entry.run)
         return self.running[entry.run]
 
@@ -58,9 +63,10 @@ class VirtualEngines:
         del self.running[run]
         self.ends[run] = EngineExit(outcome, f"so it is with {run}")
 
-    def beat(self, run: str, heartbeats: Heartbeats) -> None:
-        """Report a run's progress, and resize it as the controller answers."""
+    def beat(self, run: str, heartbeats: Heartbeats, **reports: Any) -> None:
+        """Report a run's progress, and resize and move it as the controller answers."""
         workers = self.workers[run]
+        grant = self.grants[run]
         progress = pb.Progress(
             run=run,
             done=self.done[run],
@@ -69,5 +75,8 @@ class VirtualEngines:
             present=workers,
             workers=0 if run in self.unplaced else workers,
             doubled_speed=self.doubled_speed,
+            grant_serial=grant.serial if grant else None,
+            **reports,
         )
         self.workers[run] = heartbeats.record(progress) or workers
+        self.grants[run] = heartbeats.get_grant(run) or grant

@@ -15,7 +15,8 @@ from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
-from ripieno.orchestrator.scheduling import Fifo, Job, Las, State
+from ripieno.orchestrator.scheduling import Fifo, Las, decide
+from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Node, Run, Shape, Slot
 from tests.support.message_assertions import Mentions
 from tests.unit.cli.test_commands import ripieno
 
@@ -122,15 +123,16 @@ def test_an_invalid_database_url_is_rejected(url: str) -> None:
 
 def test_scheduling_decisions_are_replayed_and_compared(tmp_path: Path) -> None:
     decisions = DecisionLog(Queue(tmp_path / "runs"))
-    jobs = [Job(run, "ann", 0.0, (size,), (), 0.0) for run, size in (("wide", 3), ("small", 1), ("tiny", 1))]
-    state = State(0.0, 1, 3, [structs.replace(jobs[0], held={0: 3}), *jobs[1:]])
-    decisions.record("CPU", Fifo(), state, Fifo().place(state))  # changes nothing
-    state = structs.replace(state, jobs=jobs[1:])
-    decisions.record("CPU", Fifo(), state, Fifo().place(state))
+    sizes = {"wide": 3, "small": 1, "tiny": 1}
+    runs = [Run(run, "ann", 0.0, Shape(gpu=size * UNITS), (1,)) for run, size in sizes.items()]
+    cluster = Cluster(0.0, [Node("a", gpu=3 * UNITS)], [structs.replace(runs[0], slots=(Slot("a"),)), *runs[1:]])
+    decisions.record(Fifo(), cluster, decide(cluster, Fifo()).slots)  # changes nothing
+    cluster = structs.replace(cluster, runs=runs[1:])
+    decisions.record(Fifo(), cluster, decide(cluster, Fifo()).slots)
     assert ripieno("controller", "replay")[:2] == (0, "replayed 1 decision: all identical\n")
-    decisions.record("GPU", Las(), state, {"small": {0: 1}})
+    decisions.record(Las(), cluster, {"small": (Slot("a"),)})
     code, output, _ = ripieno("controller", "replay")
     assert code == 1
-    assert "GPU: tiny gets 1 instead of 0\nreplayed 2 decisions: 1 different\n" in output
+    assert "cluster: tiny gets 1 on a instead of 0\nreplayed 2 decisions: 1 different\n" in output
     assert ripieno("controller", "replay", "--policy", "goodput")[0] == 0
     assert ripieno("controller", "replay", "--policy", "best") == (2, "", Mentions("best … goodput"))

@@ -15,12 +15,14 @@ from ripieno.cluster.launchers import GPU_TYPE, ResourceRequest
 from ripieno.orchestrator.client.run_status import DesiredState, Status
 from ripieno.orchestrator.controller.autoscaling import UNLIMITED, Autoscaling
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
+from ripieno.orchestrator.controller.node_monitor import NodeSettings
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
-from ripieno.orchestrator.controller.run_scheduling_pass import NO_NODE, Controller
+from ripieno.orchestrator.controller.run_scheduling_pass import Controller
 from ripieno.orchestrator.controller.usage_and_quotas import MONTH_S, NO_LIMITS, Limits
 from ripieno.orchestrator.scheduling import POLICIES
 from ripieno.protos import controller_pb2 as pb
 from tests.support.virtual_engines import VirtualEngines
+from tests.support.virtual_nodes import PoolNodes, make_node
 
 CAPACITY = {"CPU": 4, "GPU": 2}
 HOUR_S = 3600.0
@@ -39,11 +41,14 @@ class Cluster:
         memory_gb: Mapping[str, float] = {},
         engines: VirtualEngines | None = None,
         taken: Mapping[str, int] = {},
+        nodes: NodeSettings | None = None,
     ) -> None:
+        is_local = capacity.keys() <= {"CPU", "GPU"} and not (taken or growth)
+        nodes = nodes or NodeSettings(None if is_local else PoolNodes(capacity, taken), memory_gb.get("CPU", 0.0))
         self.engines, self.now_s = engines or VirtualEngines(), 0.0
-        self._heartbeats = Heartbeats(lambda: self.now_s)
+        self.heartbeats = Heartbeats(lambda: self.now_s)
         self._controller = Controller(
-            queue, self.engines, self._heartbeats, capacity, POLICIES[policy](), limits, growth, memory_gb, taken
+            queue, self.engines, self.heartbeats, capacity, POLICIES[policy](), limits, growth, nodes
         )
 
     def look(self, now_s: float) -> None:
@@ -52,7 +57,7 @@ class Cluster:
         for run in self.engines.running:
             self.engines.done[run] += 0 if self.engines.stuck else self.engines.workers[run]
             for _ in range(2):  # the second heartbeat confirms the resize
-                self.engines.beat(run, self._heartbeats)
+                self.engines.beat(run, self.heartbeats)
 
 
 @pytest.fixture
@@ -113,10 +118,10 @@ def test_a_heartbeat_sent_before_a_resize_does_not_acknowledge_it() -> None:
     heartbeats.order("elastic", 6)
     assert heartbeats.record(two) == 6, "the number of workers after the pending resize"
     heartbeats.order("elastic", 2)
-    assert heartbeats.get_confirmed_workers("elastic") is None
+    assert not heartbeats.has_confirmed("elastic")
     assert not heartbeats.reconcile_requested.is_set()
     heartbeats.record(two)
-    assert heartbeats.get_confirmed_workers("elastic") == 2
+    assert heartbeats.has_confirmed("elastic")
     assert heartbeats.reconcile_requested.is_set(), "other runs wait for the released capacity"
 
 
@@ -169,7 +174,7 @@ def test_a_run_waiting_for_one_gpu_type_does_not_block_other_types(queue: Queue)
 
 
 def test_preemptible_runs_yield_cpus_to_a_gpu_run(queue: Queue) -> None:
-    cluster = Cluster(queue, {"CPU": 6, "GPU H100": 2})
+    cluster = Cluster(queue, {"CPU": 6, "GPU": 2})
     engines = cluster.engines
     queue.add(entry("elastic", most=9))
     queue.add(structs.replace(entry("stays", 2), preemptible=False))
@@ -187,22 +192,19 @@ def test_preemptible_runs_yield_cpus_to_a_gpu_run(queue: Queue) -> None:
 
 
 def test_elastic_runs_shrink_to_free_a_node_for_a_multi_gpu_worker(queue: Queue) -> None:
-    cluster = Cluster(queue, {"GPU": 8})
+    cluster = Cluster(queue, {"GPU": 8}, nodes=NodeSettings([make_node(name, gpu=4) for name in "ab"]))
     engines = cluster.engines
-    queue.add(entry("elastic", kind="GPU", most=8))
+    queue.add(structs.replace(entry("elastic", kind="GPU", most=8), spec={"resources": {"placement": "spread"}}))
     for second in range(0, 100, 10):
         cluster.look(second)
+    assert engines.workers["elastic"] == 8
     queue.add(entry("wide", 4, "GPU"))
-    engines.unplaced.add("wide")
     history = []
-    for second in range(100, 300, 10):
+    for second in range(100, 105):
         cluster.look(second)
         history.append(engines.workers["elastic"])
-    assert [workers for workers, _ in groupby(history)] == [4, 1, 4], "the run grows back"
-    assert queue.get("wide").why == NO_NODE
-    engines.unplaced.clear()
-    for second in range(300, 320, 10):
-        cluster.look(second)
+    assert [workers for workers, _ in groupby(history)] == [4], "the run loses only the workers on that node"
+    assert {*engines.grants["wide"].nodes}.isdisjoint(engines.grants["elastic"].nodes)
     assert not queue.get("wide").why
 
 
@@ -301,12 +303,15 @@ def test_autoscaling_requests_a_node_for_each_host_of_a_worker(queue: Queue) -> 
 
 def test_a_run_waits_for_a_node_that_is_large_enough_and_starts_in_its_pool(queue: Queue) -> None:
     capacity, nodes, requests = {"GPU T4": 4}, [ResourceRequest(4, 4, {GPU_TYPE: "T4"})], []
-    cluster = Cluster(queue, capacity, growth=Autoscaling(UNLIMITED, lambda gangs: requests.append(gangs) or {}, nodes))
+    states = [make_node("small", 4, 4, labels={GPU_TYPE: "T4"})]
+    growth = Autoscaling(UNLIMITED, lambda gangs: requests.append(gangs) or {}, nodes)
+    cluster = Cluster(queue, capacity, growth=growth, nodes=NodeSettings(states))
     queue.add(structs.replace(entry("run", 1, "GPU"), cpus_each=12))
     cluster.look(1.0)
     assert (queue.get("run").status, requests) == (Status.WAITING, [{"run": [ResourceRequest(12, 1)]}])
     capacity["GPU A100"] = 1
     nodes.append(ResourceRequest(16, 1, {GPU_TYPE: "A100"}))
+    states.append(make_node("large", 16, 1, labels={GPU_TYPE: "A100"}))
     cluster.look(2.0)
     assert (queue.get("run").status, queue.get("run").part) == (Status.RUNNING, "GPU A100")
 

@@ -321,7 +321,7 @@ def test_an_engine_follows_directives_despite_controller_failures(
             observer.observe(EventBatch(9.0, ()), Actions())
         for workers in (4, 2):
             controlled.beats.order("a", workers)
-            wait_until(lambda: controlled.beats.get_confirmed_workers("a") is not None)
+            wait_until(lambda: controlled.beats.has_confirmed("a"))
             controlled.goes()
             with pytest.raises(ControllerUnreachable):
                 controlled.client.runs()

@@ -20,7 +20,7 @@ from ripieno.orchestrator.controller.engine_processes import (
     summarize_failure,
 )
 from ripieno.orchestrator.controller.run_queue import Queue
-from ripieno.orchestrator.controller.run_scheduling_pass import UNCHECKED_S
+from ripieno.orchestrator.controller.run_transitions import UNCHECKED_S
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.protos import controller_pb2 as pb
 from tests.unit.cli.test_commands import ripieno
@@ -77,7 +77,7 @@ def test_a_malformed_spec_does_not_hide_other_runs(controlled):
 def test_an_error_about_one_engine_fails_only_its_run(queue, method):
     cluster = Cluster(queue, {"CPU": 1})
     works = getattr(cluster.engines, method)
-    setattr(cluster.engines, method, lambda entry: works(entry) if entry.run == "b" else 1 / 0)
+    setattr(cluster.engines, method, lambda entry, *grant: works(entry, *grant) if entry.run == "b" else 1 / 0)
     for run in "ab":
         queue.add(entry(run))
     cluster.look(1.0)

@@ -15,7 +15,7 @@ from ripieno.orchestrator.client.run_status import DesiredState
 from ripieno.orchestrator.controller.admin_settings import parse_policy
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
-from ripieno.orchestrator.controller.run_scheduling_pass import STOP_GRACE_S
+from ripieno.orchestrator.controller.run_transitions import STOP_GRACE_S
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
 from ripieno.orchestrator.controller.waiting_reasons import EXACT_POSITIONS
 from ripieno.orchestrator.spec import Spec

@@ -1,0 +1,304 @@
+"""The changes of one run's status and allocation, each stored together with its usage and notifications."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+import structlog
+from msgspec import structs
+
+from ripieno.cluster.launchers import ResourceRequest
+from ripieno.cluster.launchers.node_grant import Grant
+from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
+from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState, Status
+from ripieno.orchestrator.controller import prometheus_metrics
+from ripieno.orchestrator.controller.database import QueueUnusable
+from ripieno.orchestrator.controller.engine_processes import Engines
+from ripieno.orchestrator.controller.heartbeats import Heartbeats
+from ripieno.orchestrator.controller.node_monitor import NodeMonitor
+from ripieno.orchestrator.controller.run_queue import NO_PLACEMENT, Entry, Placement, Queue
+from ripieno.orchestrator.controller.scheduling_policy_inputs import (
+    has_allocation,
+)
+from ripieno.orchestrator.controller.usage_and_quotas import (
+    Limits,
+    build_usage_record,
+)
+from ripieno.orchestrator.controller.webhooks import build_notifications
+from ripieno.orchestrator.core.event_and_action_types import COMMAND
+from ripieno.orchestrator.replay.run_status import record_queue_status
+from ripieno.orchestrator.scheduling import LONG_GPU_S
+from ripieno.orchestrator.scheduling.cluster_model import UNITS
+from ripieno.orchestrator.summary.registration_outcome import NOT_REGISTERED
+
+RESTART_DELAY_S = 5.0
+"""Delay before restarting a run whose engine died. It doubles with each consecutive death."""
+
+HEALTHY_S = 600.0
+"""Engine lifetime after which the count of consecutive deaths resets."""
+
+REGISTRATIONS_S = 5.0  # between checks of the runs that could not register their model
+UNCHECKED_S = 60.0
+"""Time after which a started run fails if every check of its engine raises an error."""
+
+STOP_GRACE_S = 1800.0
+"""Time after which a stopping engine is killed. It covers the longest `command.grace_s` and a large snapshot."""
+
+IDLE_STATUS = {
+    DesiredState.RUN: Status.WAITING,
+    DesiredState.PAUSE: Status.PAUSED,
+    DesiredState.CANCEL: Status.CANCELLED,
+}
+"""Status of an unfinished run without an engine, by the user's requested state."""
+
+TAKEN_BACK = "its nodes were taken or left service before its workers started, so the run is placed again"
+
+UNKNOWN_PID = 0
+"""The pid of an engine that is being started. It remains if the controller dies at that moment."""
+
+_log = structlog.get_logger()
+
+
+class RunTransitions:
+    """Starts, stops and watches engines. Methods return the changed entry, and raise QueueUnusable.
+
+    Attributes:
+        limits: The limits under the team's current policy.
+    """
+
+    def __init__(
+        self, queue: Queue, engines: Engines, heartbeats: Heartbeats, nodes: NodeMonitor, limits: Limits
+    ) -> None:
+        self._queue = queue
+        self._engines = engines
+        self._heartbeats = heartbeats
+        self._nodes = nodes
+        self.limits = limits
+        self.unavailable = ""  # why no engine can be started now
+        self._registrations_s = 0.0
+        self._unchecked_s: dict[str, float] = {}  # by run: time of the first of consecutive errors
+
+    def finish_registered(self, now_s: float) -> None:
+        """Mark the failed runs as done whose model `ripieno track sync` has registered since."""
+        if abs(now_s - self._registrations_s) >= REGISTRATIONS_S:
+            self._registrations_s = now_s
+            for entry in self._queue.list_failed(NOT_REGISTERED):
+                if not entry.damage and self._engines.end(entry).outcome == "done":
+                    self._set_status(entry, now_s, Status.DONE)
+
+    def refresh(self, entry: Entry, now_s: float, explain_unschedulable: Callable[[Entry, float], str]) -> Entry:
+        """Refresh an entry, so that an error affects only its run."""
+        try:
+            refreshed = self._refresh_entry(entry, now_s, explain_unschedulable)
+        except QueueUnusable:
+            raise
+        except Exception as error:
+            if has_allocation(entry):
+                if now_s - self._unchecked_s.setdefault(entry.run, now_s) < UNCHECKED_S:
+                    return entry
+                with suppress(Exception):
+                    self._engines.stop(entry)
+            refreshed = self._fail_on_error(entry, now_s, error)
+        self._unchecked_s.pop(entry.run, None)
+        return refreshed
+
+    def _fail_on_error(self, entry: Entry, now_s: float, error: Exception) -> Entry:
+        prometheus_metrics.PASS_ERRORS.inc()
+        _log.exception("run_error", run=entry.run)
+        why = entry.damage or f"the controller cannot manage this run: {type(error).__name__}: {error}"
+        return self._set_status(entry, now_s, Status.FAILED, why=why)
+
+    def _refresh_entry(self, entry: Entry, now_s: float, explain_unschedulable: Callable[[Entry, float], str]) -> Entry:
+        """Update an entry from the state of its engine and return it."""
+        if entry.status in (Status.WAITING, Status.PAUSED):
+            if entry.damage:
+                return self._set_status(entry, now_s, Status.FAILED, why=entry.damage)
+            status = IDLE_STATUS[entry.wish]
+            if status is Status.WAITING and not has_allocation(entry) and (why := explain_unschedulable(entry, now_s)):
+                return self._set_status(entry, now_s, Status.FAILED, why=why)
+            return entry if entry.status is status else self._set_status(entry, now_s, status, deaths=0)
+        if entry.pid == UNKNOWN_PID:
+            return self._start_engine(entry, now_s)
+        if self._engines.alive(entry):
+            if entry.status is Status.STOPPING:
+                self._heartbeats.stop(entry.run)  # reaches an engine on another machine too
+                if now_s - entry.since_s > STOP_GRACE_S:
+                    return self._kill(entry)
+            if entry.wish is not DesiredState.RUN and entry.status is Status.RUNNING:
+                return self.stop(entry, now_s)
+            if entry.status is Status.RUNNING and (why := self._explain_overtime(entry, now_s)):
+                return self.stop(entry, now_s, why=why)
+            return entry
+        outcome, reason = self._engines.end(entry)
+        if outcome == "done":
+            self._nodes.record_success(entry.placement.nodes, entry.run, COMMAND, now_s)
+        if outcome in ("done", "failed"):
+            return self._set_status(entry, now_s, Status(outcome), why=reason)
+        if entry.wish is DesiredState.RUN and (why := self._explain_overtime(entry, now_s)):
+            return self._set_status(
+                entry, now_s, Status.FAILED, why=f"{why}; `ripieno resume {entry.run}` continues it"
+            )
+        if why := _explain_no_requeue(entry, outcome, reason):
+            return self._set_status(entry, now_s, Status.FAILED, why=why)
+        if outcome or entry.wish is not DesiredState.RUN or entry.status is Status.STOPPING:
+            return self._set_status(entry, now_s, IDLE_STATUS[entry.wish], deaths=0)
+        return self._handle_engine_death(entry, now_s, reason)
+
+    def _explain_overtime(self, entry: Entry, now_s: float) -> str:
+        """Return the time limit that a run with an allocation has reached, or ""."""
+        ran_h = (entry.ran_s + now_s - entry.changed_s) / 3600
+        for name, limit_h in (
+            ("schedule.max_run_h", entry.get_schedule("max_run_h")),
+            (f"max_run_h of {entry.account}", self.limits.get(entry.account).max_run_h),
+        ):
+            if limit_h is not None and ran_h >= limit_h:
+                return f"reached its time limit of {limit_h:g} h ({name})"
+        return ""
+
+    def _handle_engine_death(self, entry: Entry, now_s: float, last_error: str) -> Entry:
+        """Requeue or fail a run whose engine died. Deferred while the cluster is unreachable."""
+        if self.unavailable:
+            return entry
+        prometheus_metrics.ENGINE_DEATHS.inc()
+        deaths = entry.deaths + 1 if now_s - entry.since_s < HEALTHY_S else 1
+        last_output = f"last output: {last_error}"
+        if deaths > entry.retries:
+            times = "once" if deaths == 1 else f"{deaths} times"
+            return self._set_status(
+                entry, now_s, Status.FAILED, why=f"the run's main process died {times}; {last_output}"
+            )
+        why = f"the run's main process died and will be restarted; {last_output}"
+        return self._set_status(entry, now_s, Status.WAITING, deaths=deaths, why=why)
+
+    def stop(self, entry: Entry, now_s: float, why: str = "", **values: float) -> Entry:
+        """Ask a run's engine to stop. The run holds its resources until it exits."""
+        try:
+            self._engines.stop(entry)
+        except Exception:  # the reply to the next heartbeat stops the engine too
+            _log.exception("run_error", run=entry.run)
+        return self._set_status(entry, now_s, Status.STOPPING, why=why, **values)
+
+    def _kill(self, entry: Entry) -> Entry:
+        """Kill an engine that did not stop in time. The run holds its resources until the engine is gone."""
+        self._engines.kill(entry)
+        why = f"the run's main process did not stop within {STOP_GRACE_S / 60:g} minutes and is being killed"
+        if entry.why == why:
+            return entry
+        _log.warning("run_killed", run=entry.run, why=why)
+        return self.update(entry, why=why)
+
+    def take_back(self, entry: Entry, now_s: float) -> Entry:
+        """Stop a run that has not got its workers, and charge it nothing."""
+        return self.stop(structs.replace(entry, workers=0), now_s, TAKEN_BACK, workers=0)
+
+    def start(self, entry: Entry, part: str, placement: Placement, now_s: float) -> Entry:
+        """Record the allocation, then start the engine, so that a crash in between does not lose the run."""
+        if not entry.changed_s:
+            prometheus_metrics.WAIT.observe(now_s - entry.submitted_s)
+        entry = self._set_status(
+            entry,
+            now_s,
+            Status.RUNNING,
+            pid=UNKNOWN_PID,
+            workers=placement.workers,
+            part=part,
+            placement=placement,
+            changed_s=now_s,
+            waited_s=entry.waited_s + now_s - entry.since_s,
+        )
+        return self._start_engine(entry, now_s)
+
+    def _start_engine(self, entry: Entry, now_s: float) -> Entry:
+        self._heartbeats.reset(entry.run)
+        try:
+            pid, created_s = self._engines.start(entry, self._make_grant(entry.placement))
+        except OSError as error:
+            return self._handle_engine_death(entry, now_s, str(error))
+        except QueueUnusable:
+            raise
+        except Exception as error:
+            return self._fail_on_error(entry, now_s, error)
+        self._queue.change(entry.run, pid=pid, born_s=created_s)
+        return structs.replace(entry, pid=pid, born_s=created_s)
+
+    def set_placement(self, entry: Entry, placement: Placement, now_s: float) -> Entry:
+        """Change a run's slots. It is charged for the workers that it gives up until its engine has confirmed that."""
+        workers = max(entry.workers, placement.workers) if placement.releasing else placement.workers
+        if workers == entry.workers:
+            return self.update(entry, placement=placement)
+        return self.update(entry, placement=placement, workers=workers, **_accrue_usage(entry, now_s))
+
+    def send_order(self, entry: Entry) -> None:
+        """Have the replies to a run's heartbeats carry its stored placement."""
+        workers = max(entry.least, entry.placement.workers) if entry.least < entry.most else 0
+        self._heartbeats.order(entry.run, workers, entry.placement.serial, self._make_grant(entry.placement))
+
+    def _make_grant(self, placement: Placement) -> Grant | None:
+        if self._nodes.is_local or (shape := placement.shape) is None:
+            return None
+        present = self._nodes.present
+        ids = [(present[slot.node].seen.id, slot.is_aggregator) for slot in placement.slots if slot.node in present]
+        bundles = [ray_id for ray_id, is_aggregator in ids if not is_aggregator]
+        aggregators = [ray_id for ray_id, is_aggregator in ids if is_aggregator or not shape.aggregator_cpu]
+        bundle = ResourceRequest(shape.cpu / UNITS, shape.gpu / UNITS, {}, shape.memory / UNITS)
+        return Grant(placement.serial, bundle, bundles, next(iter(aggregators), ""))
+
+    def report_hang(self, entry: Entry, alert: str, now_s: float) -> Entry:
+        """Show and send the notice that a run's command seems to hang. An empty notice ends that."""
+        hung = structs.replace(entry, why=sanitize_text(alert, 2 * MAX_REASON_CHARS))
+        notifications = build_notifications(hung, self.limits.policy.webhooks, hung_s=now_s) if alert else ()
+        self._queue.change(entry.run, *notifications, why=hung.why)
+        return hung
+
+    def _set_status(self, entry: Entry, now_s: float, status: Status, why: str = "", **values: object) -> Entry:
+        if not has_allocation(structs.replace(entry, status=status, **values)):
+            values["placement"] = NO_PLACEMENT
+        elif status is Status.WAITING:  # its engine has died, and its workers with it
+            values["placement"] = structs.replace(entry.placement, releasing=())
+            values["workers"] = entry.placement.workers
+        why = sanitize_text(why, 2 * MAX_REASON_CHARS)
+        record_queue_status(self._queue.state / entry.run, status, why)
+        changed = self.update(entry, status=status, why=why, since_s=now_s, **{**_accrue_usage(entry, now_s), **values})
+        if status in FINISHED_STATUSES:
+            prometheus_metrics.ENDED.labels(status.value).inc()
+        _log.info(f"run_{status}", run=entry.run, **({"why": why} if why else {}))
+        return changed
+
+    def update(self, entry: Entry, **values: object) -> Entry:
+        """Store an entry's changes together with the usage and the notifications that they cause."""
+        changed = structs.replace(entry, **values)
+        usage_records = [build_usage_record(entry, changed.changed_s)] if changed.served_s > entry.served_s else []
+        if changed.status in FINISHED_STATUSES:
+            usage_records += build_notifications(changed, self.limits.policy.webhooks)
+        self._queue.change(entry.run, *usage_records, **values)
+        return changed
+
+
+def _explain_no_requeue(entry: Entry, outcome: str, last_error: str) -> str:
+    """Return why a run whose engine has exited early must not start again by itself, or ""."""
+    was_stopped_by_user = entry.wish is not DesiredState.RUN or (entry.status is Status.STOPPING and not entry.why)
+    if entry.get_schedule("requeue") is not False or was_stopped_by_user or entry.why == TAKEN_BACK:
+        return ""
+    if entry.status is Status.STOPPING:
+        cause = entry.why
+    elif outcome:
+        cause = f"interrupted by a signal or a lost node; see `ripieno logs {entry.run}`"
+    else:
+        cause = f"the run's main process died; last output: {last_error}"
+    return f"{cause}. It is not requeued, as schedule.requeue is false; `ripieno resume {entry.run}` starts it again"
+
+
+def _accrue_usage(entry: Entry, now_s: float) -> dict[str, float]:
+    """Return the usage fields brought up to date, before an allocation changes."""
+    if not has_allocation(entry):
+        return {}
+    if not (size := entry.amount(entry.workers)):
+        return {"changed_s": now_s}
+    served_s = entry.served_s + size * (now_s - entry.changed_s)
+    long_s = entry.long_s or (now_s - (served_s - LONG_GPU_S) / size if served_s >= LONG_GPU_S else 0.0)
+    return {"served_s": served_s, "changed_s": now_s, "long_s": long_s, "ran_s": entry.ran_s + now_s - entry.changed_s}
+
+
+def get_restart_time_s(entry: Entry) -> float:
+    return entry.since_s + RESTART_DELAY_S * 2 ** (entry.deaths - 1) if entry.deaths else 0.0

@@ -1,0 +1,198 @@
+"""The scheduling decision, which the controller, its simulator and the benchmarks all call."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+
+from msgspec import structs
+
+from ripieno.orchestrator.scheduling.cluster_model import Cluster, Plan, Run, Shape
+from ripieno.orchestrator.scheduling.draft_plan import DraftPlan, order_like, subtract_slots
+from ripieno.orchestrator.scheduling.policy_interface import Policy
+from ripieno.orchestrator.scheduling.pool_scheduling import PoolScheduler
+from ripieno.orchestrator.scheduling.victim_selection import iter_victims, sort_by_dispensability
+
+
+def decide(cluster: Cluster, policy: Policy) -> Plan:
+    """Decide which runs are on which nodes from now on. The same arguments always give the same plan.
+
+    No node is overbooked, and no run starts or grows beyond its user's quota. A run starts only if its fewest workers
+    fit. A run loses a slot to make space only if another run takes that space.
+
+    Args:
+        cluster: The nodes, the runs and the limits.
+        policy: Decides how much of its node pool each run gets.
+    """
+    draft = DraftPlan(cluster)
+    _relieve_overbooked_nodes(draft)
+    for run in reversed(sort_by_dispensability([run for run in cluster.runs if run.has_lost_slots or run.unwanted])):
+        if run.slots and not draft.get_slots(run):  # preempted for a run before it
+            continue
+        if run.has_lost_slots:
+            _replace_lost_slots(draft, run, policy)
+        else:
+            _exchange_unwanted_slots(draft, run)
+    by_pool = _choose_pools(draft)
+    for pool in sorted(by_pool, key=lambda pool: (not by_pool[pool][0].shape.gpu, pool)):  # GPU runs take CPUs first
+        if runs := _select_runs(draft, pool, by_pool[pool]):
+            quotas = _count_quotas_left(draft, bool(runs[0].shape.gpu), outside=pool)
+            PoolScheduler(draft, pool, runs, policy, quotas).schedule()
+        _restore_displaced_runs(draft)
+    for run, before in draft.list_changed(0):
+        if before and (slots := draft.get_slots(run)):
+            draft.plan.slots[run.id] = order_like(before, slots)
+    for run, nodes in draft.reservations.values():
+        if not draft.get_slots(run):
+            draft.plan.reserved[run.id] = sorted(nodes)
+    return draft.plan
+
+
+def _relieve_overbooked_nodes(draft: DraftPlan) -> None:
+    """Shrink runs, and then stop runs, on the nodes that have become too small for them."""
+    nodes = draft.free.nodes
+    overbooked = {name for name, free in nodes.items() if free.cpu < 0 or free.gpu < 0 or free.memory < 0}
+    if not overbooked:
+        return
+    runs = [run for run in draft.holders if any(slot.node in overbooked for slot in run.slots)]
+    runs = sort_by_dispensability(runs)[::-1]
+    for run in runs:
+        draft.shrink(run, 0)
+    for run in runs:
+        draft.restore(run, run.slots, min(run.counts[0], run.shape.count_workers(run.slots)))
+    for run in runs:
+        if draft.get_slots(run):
+            draft.restore(run, run.slots, run.shape.count_workers(run.slots))
+        else:
+            draft.plan.stranded.append(run.id)
+
+
+def _replace_lost_slots(draft: DraftPlan, run: Run, policy: Policy) -> None:
+    """Bring a started run back to its smallest count, or let it go on with fewer workers, or stop it."""
+    pool = run.pools[0]
+    workers = _limit_to_quota(draft, run, run.counts[0])
+    is_repaired = workers == run.counts[0] and (
+        draft.grow(run, pool, workers, workers) or draft.preempt_for(run, pool, iter_victims(draft, run, policy))
+    )
+    if is_repaired or draft.grow(run, pool, workers, run.fewest or run.counts[0]):
+        draft.round_down(run)
+    else:
+        draft.shrink(run, 0)
+        draft.plan.stranded.append(run.id)
+
+
+def _exchange_unwanted_slots(draft: DraftPlan, run: Run) -> None:
+    mark = draft.mark()
+    workers = draft.count_workers(run)
+    draft.replace(run, subtract_slots(draft.get_slots(run), run.unwanted))
+    elsewhere = structs.replace(run, excluded=run.excluded | {slot.node for slot in run.unwanted})
+    if not draft.grow(elsewhere, run.pools[0], workers, workers):
+        draft.undo(mark)
+
+
+def _restore_displaced_runs(draft: DraftPlan) -> None:
+    """Give the runs that were shrunk or preempted to make space those slots back that no other run has taken."""
+    nodes = draft.free.nodes
+    displaced = [
+        run
+        for run, _ in draft.list_changed(0)
+        if len(draft.get_slots(run)) < len(run.slots)
+        and run.id not in draft.dismissed
+        and run.id not in draft.plan.stranded
+        and any(nodes[slot.node].count_bundles(run.shape) for slot in run.slots)
+    ]
+    for run in reversed(sort_by_dispensability(displaced)):
+        workers = _limit_to_quota(draft, run, run.shape.count_workers(run.slots))
+        if workers >= run.counts[0]:
+            draft.restore(run, run.slots, max(count for count in run.counts if count <= workers))
+
+
+def _limit_to_quota(draft: DraftPlan, run: Run, workers: int) -> int:
+    """Return the most workers up to `workers` to which a run may grow."""
+    if (left := _count_quotas_left(draft, bool(run.shape.gpu)).get(run.user)) is not None:
+        allowed = max(0, left) + run.shape.count_units(draft.count_workers(run))
+        while run.shape.count_units(workers) > allowed:
+            workers -= 1
+    return workers
+
+
+def _choose_pools(draft: DraftPlan) -> Mapping[str, Sequence[Run]]:
+    """Return each pool's runs in arrival order."""
+    runs = draft.cluster.runs
+    if flexible := [run for run in runs if len(run.pools) > 1 and not (run.slots or run.has_lost_slots)]:
+        _assign_flexible_runs(draft, flexible)
+    chosen = draft.plan.pools
+    by_pool = defaultdict[str, list[Run]](list)
+    for run in runs:
+        by_pool[chosen[run.id] if run.id in chosen else run.pools[0]].append(run)
+    return by_pool
+
+
+def _assign_flexible_runs(draft: DraftPlan, runs: Sequence[Run]) -> None:
+    """Choose a pool for each waiting run that can use several. Runs with fewer options choose first.
+
+    A run prefers a pool in which it fits now, then one in which it could fit, then one that may grow enough, and then
+    the one with the largest fraction left.
+    """
+    sizes = Counter[str]()
+    left = Counter[str]()
+    for free in draft.free.nodes.values():
+        if not free.node.is_cordoned:
+            sizes.update({free.node.cpu_pool: free.node.cpu, free.node.gpu_pool: free.node.gpu})
+            left.update({free.node.cpu_pool: free.cpu, free.node.gpu_pool: free.count_units(of_gpus=True)})
+    for run in draft.cluster.runs:
+        if len(run.pools) == 1 and not run.slots:
+            left[run.pools[0]] -= run.shape.count_units(run.counts[0])
+    fitting: dict[tuple[Shape, str, frozenset[str]], int] = {}
+
+    def rate_pool(run: Run, pool: str) -> tuple[bool, bool, bool, float]:
+        key = run.shape, pool, draft.list_barred(run)
+        if key not in fitting:
+            fitting[key] = draft.free.count_workers(*key)
+        units = run.shape.count_units(run.counts[0])
+        return (
+            fitting[key] >= run.counts[0],
+            draft.count_possible(*key) >= run.counts[0],
+            max(sizes[pool], draft.cluster.max_sizes.get(pool, 0)) >= units,
+            (left[pool] - units) / max(1, sizes[pool]),
+        )
+
+    for run in sorted(runs, key=lambda run: len(run.pools)):
+        ratings = {pool: rate_pool(run, pool) for pool in run.pools}
+        pool = max(ratings, key=ratings.__getitem__)
+        draft.plan.pools[run.id] = pool
+        left[pool] -= run.shape.count_units(run.counts[0])
+
+
+def _select_runs(draft: DraftPlan, pool: str, runs: Sequence[Run]) -> list[Run]:
+    """Return the runs that the policy decides about. One with fewer workers than it asked for is rigid at that size."""
+    held = draft.plan.slots
+    selected = []
+    for run in runs:
+        if run.has_lost_slots:
+            if workers := draft.count_workers(run):
+                selected.append(run if workers >= run.counts[0] else _fix_workers(run, workers))
+        elif run.slots:
+            if run.id in held:
+                selected.append(run)
+        elif (possible := draft.count_possible(run.shape, pool, run.excluded)) >= run.counts[0]:
+            selected.append(run)
+        elif 0 < run.fewest <= possible:
+            selected.append(_fix_workers(run, possible))
+        else:
+            draft.plan.obstacles[run.id] = "too_large"
+    return selected
+
+
+def _fix_workers(run: Run, workers: int) -> Run:
+    return structs.replace(run, counts=(workers,), speeds=run.speeds[:1])
+
+
+def _count_quotas_left(draft: DraftPlan, of_gpus: bool, outside: str = "") -> Mapping[str, int]:
+    """Return each user's quota minus what their runs hold, except in the pool `outside`."""
+    left = dict(draft.cluster.gpu_quotas if of_gpus else draft.cluster.cpu_quotas)
+    if left:
+        for run in draft.cluster.runs:
+            if run.user in left and bool(run.shape.gpu) == of_gpus and draft.plan.get_pool(run) != outside:
+                left[run.user] -= run.shape.count_units(draft.count_workers(run))
+    return left

@@ -1,0 +1,251 @@
+"""The decision for one node pool: the policy says how much each run gets, and those workers are placed on nodes.
+
+If a run cannot be placed, everything is undone and the policy decides again without it. So nothing is preempted for
+such a run, and it blocks no other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from math import gcd
+from typing import NamedTuple
+
+from msgspec import structs
+
+from ripieno.orchestrator.scheduling.cluster_model import UNITS, Run, Shape
+from ripieno.orchestrator.scheduling.draft_plan import DraftPlan
+from ripieno.orchestrator.scheduling.fair_share import apply_quotas, sort_by_precedence
+from ripieno.orchestrator.scheduling.policy_interface import Gpus, Job, Policy, State
+from ripieno.orchestrator.scheduling.victim_selection import iter_victims
+
+RESERVE_AFTER_S = 3600.0
+"""Waiting time after which nodes are emptied for a run whose turn has come, but which cannot be placed."""
+
+PATIENT_ROUNDS = 6
+"""Rounds after which the runs that do not fit into free resources are left out all at once, to bound the time."""
+
+
+class _Offer(NamedTuple):
+    """What a policy sees of runs with the same shape, counts and number of slots.
+
+    Attributes:
+        positions: For each size, its position in the run's counts.
+    """
+
+    sizes: Sequence[int]
+    positions: Sequence[int]
+    held: Gpus
+
+
+class _Misfits(NamedTuple):
+    """The runs that got no place in a round, and those that got fewer workers than the policy gave them."""
+
+    unplaced: list[Run]
+    short: list[Run]
+
+
+class PoolScheduler:
+    """Decides for the runs of one pool.
+
+    Args:
+        runs: Those that hold slots in the pool or could, in arrival order.
+        quotas: The most units in this pool by user.
+    """
+
+    def __init__(
+        self, draft: DraftPlan, pool: str, runs: Sequence[Run], policy: Policy, quotas: Mapping[str, int]
+    ) -> None:
+        self._draft = draft
+        self._pool = pool
+        self._policy = policy
+        self._runs = {run.id: run for run in runs}
+        self._unit = choose_unit(runs) if getattr(policy, "shares_gpus", False) else UNITS
+        self._quotas = {user: units // self._unit for user, units in quotas.items()}
+        self._jobs = make_jobs(runs, self._unit, draft.plan.slots)
+        of_gpus = bool(runs[0].shape.gpu)
+        free_units = sum(max(0, free.count_units(of_gpus)) for free in draft.free.list_open(pool))
+        self._capacity = free_units // self._unit + sum([job.held[0] for job in self._jobs if job.held])
+        self._starving: Run | None = None
+
+    def schedule(self) -> None:
+        """Change the draft. Each round but the last leaves out or limits a run, or begins a reservation."""
+        draft = self._draft
+        mark = draft.mark()
+        if reserving := [run for run in self._runs.values() if run.is_reserving and not run.slots]:
+            within_quota = {job.id for job in self._apply_quotas()}
+            self._reserve_for_one([run for run in reserving if run.id in within_quota])
+        rounds = 0
+        while True:
+            allowed = self._apply_quotas()
+            misfits = self._place(allowed)
+            if not (misfits.unplaced or misfits.short):
+                break
+            rounds += 1
+            reached = {run.id: self._count_size(run, draft.count_workers(run)) for run in misfits.short}
+            left_out = self._list_left_out(misfits.unplaced, is_patient=rounds < PATIENT_ROUNDS)
+            draft.undo(mark)
+            if self._reserve_for_one(misfits.unplaced):
+                continue
+            for name in left_out:
+                draft.plan.obstacles.setdefault(name, "no_place")
+            self._jobs = [job for job in self._jobs if job.id not in left_out]
+            self._jobs = [_limit_job(job, reached[job.id]) if job.id in reached else job for job in self._jobs]
+        if len(allowed) < len(self._jobs):
+            within_quota = {job.id for job in allowed}
+            draft.plan.obstacles.update((job.id, "quota") for job in self._jobs if job.id not in within_quota)
+
+    def _make_state(self, jobs: Sequence[Job]) -> State:
+        cluster = self._draft.cluster
+        return State(cluster.now_s, 1, self._capacity, jobs, cluster.shares, cluster.change_s)
+
+    def _apply_quotas(self) -> Sequence[Job]:
+        if not self._quotas:
+            return self._jobs
+        limited = [job for job in self._jobs if job.user in self._quotas]
+        order = sort_by_precedence(State(0.0, 1, self._capacity, limited))  # shares do not reorder one user's jobs
+        allowed = {job.id: job for job in apply_quotas(order, self._quotas)}
+        return [allowed.get(job.id, job) for job in self._jobs if job.id in allowed or job.user not in self._quotas]
+
+    def _place(self, allowed: Sequence[Job]) -> _Misfits:
+        """Ask the policy, and place what it grants."""
+        draft = self._draft
+        jobs = [job for job in allowed if job.sizes[0] <= self._capacity]
+        granted = self._policy.place(self._make_state(jobs)) if jobs else {}
+        changed = {job.id: job for job in jobs if granted.get(job.id, _NOTHING) != job.held}
+        targets = {name: self._count_granted(job, granted.get(name, _NOTHING)) for name, job in changed.items()}
+        shrunk = [self._runs[name] for name in targets if targets[name] < draft.count_workers(self._runs[name])]
+        grown = [self._runs[name] for name in granted if name in targets]
+        grown = [run for run in grown if targets[run.id] > draft.count_workers(run)]
+        for run in shrunk:
+            draft.shrink(run, targets[run.id])
+        misfits = self._grow_all(grown, targets, {(run.user, run.priority) for run in shrunk})
+        if not (misfits.unplaced or misfits.short) and shrunk:
+            unused = self._capacity - sum([gpus.get(0, 0) for gpus in granted.values()])
+            losses = {run.id: self._count_loss(changed[run.id], targets[run.id]) for run in shrunk}
+            draft.dismissed.update(name for name, loss in losses.items() if loss <= unused)
+        return misfits
+
+    def _grow_all(self, runs: Iterable[Run], targets: Mapping[str, int], yielding: set[tuple[str, int]]) -> _Misfits:
+        draft = self._draft
+        misfits = _Misfits([], [])
+        hopeless: set[Hashable] = set()
+        for run in sorted(runs, key=lambda run: (-run.priority, run is not self._starving)):
+            if hopeless and not draft.get_slots(run) and _classify(run) in hopeless:
+                misfits.unplaced.append(run)
+                continue
+            if run.slots and not draft.get_slots(run):  # preempted for a run before it
+                continue
+            is_placed = draft.grow(run, self._pool, targets[run.id], run.counts[0])
+            if not (is_placed or draft.preempt_for(run, self._pool, iter_victims(draft, run, self._policy, yielding))):
+                misfits.unplaced.append(run)
+                hopeless.add(_classify(run))
+            elif draft.count_workers(run) < targets[run.id]:
+                is_smaller = self._count_size(run, draft.count_workers(run)) < self._count_size(run, targets[run.id])
+                if is_smaller:
+                    misfits.short.append(run)
+            elif run.slots and run.shape.gathers:
+                draft.gather(run, self._pool)
+        return misfits
+
+    def _list_left_out(self, unplaced: Sequence[Run], *, is_patient: bool) -> set[str]:
+        """Return the waiting runs that are like one of `unplaced`, or all that do not fit if patience has run out."""
+        draft = self._draft
+        fits = dict.fromkeys(map(_classify, unplaced), False)
+        left_out = set()
+        for job in self._jobs:
+            if job.held or job.id in draft.plan.slots:
+                continue
+            run = self._runs[job.id]
+            kind = _classify(run)
+            if not is_patient and kind not in fits:
+                fits[kind] = draft.free.count_workers(run.shape, self._pool, draft.list_barred(run)) >= run.counts[0]
+            if not fits.get(kind, True):
+                left_out.add(run.id)
+        return left_out
+
+    def _reserve_for_one(self, runs: Sequence[Run]) -> bool:
+        """Begin to empty nodes for the most urgent of these runs, if it has waited long. Return whether it has."""
+        overdue = (run for run in runs if self._draft.cluster.now_s - run.since_s >= RESERVE_AFTER_S)
+        run = min(overdue, key=lambda run: (-run.priority, run.since_s), default=None)
+        if run is None or (self._starving is not None and self._starving.priority >= run.priority):
+            return False
+        self._starving = run
+        self._draft.reserve(run, self._pool)
+        return True
+
+    def _count_size(self, run: Run, workers: int) -> int:
+        return _count_size(run.shape, workers, self._unit)
+
+    def _count_loss(self, job: Job, workers: int) -> int:
+        return job.held[0] - self._count_size(self._runs[job.id], workers)
+
+    def _count_granted(self, job: Job, gpus: Gpus) -> int:
+        """Return the most workers that fit into what the policy gives a job."""
+        run = self._runs[job.id]
+        units = min(sum(gpus.values()), job.sizes[-1]) * self._unit
+        workers = 0
+        for count in run.counts:
+            if run.shape.count_units(count) > units:
+                break
+            workers = count
+        return workers
+
+
+_NOTHING: Gpus = {}
+
+
+def choose_unit(runs: Iterable[Run]) -> int:
+    """Return the largest part of a CPU or GPU of which all sizes are multiples."""
+    shapes = {run.shape for run in runs}
+    return gcd(UNITS, *(shape.count_units(workers) for shape in shapes for workers in (1, 2)))
+
+
+def make_jobs(runs: Iterable[Run], unit: int, slots: Mapping[str, Sequence[object]]) -> list[Job]:
+    """Describe runs with these slots to a policy. Sizes are rounded up to multiples of `unit`."""
+    offers: dict[tuple[Shape, tuple[int, ...], int], _Offer] = {}
+    jobs = []
+    for run in runs:
+        key = run.shape, run.counts, len(slots.get(run.id, ()))
+        sizes, positions, held = offers.get(key) or offers.setdefault(key, _make_offer(*key, unit))
+        speeds = run.speeds
+        if len(speeds) > len(sizes):
+            speeds = [speeds[position] for position in positions]
+        jobs.append(
+            Job(
+                run.id,
+                run.user,
+                run.arrived_s,
+                sizes,
+                speeds,
+                run.left,
+                held,
+                run.changed_s,
+                run.served_gpu_s,
+                run.long_s,
+                run.priority,
+                run.keeps,
+            )
+        )
+    return jobs
+
+
+def _make_offer(shape: Shape, counts: Sequence[int], slots: int, unit: int) -> _Offer:
+    positions = {_count_size(shape, count, unit): position for position, count in enumerate(counts)}
+    workers = (slots - bool(shape.aggregator_cpu)) // shape.hosts
+    held = {0: _count_size(shape, workers, unit)} if slots else {}
+    return _Offer(tuple(positions), tuple(positions.values()), held)
+
+
+def _count_size(shape: Shape, workers: int, unit: int) -> int:
+    return -(-shape.count_units(workers) // unit)
+
+
+def _limit_job(job: Job, size: int) -> Job:
+    """Remove a job's sizes above `size`, except its smallest."""
+    count = max(1, sum(offered <= size for offered in job.sizes))
+    return structs.replace(job, sizes=job.sizes[:count], speeds=job.speeds[:count])
+
+
+def _classify(run: Run) -> Hashable:
+    """Return a value that is equal for runs that fit in the same places and may preempt the same runs."""
+    return run.shape, run.counts[0], run.priority, run.user, run.excluded, run.avoided
