@@ -79,6 +79,7 @@ nav:
       - environment.md
       - scheduling.md
       - administration.md
+      - nodes.md
       - ray-jobs.md
       - autoscaling.md
       - storage.md

@@ -54,3 +54,11 @@ groups:
         annotations:
           summary: A run's MLflow metrics are over ten minutes behind
           description: Runs continue. Check the MLflow server. `ripieno track sync` uploads a finished run's missing metrics.
+
+      - alert: RipienoNodeIsCordoned
+        expr: count(ripieno_node_state{state="cordoned"}) > 0
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: A node is out of service
+          description: "`ripieno controller nodes` shows the reason. See \"Node health\" in the manual."

@@ -33,6 +33,9 @@ METRICS = {
     "ripieno_engine_deaths_total": [],
     "ripieno_preemptions_total": [],
     "ripieno_database_errors_total": [],
+    "ripieno_node_state": ["node", "state", "reason"],
+    "ripieno_node_speed": ["node"],
+    "ripieno_node_faults_total": ["kind"],
     **{name: ["run"] for name in RUN_GAUGES},
 }
 """The metrics that the controller exports, with their labels."""
@@ -103,6 +106,7 @@ def test_critical_alerts_fire_within_minutes(tmp_path: Path, alert: str, metric:
         ("RipienoDatabaseFails", "ripieno_database_errors_total", "50x40", "0+1x40"),
         ("RipienoEnginesDie", "ripieno_engine_deaths_total", "50x40", "0+1x40"),
         ("RipienoRunWaitsLong", "ripieno_oldest_wait_seconds", "0+60x40", "21600+60x40"),
+        ("RipienoNodeIsCordoned", 'ripieno_node_state{state="cordoned"}', "1x15 stale", "1x40"),
         ("RipienoMlflowFallsBehind", "ripieno_run_unrecorded_seconds", "30x40", "0+60x40"),
     ],
 )
