@@ -96,7 +96,8 @@ class Watcher(Protocol):
     """Receiver of a launcher's events. Called on the launcher's threads; must not block or raise.
 
     It may have a method `prepare_drain`, which is called when a member's node begins to drain. That returns a function
-    which says whether the members' state has been saved, so that they can move.
+    which says whether the members' state has been saved, so that they can move. A method `record_usage` gets samples
+    of the workers' hosts, and the seconds that they stand for.
     """
 
     def died(self, member: str, reason: str) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 
 import ray
 
+from ripieno.cluster.host_usage import HostSampler, HostUsage
 from ripieno.cluster.child_process_entry_points import prepend_sys_path
 from ripieno.cluster.forkserver import Child, ForkServer
 from ripieno.cluster.launchers.code_shipping import unpack_code
@@ -38,6 +39,7 @@ class Host:
     def __init__(self) -> None:
         self._stack = ExitStack()
         self._lock = Lock()
+        self._sampler = HostSampler()
         self._children: dict[str, Child | None] = {}  # by launch id; None: finished or cancelled
         self._environment = RunEnvironment()
 
@@ -100,6 +102,10 @@ class Host:
             if child := self._children.get(id_):
                 os.kill(child.pid, number)
 
+    @ray.method(concurrency_group="usage")  # type: ignore[untyped-decorator]  # a hung driver must not delay signals
+    def sample_usage(self, reserved_gpus: float) -> HostUsage:
+        return self._sampler.sample(reserved_gpus)
+
     def start_peer_host(
         self, fork_server: ForkServer, member: Member, path: Sequence[str], code: Mapping[str, Any]
     ) -> str:
@@ -116,7 +122,7 @@ def get_actor_class() -> Any:
 
     Creating it seeds Ray's generator of IDs. At import, that would give all children of a fork server the same IDs.
     """
-    return ray.remote(concurrency_groups={"signals": 1})(Host)
+    return ray.remote(concurrency_groups={"signals": 1, "usage": 1})(Host)
 
 
 def require_engine_reachable(address: str) -> None:

@@ -21,6 +21,7 @@ from typing import Any, TypeAlias
 import ray
 import structlog
 
+from ripieno.cluster.launchers.usage_sampling import UsageSampler
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.gpu_visibility import NO_GPUS, hides_unreserved_gpus
 from ripieno.cluster.launchers.launcher_interface import (
@@ -311,6 +312,7 @@ class RayLauncher:
 
     def _watch(self, watcher: Watcher) -> None:
         polled_s = -math.inf
+        sampler = UsageSampler()
         while not self._closing.is_set():
             _reenter_working_directory()
             if self._address is not None and time.monotonic() >= polled_s + DRAIN_POLL_S:
@@ -330,6 +332,10 @@ class RayLauncher:
                         self._handle_exit(call_ref, watcher)
                 self._rebalance(watcher)
                 self._run_due()
+            if record_usage := getattr(watcher, "record_usage", None):
+                samples, covered_s = sampler.poll(list(self._running.values()))
+                if samples:
+                    record_usage(samples, covered_s)
 
     def _report_hidden_gpus(self) -> None:
         """Warn if a run that reserved no GPU has started on a node with GPUs."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from msgspec import structs
-from sqlalchemy import Column, Double, Insert, Integer, MetaData, Table, case, func, insert, select
+from sqlalchemy import Column, Double, Insert, Integer, MetaData, Table, case, func, insert, select, update
 
 from ripieno.orchestrator.controller.admin_settings import AccountPolicy, TeamPolicy
 from ripieno.orchestrator.controller.database import SafeString
@@ -139,12 +139,14 @@ def build_usage_record(entry: Entry, now_s: float) -> Insert:
 
 
 def record_idle_gpus(queue: Queue, entry: Entry, idle_gpu_s: float, now_s: float) -> None:
-    """Record GPU-seconds that a run has just left idle. Raises QueueUnusable."""
-    gpus = entry.amount(entry.workers) or 1.0
+    """Add GPU-seconds that a run has left idle to its record for this hour. Raises QueueUnusable."""
+    start_s = now_s - now_s % 3600
     consumer = Consumer(entry.user, entry.account, IDLE_GPU)
-    period = {"start_s": now_s - idle_gpu_s / gpus, "end_s": now_s}
+    key = {"run": entry.run, **consumer._asdict(), "start_s": start_s, "end_s": start_s + 3600}
+    size = idle_gpu_s / 3600
     with queue.transaction() as connection:
-        connection.execute(insert(_TABLE).values(run=entry.run, size=gpus, **consumer._asdict(), **period))
+        if not connection.execute(update(_TABLE).filter_by(**key).values(size=_TABLE.c.size + size)).rowcount:
+            connection.execute(insert(_TABLE).values(**key, size=size))
 
 
 def sum_usage_h(queue: Queue, entries: Iterable[Entry], since_s: float, now_s: float) -> Mapping[Consumer, float]:

@@ -68,6 +68,7 @@ class _Heartbeat:
         self._pool: RemotePool | None = None
         self._unsent = pb.Progress()  # the fields that are sent once
         self._sent_speeds: object = None
+        self._collected_idle_s = 0.0
         self._gpus: dict[str, tuple[str, str]] = {}  # host and GPU ids, by connected worker
         self._metrics_s = 0.0  # run clock at the last metric update
         self._recorded_s: Callable[[], float] = lambda: inf  # run clock up to which MLflow has the metrics
@@ -157,6 +158,9 @@ class _Heartbeat:
         unsent.alerts.extend(_take_all(pool.alerts))
         del unsent.attempts[:-MAX_UNSENT]
         del unsent.alerts[:-MAX_UNSENT]
+        idle_gpu_s = pool.usage.idle_gpu_s
+        unsent.idle_gpu_s += idle_gpu_s - self._collected_idle_s
+        self._collected_idle_s = idle_gpu_s
         if (speeds := pool.node_speeds) is not self._sent_speeds:
             self._sent_speeds = speeds
             unsent.node_speeds.update(speeds)

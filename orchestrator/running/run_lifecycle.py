@@ -237,6 +237,8 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             restored, lost = (core, None) if core else restore_core(run, tracker)
             # the workers of a finished run still describe its model
             pool = None if restored.finished and not run.spec.task else _open_pool(run, hooks, executor, workers)
+            if tracker and isinstance(pool, RemotePool):
+                pool.usage.log_metrics = tracker.log_system_metrics
             device = _check_device(run, restored, executor) if resumed else ""
             if lost is not None:
                 recompute(lost, executor, find_live_refs(restored), "the previous engine")

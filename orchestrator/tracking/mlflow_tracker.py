@@ -6,6 +6,8 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from threading import Lock
+from collections.abc import Mapping
 
 from msgspec import structs
 
@@ -18,7 +20,7 @@ from ripieno.orchestrator.storage.run_lookup import format_sync_command
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS
 from ripieno.orchestrator.tracking.final_results_payload import FinalRecord, ModelFiles, save_final
-from ripieno.orchestrator.tracking.metrics_from_events import Entry, EntrySampler
+from ripieno.orchestrator.tracking.metrics_from_events import Entry, EntrySampler, Point
 from ripieno.orchestrator.tracking.mlflow_destination import Destination
 from ripieno.orchestrator.tracking.mlflow_writer_connection import (
     LOG,
@@ -28,9 +30,11 @@ from ripieno.orchestrator.tracking.mlflow_writer_connection import (
     Message,
     ModelReady,
     Report,
+    SystemMetrics,
     WriterConnection,
 )
-from ripieno.orchestrator.tracking.params_and_tags import read_queue_tags
+from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, read_queue_tags
+from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM
 from ripieno.orchestrator.tracking.run_id_file import load_identity, load_recorded_s
 
 MODEL_S = 10.0  # time allowed per model; 1 to 3 s on an idle machine
@@ -85,6 +89,8 @@ class Tracker:
         self._lost = 0  # dropped entries
         self._error = ""
         self._sync_options = ""
+        self._zero_ms = 0  # Unix time of the run's start
+        self._sending = Lock()
         self._link: WriterConnection | None = None
         try:
             self._link = WriterConnection(hello.folder / LOG, fork_server)
@@ -101,7 +107,9 @@ class Tracker:
         `folder` is the run's existing folder. After a resume, pass all event batches since `load_recorded_s` to
         `observe` again; MLflow ignores duplicates.
         """
-        return cls(_make_hello(started, folder, destination, catching_up=False), started.run, 0.0, fork_server)
+        tracker = cls(_make_hello(started, folder, destination, catching_up=False), started.run, 0.0, fork_server)
+        tracker._zero_ms = get_start_ms(started)
+        return tracker
 
     @classmethod
     def catch_up(
@@ -134,6 +142,12 @@ class Tracker:
             len(self._entries) >= HAND_OVER_ENTRIES or time.monotonic() - self._handed_over_s >= HAND_OVER_S
         ):
             self._hand_over()
+
+    def log_system_metrics(self, metrics: Mapping[str, float]) -> None:
+        """Log metrics on MLflow's system page, where steps are seconds. Any thread may call this before `finish`."""
+        now_ms = round(time.time() * 1000)
+        step = (now_ms - self._zero_ms) // 1000
+        self._offer(SystemMetrics([Point(SYSTEM + name, value, now_ms, step) for name, value in metrics.items()]))
 
     def send_model(self, model: ModelFiles) -> None:
         """Send the pending entries and the model, so that its slow export starts early."""
@@ -187,7 +201,8 @@ class Tracker:
 
     def _offer(self, message: Message) -> bool:
         try:
-            return self._link is not None and self._link.offer(message, self._patience_s)
+            with self._sending:
+                return self._link is not None and self._link.offer(message, self._patience_s)
         except Exception as error:  # a tracking failure must not fail the run
             self._error = f"some metrics could not be sent ({error!r})"
             return False

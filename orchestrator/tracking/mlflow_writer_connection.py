@@ -152,7 +152,7 @@ class Entries(msgspec.Struct, frozen=True, tag=True):
 
 
 class SystemMetrics(msgspec.Struct, frozen=True, tag=True):
-    """System metrics sampled by the writer itself."""
+    """System metrics of the workers, or of the engine's host, which the writer samples itself."""
 
     points: list[Point]
 

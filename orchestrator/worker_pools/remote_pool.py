@@ -14,6 +14,7 @@ from time import monotonic
 
 import structlog
 
+from ripieno.orchestrator.worker_pools.worker_usage import WorkerUsage
 from ripieno.cluster.launchers import NODE_ANSWER_S, Launcher, Member, is_self_inflicted
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.text_sanitizing import MAX_MESSAGE_CHARS, MAX_REASON_CHARS, sanitize_text
@@ -115,6 +116,7 @@ class RemotePool:
         attempts: See `GpuRetirement`.
         alerts: Notices of a hung command, and "" when it is no longer silent. Another thread may take them.
         hang_detector: Watches the run's command, if it is set.
+        usage: The use of the workers' hosts and GPUs, which the launcher passes to `record_usage`.
         exports: Stores the outputs of exports, on a background thread.
         recover: Recomputes optimizer state that was lost with the aggregator. One on another host uploads that state
             only for a snapshot.
@@ -159,6 +161,8 @@ class RemotePool:
         self._silence = SilenceDetector(get_silence_limit_s(heartbeat_s), 5 * heartbeat_s)
         self._members: set[str] = set()  # members of a collective exchange, which send heartbeats more often
         self._next_check_s = 0.0
+        self.usage = WorkerUsage()
+        self.record_usage = self.usage.record
         self.exports = ExportStorage()
         self._values = SharedFolder(folder, create=False)
         self._launcher = launcher

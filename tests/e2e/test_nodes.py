@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 import ray
+from mlflow import MlflowClient
 from ray.util.placement_group import placement_group
 
 from ripieno import Client
@@ -56,6 +57,21 @@ class Held(Task):
             time.sleep(0.3)
         return super().loss(model, batch)
 """
+NVML = """
+from types import SimpleNamespace
+
+NVMLError = OSError
+nvmlInit = nvmlDeviceGetHandleByIndex = int
+
+
+def nvmlDeviceGetMemoryInfo(gpu):
+    return SimpleNamespace(used=2_000_000_000, total=8_000_000_000)
+
+
+def nvmlDeviceGetUtilizationRates(gpu):
+    return SimpleNamespace(gpu=[90, 0, 7][gpu])
+"""
+"""A stand-in for NVIDIA's bindings, which need a GPU."""
 
 
 class Team:
@@ -83,8 +99,7 @@ class Team:
     def submit(self, name, script="", gpu=1, **spec):
         work = {"command": {"args": ["sh", "-c", script], "retries": 0}} if script else {}
         common = {"resources": {"per_worker": {"gpu": gpu}}, "tracking": {"enabled": False}}
-        (file := Path(f"{name}.json")).write_text(json.dumps({**work, **common, "times": {"heartbeat_s": 10}, **spec}))
-        return self.client.submit(file, name=name)
+        return self.client.submit({**work, **common, "times": {"heartbeat_s": 10}, **spec}, name=name)
 
     def finish(self, *names):
         Path("finish").touch()
@@ -104,6 +119,7 @@ def start_team(folder, gpus, *options):
     with start_ray_cluster(cpus=0) as cluster, chdir(folder), ExitStack() as stack:
         Path("node_work.py").write_text(CODE)
         stack.callback(sys.modules.pop, "node_work", None)
+        stack.enter_context(pytest.MonkeyPatch.context()).syspath_prepend(folder)
         team = Team(cluster, stack, options)
         for number, count in enumerate(gpus):
             team.add_node(f"n{number}", count)
@@ -150,6 +166,24 @@ def test_commands_start_on_their_nodes_and_leave_a_faulty_or_drained_one(tmp_pat
         assert ripieno("controller", "drain", "n1")[0] == 0
         eventually(lambda: read_tries("first")[2:] == read_tries("second")[1:] == ["n2"])
         assert [run.evictions for run in team.finish("first", "second")] == [0, 0]
+
+
+def test_mlflow_gets_the_use_of_the_reserved_gpus_and_usage_shows_the_idle_ones(tmp_path, monkeypatch):
+    with start_team(tmp_path, []) as team:
+        (stand_in := tmp_path / "stand_in").mkdir()
+        (stand_in / "pynvml.py").write_text(NVML)
+        (stand_in / "sitecustomize.py").write_text("import pynvml")
+        with monkeypatch.context() as patch:
+            patch.setenv("PYTHONPATH", str(stand_in), prepend=os.pathsep)
+            team.add_node("n0", 3)
+        team.submit("run", HOLD, gpu=2, tracking={})
+        eventually(lambda: any(row.idle_gpu_hours for row in team.client.usage()))
+        (run,) = team.finish("run")
+        (usage,) = team.client.usage()
+        assert 0 < usage.idle_gpu_hours <= usage.gpu_hours / 2
+    metrics = MlflowClient(run.outcome.tracking_uri).get_run(run.outcome.mlflow_run_id).data.metrics
+    assert [metrics[f"system/workers/gpu_utilization_percentage_{end}"] for end in ("min", "mean", "max")] == [0, 45, 90]
+    assert metrics["system/workers/gpu_memory_usage_percentage_max"] == 25
 
 
 @pytest.mark.soak

@@ -1,0 +1,84 @@
+"""Samples of a host's CPU and memory use, and of the GPUs that this process may see."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
+from typing import Any, NamedTuple
+
+import psutil
+
+
+class GpuUsage(NamedTuple):
+    """One GPU, by its entry in CUDA_VISIBLE_DEVICES. `busy_percent` is the share of the time in which a kernel ran."""
+
+    id: str
+    busy_percent: float
+    memory_bytes: int
+    memory_percent: float
+
+
+class HostUsage(NamedTuple):
+    """A sample of one host.
+
+    Attributes:
+        cpu_percent: The mean since the previous sample in this process, or None in the first.
+        gpu_share: The part of each GPU that the sampled worker has reserved.
+    """
+
+    host: str
+    cpu_percent: float | None
+    memory_bytes: int
+    memory_percent: float
+    gpus: Sequence[GpuUsage] = ()
+    gpu_share: float = 0.0
+
+
+class HostSampler:
+    """Use it from one thread, because psutil measures CPU use between one thread's calls."""
+
+    def __init__(self) -> None:
+        self._has_sampled = False
+
+    def sample(self, reserved_gpus: float) -> HostUsage:
+        cpu_percent = psutil.cpu_percent()
+        memory = psutil.virtual_memory()
+        is_first = not self._has_sampled
+        self._has_sampled = True
+        return HostUsage(
+            socket.gethostname(),
+            None if is_first else cpu_percent,
+            memory.total - memory.available,
+            memory.percent,
+            _sample_gpus() if reserved_gpus else (),
+            min(1.0, reserved_gpus),
+        )
+
+
+def _sample_gpus() -> Sequence[GpuUsage]:
+    """Sample the visible GPUs. One that NVML cannot read, such as a MIG instance, is left out."""
+    if (nvml := _load_nvml()) is None:
+        return ()
+    samples = []
+    for gpu in filter(None, os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")):
+        with suppress(nvml.NVMLError):
+            handle = nvml.nvmlDeviceGetHandleByIndex(int(gpu)) if gpu.isdecimal() else nvml.nvmlDeviceGetHandleByUUID(gpu)
+            memory = nvml.nvmlDeviceGetMemoryInfo(handle)
+            busy_percent = nvml.nvmlDeviceGetUtilizationRates(handle).gpu
+            samples.append(GpuUsage(gpu, busy_percent, memory.used, 100 * memory.used / max(1, memory.total)))
+    return samples
+
+
+@cache
+def _load_nvml() -> Any:
+    """Return NVIDIA's bindings, or None without them or without a driver."""
+    with suppress(ImportError):
+        import pynvml
+
+        with suppress(pynvml.NVMLError):
+            pynvml.nvmlInit()
+            return pynvml
+    return None
