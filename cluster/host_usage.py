@@ -65,7 +65,9 @@ def _sample_gpus() -> Sequence[GpuUsage]:
     samples = []
     for gpu in filter(None, os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")):
         with suppress(nvml.NVMLError):
-            handle = nvml.nvmlDeviceGetHandleByIndex(int(gpu)) if gpu.isdecimal() else nvml.nvmlDeviceGetHandleByUUID(gpu)
+            handle = (
+                nvml.nvmlDeviceGetHandleByIndex(int(gpu)) if gpu.isdecimal() else nvml.nvmlDeviceGetHandleByUUID(gpu)
+            )
             memory = nvml.nvmlDeviceGetMemoryInfo(handle)
             busy_percent = nvml.nvmlDeviceGetUtilizationRates(handle).gpu
             samples.append(GpuUsage(gpu, busy_percent, memory.used, 100 * memory.used / max(1, memory.total)))

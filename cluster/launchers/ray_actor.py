@@ -16,9 +16,9 @@ from typing import Any
 
 import ray
 
-from ripieno.cluster.host_usage import HostSampler, HostUsage
 from ripieno.cluster.child_process_entry_points import prepend_sys_path
 from ripieno.cluster.forkserver import Child, ForkServer
+from ripieno.cluster.host_usage import HostSampler, HostUsage
 from ripieno.cluster.launchers.code_shipping import unpack_code
 from ripieno.cluster.launchers.errors import EngineUnreachable
 from ripieno.cluster.launchers.launcher_interface import Member

@@ -21,7 +21,6 @@ from typing import Any, TypeAlias
 import ray
 import structlog
 
-from ripieno.cluster.launchers.usage_sampling import UsageSampler
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.gpu_visibility import NO_GPUS, hides_unreserved_gpus
 from ripieno.cluster.launchers.launcher_interface import (
@@ -46,6 +45,7 @@ from ripieno.cluster.launchers.ray_reservations_and_actors import (
     Reservation,
     Unreserved,
 )
+from ripieno.cluster.launchers.usage_sampling import UsageSampler
 from ripieno.cluster.runtime_environment import RunEnvironment
 
 READY_S = 60.0

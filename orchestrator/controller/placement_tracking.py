@@ -64,6 +64,8 @@ class PlacementTracker:
                 entry = self._follow_engine(entry, now_s)
                 for move in moves.get(entry.run, ()):
                     entry = self._handle_move(entry, move, now_s)
+                if self._must_stop_to_leave(entry):
+                    entry = self._runs.stop(entry, now_s, "its node is being drained")
             updated.append(entry)
         return self._requeue_blocked(updated, reserved, now_s)
 
@@ -82,7 +84,7 @@ class PlacementTracker:
                 shape = make_shape(entry, list_node_sizes(self._nodes))
                 slots = _infer_slots(shape, reserved, entry.workers)
             return self._runs.update(entry, placement=Placement(shape, slots, is_placed=True))
-        is_settled = placement.is_placed and not placement.releasing and now_s >= entry.changed_s + SETTLE_S
+        is_settled = not placement.releasing and now_s >= entry.changed_s + SETTLE_S
         if not is_settled or reserved.keys() <= {slot.node for slot in placement.slots} or self._nodes.is_local:
             return entry
         latest = self._heartbeats.latest(entry.run)
@@ -90,7 +92,7 @@ class PlacementTracker:
         if len(slots) != len(placement.slots) or (latest is not None and latest.grant_serial == placement.serial):
             return entry
         adopted = structs.replace(placement, slots=order_like(placement.slots, slots), serial=placement.serial + 1)
-        return self._runs.update(entry, placement=adopted)
+        return self._runs.update(entry, placement=structs.replace(adopted, is_placed=True))
 
     def _follow_engine(self, entry: Entry, now_s: float) -> Entry:
         """Note that the engine has got its first workers, or has left the slots that it was asked to give up."""
@@ -101,6 +103,14 @@ class PlacementTracker:
             self._released_s[entry.run] = now_s
             entry = self._runs.set_placement(entry, structs.replace(entry.placement, releasing=()), now_s)
         return entry
+
+    def _must_stop_to_leave(self, entry: Entry) -> bool:
+        """Return whether a run is on a draining node, and has an engine that follows no grant."""
+        latest = self._heartbeats.latest(entry.run)
+        if latest is None or latest.HasField("grant_serial"):
+            return False
+        present = self._nodes.present
+        return any(present[name].status.state == "draining" for name in entry.placement.nodes if name in present)
 
     def _handle_move(self, entry: Entry, move: pb.MoveRequest, now_s: float) -> Entry:
         """Give up the slot of a process that must leave its node. A new serial tells the engine that it was heard."""

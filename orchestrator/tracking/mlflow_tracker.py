@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Lock
-from collections.abc import Mapping
 
 from msgspec import structs
 
@@ -33,8 +33,8 @@ from ripieno.orchestrator.tracking.mlflow_writer_connection import (
     SystemMetrics,
     WriterConnection,
 )
-from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, read_queue_tags
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM
+from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, read_queue_tags
 from ripieno.orchestrator.tracking.run_id_file import load_identity, load_recorded_s
 
 MODEL_S = 10.0  # time allowed per model; 1 to 3 s on an idle machine

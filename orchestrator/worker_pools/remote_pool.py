@@ -14,7 +14,6 @@ from time import monotonic
 
 import structlog
 
-from ripieno.orchestrator.worker_pools.worker_usage import WorkerUsage
 from ripieno.cluster.launchers import NODE_ANSWER_S, Launcher, Member, is_self_inflicted
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.text_sanitizing import MAX_MESSAGE_CHARS, MAX_REASON_CHARS, sanitize_text
@@ -68,6 +67,7 @@ from ripieno.orchestrator.worker_pools.worker_health_checks import (
     StragglerDetector,
     get_silence_limit_s,
 )
+from ripieno.orchestrator.worker_pools.worker_usage import WorkerUsage
 from ripieno.protos import ripieno_pb2 as pb
 
 LAUNCH_S = 5.0

@@ -114,6 +114,17 @@ class Team:
         return {node.name for node in self.client.nodes() for holder in node.holders if holder.run == run}
 
 
+@pytest.fixture(autouse=True)
+def _start_nodes_quickly(monkeypatch):
+    for setting in (
+        "enable_worker_prestart",
+        "prestart_worker_first_driver",
+        "enable_metrics_collection",
+        "worker_niceness",
+    ):
+        monkeypatch.setenv(f"RAY_{setting}", "0")
+
+
 @contextmanager
 def start_team(folder, gpus, *options):
     with start_ray_cluster(cpus=0) as cluster, chdir(folder), ExitStack() as stack:
@@ -182,7 +193,11 @@ def test_mlflow_gets_the_use_of_the_reserved_gpus_and_usage_shows_the_idle_ones(
         (usage,) = team.client.usage()
         assert 0 < usage.idle_gpu_hours <= usage.gpu_hours / 2
     metrics = MlflowClient(run.outcome.tracking_uri).get_run(run.outcome.mlflow_run_id).data.metrics
-    assert [metrics[f"system/workers/gpu_utilization_percentage_{end}"] for end in ("min", "mean", "max")] == [0, 45, 90]
+    assert [metrics[f"system/workers/gpu_utilization_percentage_{end}"] for end in ("min", "mean", "max")] == [
+        0,
+        45,
+        90,
+    ]
     assert metrics["system/workers/gpu_memory_usage_percentage_max"] == 25
 
 

@@ -9,11 +9,13 @@ from msgspec import structs
 from ripieno.cluster.launchers import ResourceRequest
 from ripieno.orchestrator.controller.node_monitor import NodeSettings
 from ripieno.orchestrator.controller.node_pools import count_pools
+from ripieno.orchestrator.controller.node_table import save_order
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
 from ripieno.orchestrator.controller.usage_and_quotas import Limits, sum_usage_h
 from ripieno.orchestrator.scheduling import Goodput, decide
 from ripieno.orchestrator.scheduling import cluster_model as model
 from ripieno.orchestrator.scheduling.cluster_model import UNITS, Run, Shape, Slot, make_gpu_nodes
+from ripieno.orchestrator.scheduling.node_health import Order
 from ripieno.orchestrator.spec import Spec
 from ripieno.protos import controller_pb2 as pb
 from tests.support.virtual_nodes import make_node
@@ -216,6 +218,10 @@ def test_a_run_of_an_earlier_release_keeps_the_nodes_that_ray_gave_it(queue):
     cluster.submit("whole", 4)
     cluster.settle()
     assert cluster.places == {"old": "b"}
+    save_order(queue, ["b"], Order("drain"))
+    cluster.heartbeats.record(pb.Progress(run="old", workers=1))
+    cluster.settle()
+    assert (cluster.places, cluster.engines.started) == ({"old": "a"}, ["old", "old"]), "it moves by a restart"
 
 
 @pytest.mark.parametrize(
