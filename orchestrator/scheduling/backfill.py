@@ -90,8 +90,8 @@ def _forecast_free_gpus(jobs: Sequence[Job], now_s: float, free: int) -> tuple[N
         [np.arange(UNIFORM_STEPS) * CYCLE_S, UNIFORM_STEPS * CYCLE_S * STEP_GROWTH ** np.arange(growing_steps)]
     )
     freed = np.zeros(len(grid) + 1, dtype=np.int64)  # the last entry is beyond the grid
-    for end_s, size in ends:
-        freed[np.searchsorted(grid, end_s)] += size
+    sizes = np.array([size for _, size in ends], dtype=np.int64)
+    np.add.at(freed, np.searchsorted(grid, [end_s for end_s, _ in ends]), sizes)
     return grid, free + np.cumsum(freed[:-1])
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from heapq import heapify, heappop, heappush
 from itertools import groupby
+from operator import attrgetter
 
 import numpy as np
 from msgspec import structs
@@ -89,27 +89,28 @@ def _order_by_fair_queueing(state: State) -> Sequence[Job]:
     Within a priority, the next job is the oldest of the user with the fewest GPUs per weight, counting earlier turns.
     Source: Demers, Keshav and Shenker 1989, SIGCOMM (fair queueing), with GPUs for bytes.
     """
-    received, order = Counter[str](), [job for job in state.jobs if job.held]
+    received = defaultdict[str, int](int)
+    order = [job for job in state.jobs if job.held]
     for job in order:
         received[job.user] += sum(job.held.values())
-    wait = sorted((job for job in state.jobs if not job.held), key=lambda job: -job.priority)
-    for _, group in groupby(wait, key=lambda job: job.priority):
-        queues = defaultdict[str, deque[Job]](deque)
-        for job in group:
-            queues[job.user].append(job)
-        weights = {user: state.shares.get(user, 1.0) for user in queues}
-        heap = [(received[user] / weights[user], number, user) for number, user in enumerate(queues)]
-        heapify(heap)
-        while heap:
-            _, number, user = heappop(heap)
-            order.append(queues[user].popleft())
-            received[user] += order[-1].sizes[0]
-            if queues[user]:
-                heappush(heap, (received[user] / weights[user], number, user))
+    wait = sorted((job for job in state.jobs if not job.held), key=attrgetter("priority"), reverse=True)
+    for _, group in groupby(wait, key=attrgetter("priority")):
+        jobs = list(group)
+        numbers = {user: number for number, user in enumerate(dict.fromkeys([job.user for job in jobs]))}
+        turns = []  # what the job's user has received before it, per weight
+        for job in jobs:
+            before = received[job.user]
+            turns.append(before / state.shares.get(job.user, 1.0))
+            received[job.user] = before + job.sizes[0]
+        positions = np.lexsort(([numbers[job.user] for job in jobs], turns))
+        order += [jobs[position] for position in positions.tolist()]
     return order
 
 
 def sort_by_precedence(state: State) -> Sequence[Job]:
     """Sort jobs: non-preemptible running jobs, then by priority, running before waiting, then in queue order."""
     jobs = _order_by_fair_queueing(state) if state.shares else state.jobs
-    return sorted(jobs, key=lambda job: (not (job.held and job.keeps), -job.priority, not job.held))
+    protected = [job for job in jobs if job.held and job.keeps]
+    others = [job for job in jobs if job.held and not job.keeps] + [job for job in jobs if not job.held]
+    by_priority = attrgetter("priority")
+    return sorted(protected, key=by_priority, reverse=True) + sorted(others, key=by_priority, reverse=True)

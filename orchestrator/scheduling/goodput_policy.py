@@ -71,7 +71,8 @@ class Goodput:
         values = self._compute_values(state, offers)
         steps = compute_allocation_steps(offers.sizes, values, urgent, guaranteed, rights.groups, state.gpus)
         promised = (guaranteed | fresh)[steps.job] & np.isinf(steps.gain)
-        steps = steps.select(np.argsort(~promised, kind="stable"))  # ahead of the jobs that are merely unmeasured
+        if promised.any():
+            steps = steps.select(np.argsort(~promised, kind="stable"))  # ahead of the jobs that are merely unmeasured
         kept = protected[steps.job] & (steps.size == steps.gpus)
         granted = steps.select(rights.order(steps.job, steps.gpus, kept))
         placed, free = _allocate(state, _grant_steps(state, granted), offers.held)
@@ -121,7 +122,7 @@ class _JobArrays:
     def from_jobs(cls, jobs: Sequence[Job]) -> _JobArrays:
         kinds: dict[tuple[int, ...], int] = {}  # few entries: most jobs have the same sizes
         kind = [kinds.setdefault(tuple(job.sizes if job.speeds else job.sizes[:1]), len(kinds)) for job in jobs]
-        sizes = _pad_columns([*kinds], padding=0.0)[:, kind]
+        sizes = _pad_columns([*kinds], padding=0.0).take(kind, axis=1)  # indexing would give column-major order
         speeds = _pad_columns([job.speeds or UNKNOWN for job in jobs], padding=np.nan)
         return cls(
             sizes,
@@ -139,9 +140,12 @@ class _JobArrays:
 def _pad_columns(rows: Sequence[Sequence[float]], padding: float) -> Floats:
     """Pad rows and transpose them to [longest row, rows]."""
     counts = np.fromiter(map(len, rows), int, len(rows))
+    values = np.fromiter(chain.from_iterable(rows), float, counts.sum())
+    if counts.min() == counts.max():
+        return np.ascontiguousarray(values.reshape(len(rows), -1).T)
     valid = np.arange(counts.max()) < counts[:, None]
     table = np.full(valid.shape, padding)
-    table[valid] = np.fromiter(chain.from_iterable(rows), float, counts.sum())
+    table[valid] = values
     return np.ascontiguousarray(table.T)
 
 
@@ -223,7 +227,9 @@ def compute_allocation_steps(
             gain[urgent] = np.inf
         selected = np.flatnonzero((gain > 0) & (gain >= cutoff[jobs]))
         jobs, best, gain = jobs[selected], best[selected], gain[selected]
-        sizes, values = sizes.take(selected, axis=1), values.take(selected, axis=1)
+        if len(selected) < sizes.shape[1]:
+            sizes = sizes.take(selected, axis=1)
+            values = values.take(selected, axis=1)
         reached = sizes[best, np.arange(len(jobs))]
         found.append((gain, reached - size[selected], jobs, reached))
         size, value = reached, values[best, np.arange(len(jobs))]
@@ -241,7 +247,8 @@ def compute_allocation_steps(
 def _argsort_descending(values: Floats) -> Ints:
     """Argsort in descending order. Equal to a stable sort but three times faster, by fixing the few ties afterward."""
     order = np.argsort(-values)
-    ties_previous = np.append(False, values[order][1:] == values[order][:-1])
+    ordered = values[order]
+    ties_previous = np.append(False, ordered[1:] == ordered[:-1])
     tied = np.flatnonzero(ties_previous | np.append(ties_previous[1:], False))
     order[tied] = order[tied][np.lexsort((order[tied], np.cumsum(~ties_previous)[tied]))]
     return order
