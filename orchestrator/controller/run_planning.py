@@ -128,8 +128,7 @@ class Planner:
         self._promised = {}
         free = FreeResources(nodes)
         usable = {node.name for node in nodes if not node.is_cordoned}
-        for run in runs:
-            free.take(run.shape, run.slots)
+        free.take_held(runs)
         for position, run in enumerate(runs):
             if run.id not in promised or run.slots or run.has_lost_slots:
                 continue

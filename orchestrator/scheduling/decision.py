@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from functools import cache
 
 from msgspec import structs
 
@@ -119,6 +120,9 @@ def _limit_to_quota(draft: DraftPlan, run: Run, workers: int) -> int:
 def _choose_pools(draft: DraftPlan) -> Mapping[str, Sequence[Run]]:
     """Return each pool's runs in arrival order."""
     runs = draft.cluster.runs
+    options = {run.pools for run in runs}
+    if len(options) == 1 and len(runs[0].pools) == 1:
+        return {runs[0].pools[0]: runs}
     if flexible := [run for run in runs if len(run.pools) > 1 and not (run.slots or run.has_lost_slots)]:
         _assign_flexible_runs(draft, flexible)
     chosen = draft.plan.pools
@@ -167,6 +171,7 @@ def _assign_flexible_runs(draft: DraftPlan, runs: Sequence[Run]) -> None:
 def _select_runs(draft: DraftPlan, pool: str, runs: Sequence[Run]) -> list[Run]:
     """Return the runs that the policy decides about. One with fewer workers than it asked for is rigid at that size."""
     held = draft.plan.slots
+    could_start = cache(draft.could_start)
     selected = []
     for run in runs:
         if run.has_lost_slots:
@@ -175,9 +180,9 @@ def _select_runs(draft: DraftPlan, pool: str, runs: Sequence[Run]) -> list[Run]:
         elif run.slots:
             if run.id in held:
                 selected.append(run)
-        elif (possible := draft.count_possible(run.shape, pool, run.excluded)) >= run.counts[0]:
+        elif could_start(run.shape, pool, run.counts[0], run.excluded):
             selected.append(run)
-        elif 0 < run.fewest <= possible:
+        elif 0 < run.fewest <= (possible := draft.count_possible(run.shape, pool, run.excluded)):
             selected.append(_fix_workers(run, possible))
         else:
             draft.plan.obstacles[run.id] = "too_large"

@@ -33,10 +33,7 @@ class DraftPlan:
         self.plan = Plan({run.id: run.slots for run in self.holders})
         self.dismissed: set[str] = set()
         self.free = FreeResources(cluster.nodes)
-        nodes = self.free.nodes
-        for run in self.holders:
-            for slot in run.slots:
-                nodes[slot.node].take(run.shape, slot)
+        self.free.take_held(self.holders)
         self._changes: list[tuple[Run, Slots]] = []  # each with the run's slots before it
         self.reservations: dict[str, tuple[Run, frozenset[str]]] = {}
         self._possible: dict[tuple[Shape, str, Set[str]], int] = {}
@@ -62,6 +59,10 @@ class DraftPlan:
         if key not in self._possible:
             self._possible[key] = self._empty.count_workers(shape, pool, barred)
         return self._possible[key]
+
+    def could_start(self, shape: Shape, pool: str, workers: int, barred: Set[str]) -> bool:
+        """Return whether these workers would fit if all runs ended."""
+        return self._empty.can_start(shape, pool, workers, barred)
 
     def list_barred(self, run: Run) -> frozenset[str]:
         """Return the nodes on which a run gets no new slot."""

@@ -9,7 +9,7 @@ from itertools import count
 from sys import maxsize
 from typing import TypeAlias
 
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Node, Shape, Slot, Slots, has_aggregator
+from ripieno.orchestrator.scheduling.cluster_model import UNITS, Node, Run, Shape, Slot, Slots, has_aggregator
 
 SortKey: TypeAlias = tuple[int, int, int]
 """A node's rank, its free units, and its negated position among the nodes."""
@@ -116,6 +116,16 @@ class FreeResources:
             free.take(shape, slot, times)
             self._changed.add(free)
 
+    def take_held(self, runs: Iterable[Run]) -> None:
+        """Subtract the slots of many runs. Equal slots are subtracted together."""
+        by_shape = defaultdict[Shape, list[Slot]](list)
+        for run in runs:
+            by_shape[run.shape] += run.slots
+        for shape, slots in by_shape.items():
+            for slot, times in Counter(slots).items():
+                self.nodes[slot.node].take(shape, slot, times)
+        self._sorted_pool = None
+
     def release(self, shape: Shape, slots: Iterable[Slot]) -> None:
         self.take(shape, slots, -1)
 
@@ -126,6 +136,16 @@ class FreeResources:
             self.release(shape, slots)
             return False
         return True
+
+    def can_start(self, shape: Shape, pool: str, workers: int, barred: Set[str]) -> bool:
+        """Return whether a run with this many workers fits. It is quick if the run is much smaller than the pool."""
+        missing = workers * shape.hosts
+        for free in self._open[pool]:
+            if free.node.name not in barred and free.cpu >= shape.aggregator_cpu:
+                missing -= free.count_bundles(shape, shape.aggregator_cpu)
+                if missing <= 0:
+                    return True
+        return self.count_workers(shape, pool, barred) >= workers
 
     def count_workers(self, shape: Shape, pool: str, barred: Set[str] = frozenset()) -> int:
         """Return the most workers with which a run could start."""

@@ -10,7 +10,7 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from math import gcd
 from typing import NamedTuple
 
-from msgspec import structs
+from msgspec import Struct, structs
 
 from ripieno.orchestrator.scheduling.cluster_model import UNITS, Run, Shape
 from ripieno.orchestrator.scheduling.draft_plan import DraftPlan
@@ -25,11 +25,11 @@ PATIENT_ROUNDS = 6
 """Rounds after which the runs that do not fit into free resources are left out all at once, to bound the time."""
 
 
-class _Offer(NamedTuple):
+class _Offer(Struct):
     """What a policy sees of runs with the same shape, counts and number of slots.
 
     Attributes:
-        positions: For each size, its position in the run's counts.
+        positions: For each size, its position in the run's counts. Empty if each count has a size of its own.
     """
 
     sizes: Sequence[int]
@@ -64,7 +64,8 @@ class PoolScheduler:
         self._jobs = make_jobs(runs, self._unit, draft.plan.slots)
         of_gpus = bool(runs[0].shape.gpu)
         free_units = sum(max(0, free.count_units(of_gpus)) for free in draft.free.list_open(pool))
-        self._capacity = free_units // self._unit + sum([job.held[0] for job in self._jobs if job.held])
+        self._free = free_units // self._unit
+        self._capacity = self._free + sum([job.held[0] for job in self._jobs if job.held])
         self._starving: Run | None = None
 
     def schedule(self) -> None:
@@ -111,7 +112,8 @@ class PoolScheduler:
         draft = self._draft
         jobs = [job for job in allowed if job.sizes[0] <= self._capacity]
         granted = self._policy.place(self._make_state(jobs)) if jobs else {}
-        changed = {job.id: job for job in jobs if granted.get(job.id, _NOTHING) != job.held}
+        changed = {job.id: job for job in jobs if granted.get(job.id, _NOTHING) is not job.held}
+        changed = {name: job for name, job in changed.items() if granted.get(name, _NOTHING) != job.held}
         targets = {name: self._count_granted(job, granted.get(name, _NOTHING)) for name, job in changed.items()}
         shrunk = [self._runs[name] for name in targets if targets[name] < draft.count_workers(self._runs[name])]
         grown = [self._runs[name] for name in granted if name in targets]
@@ -120,7 +122,8 @@ class PoolScheduler:
             draft.shrink(run, targets[run.id])
         misfits = self._grow_all(grown, targets, {(run.user, run.priority) for run in shrunk})
         if not (misfits.unplaced or misfits.short) and shrunk:
-            unused = self._capacity - sum([gpus.get(0, 0) for gpus in granted.values()])
+            gains = (granted.get(name, _NOTHING).get(0, 0) - job.held.get(0, 0) for name, job in changed.items())
+            unused = self._free - sum(gains)
             losses = {run.id: self._count_loss(changed[run.id], targets[run.id]) for run in shrunk}
             draft.dismissed.update(name for name, loss in losses.items() if loss <= unused)
         return misfits
@@ -206,19 +209,19 @@ def make_jobs(runs: Iterable[Run], unit: int, slots: Mapping[str, Sequence[objec
     jobs = []
     for run in runs:
         key = run.shape, run.counts, len(slots.get(run.id, ()))
-        sizes, positions, held = offers.get(key) or offers.setdefault(key, _make_offer(*key, unit))
+        offer = offers.get(key) or offers.setdefault(key, _make_offer(*key, unit))
         speeds = run.speeds
-        if len(speeds) > len(sizes):
-            speeds = [speeds[position] for position in positions]
+        if speeds and offer.positions:
+            speeds = [speeds[position] for position in offer.positions]
         jobs.append(
             Job(
                 run.id,
                 run.user,
                 run.arrived_s,
-                sizes,
+                offer.sizes,
                 speeds,
                 run.left,
-                held,
+                offer.held,
                 run.changed_s,
                 run.served_gpu_s,
                 run.long_s,
@@ -232,8 +235,8 @@ def make_jobs(runs: Iterable[Run], unit: int, slots: Mapping[str, Sequence[objec
 def _make_offer(shape: Shape, counts: Sequence[int], slots: int, unit: int) -> _Offer:
     positions = {_count_size(shape, count, unit): position for position, count in enumerate(counts)}
     workers = (slots - bool(shape.aggregator_cpu)) // shape.hosts
-    held = {0: _count_size(shape, workers, unit)} if slots else {}
-    return _Offer(tuple(positions), tuple(positions.values()), held)
+    held = {0: _count_size(shape, workers, unit)} if slots else _NOTHING
+    return _Offer(tuple(positions), tuple(positions.values()) if len(positions) < len(counts) else (), held)
 
 
 def _count_size(shape: Shape, workers: int, unit: int) -> int:
