@@ -12,6 +12,7 @@ import subprocess
 import sys
 from concurrent.futures import Future
 from contextlib import suppress
+from importlib import import_module
 from tempfile import TemporaryFile
 from threading import Thread
 from typing import NamedTuple
@@ -124,4 +125,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    import_module(MODULE).main()  # a node cannot unpickle the classes of `__main__`
