@@ -110,6 +110,7 @@ class NodeMonitor:
             if (record := self.present.get(self.find_name(ray_id))) and isfinite(speed) and speed > 0:
                 before = record.speed or speed
                 record.speed = round(before + SPEED_WEIGHT * (speed - before), 3)
+                record.measured_s = now_s
 
     def _record_fault(self, name: str, fault: Fault) -> None:
         fault.message = sanitize_text(" ".join(fault.message.split()), MAX_REASON_CHARS)
@@ -150,6 +151,8 @@ class NodeMonitor:
         self._start_checks(now_s)
         for name, record in list(self._records.items()):
             record.health.forget(now_s)
+            if record.measured_s < max(now_s - DAY_S, record.health.order.at_s):  # a slow node is rarely measured again
+                record.speed = None
             record.status = record.compute_status(now_s)
             if _is_forgotten(record, now_s):
                 del self._records[name]

@@ -46,7 +46,8 @@ class NodeRecord(msgspec.Struct):
     Attributes:
         seen: Its resources and their holders, as Ray last reported them.
         absent_s: The time at which it left the cluster, or None if it is there.
-        speed: Its workers' speed relative to the other workers of their runs, or None if it was never measured.
+        speed: Its workers' speed relative to the other workers of their runs, or None if it is unknown.
+        measured_s: The time of that measurement.
     """
 
     seen: NodeState
@@ -54,6 +55,7 @@ class NodeRecord(msgspec.Struct):
     status: NodeStatus = NodeStatus()
     absent_s: float | None = None
     speed: float | None = None
+    measured_s: float = 0.0
 
     def compute_status(self, now_s: float) -> NodeStatus:
         status = self._compute_service_status(now_s)

@@ -114,18 +114,23 @@ class PlacementTracker:
 
     def _handle_move(self, entry: Entry, move: pb.MoveRequest, now_s: float) -> Entry:
         """Give up the slot of a process that must leave its node. A new serial tells the engine that it was heard."""
+        if entry.status is not Status.RUNNING:
+            return entry
         name = self._nodes.find_name(move.node_id)
-        slots = entry.placement.slots
-        leaving = [slot for slot in slots if slot.node == name and slot.is_aggregator == move.is_aggregator][-1:]
         if move.cause == "refused":
             self.refused.setdefault(entry.run, {})[name] = now_s + REFUSED_S
-        if move.cause in ("fault", "refused") or name in self._nodes.list_avoided(now_s).get(entry.run, ()):
-            slots = subtract_slots(reversed(slots), leaving)[::-1]
+            if (latest := self._heartbeats.latest(entry.run)) and not latest.workers:  # it cannot follow a new grant
+                return self._runs.take_back(entry, now_s)
+        placement = structs.replace(entry.placement, serial=entry.placement.serial + 1)
+        on_node = (slot for slot in placement.slots if slot.node == name and slot.is_aggregator == move.is_aggregator)
+        leaving = tuple(on_node)[-1:]
+        staying = subtract_slots(reversed(placement.slots), leaving)[::-1]
+        if move.cause in ("fault", "refused"):
+            placement = structs.replace(placement, slots=staying)
+        elif move.cause == "retry" and name in self._nodes.list_avoided(now_s).get(entry.run, ()):
+            placement = structs.replace(placement, slots=staying, releasing=placement.releasing + leaving)
         else:
-            self.unwanted[entry.run] = (*self.unwanted.get(entry.run, ()), *leaving)
-        if not entry.placement.is_placed:
-            return entry
-        placement = structs.replace(entry.placement, slots=slots, serial=entry.placement.serial + 1)
+            self.unwanted[entry.run] = self.unwanted.get(entry.run, ()) + leaving
         return self._runs.set_placement(entry, placement, now_s)
 
     def _requeue_blocked(
@@ -143,7 +148,7 @@ class PlacementTracker:
         def is_blocked(entry: Entry) -> bool:
             shape = entry.placement.shape
             slots = entry.placement.slots
-            if any(slot.node not in present or slot.node in self.refused.get(entry.run, ()) for slot in slots):
+            if any(slot.node not in present for slot in slots):
                 return True
             if any(present[slot.node].health.cordon or present[slot.node].status.state == "draining" for slot in slots):
                 return True

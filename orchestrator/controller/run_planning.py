@@ -137,7 +137,7 @@ class Planner:
                 self._promised[run.id] = promised[run.id]
                 counts = (run.shape.count_workers(slots),)
                 runs[position] = structs.replace(
-                    run, slots=slots, counts=counts, pools=(pool,), keeps=True, changed_s=now_s
+                    run, slots=slots, counts=counts, speeds=(), pools=(pool,), keeps=True, changed_s=now_s
                 )
         return runs
 
@@ -195,6 +195,8 @@ class Planner:
         pools = {entry.part: capacity.get(entry.part, 0)}
         run = make_run(entry, shape, pools, now_s, self._heartbeats.get_state(entry.run))
         slots = tuple(slot for slot in run.slots if slot.node in usable)
+        if entry.status is Status.WAITING:  # a restart is new work
+            slots = tuple(slot for slot in slots if self._nodes.present[slot.node].health.is_in_service)
         bundles = len(slots) - has_aggregator(slots)
         is_whole = bundles % shape.hosts == 0 and has_aggregator(slots) == bool(shape.aggregator_cpu)
         has_lost_slots = not is_whole or shape.count_workers(slots) not in run.counts

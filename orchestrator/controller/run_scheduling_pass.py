@@ -141,7 +141,7 @@ class Controller:
         faults = sorted(self._nodes.list_faults(), key=lambda fault: fault.at_s)
         for fault in {fault.run: fault for fault in faults}.values():
             entry = entries.get(fault.run)
-            if fault.verdict != "open" or not (entry and entry.status is Status.RUNNING and entry.placement.is_placed):
+            if not fault.is_undecided or not (entry and entry.status is Status.RUNNING and entry.placement.is_placed):
                 continue
             if fault.work == COMMAND and now_s >= max(fault.at_s, entry.since_s) + PROVEN_S:
                 self._nodes.record_success(entry.placement.nodes, entry.run, fault.work, now_s)
@@ -246,4 +246,4 @@ class Controller:
 def _get_start_deadline_s(entry: Entry) -> float:
     """Return the deadline for a run's first start."""
     limit_h = entry.get_schedule("max_wait_h")
-    return inf if limit_h is None or entry.changed_s else entry.since_s + 3600 * limit_h
+    return inf if limit_h is None or entry.served_s else entry.since_s + 3600 * limit_h

@@ -189,7 +189,9 @@ class RunTransitions:
         return self.update(entry, why=why)
 
     def take_back(self, entry: Entry, now_s: float) -> Entry:
-        """Stop a run that has not got its workers, and charge it nothing."""
+        """Stop a run that has not got its workers, and charge it only for any earlier stages."""
+        if entry.placement.is_placed:
+            return self.stop(entry, now_s, TAKEN_BACK)
         return self.stop(structs.replace(entry, workers=0), now_s, TAKEN_BACK, workers=0)
 
     def start(self, entry: Entry, part: str, placement: Placement, now_s: float) -> Entry:

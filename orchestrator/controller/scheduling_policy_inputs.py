@@ -57,7 +57,9 @@ def make_run(entry: Entry, shape: Shape, pools: Mapping[str, int], now_s: float,
     preemptible = entry.preemptible and entry.status is Status.RUNNING and now_s - entry.since_s >= hold_s
     speeds: Sequence[float] = ()
     left = 0.0
-    if (progress := heartbeat.latest) is not None and entry.spec.get("command") and entry.least < entry.most:
+    progress = heartbeat.latest
+    # Without speeds, a preempted script would count as new, and at once preempt its successor.
+    if (progress is not None or entry.evictions) and entry.spec.get("command") and entry.least < entry.most:
         speeds, left = [workers / entry.least for workers in counts], SCRIPT_LEFT_S
     elif progress is not None:
         speeds, left = _estimate_speeds(heartbeat.rates, counts), progress.total - progress.done

@@ -193,8 +193,8 @@ class DraftPlan:
             workers = max((count for count in run.counts if count <= workers), default=workers)
         self.shrink(run, workers)
 
-    def reserve(self, run: Run, pool: str) -> None:
-        """Keep new work of the same or a lower priority off the nodes that are closest to fitting a run."""
+    def reserve(self, run: Run, pool: str, places: int) -> None:
+        """Keep new work of the same or a lower priority off the nodes closest to fitting a run `places` times."""
         shape = run.shape
         of_gpus = bool(shape.gpu)
 
@@ -204,7 +204,7 @@ class DraftPlan:
             return empty.count_units(of_gpus) - free.count_units(of_gpus), empty.cpu - free.cpu
 
         candidates = self._empty.list_open(pool, self.list_barred(run))
-        missing = run.counts[0] * shape.hosts
+        missing = places * run.counts[0] * shape.hosts
         nodes = set()
         spare_cpu = shape.aggregator_cpu
         for empty in sorted(candidates, key=lambda empty: measure_use(empty.node.name)):

@@ -62,6 +62,12 @@ class Fault(Struct, omit_defaults=True):
     def counts(self) -> bool:
         return self.verdict in ("open", "confirmed")
 
+    @property
+    def is_undecided(self) -> bool:
+        """True until the work succeeds. Two nodes with a GPU error each may have cleared each other wrongly."""
+        is_doubtful = self.verdict == "dismissed" and self.kind != "error" and not self.judged_s
+        return self.verdict == "open" or is_doubtful
+
 
 class Order(Struct, frozen=True):
     """An operator's latest order about a node."""
@@ -147,8 +153,9 @@ class Health(Struct, omit_defaults=True):
     def list_avoiding_runs(self, now_s: float) -> set[str]:
         """Return the runs that should wait for another node, after failing on this one in the last hour."""
         repeats_errors = self._count_errors(now_s) > 1
-        recent = (fault for fault in self.faults if fault.counts and now_s < fault.at_s + HOUR_S)
-        return {fault.run for fault in recent if fault.kind != "error" or repeats_errors}
+        recent = (fault for fault in self.faults if now_s < fault.at_s + HOUR_S)
+        suspicious = (fault for fault in recent if fault.counts or fault.is_undecided)
+        return {fault.run for fault in suspicious if fault.kind != "error" or repeats_errors}
 
     def _count_errors(self, now_s: float) -> int:
         return sum(fault.kind == "error" and fault.counts and now_s < fault.at_s + HOUR_S for fault in self.faults)
@@ -162,7 +169,9 @@ class Health(Struct, omit_defaults=True):
         self._begin_return(now_s)
 
     def record_check(self, now_s: float, failure: str = "", problem: str = "") -> None:
-        """Note the end of a check. One with a `problem` had no result, and keeps no node out of service."""
+        """Note the end of a check. One with a `problem` had no result, so that the previous result stands."""
+        if problem:
+            failure = self.check_failure
         self.check_failure = failure
         self.check_problem = problem
         self.check_due_s = now_s + RECHECK_S if failure else None
@@ -177,7 +186,7 @@ class Health(Struct, omit_defaults=True):
             return
         self.is_held = not self.is_in_service
         self.check_failure = ""
-        self._forgive(now_s)
+        self._forgive(now_s, ("open", "confirmed"))
         self._begin_return(now_s)
         if order.mode == "force":
             self.record_check(now_s)
@@ -186,7 +195,7 @@ class Health(Struct, omit_defaults=True):
         """End an automatic cordon whose reason has expired or was dismissed."""
         if any(fault.verdict == "confirmed" for fault in self.faults) or len(self.losses_s) >= MAX_LOSSES:
             self.returns_s = [*self.returns_s, now_s][-MAX_FAULTS:]
-        self._forgive(now_s)
+        self._forgive(now_s, ("confirmed",))  # the work of an open fault may still be waiting for another node
         self._begin_return(now_s)
 
     def forget(self, now_s: float) -> None:
@@ -195,11 +204,11 @@ class Health(Struct, omit_defaults=True):
         self.losses_s = [at_s for at_s in self.losses_s if now_s < at_s + MEMORY_S]
         self.returns_s = [at_s for at_s in self.returns_s if now_s < at_s + MEMORY_S]
 
-    def _forgive(self, now_s: float) -> None:
+    def _forgive(self, now_s: float, verdicts: Collection[str]) -> None:
         self.cordon = ""
         self.losses_s = []
         for fault in self.faults:
-            if fault.counts:
+            if fault.verdict in verdicts:
                 fault.verdict = "served"
                 self.probation_s = now_s + DAY_S
 
@@ -234,13 +243,11 @@ def record_success(
     """Note that work has succeeded on the nodes `names`, which judges its earlier faults."""
     for name, fault in _find_faults(nodes, run, work):
         on_other_gpus = fault.kind != "error" and gpus and gpus != fault.gpus
-        # Two nodes with a hardware error each had cleared each other.
-        is_undecided = fault.verdict == "open" or (fault.verdict == "dismissed" and fault.kind == "hardware")
-        if is_undecided and not fault.judged_s and (name not in names or on_other_gpus):
+        if fault.is_undecided and (name not in names or on_other_gpus):
             fault.verdict = "confirmed"
             fault.judged_s = now_s
             nodes[name].check_due_s = now_s
-        elif fault.verdict == "open" and gpus:
+        elif fault.is_undecided and gpus:
             fault.verdict = "dismissed"
             fault.judged_s = now_s
     for name in nodes.keys() & names:

@@ -7,7 +7,7 @@ such a run, and it blocks no other.
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from math import gcd
+from math import gcd, log2
 from typing import NamedTuple
 
 from msgspec import Struct, structs
@@ -159,6 +159,8 @@ class PoolScheduler:
             if job.held or job.id in draft.plan.slots:
                 continue
             run = self._runs[job.id]
+            if run is self._starving and run not in unplaced:  # it alone may use its reserved nodes
+                continue
             kind = _classify(run)
             if not is_patient and kind not in fits:
                 fits[kind] = draft.free.count_workers(run.shape, self._pool, draft.list_barred(run)) >= run.counts[0]
@@ -173,7 +175,8 @@ class PoolScheduler:
         if run is None or (self._starving is not None and self._starving.priority >= run.priority):
             return False
         self._starving = run
-        self._draft.reserve(run, self._pool)
+        doublings = int(log2((self._draft.cluster.now_s - run.since_s) / RESERVE_AFTER_S))
+        self._draft.reserve(run, self._pool, places=1 + doublings)  # the first choice may hold a very long run
         return True
 
     def _count_size(self, run: Run, workers: int) -> int:

@@ -8,10 +8,12 @@ import psutil
 import pytest
 from prometheus_client import REGISTRY
 
+from ripieno.cluster.launchers import ResourceRequest
 from ripieno.cluster.launchers.node_check import CheckResult, NodeCheck
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.cluster_capacity import drop_replaced_nodes
 from ripieno.orchestrator.controller.node_table import load_nodes
+from ripieno.orchestrator.controller.run_scheduling_pass import PROVEN_S
 from ripieno.orchestrator.scheduling.node_health import CORDON_S, DAY_S, RECHECK_S, SUSPICION_S
 from ripieno.orchestrator.ui.run_data_cache import Source
 from ripieno.protos import controller_pb2 as pb
@@ -124,6 +126,64 @@ def test_a_node_is_cordoned_once_enough_work_that_failed_there_has_succeeded_els
     assert list_states(cluster) == {"a": "cordoned"}
 
 
+def test_a_check_that_always_hangs_keeps_no_node_out_of_service(queue):
+    cluster = NodeCluster(queue, 1, 2, start_check=(checks := Checks()))
+    start(cluster, "run", on="a")
+    fail(cluster, "run")
+    for _ in range(2):
+        checks.end(cluster, problem="it hung")
+        cluster.settle(SUSPICION_S)
+    assert (cluster.places, "it hung" in load_nodes(queue)["a"].status.reason) == ({"run": "a"}, True)
+
+
+def test_two_faulty_nodes_do_not_clear_each_other_for_good(queue):
+    cluster = NodeCluster(queue, *[1] * 8)
+    start(cluster, "run")
+    faulty = {fail(cluster, "run"), fail(cluster, "run")}
+    assert cluster.places["run"] not in faulty
+    cluster.settle(PROVEN_S)
+    assert list_states(cluster) == dict.fromkeys(faulty, "cordoned")
+
+
+def test_a_success_after_the_first_cordon_has_expired_still_counts(queue):
+    cluster = NodeCluster(queue, 1, 1)
+    start(cluster, "busy", on="b")
+    start(cluster, "run")
+    fail(cluster, "run")
+    cluster.settle(SUSPICION_S)
+    finish(cluster, "busy")
+    finish(cluster, "run")
+    assert list_states(cluster) == {"a": "cordoned"}
+
+
+def test_retries_with_no_other_node_keep_their_place(queue):
+    cluster = NodeCluster(queue, 1)
+    start(cluster, "run")
+    cluster.nodes[0] = cluster.nodes[0]._replace(held={"run": ResourceRequest(0, 1)})
+    for _ in range(3):
+        fail(cluster, "run", "error")
+    assert (cluster.places, cluster.engines.started) == ({"run": "a"}, ["run"])
+
+
+def test_a_slow_node_is_used_last_for_a_day(queue):
+    cluster = NodeCluster(queue, 1, 4)
+    start(cluster, "run", on="b")
+    cluster.report("run", node_speeds={"a": 0.5})
+    start(cluster, "next")
+    assert cluster.places["next"] == "b"
+    cluster.settle(DAY_S)
+    assert not list_states(cluster)
+
+
+def test_a_run_whose_engine_died_restarts_off_a_cordoned_node(controlled):
+    cluster = NodeCluster(controlled.queue, 1, 2)
+    start(cluster, "run")
+    controlled.client.cordon_nodes("a")
+    finish(cluster, "run", "")
+    cluster.settle(10)
+    assert cluster.places == {"run": "b"}
+
+
 def test_a_retry_waits_for_another_node_only_after_a_second_failure(queue):
     cluster = NodeCluster(queue, 1, 1)
     start(cluster, "busy", on="b")
@@ -184,19 +244,18 @@ def test_a_dead_raylet_that_ray_still_lists_gives_way_to_its_successor():
         assert [node.id for node in drop_replaced_nodes(nodes)] == ["twin", "new"]
 
 
-@pytest.mark.parametrize("last", [{}, {"problem": "it hung"}], ids=["passes", "hangs"])
-def test_a_check_runs_after_a_fault_and_keeps_the_node_out_only_while_it_fails(queue, last):
+def test_a_check_runs_after_a_fault_and_keeps_the_node_out_until_it_passes(queue):
     cluster = NodeCluster(queue, 1, 2, start_check=(checks := Checks()))
     start(cluster, "run")
     assert not checks.started
     fail(cluster, "run", "device")
-    for _ in range(3):
-        checks.end(cluster, failure="Xid 48")
+    for result in ({"failure": "Xid 48"}, {"problem": "it hung"}, {"failure": "Xid 48"}):
+        checks.end(cluster, **result)
         cluster.settle(RECHECK_S)
         assert load_nodes(queue)["a"].status == ("cordoned", "Xid 48")
-    checks.end(cluster, **last)
+    checks.end(cluster)
     assert list_states(cluster) == {"a": "checking"}
-    checks.end(cluster, **last)
+    checks.end(cluster)
     assert list_states(cluster) == {"a": "suspect"}
 
 

@@ -193,6 +193,50 @@ def test_a_run_whose_place_another_job_takes_is_placed_again_and_not_charged(que
     assert (cluster.places, queue.get("run").served_s, cluster.preempted) == ({"run": "b"}, 0, {})
 
 
+@pytest.mark.parametrize("node_id", ["a", "before a restart of Ray"])
+def test_a_later_stage_that_cannot_get_its_node_is_requeued(queue, node_id):
+    cluster = NodeCluster(queue, 1, 2)
+    cluster.submit("chain")
+    cluster.settle()
+    cluster.engines.unplaced.add("chain")
+    cluster.report("chain", moves=[pb.MoveRequest(node_id=node_id, cause="refused")])
+    cluster.settle()
+    assert cluster.engines.started == ["chain", "chain"]
+    assert queue.get("chain").served_s > 0
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+def test_a_reserved_node_is_used_although_an_equal_run_comes_first(queue, policy):
+    cluster = NodeCluster(queue, 2, 2, policy=policy)
+    for host in "ab":
+        cluster.submit(host, on=host, preemptible=False)
+    cluster.settle()
+    cluster.submit("older", 2, wish="pause")
+    cluster.submit("whole", 2)
+    cluster.settle(HOUR_S)
+    queue.change("older", wish="run")
+    cluster.engines.ended("a", "done")
+    cluster.settle()
+    assert cluster.places["whole"] == "a"
+
+
+def test_a_reservation_widens_while_its_node_does_not_empty():
+    single = Shape(gpu=UNITS)
+    runs = [Run(node, "", 0.0, single, (1,), slots=(Slot(node),), keeps=True) for node in "0123"]
+    runs.append(Run("whole", "", 0.0, Shape(gpu=2 * UNITS), (1,)))
+    plans = (decide(model.Cluster(hours * HOUR_S, make_gpu_nodes(4, 2), runs), Goodput()) for hours in (0.9, 1, 2, 4))
+    assert [len(plan.reserved.get("whole", ())) for plan in plans] == [0, 1, 2, 3]
+
+
+def test_elastic_scripts_that_do_not_fit_together_do_not_preempt_each_other_for_ever(queue):
+    cluster = NodeCluster(queue, 4)
+    for run in "xy":
+        cluster.submit(run, least=3, most=4)
+    for _ in range(10):
+        cluster.settle(70)
+    assert len(cluster.engines.started) <= 3
+
+
 def test_a_lost_worker_is_replaced_or_its_run_goes_on_without_it(queue):
     cluster = NodeCluster(queue, 1, 1, 1)
     cluster.submit_spec("run", task="a:B", train={"workers": 2}, resources={"per_worker": {"gpu": 1}})
