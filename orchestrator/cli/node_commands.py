@@ -113,7 +113,7 @@ def release(
             print(f"{node.name} returns to service when it joins the Ray cluster")
         else:
             print(f"{node.name} is in service" + (f" ({node.reason})" if node.reason else ""))
-    raise typer.Exit(any(node.state == "cordoned" for node in released))
+    raise typer.Exit(1 if any(node.state == "cordoned" for node in released) else 0)
 
 
 def _wait_for_checks(client: Client, names: Sequence[str]) -> Sequence[Node]:
