@@ -30,9 +30,10 @@ def list_stages(entry: Entry) -> Sequence[Spec]:
 def _parse_stages(stored: str) -> Sequence[Spec]:
     try:
         spec = parse_stored(json.loads(stored))
-        return [spec, *(extract_stage(spec, number) for number in range(1, len(spec.then) + 1))]
+        stages = [spec, *(extract_stage(spec, number) for number in range(1, len(spec.then) + 1))]
     except (ValueError, BadInput):
         return ()
+    return stages if all(len(stage.given) == 1 for stage in stages) else ()
 
 
 def count_fewest_workers(entry: Entry) -> int:

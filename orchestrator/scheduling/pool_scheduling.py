@@ -21,7 +21,10 @@ from ripieno.orchestrator.scheduling.victim_selection import iter_victims
 RESERVE_AFTER_S = 3600.0
 """Waiting time after which nodes are emptied for a run whose turn has come, but which cannot be placed."""
 
-PATIENT_ROUNDS = 6
+ROUNDS_BY_USER = 3
+"""Rounds after which a run that cannot be placed also stands for the equal runs of other users."""
+
+PATIENT_ROUNDS = 20
 """Rounds after which the runs that do not fit into free resources are left out all at once, to bound the time."""
 
 
@@ -83,7 +86,7 @@ class PoolScheduler:
                 break
             rounds += 1
             reached = {run.id: self._count_size(run, draft.count_workers(run)) for run in misfits.short}
-            left_out = self._list_left_out(misfits.unplaced, is_patient=rounds < PATIENT_ROUNDS)
+            left_out = self._list_left_out(misfits.unplaced, rounds)
             draft.undo(mark)
             if self._reserve_for_one(misfits.unplaced):
                 continue
@@ -150,10 +153,11 @@ class PoolScheduler:
                 draft.gather(run, self._pool)
         return misfits
 
-    def _list_left_out(self, unplaced: Sequence[Run], *, is_patient: bool) -> set[str]:
+    def _list_left_out(self, unplaced: Sequence[Run], rounds: int) -> set[str]:
         """Return the waiting runs that are like one of `unplaced`, or all that do not fit if patience has run out."""
         draft = self._draft
-        fits = dict.fromkeys(map(_classify, unplaced), False)
+        by_user = rounds < ROUNDS_BY_USER
+        fits = {_classify(run, by_user): False for run in unplaced}
         left_out = set()
         for job in self._jobs:
             if job.held or job.id in draft.plan.slots:
@@ -161,9 +165,9 @@ class PoolScheduler:
             run = self._runs[job.id]
             if run is self._starving and run not in unplaced:  # it alone may use its reserved nodes
                 continue
-            kind = _classify(run)
-            if not is_patient and kind not in fits:
-                fits[kind] = draft.free.count_workers(run.shape, self._pool, draft.list_barred(run)) >= run.counts[0]
+            kind = _classify(run, by_user)
+            if rounds >= PATIENT_ROUNDS and kind not in fits:
+                fits[kind] = draft.free.can_start(run.shape, self._pool, run.counts[0], draft.list_barred(run))
             if not fits.get(kind, True):
                 left_out.add(run.id)
         return left_out
@@ -252,6 +256,6 @@ def _limit_job(job: Job, size: int) -> Job:
     return structs.replace(job, sizes=job.sizes[:count], speeds=job.speeds[:count])
 
 
-def _classify(run: Run) -> Hashable:
+def _classify(run: Run, by_user: bool = True) -> Hashable:
     """Return a value that is equal for runs that fit in the same places and may preempt the same runs."""
-    return run.shape, run.counts[0], run.priority, run.user, run.excluded, run.avoided
+    return run.shape, run.counts[0], run.priority, by_user and run.user, run.excluded, run.avoided

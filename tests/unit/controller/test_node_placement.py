@@ -220,6 +220,14 @@ def test_a_reserved_node_is_used_although_an_equal_run_comes_first(queue, policy
     assert cluster.places["whole"] == "a"
 
 
+def test_many_users_runs_that_fit_nowhere_do_not_block_one_that_can_preempt():
+    single = Shape(gpu=UNITS)
+    runs = [Run(f"{node}-{n}", "", 0.0, single, (1,), slots=(Slot(node),), priority=n) for node in "01" for n in (0, 5)]
+    runs += [Run(user, user, 0.0, Shape(gpu=2 * UNITS), (1,), priority=5) for user in map(str, range(50))]
+    runs.append(Run("small", "", 0.0, single, (1,), priority=5))
+    assert "small" in decide(model.Cluster(0.0, make_gpu_nodes(2, 2), runs), Goodput()).slots
+
+
 def test_a_reservation_widens_while_its_node_does_not_empty():
     single = Shape(gpu=UNITS)
     runs = [Run(node, "", 0.0, single, (1,), slots=(Slot(node),), keeps=True) for node in "0123"]
