@@ -52,7 +52,7 @@ class Shape(Struct, frozen=True, gc=False, cache_hash=True):
         cpu, gpu, memory: Units of one bundle, which must be on one node.
         hosts: Bundles per worker.
         aggregator_cpu: Units that the run needs once, on any node.
-        gathers: The workers exchange gradients and can move, so the run moves to fewer nodes when it is resized.
+        gathers: The workers exchange gradients and can move, so the run moves to fewer GPU nodes when it can.
     """
 
     cpu: int = 0

@@ -40,6 +40,7 @@ def decide(cluster: Cluster, policy: Policy) -> Plan:
             quotas = _count_quotas_left(draft, bool(runs[0].shape.gpu), outside=pool)
             PoolScheduler(draft, pool, runs, policy, quotas).schedule()
         _restore_displaced_runs(draft)
+    _gather_scattered_runs(draft)
     for run, before in draft.list_changed(0):
         if before and (slots := draft.get_slots(run)):
             draft.plan.slots[run.id] = order_like(before, slots)
@@ -106,6 +107,13 @@ def _restore_displaced_runs(draft: DraftPlan) -> None:
         workers = _limit_to_quota(draft, run, run.shape.count_workers(run.slots))
         if workers >= run.counts[0]:
             draft.restore(run, run.slots, max(count for count in run.counts if count <= workers))
+
+
+def _gather_scattered_runs(draft: DraftPlan) -> None:
+    """Move runs to fewer nodes, as far as resources are left. A run that shrinks must first give its slots up."""
+    for run in draft.holders:
+        if run.shape.gathers and not run.keeps and len(draft.get_slots(run)) >= len(run.slots):
+            draft.gather(run, run.pools[0])
 
 
 def _limit_to_quota(draft: DraftPlan, run: Run, workers: int) -> int:

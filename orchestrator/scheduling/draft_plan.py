@@ -42,6 +42,10 @@ class DraftPlan:
     def _empty(self) -> FreeResources:
         return FreeResources(self.cluster.nodes)
 
+    @cached_property
+    def _most_gpus(self) -> int:
+        return max(node.gpu for node in self.cluster.nodes)
+
     def get_slots(self, run: Run) -> Slots:
         return self.plan.slots.get(run.id, ())
 
@@ -126,17 +130,18 @@ class DraftPlan:
         return False
 
     def gather(self, run: Run, pool: str) -> None:
-        """Place a run's workers anew, if that puts them on fewer nodes, none of which has a worse rank."""
+        """Place a run's workers anew, if that puts them on fewer nodes, none of which is worse than its worst."""
         slots = self.get_slots(run)
         before = self._list_worker_nodes(run)
-        if len(before) == 1:
+        workers = self.count_workers(run)
+        if run.shape.count_units(workers) > (len(before) - 1) * self._most_gpus:
             return
         mark = self.mark()
-        workers = self.count_workers(run)
         self.replace(run, slots[: has_aggregator(slots)])
         if self.grow(run, pool, workers, workers):
             after = self._list_worker_nodes(run)
-            if len(after) < len(before) and max(node.rank for node in after) <= max(node.rank for node in before):
+            worst = max((node.rank, -node.speed) for node in before)
+            if len(after) < len(before) and all((node.rank, -node.speed) <= worst for node in after):
                 return
         self.undo(mark)
 

@@ -305,6 +305,20 @@ def test_a_growing_training_run_moves_to_as_few_nodes_as_possible():
     assert Counter(slot.node for slot in plan.slots["wide"]) == {"1": 4, "2": 4}
 
 
+@pytest.mark.parametrize("preemptible", [True, False])
+def test_a_scattered_training_run_moves_to_one_node_once_that_is_free(queue, preemptible):
+    cluster = NodeCluster(queue, 2, 2)
+    for host in "ab":
+        cluster.submit(host, on=host)
+    cluster.settle()
+    cluster.submit_spec("run", task="a:B", train={"workers": 2}, resources={"per_worker": {"gpu": 1}})
+    queue.change("run", preemptible=preemptible)
+    cluster.settle()
+    cluster.engines.ended("a", "done")
+    cluster.settle(1000)
+    assert (cluster.places["run"], cluster.preempted) == ("aa" if preemptible else "ab", {})
+
+
 @dataclass
 class OnlySingles:
     """A plug-in that knows only whole GPUs, and stops every job of more than one."""
