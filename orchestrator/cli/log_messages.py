@@ -69,6 +69,8 @@ SENTENCES = {
     "data_changed": "the data has changed ({splits})",
     "working_directory_gone": "the run's working directory {folder} no longer exists",
     # the controller
+    "node_changed": "node {node} is now {state}. {reason}",
+    "node_checked": "check of node {node}: {result}",
     "cluster_changed": "the cluster's capacity has changed from {before} to {now}",
     "cluster_asked": "requested {cpus} CPUs and {gpus} GPUs from Ray's autoscaler",
     "cluster_not_asked": "could not request resources from Ray's autoscaler",
