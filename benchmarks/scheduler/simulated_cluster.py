@@ -54,7 +54,7 @@ class Simulator:
         ]
         alone_s = {job.id: self._compute_solo_s(row) for job, row in zip(jobs, workload, strict=True)}
         nodes = make_gpu_nodes(NODES, GPUS_PER_NODE)
-        shape = Shape(gpu=UNITS, strategy=strategy, gathers=True)
+        shape = Shape(gpu=UNITS, strategy=strategy, gathers=strategy == "pack")
         now_s, arrived, active = 0, 0, list[SimulatedJob]()
         while active or arrived < len(jobs):
             for job in active:
