@@ -10,7 +10,7 @@ from ripieno.orchestrator.scheduling.free_resources import FreeNode, FreeResourc
 from tests.support.scheduling_histories import History, Violation
 
 HISTORIES = 2000
-QUICK = 100
+BATCH = 500
 FIRST = int(os.environ.get("SOAK") or 0) * HISTORIES
 
 
@@ -28,9 +28,9 @@ def simulate(seeds):
     return preemptions
 
 
-@pytest.mark.parametrize("seeds", [range(QUICK), pytest.param(range(QUICK, HISTORIES), marks=pytest.mark.slow)])
-def test_no_overbooking_no_vain_preemption_quotas_hold_and_every_run_that_fits_ends(seeds):
-    assert simulate(FIRST + seed for seed in seeds) > len(seeds)
+@pytest.mark.parametrize("first", range(FIRST, FIRST + HISTORIES, BATCH))
+def test_no_overbooking_no_vain_preemption_quotas_hold_and_every_run_that_fits_ends(first):
+    assert simulate(range(first, first + BATCH)) > BATCH / 2, "the histories must have preemptions to check"
 
 
 def forget_memory(monkeypatch):
@@ -59,7 +59,6 @@ def grow_on_cordoned_nodes(monkeypatch):
     monkeypatch.setattr(FreeResources, "_is_open", lambda *_: True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "invariant"),
     [

@@ -101,6 +101,7 @@ class History:
         self.quotas = random.choice([{}, {"ann": 3 * UNITS, "ben": 6 * UNITS}])
         self.runs = {}
         self.absent = set()
+        self.cordoned = set()  # by an operator
         self.foreign = {}  # GPUs and CPUs by node
         self.now_s = 0.0
         self.arrivals = 0
@@ -151,6 +152,7 @@ class History:
             self._inject()
             self._step()
         self.absent.clear()
+        self.cordoned.clear()
         self.foreign.clear()
         expected = {name for name, run in self.runs.items() if self._can_fit(run)}
         for _ in range(CALM_STEPS):
@@ -209,6 +211,8 @@ class History:
                 fault = node_health.Fault(self.now_s, self.random.choice(["hardware", "device"]), run.id, "command")
                 node_health.record_fault(self.health, node.name, fault)
                 self._lose(run, node.name)
+        elif draw < 0.53:
+            self.cordoned ^= {node.name}
 
     def _lose(self, run, name):
         if (slots := tuple(slot for slot in run.slots if slot.node != name)) != run.slots:
@@ -220,7 +224,7 @@ class History:
                 node,
                 cpu=node.cpu - self.foreign.get(node.name, 0),
                 gpu=max(0, node.gpu - self.foreign.get(node.name, 0)),
-                is_cordoned=bool(self.health[node.name].cordon),
+                is_cordoned=node.name in self.cordoned or bool(self.health[node.name].cordon),
                 rank=int(bool(self.health[node.name].explain_suspicion(self.now_s))),
             )
             for node in self.nodes
