@@ -39,6 +39,7 @@ TUTORIALS = ("tutorial-script.md", "tutorial-federated.md", "tutorial-search.md"
 COVERED_BY = {
     "web-ui.md": "tests/e2e/test_ui_team.py",
     "administration.md": "tests/unit/controller/test_team_policy.py",
+    "nodes.md": "tests/e2e/test_nodes.py",
     "autoscaling.md": "tests/e2e/test_autoscaler.py",
     "storage.md": "tests/e2e/test_bucket.py",
     "commands.md": "tests/e2e/test_command_runs.py",
