@@ -540,6 +540,17 @@ TABLES: Mapping[str, Callable[[], str]] = {
          "Preemptions": "stopped"},
         where=lambda row: row["policy"] != "backfill", note=POLLUX_FOLDER,
     ),
+    "scheduler_faults": Table(
+        "scheduler --part faults --traces FOLDER", "scheduler_faults",
+        {"Load": lambda row: str(row["load with faults"]), "Nodes' history": "history",
+         "Interrupted jobs": with_range("interruptions"), "Mean completion, h": "mean completion, h"},
+        note="`FOLDER` is a copy of [the trace](https://github.com/stepfun-ai/InfiniteHBD-Trace).",
+    ),
+    "scheduler_speed": Table(
+        "scheduler --part speed", "scheduler_speed",
+        {"Policy": "policy", "Users": "users", "Median, ms": "median, ms", "p99, ms": "p99, ms"},
+        where=lambda row: row["jobs and GPUs"] == 10_000,
+    ),
     "scheduler_idle": Table(
         "scheduler --part idle", "scheduler_idle",
         {"Workers": "workers", "First job, s": with_range("run, s"),
