@@ -23,7 +23,7 @@ from ripieno.orchestrator.cli import forkserver_entry_point
 from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller import engine_processes
-from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.controller.run_queue import NO_PLACEMENT, Queue
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
@@ -150,7 +150,9 @@ def test_all_runs_end_once_though_a_controller_and_an_engine_are_killed(
         monkeypatch.setenv("LOGNAME", user)
         for run, verb in specs.items():
             client.submit({**SPEC, "task": "tests.support.digits_task:Digits", "train": None, **verb}, name=run)
-    shell.queue.add(structs.replace(held, run="wide", status=Status.WAITING, pid=0, each=float(CPUS)))
+    shell.queue.add(
+        structs.replace(held, run="wide", status=Status.WAITING, pid=0, each=float(CPUS), placement=NO_PLACEMENT)
+    )
     soon(lambda: shell.queue.get("held").pid not in (0, held.pid))
 
     soon(lambda: "takes over if" in standby.read_output())
