@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Literal, TypeAlias
 
 DeviceErrorKind: TypeAlias = Literal["hardware", "device", "user"]
-"""Who causes an error: the GPU, either the GPU or the code, or the code."""
+"""The cause of an error: the GPU, either the GPU or the code, or the code."""
 
 MAX_CAUSES = 20
 MAX_SHUTDOWN_LINES = 40

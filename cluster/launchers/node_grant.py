@@ -63,7 +63,7 @@ def decode_grant(text: str) -> Grant:
 
 
 class GrantChannel:
-    """What an engine's heartbeat thread and its launcher tell each other.
+    """The state shared by an engine's heartbeat thread and its launcher.
 
     Attributes:
         grant: The grant to follow.

@@ -71,7 +71,7 @@ class AuditEntry(msgspec.Struct, frozen=True):
 
 
 class NodeHolder(msgspec.Struct, frozen=True):
-    """What one run has reserved on a node.
+    """One run's reserved resources on a node.
 
     Attributes:
         run: The run's name, or "" for all other Ray jobs.

@@ -41,7 +41,7 @@ class NodeStatus(NamedTuple):
 
 
 class NodeRecord(msgspec.Struct):
-    """What the controller knows about a node.
+    """A node's resources, health and speed.
 
     Attributes:
         seen: Its resources and their holders, as Ray last reported them.

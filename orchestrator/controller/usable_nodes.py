@@ -1,4 +1,4 @@
-"""What the scheduling decision may use of each node."""
+"""The schedulable capacity of each node."""
 
 from __future__ import annotations
 

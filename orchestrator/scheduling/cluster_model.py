@@ -46,7 +46,7 @@ class Node(Struct, frozen=True, gc=False):
 
 
 class Shape(Struct, frozen=True, gc=False, cache_hash=True):
-    """What a run's workers need.
+    """The resource request of a run's workers.
 
     Attributes:
         cpu, gpu, memory: Units of one bundle, which must be on one node.

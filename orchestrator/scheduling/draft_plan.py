@@ -130,7 +130,7 @@ class DraftPlan:
         return False
 
     def gather(self, run: Run, pool: str) -> None:
-        """Place a run's workers anew, if that puts them on fewer nodes, none of which is worse than its worst."""
+        """Move a run's workers to fewer nodes, unless one of those ranks below the run's worst node."""
         slots = self.get_slots(run)
         before = self._list_worker_nodes(run)
         workers = self.count_workers(run)

@@ -35,7 +35,7 @@ REPEATS: Mapping[FaultKind, int] = {"device": 2, "error": 3}
 """The number of different pieces of work that must fail on a node within a day, and succeed elsewhere."""
 
 OrderMode: TypeAlias = Literal["", "cordon", "drain", "release", "force"]
-"""What an operator has asked for. "force" releases a node without its check."""
+"""An operator's request. "force" releases a node without its check."""
 
 
 class Fault(Struct, omit_defaults=True):

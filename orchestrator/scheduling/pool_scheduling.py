@@ -29,7 +29,7 @@ PATIENT_ROUNDS = 20
 
 
 class _Offer(Struct):
-    """What a policy sees of runs with the same shape, counts and number of slots.
+    """The job sizes shared by runs with the same shape, counts and number of slots.
 
     Attributes:
         positions: For each size, its position in the run's counts. Empty if each count has a size of its own.
