@@ -72,7 +72,8 @@ def run(
 
     Args:
         spec: A `Spec`, a mapping, or the path of a YAML or JSON file.
-        ray_address: host:port of a Ray cluster. By default, Ray is started on this machine.
+        ray_address: host:port of a Ray cluster. Default: the cluster that the script is connected to. Without one,
+            Ray is started on this machine.
         debug: Run in this process without Ray. `breakpoint()` stops in your code, and its first exception is raised.
         callbacks: Called after those that the spec names. A resumed run has only the spec's.
 
@@ -85,6 +86,7 @@ def run(
     """
     from ripieno.orchestrator.preflight import check
     from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
+    from ripieno.orchestrator.running.script_cluster import find_run_address
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     for callback in callbacks:
@@ -93,7 +95,7 @@ def run(
         require_callback(callback)
     if debug:
         return _debug(spec, callbacks)
-    with Prestart(ray_address) as prestart:
+    with Prestart(find_run_address(ray_address)) as prestart:
         checked_spec = check(spec, (), make_capacity_check(prestart), prestart.begin, prestart)
         from ripieno.orchestrator.running.start_and_resume import launch_run
 
@@ -135,6 +137,7 @@ def resume(
     """
     from ripieno.orchestrator.preflight.resume_overrides import override_resources
     from ripieno.orchestrator.replay.stored_run_reader import read_run
+    from ripieno.orchestrator.running.script_cluster import find_run_address
     from ripieno.orchestrator.running.start_and_resume import resume_run
     from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
     from ripieno.orchestrator.storage.uris import require_path
@@ -144,7 +147,7 @@ def resume(
     resumed_spec = override_resources(
         before.spec, () if resources is None else [f"resources={json.dumps(dict(resources))}"]
     )
-    with Prestart(ray_address) as prestart:
+    with Prestart(find_run_address(ray_address)) as prestart:
         return resume_run(before._replace(spec=resumed_spec), prestart)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -13,6 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
+from ripieno.orchestrator.running.script_cluster import allow_fewer_workers, find_ray_address
 from ripieno.run_functions import STATE, run
 
 if TYPE_CHECKING:
@@ -122,7 +122,8 @@ def search(
             constants, nested dicts and Ray Tune's ranges. Without it, the function receives an Optuna trial.
         study: An Optuna study, whose sampler, pruner, directions and trials an Optuna objective uses. The search's
             trials are added to it at the end.
-        ray_address: host:port of a Ray cluster, or "local" for this machine. Default: `RAY_ADDRESS`, if it is set.
+        ray_address: host:port of a Ray cluster, or "local" for this machine. Default: the cluster that the script
+            is connected to, or else `RAY_ADDRESS`. On a cluster, the search starts with the workers that fit.
         **options: Other keys of the `search` section, such as `metric`, `trials`, `method` and `workers` (default: 1),
             and top-level keys of a spec, such as `resources`, `seed` and `tracking`.
 
@@ -142,6 +143,9 @@ def search(
     shared = {key: options.pop(key) for key in Spec.model_fields if key in options and key not in ("search", "command")}
     values = PythonValues()
     section = {"workers": 1, **options, "space": values.encode_space({} if space is None else space)}
+    address = find_ray_address(ray_address)
+    if type(section["workers"]) is int and "min_workers" not in section:
+        section["workers"] = allow_fewer_workers(section["workers"], address)
     if values.grid_points > 1:
         section = {"trials": values.count_grid(section["space"]), **section}
     if isinstance(queued := options.get("enqueue"), list | tuple):
@@ -154,17 +158,11 @@ def search(
             section["objective"] = _pickle_function(function, name, Path(folder))
         else:
             section |= {"objective": objective} if isinstance(objective, str) else {"command": list(objective)}
-        result = _read_result(run({**shared, "search": section}, ray_address=find_ray_address(ray_address)))
+        result = _read_result(run({**shared, "search": section}, ray_address=ray_address or address))
     for label, text in result.outcome.rows:
         if label == "warning":
             warnings.warn(text, stacklevel=2)
     return replace(result, best_config=values.decode_config(result.best_config))
-
-
-def find_ray_address(given: str | None) -> str | None:
-    """Return the cluster on which a search from Python runs, or None for this machine."""
-    address = given or os.environ.get("RAY_ADDRESS") or "local"
-    return None if address == "local" else address
 
 
 def _search_study(objective: Any, study: optuna.Study, options: Mapping[str, Any]) -> SearchResult:

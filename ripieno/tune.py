@@ -17,8 +17,9 @@ import ray
 import ray.tune
 
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.running.script_cluster import choose_workers, find_ray_address
 from ripieno.run_functions import resume, runs
-from ripieno.searching import SearchResult, find_ray_address, search
+from ripieno.searching import SearchResult, search
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.ray_tune.experiment import Experiment
@@ -135,7 +136,10 @@ class Tuner:
             resume("last", state=self._folder, ray_address=find_ray_address(None))
             return _analyze(_load_experiment(self._folder), SearchResult.load("last", state=self._folder))
         translation = translate_tuner(self._trainable, self._param_space, self._tune_config, self._run_config)
-        self._folder = Path(translation.options["state"])
+        options = translation.options
+        per_worker = options["resources"]["per_worker"]
+        options["workers"] = choose_workers(options["workers"], per_worker, find_ray_address(None))
+        self._folder = Path(options["state"])
         _store_experiment(translation.experiment, self._folder)
         result = _search(translation)
         analysis = _analyze(translation.experiment, result)

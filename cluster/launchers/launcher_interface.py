@@ -52,6 +52,13 @@ class ResourceRequest(NamedTuple):
         amounts = {"CPU": self.cpu, "GPU": self.gpu, "memory": int(self.memory_gb * GB)}
         return {name: amount for name, amount in amounts.items() if amount}
 
+    def count_places(self, node: ResourceRequest) -> int:
+        """Return how many such processes fit into a node's resources. Labels are not compared."""
+        limits = [int(round(node.bundle.get(name, 0) / amount, 6)) for name, amount in self.bundle.items()]
+        if 0 < self.gpu < 1:  # a fraction cannot span GPUs
+            limits.append(int(node.gpu) * int(1 / self.gpu))
+        return min(limits, default=1)
+
 
 @dataclass(frozen=True, slots=True)
 class Member:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import gettempdir
-from threading import current_thread, main_thread
+from threading import Event, current_thread, main_thread
 from typing import Any
 
 import psutil
@@ -41,6 +41,15 @@ ATTEMPTS = 3
 
 NEW_INSTANCE = "local"
 """The address that makes `ray.init` start a new instance."""
+
+_is_own_connection = Event()  # set while `connect_to_ray` makes or holds the connection
+
+
+def get_script_address() -> str | None:
+    """Return the address of the cluster that the user's own `ray.init` has connected this process to, if any."""
+    if _is_own_connection.is_set() or not ray.is_initialized():
+        return None
+    return str(ray.get_runtime_context().gcs_address)
 
 
 @contextmanager
@@ -75,6 +84,8 @@ def connect_to_ray(address: str | None, cpus: int = 0, actors: int = 0) -> Itera
     warnings.filterwarnings("ignore", "Tip: In future versions of Ray", FutureWarning)
     reload_ray_settings()
     with ExitStack() as stack:
+        _is_own_connection.set()
+        stack.callback(_is_own_connection.clear)
         if address is None:
             os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
             # it warns that token authentication is on

@@ -23,6 +23,7 @@ import structlog
 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.gpu_visibility import NO_GPUS, hides_unreserved_gpus
+from ripieno.cluster.launchers.cluster_state import parse_resources
 from ripieno.cluster.launchers.launcher_interface import (
     DRAIN_SIGNAL,
     Member,
@@ -641,15 +642,8 @@ def _warn_of_hidden_gpus() -> None:
 
 def _count_places(needs: ResourceRequest) -> list[int]:
     """Return, for each node with the required labels, how many such processes it could hold if it were empty."""
-    counts = []
-    for node in ray.nodes():
-        if node["Alive"] and matches_labels(node["Labels"], needs.labels):
-            totals = node["Resources"]
-            limits = [int(totals.get(name, 0) / amount) for name, amount in needs.bundle.items()]
-            if 0 < needs.gpu < 1:  # a fraction cannot span GPUs
-                limits.append(int(totals.get("GPU", 0)) * int(1 / needs.gpu))
-            counts.append(min(limits, default=1))
-    return counts
+    nodes = (node for node in ray.nodes() if node["Alive"] and matches_labels(node["Labels"], needs.labels))
+    return [needs.count_places(parse_resources(node["Resources"])) for node in nodes]
 
 
 def _format_nodes(nodes: Sequence[Node]) -> str:

@@ -47,6 +47,11 @@ def has_other_drivers() -> bool:
     return sum(not job["IsDead"] for job in jobs()) > 1
 
 
+def has_started_instance() -> bool:
+    """Return whether this process's `ray.init` has started the instance that it is connected to."""
+    return bool(ray._private.worker.global_worker.node.is_head())
+
+
 def make_auth_headers() -> dict[str, str]:
     """Return the HTTP headers that carry Ray's token, if token authentication is on."""
     return dict(get_auth_headers_if_auth_enabled({}))

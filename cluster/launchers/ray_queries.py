@@ -132,6 +132,12 @@ def has_other_drivers() -> bool:
 
 
 @_prefer_private_api
+def has_started_instance() -> bool:
+    """Return whether this process's `ray.init` is known to have started the instance that it is connected to."""
+    return False
+
+
+@_prefer_private_api
 def reload_ray_settings(*, loopback: bool = False) -> None:
     """Reload Ray's settings from the environment, which may have changed since a fork server imported Ray.
 

@@ -77,12 +77,13 @@ def _check_fits(spec: Spec, prestart: Prestart) -> Mapping[str, float]:
     if spec.of_files:  # merged in this process
         return {}
     from ripieno.cluster.launchers import check_fits
+    from ripieno.cluster.launchers.ray_connection import get_script_address
     from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE, list_initial_resources
 
     if prestart.address is not None:
         prestart.wait()
     needs = () if NODES_VARIABLE in os.environ else list_initial_resources(spec)
-    return check_fits(prestart.address, needs, may_grow=True)
+    return check_fits(prestart.address or get_script_address(), needs, may_grow=True)
 
 
 def start_nodes(spec: Spec, prestart: Prestart) -> Iterator[Violation]:

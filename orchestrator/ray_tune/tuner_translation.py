@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import os
 import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, replace
@@ -13,7 +12,6 @@ from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import ray
 from ray import tune
 from ray.tune import stopper
 from ray.tune.result import DEFAULT_METRIC
@@ -22,8 +20,7 @@ from ray.tune.search import BasicVariantGenerator, ConcurrencyLimiter
 from ray.tune.search.optuna import OptunaSearch
 from ray.tune.search.variant_generator import generate_variants, parse_spec_vars
 
-from ripieno.cluster.launchers import ClusterError, check_fits
-from ripieno.orchestrator.errors import BadInput, NoPlace
+from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.ray_tune.experiment import ITERATION, Experiment, Values
 from ripieno.orchestrator.ray_tune.scheduler_translation import refuse, translate_scheduler
 from ripieno.orchestrator.spec.search_section import MAX_TRIALS
@@ -243,33 +240,19 @@ def _find_resources(experiment: Experiment) -> Any:
 
 
 def _translate_resources(resources: Any, limit: float) -> dict[str, Any]:
-    """Return a worker for each trial that fits into the cluster at one time."""
+    """Return a trial's resources, and the most workers that the search can use."""
     if len(resources.bundles) > 1:
         refuse("a PlacementGroupFactory with several bundles", "Put a trial's resources into one")
     needs = {name: amount for name, amount in resources.required_resources.items() if amount}
     for name in needs.keys() - {"CPU", "GPU", "memory"}:
         refuse(f"the custom resource {name}")
-    totals = _count_cluster_resources()
-    shares = [totals.get(name, 0.0) / amount for name, amount in needs.items() if name != "memory" or name in totals]
     cpu = needs.get("CPU", LEAST_CPU)
     per_worker = {"cpu": cpu, "gpu": needs.get("GPU", 0.0), "memory_gb": needs.get("memory", 0.0) / GIB}
     return {
-        "workers": max(1, int(min([*shares, limit]) + 1e-9)),
+        "workers": int(limit),
         "resources": {"per_worker": per_worker},
         "threads": max(1, int(cpu)),
     }
-
-
-def _count_cluster_resources() -> Mapping[str, float]:
-    if ray.is_initialized():
-        totals: Mapping[str, float] = ray.cluster_resources()
-        return totals
-    address = os.environ.get("RAY_ADDRESS") or "local"
-    try:
-        totals = check_fits(None if address == "local" else address, ())
-    except ClusterError as error:
-        raise NoPlace(str(error)) from error
-    return {**totals, "CPU": len(os.sched_getaffinity(0))} if address == "local" else totals
 
 
 def _translate_storage(path: str, name: str) -> dict[str, str]:

@@ -380,6 +380,9 @@ class Inject(Section):
     )
 
 
+MAX_WORKERS = 10_000
+
+
 class WorkerRange(Section):
     """An elastic number of workers, between two bounds."""
 
@@ -391,7 +394,7 @@ class WorkerRange(Section):
     )
     max: int = Field(
         ge=1,
-        le=10_000,
+        le=MAX_WORKERS,
         description="maximum number of workers. Workers are added up to this number as resources become free",
     )
 

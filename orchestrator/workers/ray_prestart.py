@@ -198,7 +198,8 @@ def _size_local_ray(spec: Spec) -> Mapping[str, int]:
         if get_worker_resources(spec).gpu or hosts > 1
         else section.max_worker_count - section.initial_worker_count
     )
+    task_cpus = len(os.sched_getaffinity(0)) if spec.searches_objective else 0  # for Ray tasks that trials start
     return {
-        "cpus": max(math.ceil(sum(needs.cpu for needs in stage)) for stage in stages),
+        "cpus": task_cpus + max(math.ceil(sum(needs.cpu for needs in stage)) for stage in stages),
         "actors": 1 + (0 if spec.served else own_actors * hosts),
     }
