@@ -21,6 +21,7 @@ from ripieno.orchestrator.running.last_run_lookup import resolve_last
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.search_section import DEFAULT_TRIALS, MAX_TRIALS
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.tracking.mlflow_variables import adopt_enclosing_run
 from ripieno.orchestrator.verbs.registry import get_verb
 
 MAX_KEYS_SHOWN = 5
@@ -92,6 +93,11 @@ def find_existing_run(spec: Spec, name: str) -> Path | None:
         requested = requested.model_copy(
             update={"search": new.model_copy(update={"trials": trials, "extends": extends})}
         )
+    if stored.tracking.uri is not None:
+        requested = adopt_enclosing_run(requested)
+    if spec.tracking.parent_run_id is None:  # the run stays under the command that started it
+        tracking = requested.tracking.model_copy(update={"parent_run_id": stored.tracking.parent_run_id})
+        requested = requested.model_copy(update={"tracking": tracking})
     if requested.tracking.registry_uri is None:  # the run has kept the registry of the shell that started it
         tracking = requested.tracking.model_copy(update={"registry_uri": stored.tracking.registry_uri})
         requested = requested.model_copy(update={"tracking": tracking})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -23,7 +22,9 @@ from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.mlflow_uris import REGISTRY_VARIABLE, make_absolute
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.tracking.run_id_file import load_identity
+from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.tracking.mlflow_variables import ENCLOSING_RUN_VARIABLE
+from ripieno.orchestrator.tracking.run_id_file import wait_for_run_id
 from ripieno.orchestrator.workers.external_program_worker import ENTRY
 from ripieno.orchestrator.workers.resource_reservations import get_worker_resources
 from ripieno.orchestrator.workers.worker_launch import describe_members
@@ -78,24 +79,16 @@ def describe_command_members(
     ]
 
 
-def _wait_for_mlflow_run(files: RunFolder, uri: str, stopped: Callable[[], bool]) -> str:
-    """Return the ID of the MLflow run as soon as the tracker has created it, or "" after `MLFLOW_WAIT_S`."""
-    deadline_s = time.monotonic() + MLFLOW_WAIT_S
-    while not (run_id := load_identity(files.path, uri)) and not stopped():
-        if time.monotonic() >= deadline_s:
-            _log.warning("mlflow_run_missing", waited_s=MLFLOW_WAIT_S, so="the command starts without MLFLOW_RUN_ID")
-            break
-        time.sleep(0.05)
-    return run_id
-
-
 def _make_tracking_variables(spec: Spec, files: RunFolder, stopped: Callable[[], bool]) -> Mapping[str, str]:
     if not spec.tracking.enabled:
         return {}
     uri = spec.tracking_uri(files.state)
-    run_id = _wait_for_mlflow_run(files, uri, stopped)
+    run_id = wait_for_run_id(files.path, uri, MLFLOW_WAIT_S, stopped)
+    if not run_id and not stopped():
+        _log.warning("mlflow_run_missing", waited_s=MLFLOW_WAIT_S, so="the command starts without MLFLOW_RUN_ID")
     uri = make_absolute(uri)  # a node may work in a copy of the working directory
     variables = {"MLFLOW_TRACKING_URI": uri, "MLFLOW_EXPERIMENT_NAME": spec.tracking.experiment}
+    variables[ENCLOSING_RUN_VARIABLE] = f"{run_id} {redact_credentials(uri)}"
     if registry := spec.tracking.registry_uri:
         variables[REGISTRY_VARIABLE] = make_absolute(registry)
     return variables | ({"MLFLOW_RUN_ID": run_id} if run_id else {})

@@ -27,7 +27,7 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
-from ripieno.orchestrator.tracking.mlflow_variables import adopt_registry
+from ripieno.orchestrator.tracking.mlflow_variables import adopt_variables
 from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.workers.python_hash_seed import ensure_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import Prestart
@@ -57,7 +57,7 @@ def launch_run(
     callbacks: Sequence[Callback] = (),
 ) -> Outcome:
     """Start a run or chain from a validated spec. `name` defaults to a new ID. Raises as `run_lifecycle.start`."""
-    spec = adopt_registry(spec)
+    spec = adopt_variables(spec)
     prestart.begin(spec)
     check_tracking(spec, "start", prestart.fork_server)
     engine = _Launcher(prestart, watch, callbacks)

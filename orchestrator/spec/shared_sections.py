@@ -316,6 +316,19 @@ class Tracking(Section):
         description="MLflow model registry URI. Default: MLFLOW_REGISTRY_URI when the run starts, or else the tracking "
         "URI; for `databricks`, Unity Catalog",
     )
+    parent_run_id: str | None = Field(
+        default=None,
+        min_length=1,
+        description="ID of the MLflow run under which this run is nested. Default: inside a submitted script, the "
+        "script's run",
+    )
+    tags: dict[str, str] = Field(default={}, description="tags of the MLflow run")
+    trial_runs: Literal["auto", "all", "best", "none"] = Field(
+        default="auto",
+        description="trials of a search over a function or command that get a nested MLflow run. `auto` is `best` for "
+        "a command and `all` for a function, but without tracking.uri, a backlog of more than 100 trials at the end "
+        "is left to `ripieno track sync`",
+    )
 
 
 class Times(Section):

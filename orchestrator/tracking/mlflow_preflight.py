@@ -32,7 +32,7 @@ from ripieno.orchestrator.tracking.access_problems import (
     find_refusal,
 )
 from ripieno.orchestrator.tracking.mlflow_destination import Destination
-from ripieno.orchestrator.tracking.mlflow_variables import adopt_registry, list_ignored_variables
+from ripieno.orchestrator.tracking.mlflow_variables import adopt_variables, list_ignored_variables
 from ripieno.orchestrator.tracking.mlflow_writer_connection import CheckAccess, WriterConnection
 from ripieno.orchestrator.tracking.params_and_tags import read_queue_tags
 from ripieno.orchestrator.tracking.unity_catalog_rules import describe_refused_name
@@ -76,7 +76,7 @@ def check_tracking(
         return _warn(f"registered_as: {names[0]} has no effect, because tracking.enabled is false") if names else ""
     uri = spec.tracking_uri(Path(spec.state))
     if not read_queue_tags():  # a submitted run has the controller's variables, not its user's
-        adopted = spec if action == "resume" else adopt_registry(spec)
+        adopted = spec if action == "resume" else adopt_variables(spec)
         for message in list_ignored_variables(adopted, uri, has_started=action == "resume"):
             _log.warning("mlflow_variable_ignored", message=message)
     destination = Destination(uri, spec.tracking.experiment, registry=spec.tracking.registry_uri)

@@ -27,6 +27,7 @@ from ripieno.orchestrator.tracking.mlflow_writer_connection import Hello
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 from ripieno.orchestrator.tracking.params_and_tags import (
     VALUE_LENGTH,
+    get_section,
     get_start_ms,
     make_commit_tags,
     make_params,
@@ -137,6 +138,10 @@ def _create_run(client: MlflowClient, experiment_id: str, started: Started, hell
             raise ParentMissing(hello.parent.name)
     with contextlib.suppress(KeyError, OSError):  # the uid has no passwd entry in this container
         tags["mlflow.user"] = getpass.getuser()
+    if parent_id := get_section(started.spec, "tracking").get("parent_run_id"):
+        tags.setdefault(MLFLOW_PARENT_RUN_ID, parent_id)
+        with contextlib.suppress(MlflowException, KeyError):  # after `track sync --to`, the parent is elsewhere
+            tags["mlflow.user"] = client.get_run(parent_id).data.tags["mlflow.user"]
     tags |= read_queue_tags()
     with extend_timeout(LONGEST_TIMEOUT_S):  # a request that is repeated after a timeout creates a second run
         run = client.create_run(experiment_id, get_start_ms(started), tags, run_name=started.run)

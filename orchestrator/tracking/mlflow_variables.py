@@ -15,6 +15,26 @@ if TYPE_CHECKING:
 
 TRACKING_VARIABLE = "MLFLOW_TRACKING_URI"
 EXPERIMENT_VARIABLE = "MLFLOW_EXPERIMENT_NAME"
+ENCLOSING_RUN_VARIABLE = "RIPIENO_MLFLOW_RUN"
+"""A command's MLflow run, as `ID URI`. MLflow's own variables change with the script's calls."""
+
+
+def adopt_variables(spec: Spec) -> Spec:
+    """Return a new run's spec with the exported registry and, inside a command, that command's MLflow location."""
+    return adopt_enclosing_run(adopt_registry(spec))
+
+
+def adopt_enclosing_run(spec: Spec) -> Spec:
+    """Inside a command, return the spec nested under the command's MLflow run, unless it names another server."""
+    run_id, _, enclosing_uri = os.environ.get(ENCLOSING_RUN_VARIABLE, "").partition(" ")
+    tracking = spec.tracking
+    uri = tracking.uri or os.environ.get(TRACKING_VARIABLE, "")
+    if not tracking.enabled or not enclosing_uri or not _is_same(uri, enclosing_uri):
+        return spec
+    adopted = {"uri": uri, "parent_run_id": tracking.parent_run_id or run_id or None}
+    if tracking.experiment == type(tracking)().experiment:
+        adopted["experiment"] = os.environ.get(EXPERIMENT_VARIABLE) or tracking.experiment
+    return spec.model_copy(update={"tracking": tracking.model_copy(update=adopted)})
 
 
 def adopt_registry(spec: Spec, *, is_remote: bool = False) -> Spec:

@@ -45,7 +45,7 @@ from ripieno.orchestrator.tracking.mlflow_writer_connection import (
     encode_frame,
 )
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM, sanitize_name
-from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, is_command, read_queue_tags
+from ripieno.orchestrator.tracking.params_and_tags import get_section, get_start_ms, is_command, read_queue_tags
 from ripieno.orchestrator.tracking.request_timeouts import (
     CATCHING_UP_TIMEOUT_S,
     SUBMITTED_TIMEOUT_S,
@@ -144,8 +144,8 @@ class Writer:
             self._catching_up, self._zero_ms = hello.catching_up, get_start_ms(started)
             if not self._catching_up:
                 self._spans = self._start_trace(started, is_new=not load_identity(hello.folder, hello.uri))
-                search = started.spec.get("search") if isinstance(started.spec, Mapping) else None
-                needs_id = is_command(started.spec) or is_command(search)
+                search = get_section(started.spec, "search")
+                needs_id = is_command(started.spec) or is_command(search) or search.get("objective")
                 self._inbox.wait_for_more(0 if needs_id else IMPORT_DELAY_S)
             run = self._retry_with_backoff(lambda: _open(hello, started))
             subject = "the latest metrics and the outcome"

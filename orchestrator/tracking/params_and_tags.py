@@ -10,9 +10,11 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 from datetime import datetime
+from typing import Any
 
 from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 
 VALUE_LENGTH = 5000  # characters; MLflow's own limits are 6,000 (parameters) and 8,000 (tags)
@@ -33,10 +35,18 @@ def is_command(spec: Json) -> bool:
     return isinstance(spec, Mapping) and bool(spec.get("command"))
 
 
+def get_section(spec: Json, name: str) -> Mapping[str, Any]:
+    """Return a section of a stored spec; empty if the spec lacks it."""
+    section = spec.get(name) if isinstance(spec, Mapping) else None
+    return section if isinstance(section, Mapping) else {}
+
+
 def make_tags(started: Started) -> dict[str, str]:
     """Return the tags that identify a run: its name, spec hash, seed, code and environment."""
     commit = _COMMIT.search(started.commit)
+    own = get_section(started.spec, "tracking").get("tags", {})
     tags = {
+        **{sanitize_name(name): redact_credentials(text)[:VALUE_LENGTH] for name, text in own.items()},
         "mlflow.source.name": "ripieno",
         "mlflow.source.type": "LOCAL",
         "ripieno.run": started.run,

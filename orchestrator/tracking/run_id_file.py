@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import time
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -41,6 +43,14 @@ class ParentMissing(Exception):
 def load_identity(folder: Path, uri: str) -> str:
     """Return the MLflow run id at this tracking URI, or "" if there is none yet."""
     return _find_identity(folder, uri).run_id
+
+
+def wait_for_run_id(folder: Path, uri: str, timeout_s: float, stopped: Callable[[], bool] = bool) -> str:
+    """Return the MLflow run id as soon as the run's tracker has created it, or "" after `timeout_s` or a stop."""
+    deadline_s = time.monotonic() + timeout_s
+    while not (run_id := load_identity(folder, uri)) and not stopped() and time.monotonic() < deadline_s:
+        time.sleep(0.05)
+    return run_id
 
 
 def load_recorded_s(folder: Path, uri: str) -> float:

@@ -80,7 +80,7 @@ def write_objective_results(finished: FinishedRun) -> Results:
     objectives = SearchObjectives(search.metric, search.direction, search.objectives)
     write_trial_files(rows, objectives, best[0].trial if best else -1, folder)
     write_importance(estimate_importance(search, list(state.trials.values())), folder)
-    children = [_build_child_run(row, search.metric) for row in best]
+    children = [_build_child_run(row, search.metric) for row in best if finished.spec.tracking.trial_runs != "none"]
     trials_folder = finished.files.path / "trials"
     tags: dict[str, str] = {}
     summary = [*_summarize_trials(strategy, rows)]
