@@ -109,6 +109,11 @@ class Strategy(Protocol):
         return None
 
     @property
+    def wanted_workers(self) -> int | None:
+        """The most workers that it has work for now, or None for any number. An elastic run releases the others."""
+        return None
+
+    @property
     def excluded_until_s(self) -> Mapping[str, float]:
         """The workers that do not count toward that number, with the end of each exclusion."""
         return {}

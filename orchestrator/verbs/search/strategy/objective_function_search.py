@@ -72,6 +72,7 @@ class ObjectiveTrials(Strategy):
     """
 
     can_stop = True
+    _lacks_trials = False  # the searcher's last answer was None; no decision depends on this
 
     def __init__(self, settings: ObjectiveSearchSettings, searcher: Searcher, pruner: Pruner | None = None) -> None:
         self.settings, self.searcher, self._pruner = settings, searcher, pruner
@@ -149,6 +150,13 @@ class ObjectiveTrials(Strategy):
         )
 
     @property
+    def wanted_workers(self) -> int | None:
+        state = self._state
+        if not (self._lacks_trials or state.ended_by):
+            return None
+        return sum(map(bool, state.placed.values())) + len(state.queued)
+
+    @property
     def model(self) -> None:
         return None
 
@@ -213,7 +221,9 @@ class ObjectiveTrials(Strategy):
             return False  # the searcher could continue a trial that still holds its resources
         while not state.queued:
             if state.ended_by or (segment := self.searcher.next()) is None:
+                self._lacks_trials = True
                 return False
+            self._lacks_trials = False
             self._queue_segment(segment)
         active = state.active[state.queued[0]]
         if resources is not None and active.allocation is not None:
