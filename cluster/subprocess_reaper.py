@@ -17,6 +17,10 @@ import signal
 import sys
 import time
 
+TYPE_CHECKING = False  # importing typing is slow
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
 PR_SET_CHILD_SUBREAPER = 36
 POLL_S = 0.1
 LEFTOVER_GRACE_S = 2.0
@@ -27,6 +31,11 @@ SIGNALS = {signal.SIGCHLD, signal.SIGTERM, signal.SIGUSR1}
 
 def main() -> None:
     status, owner, grace_s, arguments = int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), sys.argv[4:]
+    reap(status, owner, grace_s, lambda: _spawn(arguments))
+
+
+def reap(status: int, owner: int, grace_s: float, spawn: "Callable[[], int]") -> None:
+    """Supervise the process whose ID `spawn` returns. This function returns in both of the reaper's processes."""
     os.set_inheritable(status, False)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, SIGNALS)
@@ -40,7 +49,7 @@ def main() -> None:
     os.setsid()  # a signal to the outer process's group must not end both
     become_subreaper()
     try:
-        command = _spawn(arguments)
+        command = spawn()
     except OSError as error:
         os.write(status, b"%d\n" % (error.errno or 1))
         return

@@ -16,6 +16,8 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 from ripieno.cluster.device_errors import find_device_error_in_output
+from ripieno.cluster.forked_reaper import ForkedReaper
+from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.text_sanitizing import sanitize_text
 
 MAX_LINE_BYTES = 1 << 14
@@ -63,6 +65,8 @@ class SupervisedCommand:
         on_line: Called with "stdout" or "stderr" and each line without its line break, on a thread of this object. The
             text is not sanitized. The command blocks while the callback does. If it raises, the command is killed and
             `wait` raises the error.
+        fork_server: Instead of a program, run the function `arguments[0]`, given as `module:function`, in a fork of
+            this server, with `arguments` as `sys.argv`. `env` then only adds variables.
 
     Attributes:
         pid: The supervising process. Its only child supervises too, and all further descendants are the command's.
@@ -81,6 +85,7 @@ class SupervisedCommand:
         cwd: str | Path | None = None,
         grace_s: float = 30.0,
         on_line: Callable[[str, str], object] | None = None,
+        fork_server: ForkServer | None = None,
     ) -> None:
         if not arguments or not arguments[0]:
             raise ValueError("the command is empty; give a program and its arguments")
@@ -90,18 +95,12 @@ class SupervisedCommand:
         self._outcome: CommandExit | Exception | None = None
         status, status_writer = os.pipe()
         self._status = os.fdopen(status, "rb")
-        reaper = [sys.executable, "-I", "-S", str(Path(__file__).with_name("subprocess_reaper.py"))]
+        self._reaper: subprocess.Popen[bytes] | ForkedReaper
         try:
-            self._reaper = subprocess.Popen(
-                [*reaper, str(status_writer), str(os.getpid()), str(grace_s), *arguments],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                env=env,
-                cwd=cwd,
-                pass_fds=[status_writer],
-                start_new_session=True,
-            )
+            if fork_server is None:
+                self._reaper = _start_reaper(arguments, status_writer, grace_s, env, cwd)
+            else:
+                self._reaper = ForkedReaper(fork_server, arguments, status_writer, grace_s, env, cwd)
         except BaseException:
             self._status.close()
             raise
@@ -109,7 +108,8 @@ class SupervisedCommand:
             os.close(status_writer)
         if failure := int(self._status.readline() or errno.ECHILD):
             self._status.close()
-            self._reaper.communicate()
+            with self._reaper:
+                self._reaper.wait()
             raise OSError(failure, os.strerror(failure), arguments[0])
         self.pid = self._reaper.pid
         self.last_output_s = time.monotonic()
@@ -193,3 +193,19 @@ class SupervisedCommand:
                     self._last_lines.append(text[:TAIL_LINE_CHARS])
                 if self._on_line is not None:
                     self._on_line(stream, text)
+
+
+def _start_reaper(
+    arguments: Sequence[str], status: int, grace_s: float, env: Mapping[str, str] | None, cwd: str | Path | None
+) -> subprocess.Popen[bytes]:
+    reaper = [sys.executable, "-I", "-S", str(Path(__file__).with_name("subprocess_reaper.py"))]
+    return subprocess.Popen(
+        [*reaper, str(status), str(os.getpid()), str(grace_s), *arguments],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        env=env,
+        cwd=cwd,
+        pass_fds=[status],
+        start_new_session=True,
+    )

@@ -38,13 +38,12 @@ def _preserve_process_state() -> Iterator[None]:
     from ripieno.orchestrator.supported_platforms import require_linux
 
     require_linux("executing a run")
-    from ripieno.trainers import get_importing_module
-
+    tasks = sys.modules.get("ripieno.trainers.tasks.class_import_by_name")  # importing it would import torch
     spawned = getattr(multiprocessing.current_process(), "_inheriting", False)
     objective = sys.modules.get("ripieno.orchestrator.search_objectives.objective_loading")
     if (
         module := (objective and "".join(objective.loading))
-        or get_importing_module()
+        or (tasks and tasks.get_importing_module())
         or ("the main module" if spawned else "")
     ):
         raise NotGuarded(module)

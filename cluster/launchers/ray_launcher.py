@@ -67,6 +67,9 @@ PREEMPT_AFTER_S = 2.0
 CLOSE_S = 2.0
 """Time that members get to exit before they are killed."""
 
+GRANT_S = 0.05
+"""Time in which a Ray on this machine grants free resources."""
+
 MEMBERS_PER_ACTOR = 50
 """Members per shared actor. Each occupies one actor thread, and a second one while it is being killed."""
 
@@ -274,7 +277,7 @@ class RayLauncher:
         if hides_unreserved_gpus() and not member.needs.gpu:
             member = replace(member, environment={**member.environment, **NO_GPUS})
             self._unreported.add(id_)
-        shared = self._address is None and can_share_actor(member)
+        shared = self._address is None and can_share_actor(allocation)
         actors = (
             [self._get_shared_actor()]
             if shared
@@ -611,12 +614,20 @@ class RayLauncher:
             allocation.reservation, allocation.bundle = reservation, 0
 
 
-def can_share_actor(member: Member) -> bool:
+def can_share_actor(allocation: Allocation) -> bool:
     """Return whether a member can use a shared actor, which saves 130 MB and one second.
 
-    Members that need GPUs or may wait for resources get their own actor, since Ray schedules per actor.
+    Members that need GPUs or still wait for resources get their own actor, since Ray schedules per actor.
     """
-    return member.needed and member.hosts == 1 and not member.needs.gpu
+    member, reservation = allocation.member, allocation.reservation
+    if member.hosts > 1 or member.needs.gpu:
+        return False
+    deadline_s = time.monotonic() + GRANT_S
+    while not member.needed and reservation.is_pending():  # Ray's own wait takes whole seconds
+        if time.monotonic() >= deadline_s:
+            return False
+        time.sleep(GRANT_S / 10)
+    return True
 
 
 def _reenter_working_directory() -> None:

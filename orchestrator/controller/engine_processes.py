@@ -58,6 +58,8 @@ MODULES = (
     "ripieno.orchestrator.cli.foreground_run",
     "ripieno.orchestrator.preflight.dry_run",
     "ripieno.orchestrator.running.start_and_resume",
+    "ripieno.orchestrator.workers.in_process_task_loading",
+    "ripieno.orchestrator.html_report",
     "ripieno.orchestrator.tracking.mlflow_logged_model",
     "ripieno.orchestrator.cli.engine_preload",
 )

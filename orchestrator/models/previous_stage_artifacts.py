@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.core.event_and_action_types import PREVIOUS
 from ripieno.orchestrator.errors import JournalDamaged, ValueMissing
 from ripieno.orchestrator.journal.reader import JournalReader
-from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
@@ -17,16 +17,17 @@ from ripieno.orchestrator.storage.run_folder import RunFolder, locate_part
 from ripieno.orchestrator.summary.model_hash_verification import verify_model_file
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
-from ripieno.orchestrator.workers.model_loading import open_previous
-from ripieno.trainers import Task, Tensors, load_task
-from ripieno.trainers.data.batch_collation import CPU
-from ripieno.trainers.tasks.previous_stage_outputs import MODEL, TABLE, map_file
+
+if TYPE_CHECKING:
+    from ripieno.trainers import Task, Tensors
 
 
 def resolve_previous(spec: Spec) -> Spec:
     """Replace the run's name in `previous` by its full ID. Raises SourceMissing."""
     if spec.previous is None:
         return spec
+    from ripieno.orchestrator.models.model_reference_resolution import find_models
+
     return spec.model_copy(update={"previous": f"run:{find_models(spec.previous, Path(spec.state))[0].run}"})
 
 
@@ -38,6 +39,9 @@ def map_previous_files(spec: Spec) -> Mapping[str, Tensors]:
     """
     if spec.previous is None:
         return {}
+    from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models
+    from ripieno.trainers.tasks.previous_stage_outputs import MODEL, TABLE, map_file
+
     state = Path(spec.state)
     model = find_models(spec.previous, state)[0]
     if not model.task:
@@ -58,6 +62,11 @@ def map_previous_files(spec: Spec) -> Mapping[str, Tensors]:
 
 def load_task_with_previous(spec: Spec, files: RunFolder | None = None) -> Task:
     """Load the spec's task with its `Task.previous`. If the run has started, `files` has the copies that it uses."""
+    from ripieno.orchestrator.workers.model_loading import open_previous
+    from ripieno.trainers import load_task
+    from ripieno.trainers.data.batch_collation import CPU
+    from ripieno.trainers.tasks.previous_stage_outputs import MODEL, TABLE
+
     task = load_task(spec.task)
     if spec.previous:
         task.previous = open_previous(

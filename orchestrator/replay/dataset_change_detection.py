@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from math import isclose
+from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.retry_policy import FINGERPRINT, FINGERPRINT_TOLERANCE
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
-from ripieno.trainers import Split
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 
 
 def find_changed_splits(core: Core, local: LocalTask) -> list[str]:
@@ -15,6 +17,8 @@ def find_changed_splits(core: Core, local: LocalTask) -> list[str]:
 
     Cost: loads the splits that the run's last workers read.
     """
+    from ripieno.trainers import Split
+
     changed = []
     for metric, by_worker in sorted(core.state.failure_tracker.fingerprints.items()):
         split = metric.removeprefix(FINGERPRINT)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import structlog
 
@@ -35,11 +35,11 @@ from ripieno.orchestrator.storage.run_folder import locate_part
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.storage.uris import join_uri
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.trainers import Tensors
 from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
-from ripieno.trainers.operations.model_file_export import describe_weights, fill_template
-from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header, view_bytes
 from ripieno.trainers.weights.model_description import ModelDescription
+
+if TYPE_CHECKING:
+    from ripieno.trainers import Tensors
 
 FIRST_WORK_ID = 1 << 40  # larger than any strategy's work ids
 SUFFIX = ".safetensors"
@@ -63,6 +63,8 @@ class ModelWriter:
         self, weights: Tensors, arguments: Mapping[str, Any], omit_base: bool = False
     ) -> Iterator[bytes | memoryview]:
         """Return the pieces of a safetensors file with the model's description as its metadata."""
+        from ripieno.trainers.operations.model_file_export import describe_weights, fill_template
+
         params = {"model": arguments, "omit_base": omit_base, **describe_weights(weights)}
         if self._template is None or self._template[0] != params:
             self._template = params, self._request("describe_model", params, "template")
@@ -72,6 +74,8 @@ class ModelWriter:
 
     def save_example(self, arguments: Mapping[str, Any], file: Path) -> None:
         """Write the model's input for two samples, or the reason why it cannot be determined."""
+        from ripieno.trainers.tensors.safetensors_encoding import view_bytes
+
         file.write_bytes(view_bytes(self._request("record_example", {"model": arguments}, "example")["file"]))
 
     def _request(self, kind: str, params: Mapping[str, Any], output: str) -> Tensors:
@@ -86,6 +90,8 @@ class ModelWriter:
 
 
 def _encode(state: Tensors, metadata: Mapping[str, str]) -> Iterator[bytes | memoryview]:
+    from ripieno.trainers.tensors.safetensors_encoding import make_safetensors_header, view_bytes
+
     header, names = make_safetensors_header(state, metadata)
     yield header
     for name in names:

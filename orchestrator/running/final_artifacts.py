@@ -18,14 +18,11 @@ from ripieno.orchestrator.running.final_status_reporting import RunEnd
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.verbs.federate.privacy_report import record_privacy
-from ripieno.orchestrator.verbs.federate.results.personal_models import write_personal_values
 from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
 from ripieno.orchestrator.verbs.predict.batch_inference import Prediction
-from ripieno.orchestrator.verbs.predict.parquet_output import write_predictions
 from ripieno.orchestrator.verbs.predict.text_output import write_as_text
 from ripieno.orchestrator.verbs.registry import FinishedRun
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.trainers import fingerprint
 
 MODEL_SAVED_NOTE = (
     "Training finished and the model is saved. Only its final metrics are missing; resume the run to compute them."
@@ -41,6 +38,8 @@ def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelW
     if (model := strategy.model) is None:
         ending.final_metrics = strategy.final_metrics
         return
+    from ripieno.trainers import fingerprint
+
     weights = run.values.get(model.weights)
     try:
         writer.save_model(weights, model.arguments, run.files.model, final=True)
@@ -64,8 +63,12 @@ def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelW
 def write_table(run: OpenRun, strategy: Strategy) -> None:
     """Write predictions or personal models, whose failure ends the run. Raises as `write_predictions`."""
     if isinstance(strategy, Federation) and strategy.state.personal:
+        from ripieno.orchestrator.verbs.federate.results.personal_models import write_personal_values
+
         write_personal_values(strategy.state.personal, run.values, run.files.results)
     if isinstance(strategy, Prediction):
+        from ripieno.orchestrator.verbs.predict.parquet_output import write_predictions
+
         deque(register_checksums(run.journal.records(), run.values), maxlen=0)  # snapshots omit the parts' checksums
         write_predictions(strategy.parts, run.values, run.files.predictions)
         assert run.spec.predict is not None

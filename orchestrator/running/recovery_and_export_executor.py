@@ -24,7 +24,6 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 
 _log = structlog.get_logger()
 
@@ -76,6 +75,8 @@ class DirectExecutor:
 
     @cached_property
     def _execute_here(self) -> Execute:
+        from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+
         return LocalTask(self.spec, self._paths).execute(self.values)
 
     def _prepare(self, work: Work, outputs: Collection[Ref]) -> Work:

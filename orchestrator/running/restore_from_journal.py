@@ -28,7 +28,7 @@ from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_idle
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.worker_process_setup import GPU
-from ripieno.trainers import find_changed_sources
+from ripieno.trainers.tasks.source_code_hashes import find_changed_sources
 
 TRUNCATED_NOTE = "metrics that were discarded from the journal (keep_journal: since_snapshot)"
 CODE_CHANGED_NOTE = (
@@ -156,8 +156,8 @@ def _get_first_device(run: OpenRun) -> str:
 def _log_changes(run: OpenRun, points: Sequence[RestorePoint]) -> None:
     """Log changes to the machine, Ripieno or the task since the run started. Raises DecisionMismatch."""
     original, current = run.started.code, get_code_version()
-    before, now = run.started.fingerprint, describe_this_machine(_get_first_device(run))
-    if now != before:
+    before, now = run.started.fingerprint, describe_this_machine(_get_first_device(run), run.spec)
+    if now != before and describe_this_machine(_get_first_device(run)) != before:  # earlier releases always asked torch
         _log.warning("other_machine", before=before, now=now, so="results may differ by rounding")
     if not {original.decides, (points[0].code or original).decides} <= {current.decides}:
         require_same_decisions(run.spec, run.journal, points, original)

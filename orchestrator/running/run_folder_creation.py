@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import platform
 import secrets
 from datetime import UTC, datetime
+from importlib.metadata import version
 from pathlib import Path
 
 import msgspec
-import torch
+import numpy as np
 
 from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.errors import RunExists, RunExistsInStorage
@@ -28,7 +30,7 @@ from ripieno.orchestrator.tracking.git_commit import get_code_commit
 from ripieno.orchestrator.user_code.import_path import list_user_folders
 from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.worker_process_setup import GPU
-from ripieno.trainers import hash_sources, machine
+from ripieno.trainers.tasks.source_code_hashes import hash_sources
 from ripieno.trainers.weights.model_description import read_model_arguments
 
 
@@ -59,7 +61,7 @@ def build_start_record(spec: Spec, run: str, parent: str = "", gpu: str = "") ->
         stored,
         spec.sha256,
         get_code_commit(),
-        describe_this_machine(name_device(spec, gpu)),
+        describe_this_machine(name_device(spec, gpu), spec),
         spec.seed,
         format_now(),
         list_user_folders(),
@@ -107,8 +109,21 @@ def name_device(spec: Spec, gpu: str) -> str:
     return (gpu or GPU) if spec.resources.per_worker.gpu and not spec.served else "cpu"
 
 
-def describe_this_machine(device: str = "cpu") -> Json:
+def describe_this_machine(device: str = "cpu", spec: Spec | None = None) -> Json:
     """Describe the hardware and libraries that bit-exact results depend on. `device` is that of the workers."""
+    if spec is not None and spec.searches_objective:  # its engine does not import torch
+        extensions = np.show_config(mode="dicts").get("SIMD Extensions", {}).get("found")
+        return {
+            "architecture": platform.machine(),
+            "cpu_capability": extensions[-1] if extensions else "DEFAULT",
+            "device": device,
+            "threads": spec.threads,
+            "torch": version("torch"),
+        }
+    import torch
+
+    from ripieno.trainers import machine
+
     description: Json = msgspec.to_builtins({**machine(torch.device("cpu")), "device": device})
     return description
 

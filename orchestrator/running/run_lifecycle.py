@@ -37,7 +37,6 @@ from ripieno.orchestrator.running.final_artifacts import (
 )
 from ripieno.orchestrator.running.final_status_reporting import RunEnd, report_outcome
 from ripieno.orchestrator.running.memory_monitor import MemoryMonitor
-from ripieno.orchestrator.running.model_file_merge_run import merge_files
 from ripieno.orchestrator.running.recovery_and_export_executor import DirectExecutor
 from ripieno.orchestrator.running.restore_from_journal import (
     log_device_change,
@@ -82,7 +81,7 @@ from ripieno.orchestrator.worker_pools.command_hang_detection import HangDetecto
 from ripieno.orchestrator.worker_pools.export_storage import ExportStorage
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.workers.worker_launch import OpenPool
-from ripieno.trainers import hash_sources, make_deterministic
+from ripieno.trainers.tasks.source_code_hashes import hash_sources
 
 RARELY_SAMPLED, SPILL_INTERVAL_S = 0.1, 10.0
 MIN_INTERVAL_S = 30.0
@@ -132,7 +131,7 @@ def start(
         OSError: The state folder is not writable, or the storage is not readable.
         BadInput: An input named by the spec is missing or invalid.
     """
-    make_deterministic(spec.threads, spec.deterministic)
+    _configure_torch(spec)
     spec = get_verb(spec).resolved(resolve_previous(spec))
     files = create_run_folder(spec, name, is_stage=bool(parent))
     with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal:
@@ -186,7 +185,7 @@ def resume(
         with use_original_directory(started):
             spec = parse_stored(started.spec)
             spec = spec.resume_with(resources or spec.resources).model_copy(update={"state": str(files.state)})
-            make_deterministic(spec.threads, spec.deterministic)
+            _configure_torch(spec)
             with (
                 back_up_run(spec, files, journal, is_stage=bool(started.parent), stopped=stop or bool) as backup,
                 open_run(files, spec, started, journal, backup) as run,
@@ -194,6 +193,14 @@ def resume(
                 return _run_to_outcome(
                     run, None, RunHooks(open_pool, observers, stop or NeverStop(), fork_server, callbacks)
                 )
+
+
+def _configure_torch(spec: Spec) -> None:
+    """Make torch deterministic, unless the run does not use it in this process. Importing it takes seconds."""
+    if spec.search is None or not spec.searches_objective or spec.search.sampler == "gp":
+        from ripieno.trainers import make_deterministic
+
+        make_deterministic(spec.threads, spec.deterministic)
 
 
 def complete_done_run(
@@ -281,6 +288,8 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
 
 def _run_file_merge(run: OpenRun, hooks: RunHooks) -> Outcome:
     """Run a merge of files, which needs no core or workers."""
+    from ripieno.orchestrator.running.model_file_merge_run import merge_files
+
     summary, tracker = Summary(), _start_tracker(run, hooks.fork_server)
     ending, models = merge_files(run, [*hooks.observers, summary, *([tracker] if tracker else [])], hooks.stop)
     if ending.outcome != "interrupted":
@@ -334,7 +343,7 @@ def _drive_core(
     if resumed_on:
         sources = hash_sources(run.spec.task)
         record = Resumed(
-            run.journal.fence, describe_this_machine(resumed_on), format_now(), get_code_version(), sources
+            run.journal.fence, describe_this_machine(resumed_on, run.spec), format_now(), get_code_version(), sources
         )
         run.journal.append(record)
         if statistics:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from ripieno.cluster.mmap_cache import drop_pages, iter_pieces
 from ripieno.cluster.shared_memory import SharedFolder
@@ -29,10 +30,10 @@ from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.verbs.common.check_initial_weights import describe_origin
 from ripieno.orchestrator.verbs.registry import Verb, get_verb
-from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
-from ripieno.trainers import Tensors
-from ripieno.trainers.merging import open_source
-from ripieno.trainers.tensors.safetensors_encoding import view_bytes
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+    from ripieno.trainers import Tensors
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +60,8 @@ class OpenRun:
 
     def local(self) -> LocalTask:
         """Load the run's task in this process."""
+        from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
+
         return LocalTask(self.spec, self.started.paths)
 
     def store_inputs(self) -> Sequence[Ref]:
@@ -66,12 +69,19 @@ class OpenRun:
         inputs = {**self.verb.load_inputs(self.spec), **map_previous_files(self.spec)}
         by_ref = {Ref(GIVEN + name): value for name, value in inputs.items()}
         for ref, value in by_ref.items():
-            self.values.put(ref, self._copy_model(ref.removeprefix(GIVEN), value) if isinstance(value, Path) else value)
+            name = ref.removeprefix(GIVEN)
+            if isinstance(value, bytes):
+                self.values.put_bytes(ref, name, value)
+            else:
+                self.values.put(ref, self._copy_model(name, value) if isinstance(value, Path) else value)
             self.values.keep([ref])
         return list(by_ref)
 
     def _copy_model(self, key: str, path: Path) -> Tensors:
         """Copy a model file or a folder of shards into shared memory, one tensor at a time. Raises SourceInvalid."""
+        from ripieno.trainers.merging import open_source
+        from ripieno.trainers.tensors.safetensors_encoding import view_bytes
+
         source = open_source(str(path), path)
         origin = {} if self.spec.predict else describe_origin(self.spec, key, source).to_tensors()
         copy = self.values.allocate({**{name: header.like() for name, header in source.headers.items()}, **origin})

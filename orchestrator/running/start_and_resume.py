@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeAlias
 
-from ripieno.orchestrator.compat.first_release_resume import name_successor, plan_remainder
 from ripieno.orchestrator.core.engine_interfaces import Observer
 from ripieno.orchestrator.environment.environment_activation import activate_environment
 from ripieno.orchestrator.preflight import check
@@ -100,6 +99,8 @@ def _read_started(files: RunFolder) -> RecordedRun | None:
 
 def _continue_first_release(run: RecordedRun, prestart: Prestart, watch: RunWrapper) -> Outcome:
     """Finish a run of release 06598dc as a new run, or resume that new run if it exists."""
+    from ripieno.orchestrator.compat.first_release_resume import name_successor, plan_remainder
+
     outcome = load_outcome(run.files.path)
     if outcome is not None and outcome.outcome == "done":
         return watch(run.spec, lambda observers, stop: outcome)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.errors import DecisionMismatch, JournalDamaged, RunFailed
-from ripieno.orchestrator.html_report.chart_data import History
 from ripieno.orchestrator.journal.records import Snapshot
 from ripieno.orchestrator.journal.snapshots import RestorePoint
 from ripieno.orchestrator.journal.stored_statistics import decode_statistics, encode_statistics
@@ -17,14 +17,17 @@ from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.summary.run_statistics import Summary
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 
+if TYPE_CHECKING:
+    from ripieno.orchestrator.html_report.chart_data import History
+
 
 @dataclass(slots=True)
 class TrainingStatistics:
     """An observer with everything that the summary, the report and the live page show of a `train` run."""
 
     progress: ProgressTracker
+    history: History
     summary: Summary = field(default_factory=Summary)
-    history: History = field(default_factory=History)
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         self.progress.add(batch, actions)
@@ -44,8 +47,10 @@ def load_statistics(run: OpenRun) -> TrainingStatistics | None:
 
 
 def _replay_from(run: OpenRun, point: RestorePoint) -> TrainingStatistics:
+    from ripieno.orchestrator.html_report.chart_data import History
+
     core, stored = build_core(run.spec), point.statistics
-    statistics = TrainingStatistics(ProgressTracker(run.verb.goal(run.spec)))
+    statistics = TrainingStatistics(ProgressTracker(run.verb.goal(run.spec)), History())
     if point.state is not None:
         statistics.progress = decode_statistics(stored, ProgressTracker)
         statistics.summary, statistics.history = decode_statistics(stored, Summary), decode_statistics(stored, History)

@@ -18,6 +18,7 @@ from time import monotonic
 from typing import TypeAlias
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
+from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.runtime_environment import build_search_path
 from ripieno.cluster.subprocess_supervision import CommandExit, SupervisedCommand
 from ripieno.orchestrator.search_objectives import objective_function_runner
@@ -38,6 +39,7 @@ from ripieno.orchestrator.search_objectives.trial_api import (
 Message: TypeAlias = Report | Restored | Details | Returned | Failed
 
 FUNCTION_MODULE = "ripieno.orchestrator.workers.search_trial_process"
+FORK_ENTRY = f"{FUNCTION_MODULE}:run_in_fork"
 
 GRACE_S = 5.0
 """Time for a stopped function to return, and from SIGTERM to SIGKILL."""
@@ -148,18 +150,29 @@ class FunctionProcess:
             listener.bind(f"\0{address}")
             listener.listen()
             listener.settimeout(POLL_S)
-            command = make_python_command(FUNCTION_MODULE, address)
             variables = {**os.environ, "PATH": build_search_path(), "PYTHONUNBUFFERED": "1", **make_pythonpath_env()}
             variables |= self.environment
             if seed is not None:  # the order of a set of strings is the same on all workers
                 variables.setdefault("PYTHONHASHSEED", str(seed % 2**32))
-            self._command = SupervisedCommand(command, env=variables, grace_s=GRACE_S, on_line=_print_line)
+            server = _find_fork_server(variables)
+            command = [FORK_ENTRY, address] if server else make_python_command(FUNCTION_MODULE, address)
+            self._command = SupervisedCommand(
+                command, env=variables, grace_s=GRACE_S, on_line=_print_line, fork_server=server
+            )
             while (end := self._command.wait(0)) is None:
                 with suppress(TimeoutError), listener.accept()[0] as peer:
                     _, user, _ = struct.unpack("iII", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
                     if user == os.getuid():  # any user can connect to an abstract socket
                         return Connection(peer.detach())
         raise LoadFailed(_describe_exit(end))
+
+
+def _find_fork_server(variables: Mapping[str, str]) -> ForkServer | None:
+    """Return the worker's fork server if it has imported a trial's modules with this hash seed and thread count."""
+    server = ForkServer.get_inherited()
+    if server is None or FUNCTION_MODULE not in server.modules:
+        return None
+    return server if server.environment.items() <= variables.items() else None
 
 
 def _print_line(stream: str, line: str) -> None:

@@ -16,7 +16,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
@@ -94,9 +94,7 @@ class TrialForks:
                 _exit_with(code)
 
     def _flush_files(self) -> None:
-        for file in (*self._files, *_list_files()):
-            with suppress(OSError, ValueError):
-                file.flush()
+        _flush([*self._files, *_list_files()])
 
     def _restore_state(self) -> None:
         """Make a fork like a new process."""
@@ -104,6 +102,19 @@ class TrialForks:
         for descriptor, offset in self._offsets.items():
             os.lseek(descriptor, offset, os.SEEK_SET)
         self._reseed()
+
+
+def finish_fork() -> None:
+    """Do what the interpreter does at its exit, in a process that ends with `os._exit`."""
+    _join_threads()
+    _run_exit_handlers()
+    _flush(_list_files())
+
+
+def _flush(files: Iterable[io.IOBase]) -> None:
+    for file in files:
+        with suppress(OSError, ValueError):
+            file.flush()
 
 
 def _list_files() -> list[io.IOBase]:

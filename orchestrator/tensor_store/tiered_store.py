@@ -1,20 +1,30 @@
-"""A two-tier value store: memory for values in use, and storage for those that must survive a crash."""
+"""A two-tier value store: memory for values in use, and storage for those that must survive a crash.
+
+Only the methods for tensors import torch, which takes seconds and which a search over a function does not need.
+"""
+
+from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from threading import Lock
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
-from torch import Tensor
+import numpy as np
+from safetensors.numpy import load, save
 
 from ripieno.cluster.shared_memory import Bytes, Draft
 from ripieno.cluster.shared_memory import ValueConflict as OtherBytes
 from ripieno.orchestrator.core.event_and_action_types import Ref
 from ripieno.orchestrator.errors import ValueConflict
 from ripieno.orchestrator.tensor_store.persistent_store import MemoryFiles, PersistedValues
-from ripieno.trainers.tensors.safetensors_encoding import Tensors, decode, encode, make_safetensors_header
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from ripieno.trainers.tensors.safetensors_encoding import Tensors
 
 WRITERS = 8  # concurrent writes; values of LARGE_BYTES or more are written one at a time, since each may be copied
 LARGE_BYTES = 1 << 24
@@ -39,7 +49,7 @@ class BufferStore(Protocol):
     def trim(self) -> None: ...
 
 
-class PreallocatedTensors(dict[str, Tensor]):
+class PreallocatedTensors(dict[str, "Tensor"]):
     """Tensors allocated directly in the store's memory, so that `put` needs no copy."""
 
     def __init__(self, tensors: Tensors, draft: Draft) -> None:
@@ -67,6 +77,8 @@ class TieredValues:
 
     def put(self, ref: Ref, value: Tensors) -> None:
         """Store a value. Storing identical bytes again is a no-op; different bytes raise ValueConflict."""
+        from ripieno.trainers.tensors.safetensors_encoding import encode
+
         if ref in self._persisted and ref not in self._buffers:
             self._persisted.require_same(ref, encode(value))
         try:
@@ -79,6 +91,8 @@ class TieredValues:
 
     def allocate(self, like: Tensors) -> Tensors:
         """Allocate tensors for a future value; see `Values`. Raises the carrier's error if memory is full."""
+        from ripieno.trainers.tensors.safetensors_encoding import decode, make_safetensors_header
+
         start, _ = make_safetensors_header(like)
         draft = self._buffers.draft(len(start) + sum(tensor.nbytes for tensor in like.values()))
         draft.buffer[: len(start)] = start
@@ -86,7 +100,18 @@ class TieredValues:
 
     def get(self, ref: Ref) -> Tensors:
         """Return a value, which must not be modified. Raises ValueMissing."""
+        from ripieno.trainers.tensors.safetensors_encoding import decode
+
         return decode(self._load_bytes(ref))
+
+    def put_bytes(self, ref: Ref, name: str, data: bytes) -> None:
+        """Store bytes as a new value with one tensor of this name."""
+        self._buffers.write(ref, [save({name: np.frombuffer(data, np.uint8)})])
+
+    def get_bytes(self, ref: Ref) -> bytes:
+        """Return the bytes of a value with one tensor. Raises ValueMissing."""
+        (array,) = load(bytes(self._load_bytes(ref))).values()
+        return array.tobytes()
 
     def persist(self, refs: Collection[Ref]) -> None:
         """Write values to storage, skipping those already there.

@@ -31,6 +31,10 @@ WORKER_MODULES = (
 )
 """Modules that every worker imports."""
 
+SEARCH_WORKER_MODULE = "ripieno.orchestrator.workers.search_trial_worker"
+TUNE_MODULES = (SEARCH_WORKER_MODULE, "ripieno.orchestrator.workers.search_trial_process", "ray.tune")
+"""Modules of a Tune script's workers and trials. Each trial's process would need two seconds to import them."""
+
 GANG_MODULES = ("ripieno.trainers.distributed.sharded_model_all_reduce",)
 """Extra modules for gangs."""
 
@@ -112,7 +116,7 @@ def _fork_from_command(server: ForkServer, threads: int) -> socket.socket | None
     Returns:
         A socket that keeps the server alive, or None if the server must start as a new program.
     """
-    if not (is_command() and server.modules) or active_count() > 1 or NOT_FORKABLE & sys.modules.keys():
+    if not (is_command() and "torch" in server.modules) or active_count() > 1 or NOT_FORKABLE & sys.modules.keys():
         return None
     if not _has_started_with_environment():
         return None
@@ -152,9 +156,13 @@ def select_fork_server(existing: ForkServer | None, spec: Spec, hashed_by: str) 
     """Return the given fork server if it suits this run's workers, or else a new, unstarted one."""
     if ENVIRONMENT_ENV in os.environ and existing == get_controller_fork_server():
         existing = None  # it has imported its modules without the run's environment
-    if spec.command is not None or spec.searches_objective:  # their workers need no torch
-        return existing or ForkServer.new()
-    modules = (*WORKER_MODULES, *(TRAINER_MODULES[spec.trainer.name] if spec.trainer else ()))
+    modules: Sequence[str]
+    if spec.search is not None and spec.search.pickled and "ray.tune" in sys.modules:
+        modules = TUNE_MODULES
+    elif spec.command is not None or spec.searches_objective:  # their workers need no torch
+        return existing or ForkServer.new((SEARCH_WORKER_MODULE,) if spec.searches_objective else ())
+    else:
+        modules = (*WORKER_MODULES, *(TRAINER_MODULES[spec.trainer.name] if spec.trainer else ()))
     environment = build_worker_environment(spec, hashed_by)
     reusable = existing is not None and existing.environment == environment and set(modules) <= set(existing.modules)
     return existing if existing is not None and reusable else ForkServer.new(modules, environment)
@@ -193,11 +201,7 @@ def _size_local_ray(spec: Spec) -> Mapping[str, int]:
         for stage in (spec, *(extract_stage(spec, number + 1) for number in range(len(spec.then))))
     ]
     section, hosts = spec.section, count_worker_hosts(spec)
-    own_actors = (
-        section.max_worker_count
-        if get_worker_resources(spec).gpu or hosts > 1
-        else section.max_worker_count - section.initial_worker_count
-    )
+    own_actors = section.max_worker_count if get_worker_resources(spec).gpu or hosts > 1 else 0
     task_cpus = len(os.sched_getaffinity(0)) if spec.searches_objective else 0  # for Ray tasks that trials start
     return {
         "cpus": task_cpus + max(math.ceil(sum(needs.cpu for needs in stage)) for stage in stages),

@@ -35,11 +35,11 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
 from ripieno.orchestrator.storage.private_working_directory import ARCHIVE, PrivateDirectory
 from ripieno.orchestrator.storage.user_code_archive import FolderTooLarge, pack_folder
+from ripieno.orchestrator.worker_pools.federated_result_checks import Inspect
 from ripieno.orchestrator.worker_pools.latency_models import Pareto
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.workers import search_trial_worker
 from ripieno.orchestrator.workers.aggregator_process import ENTRY as AGGREGATOR_ENTRY
-from ripieno.orchestrator.workers.federated_result_validation import make_result_validator
 from ripieno.orchestrator.workers.federated_server_settings import build_site_settings, describe_listen_error
 from ripieno.orchestrator.workers.output_capture import get_output_environment
 from ripieno.orchestrator.workers.ray_prestart import Prestart, build_worker_environment, select_fork_server
@@ -141,7 +141,7 @@ def open_remote_pool(
             hard_deadline_s=spec.times.hard_deadline_s,
             host=host,
             sites=sites,
-            inspect=make_result_validator(values),
+            inspect=_make_site_validator(spec, values),
             launcher=launcher,
             audit_every=spec.train.audit_every if spec.train else None,
         )
@@ -171,6 +171,14 @@ def open_remote_pool(
         pool.close()
         raise
     return pool
+
+
+def _make_site_validator(spec: Spec, values: SharedFolder) -> Inspect:
+    if not spec.served:
+        return lambda work, result: ""
+    from ripieno.orchestrator.workers.federated_result_validation import make_result_validator  # imports torch
+
+    return make_result_validator(values)
 
 
 def pack_code(working_folder: str, paths: Sequence[str]) -> Mapping[str, bytes | str]:

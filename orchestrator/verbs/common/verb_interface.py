@@ -87,7 +87,7 @@ class Verb:
         goal: The progress measure of the live view.
         plan: The verb's own rows in the output of `--check`.
         describe: A summary of its settings.
-        load_inputs: Input tensors or safetensors files by name. The strategy refers to them as `given.<name>`.
+        load_inputs: Input tensors, bytes or safetensors files by name. The strategy refers to them as `given.<name>`.
         results: Writes plots and tables into `files.results`, once, when the run is done.
         preparation: By worker role, the parameters of the first work item (kind "prepare"); see `Core`.
         checkpoints: The models to keep on disk during the run, by name.
@@ -106,7 +106,7 @@ class Verb:
     goal: Callable[[Spec], Goal]
     plan: Callable[[Spec, LocalTask], Pairs]
     describe: Callable[[Spec], Pairs]
-    load_inputs: Callable[[Spec], Mapping[str, Path | Tensors]] = _no_inputs
+    load_inputs: Callable[[Spec], Mapping[str, Path | Tensors | bytes]] = _no_inputs
     results: Callable[[FinishedRun], Results] = _no_results
     preparation: Callable[[Spec], Mapping[str, Mapping[str, Json]]] = _no_preparation
     checkpoints: Callable[[Strategy], Mapping[str, Model]] = _no_checkpoints

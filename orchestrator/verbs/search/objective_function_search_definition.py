@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterator, Mapping
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from ripieno import behaviors
 from ripieno.cluster.text_sanitizing import sanitize_text
@@ -48,9 +48,6 @@ from ripieno.orchestrator.verbs.search.verb_definition import (
     describe_trial_count,
     limit_goal,
 )
-
-if TYPE_CHECKING:
-    from ripieno.trainers import Tensors
 
 
 def _build_strategy(spec: Spec) -> ObjectiveTrials:
@@ -118,13 +115,11 @@ def _build_sampler(spec: Spec) -> Searcher:
     return FullBudgetSearcher(build_scope(spec), SAMPLERS[options.propose](options.startup), model_based=model_based)
 
 
-def _read_pickle(spec: Spec) -> Mapping[str, Tensors]:
-    import torch
-
+def _read_pickle(spec: Spec) -> Mapping[str, bytes]:
     search = get_search_section(spec)
     if not search.pickled:
         return {}
-    return {PICKLE: {PICKLE: torch.frombuffer(bytearray(Path(str(search.objective)).read_bytes()), dtype=torch.uint8)}}
+    return {PICKLE: Path(str(search.objective)).read_bytes()}
 
 
 def _get_goal(spec: Spec) -> Goal:

@@ -58,6 +58,7 @@ def build_objective_tables(spec: Spec, strategy: Strategy) -> Mapping[str, pa.Ta
 
 def write_objective_results(finished: FinishedRun) -> Results:
     """Write the table and the plots of a search that is done or has failed."""
+    from ripieno.orchestrator.tensor_store.tiered_store import TieredValues
     from ripieno.orchestrator.verbs.search.results.tables import (
         SearchObjectives,
         estimate_importance,
@@ -72,11 +73,12 @@ def write_objective_results(finished: FinishedRun) -> Results:
     best = sorted((row for row in rows if row.rank), key=lambda row: row.rank or 0)
     for row in best:
         if saved := state.checkpoints.get(row.trial):
-            (data,) = finished.values.get(saved.ref).values()
+            assert isinstance(finished.values, TieredValues)
+            data = finished.values.get_bytes(saved.ref)
             target = finished.files.locate_trial_checkpoint(row.trial)
             rmtree(target, ignore_errors=True)  # a run that failed and was resumed has an older one
             target.mkdir(parents=True, exist_ok=True)
-            extract_files(ZipFile(io.BytesIO(data.numpy().tobytes())), target)
+            extract_files(ZipFile(io.BytesIO(data)), target)
     objectives = SearchObjectives(search.metric, search.direction, search.objectives)
     write_trial_files(rows, objectives, best[0].trial if best else -1, folder)
     write_importance(estimate_importance(search, list(state.trials.values())), folder)

@@ -13,7 +13,7 @@ from tests.support.recorded_events import make_spec, record_event_batches
 
 
 def test_statistics_survive_encoding_and_stay_bounded():
-    statistics, sizes = TrainingStatistics(ProgressTracker(Goal("epoch", 1, "epochs"))), {}
+    statistics, sizes = TrainingStatistics(ProgressTracker(Goal("epoch", 1, "epochs")), History()), {}
     spec = make_spec(max_steps=4000, quorum={"static": {"k": 3}}, evaluate_every={"rounds": 10**6})
     for batch, actions in record_event_batches(spec):
         statistics.observe(batch, actions)

@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
@@ -28,9 +29,10 @@ from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
     format_config_value,
 )
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
-from ripieno.trainers.merging import MergeError, describe_bytes, find_mismatches, open_source
-from ripieno.trainers.merging.io.weight_delta_writer import ResidualSummary, write_residual
 from ripieno.trainers.weights.model_description import read_description, read_model_arguments
+
+if TYPE_CHECKING:
+    from ripieno.trainers.merging.io.weight_delta_writer import ResidualSummary
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +163,8 @@ def store_as_residuals(files: Sequence[Path], share: float) -> Pairs:
 
     A file is kept if its tensors differ in name or shape from the first, or if no residual fits in `share`.
     """
+    from ripieno.trainers.merging import describe_bytes
+
     best, *others = files
     whole_bytes = sum(file.stat().st_size for file in files)
     packed = [residual for file in others if (residual := _pack_residual(file, best, share))]
@@ -187,6 +191,9 @@ def store_as_residuals(files: Sequence[Path], share: float) -> Pairs:
 
 def _pack_residual(file: Path, best: Path, share: float) -> ResidualSummary | None:
     """Write the residual folder and then delete the file. Return None if the file is kept."""
+    from ripieno.trainers.merging import MergeError, find_mismatches, open_source
+    from ripieno.trainers.merging.io.weight_delta_writer import write_residual
+
     folder, model, base = file.with_suffix(""), open_source(file.name, file), open_source(best.name, best)
     shutil.rmtree(folder, ignore_errors=True)  # left over if an engine was killed here
     if find_mismatches([base, model]):
