@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -87,9 +87,9 @@ class GrantedRayLauncher(RayLauncher):
         channel.heard_s = time.monotonic()
         channel.is_followed = lambda: self._closing.is_set() or not self._match(channel.grant)[1]
 
-    def select_members(self, members: Sequence[Member], count: int) -> Sequence[Member]:
-        """Choose `count` members, preferring those whose place is in the announced grant."""
-        inside = self._held.copy().keys() - self._match(self._channel.announced)[1]
+    def select_members(self, members: Sequence[Member], count: int, busy: Set[str] = frozenset()) -> Sequence[Member]:
+        """Choose `count` members, preferring those whose place is in the announced grant, and then the busy ones."""
+        inside = self._held.copy().keys() - self._match(self._channel.announced, busy)[1]
 
         def rank_member(member: Member) -> tuple[bool, bool, bool]:
             starts_command = member.needed and member.evictable and not member.independent
@@ -98,12 +98,12 @@ class GrantedRayLauncher(RayLauncher):
 
         return sorted(members, key=rank_member)[:count]
 
-    def _match(self, grant: Grant) -> tuple[_Places, set[str]]:
+    def _match(self, grant: Grant, busy: Set[str] = frozenset()) -> tuple[_Places, set[str]]:
         """Return the grant's free places, and the members outside it. Those that asked to move lose a tie."""
         places = _Places(grant)
         held = self._held.copy()
         members = [allocation.member for name, allocation in self._allocations.copy().items() if name in held]
-        members.sort(key=lambda member: self._requests.get(member.name, ()))
+        members.sort(key=lambda member: (member.name not in busy, self._requests.get(member.name, ())))
         return places, {member.name for member in members if not places.claim(member, held[member.name])}
 
     def _allocate(self, members: Sequence[Member]) -> list[Allocation]:

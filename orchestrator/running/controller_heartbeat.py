@@ -29,7 +29,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking.run_id_file import load_recorded_s
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
-from ripieno.orchestrator.workers.worker_launch import Resize, Scaling, request_all_workers
+from ripieno.orchestrator.workers.worker_scaling import Resize, Scaling, request_workers
 from ripieno.protos import controller_pb2 as pb
 from ripieno.trainers.tensors.allocator_tuning import release_freed_memory
 
@@ -44,10 +44,10 @@ T = TypeVar("T")
 def send_heartbeats(spec: Spec, stop: Stop) -> Iterator[tuple[Scaling, Sequence[Observer], Stop]]:
     """Send heartbeats during the block. Yield the run's scaling policy, extra observers and stop signal.
 
-    Without a controller, all workers are requested at once and `stop` is passed through.
+    Without a controller, the run requests its workers itself and `stop` is passed through.
     """
     if (access := os.environ.get(ENGINE_VARIABLE)) is None:
-        yield request_all_workers, (), stop
+        yield request_workers, (), stop
         return
     heartbeat = _Heartbeat(Client(access=access), stop)
     interval_s = COMMAND_INTERVAL_S if spec.command else HEARTBEAT_INTERVAL_S

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -37,7 +37,7 @@ _log = structlog.get_logger(__name__)
 
 def describe_command_members(
     started: Started, spec: Spec, endpoint: SessionCredentials, stopped: Callable[[], bool]
-) -> Sequence[Member]:
+) -> Iterable[Member]:
     """Describe the workers of a command, once its MLflow run exists or `stopped` is set."""
     command, files = spec.command, RunFolder(Path(spec.state).resolve() / started.run)
     if command is None:  # a search, whose command may have been pointed to another MLflow server or experiment

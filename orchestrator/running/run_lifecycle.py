@@ -80,7 +80,9 @@ from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.command_hang_detection import HangDetector
 from ripieno.orchestrator.worker_pools.export_storage import ExportStorage
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
+from ripieno.orchestrator.worker_pools.worker_demand import DemandPublisher
 from ripieno.orchestrator.workers.worker_launch import OpenPool
+from ripieno.orchestrator.workers.worker_scaling import follows_demand
 from ripieno.trainers.tasks.source_code_hashes import hash_sources
 
 RARELY_SAMPLED, SPILL_INTERVAL_S = 0.1, 10.0
@@ -252,6 +254,8 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             core = restored
             watching = [*hooks.observers, *recording, callbacks, WarningLog(run.verb, core.strategy)]
             watching.append(CheckpointFiles(run, core.strategy, writer, callbacks.report_checkpoint))
+            if isinstance(pool, RemotePool) and follows_demand(run.spec):
+                watching.insert(0, DemandPublisher(core, partial(setattr, pool, "demand")))
             if (
                 pool is None
                 or core.finished

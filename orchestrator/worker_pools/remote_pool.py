@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from socket import gethostname
 from threading import Condition, Lock, Thread
 from threading import Event as ThreadEvent
-from time import monotonic
 
 import structlog
 
@@ -62,6 +61,8 @@ from ripieno.orchestrator.worker_pools.gpu_retirement import GpuRetirement
 from ripieno.orchestrator.worker_pools.gradient_corruption_detection import GradientAuditor, Verdict
 from ripieno.orchestrator.worker_pools.pending_request_timeouts import OutstandingAssignments
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_to_proto
+from ripieno.orchestrator.worker_pools.run_clock import RunClock
+from ripieno.orchestrator.worker_pools.worker_demand import WorkerDemand
 from ripieno.orchestrator.worker_pools.worker_health_checks import (
     SilenceDetector,
     StragglerDetector,
@@ -115,6 +116,8 @@ class RemotePool:
     Attributes:
         attempts: See `GpuRetirement`.
         alerts: Notices of a hung command, and "" when it is no longer silent. Another thread may take them.
+        demand: The engine sets it in an elastic search.
+        fixed_workers: Those that stay even if they have no work.
         hang_detector: Watches the run's command, if it is set.
         usage: The use of the workers' hosts and GPUs, which the launcher passes to `record_usage`.
         exports: Stores the outputs of exports, on a background thread.
@@ -139,7 +142,9 @@ class RemotePool:
         audit_every: int | None = None,
     ) -> None:
         self.host, self._inspect = host, inspect
-        self._zero_s = monotonic()
+        self.clock = RunClock()
+        self.demand = WorkerDemand()
+        self.fixed_workers: Set[str] = frozenset()
         self._notifications = PeerNotifications(self._now_s)
         self._held: list[Event] = []  # held for the next `wait`
         self._direct_attempts = count(FIRST_DIRECT_ATTEMPT)
@@ -166,7 +171,9 @@ class RemotePool:
         self.exports = ExportStorage()
         self._values = SharedFolder(folder, create=False)
         self._launcher = launcher
-        self._launching, self._closed = Lock(), False  # want() may race with close()
+        self._launching = Lock()  # set_members() may race with close()
+        self._has_launched = False
+        self.closed = ThreadEvent()
         self._server = SessionServer(run, folder, self._notifications, heartbeat_s=heartbeat_s, host=host, sites=sites)
         self.endpoint, self.sites_at = self._server.endpoint, self._server.sites_at
 
@@ -175,6 +182,10 @@ class RemotePool:
         """See `StragglerDetector`. Any thread may read it."""
         return self._stragglers.node_speeds
 
+    def count_wanted_workers(self) -> int | None:
+        """Return how many workers the run has use for, or None for any number. Any thread may call it."""
+        return self.demand.count_wanted(self.fixed_workers)
+
     def set_members(self, members: Sequence[Member]) -> None:
         """Have the launcher run exactly these workers. Call it from one thread, which need not be the engine's.
 
@@ -182,7 +193,7 @@ class RemotePool:
         """
         assert self._launcher is not None, "this pool has no launcher"
         with self._launching:
-            if self._closed:
+            if self.closed.is_set():
                 return
             before = self._gpus.members
             self._gpus.members = {member.name: member for member in members}
@@ -191,8 +202,10 @@ class RemotePool:
             for worker in (*ranks, *removed):
                 self._server.dismiss(worker, SCALED_DOWN)
             self._launcher.set_members(members, self)
-            if not before:  # a wait for nodes must not use up `times.patience_s`
-                self._zero_s = max(self._zero_s, monotonic() - LAUNCH_S)
+            if not self._has_launched:  # a wait for nodes must not use up `times.patience_s`
+                self._has_launched = True
+                if self._now_s() > LAUNCH_S:
+                    self.clock.set(LAUNCH_S)
 
     def submit(self, assignments: Sequence[Assignment]) -> None:
         if self._deferred:
@@ -346,7 +359,7 @@ class RemotePool:
         self, outstanding: Sequence[Assignment], present: Sequence[str], batches_handled: int, now_s: float
     ) -> None:
         """Fail all work and workers of the previous engine. Workers exit with their engine, so none survive."""
-        self._zero_s = monotonic() - now_s
+        self.clock.set(now_s)
         failure = Failure(
             Cause.PREEMPTED,
             "the run was interrupted during this computation; no action is needed, as the run has resumed",
@@ -360,7 +373,7 @@ class RemotePool:
     def close(self) -> None:
         """Disconnect all workers and stop the launched ones. Takes at most a few seconds."""
         with self._launching:
-            self._closed = True
+            self.closed.set()
         self._server.close()
         if self._launcher is not None:
             self._launcher.close()
@@ -570,7 +583,7 @@ class RemotePool:
         return Result(work.id, attempt, worker, {}, {}, 0.0, self._now_s(), failure)
 
     def _now_s(self) -> float:
-        return monotonic() - self._zero_s
+        return self.clock.read()
 
 
 def _sanitize_event(event: Event) -> Event:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from ipaddress import ip_address
 from math import inf
@@ -53,16 +53,14 @@ from ripieno.orchestrator.workers.resource_reservations import (
 )
 from ripieno.orchestrator.workers.worker_main_loop import ENTRY, WorkerSettings
 from ripieno.orchestrator.workers.worker_process_setup import GPU, TaskSettings
+from ripieno.orchestrator.workers.worker_scaling import MemberSelection, Scaling, request_workers
 
 log = structlog.get_logger(__name__)
 
 UPLOAD_S = 60.0
 """Time for uploading the last checkpoints of a searched command that was stopped."""
 
-Resize: TypeAlias = Callable[[int], None]
-"""A callable that starts or stops workers to reach the given count."""
-
-DescribeMembers: TypeAlias = Callable[[Started, Spec, SessionCredentials], Sequence[Member]]
+DescribeMembers: TypeAlias = Callable[[Started, Spec, SessionCredentials], Iterable[Member]]
 """A replacement for `describe_members`."""
 
 
@@ -72,20 +70,9 @@ class OpenPool(Protocol):
     def __call__(self, started: Started, spec: Spec, values: SharedFolder) -> Pool: ...
 
 
-class Scaling(Protocol):
-    """A policy that calls `resize` immediately and again, from one thread, whenever the worker count changes."""
-
-    def __call__(self, started: Started, spec: Spec, resize: Resize, pool: RemotePool | None = None) -> None: ...
-
-
-def request_all_workers(started: Started, spec: Spec, resize: Resize, pool: RemotePool | None = None) -> None:
-    """Request the maximum number of workers. Those without capacity wait for it."""
-    resize(spec.section.max_worker_count)
-
-
 def make_ray_pool_opener(
     prestart: Prestart,
-    scaling: Scaling = request_all_workers,
+    scaling: Scaling = request_workers,
     stopped: Callable[[], bool] = lambda: False,
     describe: DescribeMembers | None = None,
 ) -> OpenPool:
@@ -123,7 +110,7 @@ def open_remote_pool(
     launcher: Launcher,
     *,
     host: str = "",
-    scaling: Scaling = request_all_workers,
+    scaling: Scaling = request_workers,
     describe: DescribeMembers | None = None,
 ) -> RemotePool:
     """Open a pool and start the run's workers without waiting for them. See `RemotePool` for `host`.
@@ -154,19 +141,11 @@ def open_remote_pool(
     try:
         output = get_output_environment(host)
         nccl = {name: value for name, value in os.environ.items() if name.startswith(("NCCL_", "TORCH_NCCL_"))}
-        members = [
+        members = (
             replace(member, environment={**member.environment, **output}, engine=pool.endpoint.address, defaults=nccl)
             for member in (describe or describe_members)(started, spec, pool.endpoint)
-        ]
-
-        def resize(workers: int) -> None:
-            count = spec.has_aggregator + workers
-            if isinstance(launcher, GrantedRayLauncher):
-                pool.set_members(launcher.select_members(members, count))
-            else:
-                pool.set_members(members[:count])
-
-        scaling(started, spec, resize, pool)
+        )
+        scaling(started, spec, MemberSelection(spec, pool, launcher, members).resize, pool)
     except BaseException:
         pool.close()
         raise
@@ -218,7 +197,7 @@ def find_own_host(address: str | None) -> str:
 
 def describe_members(
     started: Started, spec: Spec, endpoint: SessionCredentials, tracking: Mapping[str, str] = {}
-) -> Sequence[Member]:
+) -> Iterator[Member]:
     """Describe the processes to launch: any aggregator, then each worker. A searched command gets `tracking`."""
     first, max_workers = spec.section.initial_worker_count, 0 if spec.served else spec.section.max_worker_count
     needs = get_worker_resources(spec)
@@ -228,23 +207,13 @@ def describe_members(
     delay = None if late is None else Pareto(late.pareto, late.mean_s)
     slots = spec.section.slots
     aggregator = WorkerSettings(endpoint, f"{AGGREGATOR}-0", role=AGGREGATOR)
-    return [
-        *([_describe_member(started, spec, aggregator, get_aggregator_resources(spec))] if spec.has_aggregator else []),
-        *(
-            _describe_member(
-                started,
-                spec,
-                WorkerSettings(
-                    endpoint, f"{WORKER}-{number}", slow_factor=factors.get(number, 1.0), delay=delay, slots=slots
-                ),
-                needs,
-                needed=number < first,
-                hosts=count_worker_hosts(spec),
-                tracking=tracking,
-            )
-            for number in range(max_workers)
-        ),
-    ]
+    if spec.has_aggregator:
+        yield _describe_member(started, spec, aggregator, get_aggregator_resources(spec))
+    hosts = count_worker_hosts(spec)
+    for number in range(max_workers):
+        factor = factors.get(number, 1.0)
+        settings = WorkerSettings(endpoint, f"{WORKER}-{number}", slow_factor=factor, delay=delay, slots=slots)
+        yield _describe_member(started, spec, settings, needs, needed=number < first, hosts=hosts, tracking=tracking)
 
 
 def _describe_member(
