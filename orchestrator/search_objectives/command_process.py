@@ -84,6 +84,7 @@ class CommandProcess:
         self._failures: list[Failure] = []  # in the order of their arrival
         self._stopped = False
         self._prints_metrics = False
+        self._has_enabled_run = False  # in W&B
         self._file = Path(trials_folder, f".reports-{trial.number}")
         self._earlier: Sequence[Report] | None = _merge_reports(self._file, journaled)
         self._thread = Thread(target=self._run, name="command trial", daemon=True)
@@ -157,6 +158,8 @@ class CommandProcess:
         is_logged = self._trial.sweep is not None and line.startswith(ripieno_script_wandb.PREFIX)
         if is_logged and (rank or self._prints_metrics):  # a program that does both would count each step twice
             return
+        if is_logged and not (line := self._select_logged(line)):
+            return
         before, prefix, text = line.rpartition(ripieno_script_wandb.PREFIX if is_logged else METRICS_PREFIX)
         if prefix and stream == "stdout" and not rank:
             try:
@@ -170,6 +173,16 @@ class CommandProcess:
                     expected = f'{METRICS_PREFIX} {{"loss": 0.5}}'
                     self._put(Failed(f"the line {line!r:.200} is invalid ({error}). Print JSON, as in {expected}"))
         _print_line(self._trial.number, rank, line)
+
+    def _select_logged(self, line: str) -> str:
+        """Return a line of the W&B hook as a report, or "". Disabled runs count only if the trial has no other."""
+        if line == ripieno_script_wandb.ENABLED_LINE:
+            self._has_enabled_run = True
+            return ""
+        text = line.removeprefix(ripieno_script_wandb.DISABLED_PREFIX)
+        if text == line:
+            return line
+        return "" if self._has_enabled_run else ripieno_script_wandb.PREFIX + text
 
     def _continue_at(self, step: float) -> None:
         if (earlier := self._earlier) is not None:

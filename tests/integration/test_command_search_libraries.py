@@ -216,3 +216,32 @@ def test_a_trial_that_fails_on_promotion_is_named_if_it_led(search_in_processes,
     assert [row["config.a"] for row in rows if row["status"] == "failed"] == [failing]
     assert [list_configs(result)[number] for number in result.failed_leaders] == [{"a": failing}] * is_named
     assert ["unreadable" in text for text in list_warnings(outcome)] == [True] * is_named
+
+
+TWO_RANKS = """
+import os, subprocess, sys, wandb
+
+if sys.argv[1] == "other":
+    {disable}
+    wandb.log(dict(score=0))
+else:
+    wandb.init()
+    wandb.log(dict(score=1))
+    subprocess.run([sys.executable, __file__, "other"], check=True)
+"""
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    "program",
+    [
+        TWO_RANKS.format(disable="wandb.init(mode='disabled')"),
+        TWO_RANKS.format(disable="os.environ['WANDB_MODE'] = 'disabled'; wandb.init()"),
+        "import wandb; wandb.init(mode='disabled'); wandb.log(dict(score=1))",
+    ],
+    ids=["argument", "variable", "alone"],
+)
+def test_a_disabled_wandb_run_is_scored_only_without_another(program):
+    pytest.importorskip("wandb")
+    outcome = run_sweep(program, parameters={"a": {"value": 1}}, metric={"name": "score", "goal": "maximize"})
+    assert outcome.metrics == {"best_score": 1}

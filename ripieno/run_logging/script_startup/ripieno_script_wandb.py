@@ -21,6 +21,12 @@ from typing import Any
 PREFIX = "RIPIENO_WANDB"
 """Start of a line of stdout with logged metrics as a JSON object."""
 
+DISABLED_PREFIX = f"{PREFIX}_DISABLED"
+"""The same for a run that the program has disabled, as is usual on all ranks but one."""
+
+ENABLED_LINE = f"{PREFIX}_ENABLED"
+"""The line that announces any other run. From then on, the trial's disabled runs do not count."""
+
 MAX_METRICS = 500
 MAX_NAME_CHARS = 200
 LINE_CHARS = 4000  # a pipe keeps a write of this size in one piece
@@ -33,12 +39,20 @@ class _Reporter:
     def __init__(self, metric: str) -> None:
         self.summaries: dict[str, list[str]] = {}  # the `summary` of `define_metric`, by pattern
         self.syncs_tensorboard = False
+        self._prefix = PREFIX
         self._metric = metric
         self._names = {metric}
         self._pending: dict[str, float] = {}
         self._aggregates: dict[str, dict[str, float]] = {}
         self._sent_s = monotonic()
         self._lock = RLock()
+
+    def start_run(self, *, is_disabled: bool) -> None:
+        with self._lock:
+            self.flush()
+            self._prefix = DISABLED_PREFIX if is_disabled else PREFIX
+        if not is_disabled:
+            _print(ENABLED_LINE)
 
     def add(self, data: Mapping[Any, Any]) -> None:
         with self._lock:
@@ -58,14 +72,19 @@ class _Reporter:
             for name in sorted(self._pending, key=self._metric.__eq__):  # the search may stop the trial at its metric
                 size = len(json.dumps({name: self._pending[name]}))
                 if chars + size > LINE_CHARS:
-                    _print(line)
+                    self._report(line)
                     line = {}
                     chars = 0
                 line[name] = self._pending[name]
                 chars += size
-            _print(line)
+            self._report(line)
             self._pending.clear()
             self._sent_s = monotonic()
+
+    def _report(self, metrics: Mapping[str, float]) -> None:
+        is_other_rank = self._prefix == DISABLED_PREFIX and os.environ.get("RANK", "0") not in ("0", "-1")
+        if metrics and not is_other_rank:  # it may be ahead of rank 0's announcement
+            _print(f"{self._prefix} {json.dumps(metrics)}")
 
     def _summarize(self, name: str, value: float) -> list[tuple[str, float]]:
         """Return the summaries that `define_metric` asks for, which W&B names as in `loss.min`."""
@@ -120,10 +139,21 @@ def _wrap_init(original: Callable[..., Any], mode: str, reporter: _Reporter) -> 
     def init(*arguments: Any, **keywords: Any) -> Any:
         if keywords.get("sync_tensorboard") or keywords.get("tensorboard"):
             reporter.syncs_tensorboard = True
-        is_local = mode == "offline" or keywords.get("mode") in ("offline", "dryrun", "disabled")
+        asked = _find_asked_mode(keywords)
+        reporter.start_run(is_disabled=asked == "disabled")
+        is_local = mode == "offline" or asked in ("offline", "dryrun", "disabled")
         return original(*arguments, **{**keywords, "mode": "offline" if is_local else mode})
 
     return init
+
+
+def _find_asked_mode(keywords: Mapping[str, Any]) -> str | None:
+    """Return the mode that the program has chosen for `wandb.init`. The worker never exports `disabled` itself."""
+    settings = keywords.get("settings")
+    in_settings = settings.get("mode") if isinstance(settings, Mapping) else getattr(settings, "mode", None)
+    if in_settings == "online":  # the default of `wandb.Settings`
+        in_settings = None
+    return keywords.get("mode") or in_settings or os.environ.get("WANDB_MODE")
 
 
 def _wrap_add_scalar(module: str, reporter: _Reporter) -> None:
@@ -157,7 +187,6 @@ def _flatten(data: Mapping[Any, Any], above: str) -> Iterator[tuple[str, float]]
             yield f"{above}{key}", number
 
 
-def _print(metrics: Mapping[str, float]) -> None:
-    if metrics:
-        with suppress(OSError):
-            os.write(1, f"\n{PREFIX} {json.dumps(metrics)}\n".encode())  # the program may have replaced sys.stdout
+def _print(line: str) -> None:
+    with suppress(OSError):
+        os.write(1, f"\n{line}\n".encode())  # the program may have replaced sys.stdout
