@@ -158,3 +158,27 @@ def test_a_trials_model_is_linked_to_its_nested_run(kind, client, tmp_path):
         assert command.wait(250) == 0, command.read_output()
     models = [read_models(client, run) for run in list_trials(client)]
     assert sorted(found["model"] for found in models if found) == [3, 5]
+
+
+@pytest.mark.soak
+def test_ranks_log_parameters_at_the_same_time(client):
+    script = """
+import mlflow, multiprocessing
+context = multiprocessing.get_context("fork")
+barrier = context.Barrier(12)
+
+def log(rank):
+    mlflow.start_run()
+    barrier.wait()
+    mlflow.log_params({"lr": 0.1, "rank": rank})
+
+ranks = [context.Process(target=log, args=(rank,)) for rank in range(12)]
+for rank in ranks:
+    rank.start()
+for rank in ranks:
+    rank.join()
+assert not any(rank.exitcode for rank in ranks)
+"""
+    run_id = client.create_run("0").info.run_id
+    run_script(script, {"MLFLOW_TRACKING_URI": client.tracking_uri, "MLFLOW_RUN_ID": run_id})
+    assert sorted(client.get_run(run_id).data.params.values()) == sorted(["0.1", *map(str, range(12))])

@@ -10,16 +10,18 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from functools import wraps
+from random import SystemRandom
 from typing import Any
 
 RUN_ID = os.environ.get("MLFLOW_RUN_ID", "")  # read now, because `mlflow.start_run` removes it
 TRACKING_URI = os.environ.get("MLFLOW_TRACKING_URI", "")
 NAME_CHARS = 240  # leaves room for the number within MLflow's limit
 VALUE_CHARS = 6000  # MLflow cuts longer values
-ATTEMPTS = 5  # another rank may take the same name at the same time
+PAUSE_S = 0.05  # per lost race, so that many ranks spread out
 
 _known: dict[str, str] = {}  # the run's parameters, as far as this process has seen them
 
@@ -61,20 +63,25 @@ def _wrap_log_batch(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _send_with_free_names(client: Any, params: list[tuple[str, Any]], send: Callable[[list[str]], Any]) -> Any:
-    """Call `send` with a name for each parameter under which the run has no other value."""
+    """Call `send` with a name for each parameter under which the run has no other value.
+
+    Another rank may take a name at the same time. Each such race has a winner, so the retries end.
+    """
     texts = [(key, str(value)[:VALUE_CHARS]) for key, value in params]
     if not _known:
         _read_known(client)
-    attempts = ATTEMPTS
+    races = 0
     while True:
         names = _choose_names(texts)
-        attempts -= 1
+        free = [name for name in names if name not in _known]
         try:
             result = send(names)
         except Exception:
+            time.sleep(SystemRandom().uniform(0, races * PAUSE_S))
             _read_known(client)
-            if not attempts or _choose_names(texts) == names:
+            if not any(name in _known for name in free):
                 raise
+            races += 1
         else:
             _record_names(texts, names)
             return result
