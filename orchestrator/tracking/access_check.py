@@ -13,7 +13,7 @@ from mlflow import MlflowClient
 from mlflow.artifacts import list_artifacts
 from mlflow.exceptions import MlflowException
 
-from ripieno.orchestrator.storage.mlflow_uris import SQLITE, is_missing_database
+from ripieno.orchestrator.storage.mlflow_uris import DATABRICKS_CATALOG, SQLITE, get_scheme, is_missing_database
 from ripieno.orchestrator.tracking.access_problems import Problem, describe_outage, find_refusal
 from ripieno.orchestrator.tracking.mlflow_preflight import PROXIED, SERVERS
 from ripieno.orchestrator.tracking.mlflow_run import open_experiment
@@ -21,6 +21,7 @@ from ripieno.orchestrator.tracking.mlflow_searches import MISSING, open_registry
 from ripieno.orchestrator.tracking.mlflow_writer_connection import CheckAccess
 
 ENVIRONMENT = {"MLFLOW_HTTP_REQUEST_MAX_RETRIES": "0", "MLFLOW_HTTP_REQUEST_TIMEOUT": "10", "AWS_MAX_ATTEMPTS": "1"}
+DATABRICKS_STORE = "dbfs:/databricks/mlflow-tracking/"  # it can be opened only for a run
 DEFAULT_EXPERIMENT_ID = "0"
 
 
@@ -48,7 +49,7 @@ def _check_experiment(request: CheckAccess) -> Problem | None:
             if is_guess := experiment is None:  # a new experiment will probably use the same store
                 with suppress(MlflowException):
                     experiment = client.get_experiment(DEFAULT_EXPERIMENT_ID)
-        if experiment is not None and not experiment.artifact_location.startswith(PROXIED):
+        if experiment is not None and not experiment.artifact_location.startswith((*PROXIED, DATABRICKS_STORE)):
             subject = location = experiment.artifact_location
             _try_artifact_store(location)
     except Exception as error:
@@ -60,14 +61,20 @@ def _check_experiment(request: CheckAccess) -> Problem | None:
 def _check_registry(request: CheckAccess) -> Problem | None:
     registry = request.registry
     for name in () if registry.startswith(SQLITE) else request.models:
+        model = None
         try:
             client = open_registry(request.uri, registry)
             with _expect_rejection():
-                client.get_registered_model(name)
+                model = client.get_registered_model(name)
                 if registry.startswith(SERVERS):
                     client.set_registered_model_tag(name, "", "")
         except Exception as error:
             return find_refusal(error, registry, f"the registered model {name!r}") or describe_outage(error, registry)
+        if model is None and get_scheme(registry) == DATABRICKS_CATALOG:
+            from ripieno.orchestrator.tracking.unity_catalog_access import check_schema  # a slow import
+
+            if problem := check_schema(registry, name):
+                return problem
     return None
 
 
