@@ -224,7 +224,7 @@ def format_headlines() -> str:
     step = pair("multi_node", "step, s", ("Ripieno", "DDP, overlapped"), {})
     kept = pair("goodput", "goodput", ("ripieno", "Ray Train"), {"failure every, s": 60, "kept": "yes"})
     flower = pair("federated_simulation_small", "clients/s", ("ripieno, Flower app", "Flower"), {})
-    tuned = pair("search_throughput_tune", "whole, s", ("Ripieno", "Ray Tune"), {"trial, s": 0})
+    tuned = pair("search_throughput_tune", "whole, s", ("Ripieno", "Ray Tune"), {"trial, s": 0, "trials": 1000})
     lines = [
         line("Share of four equal ranks' speed that is used, with `balance` †", "stragglers", equal, "{:.0%}", "DDP"),
         line("The same with one rank 1.5× slower †", "stragglers", unequal, "{:.0%}", "DDP"),
@@ -478,7 +478,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "tune_throughput": Table(
         "search_throughput --part tune", "search_throughput_tune",
         {"System": "system", "Trial, s": "trial, s", "Trials": "trials", "Trials/s": "trials/s",
-         "Process, s": "whole, s"},
+         "Process, s": "whole, s", "Peak memory, MiB": lambda row: row.get("peak, MiB", "")},
     ),
     "controller_load": Table(
         "controller_load", "controller_load",

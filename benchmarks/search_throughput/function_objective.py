@@ -9,6 +9,7 @@ end of the last, and `whole, s` the entire process.
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import time
@@ -50,10 +51,12 @@ def measure_function(*, quick: bool) -> Report:
 
 
 def run_program(program: Path, *arguments: object) -> Mapping[str, Any]:
+    # Without cached bytecode, every process would compile its libraries again.
+    env = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
     with TemporaryDirectory() as folder:
         command, started_s = [sys.executable, str(program), *map(str, arguments)], time.monotonic()
         try:
-            subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True, timeout=WITHIN_S)
+            subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, check=True, timeout=WITHIN_S)
         except subprocess.SubprocessError as error:
             return {"why": f"the run failed: {error} {str(getattr(error, 'stderr', '') or '')[-300:]}"}
         return {**json.loads(Path(folder, "metrics.json").read_bytes()), "whole, s": time.monotonic() - started_s}

@@ -8,6 +8,7 @@ import time
 from collections.abc import Mapping
 from importlib import import_module
 from pathlib import Path
+from resource import RUSAGE_SELF, getrusage
 
 WORKERS = 4
 
@@ -30,7 +31,7 @@ def main(library: str, trials: int, trial_s: float) -> dict[str, float]:
     assert (len(results), results.errors) == (trials, [])
     first_s = min(result.metrics["began_s"] for result in results)
     last_s = max(result.metrics["ended_s"] for result in results)
-    return {"trials/s": trials / (last_s - first_s)}
+    return {"trials/s": trials / (last_s - first_s), "peak, MiB": getrusage(RUSAGE_SELF).ru_maxrss / 1024}
 
 
 if __name__ == "__main__":
