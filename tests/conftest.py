@@ -130,3 +130,12 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> None:
         hf_hub_download("distilbert/distilgpt2", "config.json")
     except OSError as error:
         pytest.skip(f"the Hub cannot be reached: {error}")
+
+
+@pytest.fixture(autouse=True)
+def _forget_mlflow_choices():
+    """Undo what `mlflow.set_tracking_uri` and `set_experiment` export, which a later test's search would follow."""
+    unset = {"MLFLOW_TRACKING_URI", "MLFLOW_EXPERIMENT_ID"} - os.environ.keys()
+    yield
+    for name in unset:
+        os.environ.pop(name, None)

@@ -25,6 +25,7 @@ def run_daemon(listener: int, folder: str, modules: Sequence[str]) -> None:
     if os.fork():
         os._exit(0)
     os.setsid()
+    gc.disable()  # collections take a fifth of the import time, and free almost nothing
     for module in modules:
         try:
             importlib.import_module(module)
@@ -34,6 +35,7 @@ def run_daemon(listener: int, folder: str, modules: Sequence[str]) -> None:
     sys.stderr.flush()
     _redirect_to_null(1, 2)  # a reader of the parent's pipe must not wait for this process
     gc.freeze()  # children's garbage collection then leaves these pages shared
+    gc.enable()
     with socket.socket(fileno=listener) as server:
         serve(server)
     shutil.rmtree(folder, ignore_errors=True)

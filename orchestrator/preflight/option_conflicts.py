@@ -46,6 +46,8 @@ def validate_spec(spec: Spec) -> Iterator[Violation]:
         if getattr(spec, key) is not None and spec.task and verbs.isdisjoint(supported):
             yield reject((key,), f"applies only to {', '.join(supported)}. Remove {key}.", (spec.verb,))
     yield from get_verb(spec).validate(spec)
+    if spec.tracking.trial_runs != "auto" and not spec.searches_objective:
+        yield reject(("tracking", "trial_runs"), "applies only to search.objective and search.command. Remove it.")
     yield from validate_registered_name(spec)
     yield from validate_previous(spec)
     yield from validate_serve(spec)

@@ -23,6 +23,7 @@ from ripieno.orchestrator.tracking.mlflow_preflight import describe_file_store, 
 from ripieno.orchestrator.tracking.mlflow_variables import list_ignored_variables
 from ripieno.orchestrator.tracking.tracking_outcome import apply_report
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
+from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.uri_detection import describe_database_uri
 
 WRITER_TIMEOUT_S = 120.0  # per message to a busy writer process
@@ -112,7 +113,9 @@ def _send_missing(run: RecordedRun, destination: Destination, options: str = "")
     left_out = _explain_unreplayable(run)
     tracker = Tracker.catch_up(started, files.path, destination, WRITER_TIMEOUT_S, options)
     if not left_out:
-        ReplayCheck(build_replay_core(spec, files), [tracker]).run(journal.records())
+        core = build_replay_core(spec, files)
+        ReplayCheck(core, [tracker]).run(journal.records())
+        tracker.follow(get_verb(spec).children(spec, core.strategy))
     final = load_final(files.path) or FinalRecord("interrupted")
     report = tracker.finish(final, TIMEOUT_S)
     if report.registered or not options:

@@ -44,6 +44,7 @@ from ripieno.orchestrator.running.restore_from_journal import (
     recover_optimizer_state,
     restore_core,
 )
+from ripieno.orchestrator.running.result_preloading import ResultPreloader
 from ripieno.orchestrator.running.run_backup import back_up_run
 from ripieno.orchestrator.running.run_folder_creation import (
     build_start_record,
@@ -238,6 +239,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
     recording: list[Observer] = [*([] if statistics else [session_summary]), *([tracker] if tracker else [])]
     executor = DirectExecutor(run.spec, run.started.paths, run.values)
     writer = ModelWriter(executor)
+    preloader = ResultPreloader(run.verb.result_modules)
     memory = MemoryMonitor(
         hooks.fork_server.name if hooks.fork_server else None, get_shared_memory_path(run.files.path)
     )
@@ -252,7 +254,9 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             if lost is not None:
                 recompute(lost, executor, find_live_refs(restored), "the previous engine")
             core = restored
-            watching = [*hooks.observers, *recording, callbacks, WarningLog(run.verb, core.strategy)]
+            if tracker:
+                tracker.follow(run.verb.children(run.spec, core.strategy))
+            watching = [*hooks.observers, *recording, callbacks, preloader, WarningLog(run.verb, core.strategy)]
             watching.append(CheckpointFiles(run, core.strategy, writer, callbacks.report_checkpoint))
             if isinstance(pool, RemotePool) and follows_demand(run.spec):
                 watching.insert(0, DemandPublisher(core, partial(setattr, pool, "demand")))
@@ -267,6 +271,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                     tracker.send_model(model)
                 if run.spec.search is None:  # the results of a search include more models
                     workers.close()
+                preloader.wait()
                 write_table(run, core.strategy)
                 write_results(run, ending, core.strategy, writer)
                 end_journal(run.journal, _build_end_record(run, ending, core))
@@ -276,6 +281,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 run.values.retain({*core.strategy.list_live_refs()} if run.spec.train else ())
         except RunFailed as failed:
             executor.patience_s = AFTER_FAILURE_S
+            preloader.wait()
             ending = finish_failed_run(run, core, failed, writer)
             if core is not None:  # otherwise the restore failed and the journal is unchanged
                 end_journal(run.journal, _build_end_record(run, ending, core, failed.reason))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -50,6 +50,7 @@ class ChildRun(msgspec.Struct, frozen=True):
         started_s: The start, in seconds of run time.
         ended_s: The end, in seconds of run time.
         model: The child's model, if any.
+        outcome: "done" or "failed".
     """
 
     key: str
@@ -59,6 +60,24 @@ class ChildRun(msgspec.Struct, frozen=True):
     started_s: float = 0.0
     ended_s: float = 0.0
     model: ModelFiles | None = None
+    outcome: str = "done"
+    tags: Mapping[str, str] = {}
+
+
+class ChildSource(Protocol):
+    """The numbered parts of a run that get their nested MLflow runs as they end.
+
+    Attributes:
+        backlog_limit: If more are still unsent when the run ends, they are left to `track sync`.
+    """
+
+    backlog_limit: int | None
+
+    def list_ended(self, *, is_over: bool) -> Sequence[int]:
+        """Return those that have ended since the last call. `is_over` means that the run is done or has failed."""
+
+    def describe(self, number: int) -> ChildRun | None:
+        """Return one of them, or None if it is running again."""
 
 
 class FinalRecord(msgspec.Struct, frozen=True):

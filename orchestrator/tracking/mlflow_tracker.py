@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,11 +20,12 @@ from ripieno.orchestrator.storage.mlflow_uris import choose_registry
 from ripieno.orchestrator.storage.run_lookup import format_sync_command
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS
-from ripieno.orchestrator.tracking.final_results_payload import FinalRecord, ModelFiles, save_final
+from ripieno.orchestrator.tracking.final_results_payload import ChildSource, FinalRecord, ModelFiles, save_final
 from ripieno.orchestrator.tracking.metrics_from_events import Entry, EntrySampler, Point
 from ripieno.orchestrator.tracking.mlflow_destination import Destination
 from ripieno.orchestrator.tracking.mlflow_writer_connection import (
     LOG,
+    Children,
     Entries,
     Goodbye,
     Hello,
@@ -40,6 +42,8 @@ from ripieno.orchestrator.tracking.run_id_file import load_identity, load_record
 MODEL_S = 10.0  # time allowed per model; 1 to 3 s on an idle machine
 EXPORT_S = 300.0  # for writing, checking and uploading a large model; never spent on retries
 UPLOAD_BYTES_PER_S = 1e6  # the slowest upload that is waited for
+CHILD_S = 1.0  # time allowed per nested run of a trial; 0.03 s in a local database
+INTERRUPTED_BACKLOG = 20  # nested runs that an interrupted run waits for; a resume sends the others
 HAND_OVER_S = 1.0
 HAND_OVER_ENTRIES = 1000  # per frame, so that a frame fits the connection's buffer
 
@@ -87,6 +91,9 @@ class Tracker:
         self._entries: list[Entry] = []
         self._handed_over_s = time.monotonic()
         self._lost = 0  # dropped entries
+        self._source: ChildSource | None = None
+        self._unsent = deque[int]()  # of the source's children
+        self._children = 0  # sent ones
         self._error = ""
         self._sync_options = ""
         self._zero_ms = 0  # Unix time of the run's start
@@ -133,8 +140,13 @@ class Tracker:
         """Add an item that cannot be logged to the report."""
         self._error = item
 
+    def follow(self, source: ChildSource | None) -> None:
+        """Log the source's nested runs as they end, starting with those that already have."""
+        self._source = source
+
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         """Record an event batch, and pass entries to the writer about once per second."""
+        self._send_children(self._patience_s)
         entry = self._sampler.sample_entry(batch, actions)
         if entry is not None:
             self._entries.append(entry)
@@ -158,15 +170,18 @@ class Tracker:
         """Save and send the final record, and end the writer process.
 
         Waits for MLflow for at most `timeout_s`, plus `MODEL_S` for each child's model, `EXPORT_S` for its own, and
-        time for the uploads.
+        time for the uploads and the nested runs.
         """
         self._hand_over()
+        self._send_children(timeout_s, is_over=final.outcome != "interrupted")
         ended_ms = final.ended_ms or round(time.time() * 1000)
         final = structs.replace(final, tags={**final.tags, **read_queue_tags()}, ended_ms=ended_ms)
         self._keep(final)
         models = sum(child.model is not None for child in final.children)
         export_s = (EXPORT_S if final.model else 0.0) + _measure_uploads(self._hello.folder, final) / UPLOAD_BYTES_PER_S
-        answer = self._send_goodbye(Goodbye(final, timeout_s + MODEL_S * models, export_s))
+        limit = self._choose_backlog_limit(final.outcome)
+        export_s += CHILD_S * min(self._children, limit or self._children)
+        answer = self._send_goodbye(Goodbye(final, timeout_s + MODEL_S * models, export_s, limit))
         missing = self._list_missing(answer)
         identity = load_identity(self._hello.folder, self._hello.uri)
         server = f"MLflow at {redact_credentials(self._hello.uri)}"
@@ -187,6 +202,23 @@ class Tracker:
             identity or None, not missing, message, remark, bool(model_uri), cause, model_uri, registry
         )
 
+    def _send_children(self, wait_s: float, *, is_over: bool = False) -> None:
+        """Pass on the nested runs that have ended. Those that the writer cannot take yet are offered again later."""
+        if self._source is None:
+            return
+        self._unsent.extend(self._source.list_ended(is_over=is_over))
+        while self._unsent:
+            child = self._source.describe(self._unsent[0])
+            if child is not None and not self._offer(Children([child]), wait_s):
+                return
+            self._unsent.popleft()
+            self._children += 1
+
+    def _choose_backlog_limit(self, outcome: str) -> int | None:
+        if self._source is None or self._hello.catching_up:
+            return None
+        return INTERRUPTED_BACKLOG if outcome == "interrupted" else self._source.backlog_limit
+
     def _hand_over(self) -> None:
         if self._entries and not self._offer(Entries(self._entries, whole=not self._lost)):
             self._lost += len(self._entries)
@@ -199,10 +231,10 @@ class Tracker:
         except Exception as error:  # a tracking failure must not fail the run
             self._error = f"the run's final results could not be saved for MLflow ({error!r})"
 
-    def _offer(self, message: Message) -> bool:
+    def _offer(self, message: Message, wait_s: float = 0.0) -> bool:
         try:
             with self._sending:
-                return self._link is not None and self._link.offer(message, self._patience_s)
+                return self._link is not None and self._link.offer(message, wait_s or self._patience_s)
         except Exception as error:  # a tracking failure must not fail the run
             self._error = f"some metrics could not be sent ({error!r})"
             return False
@@ -218,6 +250,8 @@ class Tracker:
         missing = [self._error] if self._error else []
         if self._lost:
             missing.append(f"{self._lost} metric entries dropped because MLflow logging could not keep up")
+        if self._unsent:
+            missing.append(f"{len(self._unsent):,} trials dropped because MLflow logging could not keep up")
         if isinstance(answer, Report):
             missing.extend(answer.missing)
         elif self._link is not None:

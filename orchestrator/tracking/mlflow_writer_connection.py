@@ -24,7 +24,7 @@ import msgspec
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer
 from ripieno.orchestrator.tracking.access_problems import Problem
-from ripieno.orchestrator.tracking.final_results_payload import FinalRecord, ModelFiles, from_wire, to_wire
+from ripieno.orchestrator.tracking.final_results_payload import ChildRun, FinalRecord, ModelFiles, from_wire, to_wire
 from ripieno.orchestrator.tracking.metrics_from_events import Entry, Point
 
 ENTRY = "ripieno.orchestrator.tracking.mlflow_writer_process:serve"
@@ -157,6 +157,12 @@ class SystemMetrics(msgspec.Struct, frozen=True, tag=True):
     points: list[Point]
 
 
+class Children(msgspec.Struct, frozen=True, tag=True):
+    """Nested runs that have ended. Each replaces an earlier one with its key."""
+
+    children: list[ChildRun]
+
+
 class ModelReady(msgspec.Struct, frozen=True, tag=True):
     """Notice that the model is ready, so that it can be exported while the engine writes the results."""
 
@@ -164,11 +170,15 @@ class ModelReady(msgspec.Struct, frozen=True, tag=True):
 
 
 class Goodbye(msgspec.Struct, frozen=True, tag=True):
-    """The last message. `timeout_s` limits retries, and `export_s` is extra time for exporting the model."""
+    """The last message. `timeout_s` limits retries, and `export_s` is extra time for exporting the model.
+
+    If more `Children` than `backlog_limit` are waiting, they are reported as missing instead of being logged.
+    """
 
     final: FinalRecord
     timeout_s: float
     export_s: float = 0.0
+    backlog_limit: int | None = None
 
 
 class Report(msgspec.Struct, frozen=True, tag=True):
@@ -199,7 +209,7 @@ class CheckAccess(msgspec.Struct, frozen=True, tag=True):
     timeout_s: float
 
 
-Message = Hello | Entries | SystemMetrics | ModelReady | Goodbye | Report | CheckAccess | Problem
+Message = Hello | Entries | SystemMetrics | Children | ModelReady | Goodbye | Report | CheckAccess | Problem
 
 
 _encoder = msgspec.msgpack.Encoder(enc_hook=to_wire)
@@ -246,11 +256,13 @@ class Inbox:
     def take(self) -> Sequence[Message]:
         """Block for the next messages. Return none once the connection has closed and the queue is empty."""
         frames: list[bytes] = []
+        taken_bytes = 0
         with self._changed:
             self._changed.wait_for(lambda: self._frames or self._deadline_s is not None)
-            while self._frames and sum(map(len, frames)) < TAKE_BYTES:
+            while self._frames and taken_bytes < TAKE_BYTES:
                 frames.append(self._frames.popleft())
-            self._size_bytes -= sum(map(len, frames))
+                taken_bytes += len(frames[-1])
+            self._size_bytes -= taken_bytes
             self._changed.notify_all()
         return [parse(frame) for frame in frames]
 
@@ -263,10 +275,10 @@ class Inbox:
                 self._size_bytes += len(body)
                 self._changed.notify_all()
 
-    def wait_for_more(self, seconds: float) -> None:
-        """Wait up to `seconds` for a message or for the connection to close."""
+    def wait_for_more(self, seconds: float) -> bool:
+        """Wait up to `seconds` for a message or for the connection to close, and return whether either happened."""
         with self._changed:
-            self._changed.wait_for(lambda: self._frames or self._deadline_s is not None, seconds)
+            return bool(self._changed.wait_for(lambda: self._frames or self._deadline_s is not None, seconds))
 
     def ends_within(self, seconds: float) -> bool:
         """Wait up to `seconds`, and return whether the connection has closed."""

@@ -29,12 +29,13 @@ from ripieno.orchestrator.journal import record_serialization
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.access_problems import Problem, find_refusal, summarize_error
-from ripieno.orchestrator.tracking.final_results_payload import ChildRun, FinalRecord, ModelFiles, ParentRun
+from ripieno.orchestrator.tracking.final_results_payload import FinalRecord, ModelFiles, ParentRun
 from ripieno.orchestrator.tracking.lazy_mlflow_import import import_for_metrics, import_for_models
 from ripieno.orchestrator.tracking.metrics_from_events import Point, make_points
 from ripieno.orchestrator.tracking.mlflow_writer_connection import (
     LOG,
     CheckAccess,
+    Children,
     Entries,
     Goodbye,
     Hello,
@@ -45,6 +46,7 @@ from ripieno.orchestrator.tracking.mlflow_writer_connection import (
     encode_frame,
 )
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM, sanitize_name
+from ripieno.orchestrator.tracking.nested_runs_lock import NestedRunsBusy
 from ripieno.orchestrator.tracking.params_and_tags import get_section, get_start_ms, is_command, read_queue_tags
 from ripieno.orchestrator.tracking.request_timeouts import (
     CATCHING_UP_TIMEOUT_S,
@@ -59,6 +61,7 @@ from ripieno.orchestrator.tracking.run_id_file import (
     save_identity,
     save_registry,
 )
+from ripieno.orchestrator.tracking.trial_backlog import TrialBacklog
 
 
 class RedactingFormatter(logging.Formatter):
@@ -91,9 +94,11 @@ ENVIRONMENT = {
 LONGEST_PAUSE_S = 30.0
 REGISTRY_ATTEMPTS = 10  # of a registry other than the tracking server; about 5 s if it refuses connections
 USER_RECORDS_S = 2.0  # maximum time spent on the task's records before logging the run's own metrics again
+BACKLOG_S = 0.2  # likewise for the nested runs of trials
 SYSTEM_METRICS_INTERVAL_S = 5.0  # interval of the system metrics
 SUBMITTED_METRICS_INTERVAL_S = 30.0  # a controller's runs all describe one host to one server
 IMPORT_DELAY_S = 10.0  # longest delay of the MLflow import, which would compete with worker startup for the CPU
+SEARCH_IMPORT_DELAY_S = 3.0  # the workers of a search over a function start sooner
 REFUSALS = ("INVALID_PARAMETER_VALUE", "RESOURCE_DOES_NOT_EXIST", "INVALID_STATE")
 BATCH, SMALLEST_BATCH = 1000, 50  # metrics per request; reduced for a server that times out
 ABANDONED = "abandoned"  # outcome of a run whose engine died; a resume continues it
@@ -112,6 +117,8 @@ class Writer:
 
     def __init__(self, inbox: Inbox) -> None:
         self._inbox = inbox
+        self._backlog: TrialBacklog  # set once the run is open
+        self._backlog_limit: int | None = None
         self._batch = BATCH
         self._catching_up = False
         self._zero_ms = 0  # Unix time at which the run's clock was 0
@@ -144,9 +151,7 @@ class Writer:
             self._catching_up, self._zero_ms = hello.catching_up, get_start_ms(started)
             if not self._catching_up:
                 self._spans = self._start_trace(started, is_new=not load_identity(hello.folder, hello.uri))
-                search = get_section(started.spec, "search")
-                needs_id = is_command(started.spec) or is_command(search) or search.get("objective")
-                self._inbox.wait_for_more(0 if needs_id else IMPORT_DELAY_S)
+                self._inbox.wait_for_more(_choose_import_delay_s(started))
             run = self._retry_with_backoff(lambda: _open(hello, started))
             subject = "the latest metrics and the outcome"
             if not self._catching_up:
@@ -156,6 +161,7 @@ class Writer:
                 run.upload_spec(started)
                 self._has_spec = True
             records = _open_user_records(run, hello, started)
+            self._backlog = TrialBacklog(records, started.paths, self._zero_ms)
             goodbye = self._log_all(run, messages, hello, started.paths, records)
         except LoggingAbandoned as error:
             while self._inbox.take():
@@ -163,6 +169,7 @@ class Writer:
             return Report([f"{subject} ({error})"], "")
         final = goodbye.final if goodbye else FinalRecord(ABANDONED)
         self._outcome = final.outcome
+        self._backlog_limit = goodbye.backlog_limit if goodbye else 0  # a resume sends them
         return self._conclude(run, started, hello.folder, final, records)
 
     def close(self) -> None:
@@ -210,9 +217,10 @@ class Writer:
         if children := final.children:  # the best trials must not wait for the records of thousands of others
             with contextlib.suppress(Exception):  # tried again below
                 _send_user_records(records, 5 * USER_RECORDS_S)
-            self._try("the nested runs", lambda: _log_children(run, children, started.paths, self._zero_ms))
-            records.trials.refresh()
+            self._try("the nested runs", lambda: self._backlog.send_ahead(children))
         self._try("what the task logged", lambda: _send_user_records(records, inf))
+        if self._backlog:
+            self._try("the trials", self._finish_backlog)
         parents = [*final.parents, *(ParentRun(run.run_id, child.key) for child in final.children if child.model)]
         if final.splits or parents:
             self._try("the datasets and parent models", lambda: _log_inputs(run, started, folder, final, parents))
@@ -220,6 +228,19 @@ class Writer:
             self._try_separate_registry(register)
         missing = [f"{', '.join(items)} ({reason})" for reason, items in self._missing.items()]
         return Report(missing, " ".join(dict.fromkeys(self._remarks)), self._model_uri)
+
+    def _finish_backlog(self) -> str:
+        self._backlog.discard_logged()
+        if self._backlog_limit is None or len(self._backlog) <= self._backlog_limit:
+            return self._backlog.send()
+        self._missing["they ended faster than MLflow records them"] = [f"{len(self._backlog):,} trials"]
+        return ""
+
+    def _send_backlog(self) -> None:
+        """Log trials until other messages have waited for `BACKLOG_S`, or the run has ended."""
+        until_s = time.monotonic() + BACKLOG_S
+        inbox = self._inbox
+        self._backlog.send(lambda: inbox.ends_within(0.0) or (time.monotonic() >= until_s and inbox.wait_for_more(0.0)))
 
     def _register(self, run: MlflowRun, name: str, run_name: str, folder: Path, model: ModelFiles) -> None:
         from ripieno.orchestrator.tracking.model_registration import register
@@ -258,6 +279,8 @@ class Writer:
                     recorded_s = max(recorded_s, message.entries[-1].now_s) if message.whole else recorded_s
                 elif isinstance(message, SystemMetrics):
                     pending.extend(message.points)
+                elif isinstance(message, Children):
+                    self._backlog.add(message.children)
                 elif isinstance(message, ModelReady):
                     with contextlib.suppress(Exception):  # tried again after the run has been ended
                         self._exported = _export_model(run, message.model, paths)
@@ -273,6 +296,7 @@ class Writer:
             if goodbye is None:
                 with contextlib.suppress(Exception):  # tried again with the next messages, and reported at the end
                     _send_user_records(records, USER_RECORDS_S)
+                    self._send_backlog()
             messages = self._inbox.take()
         return goodbye
 
@@ -344,7 +368,8 @@ class Writer:
         if refusal is not None:  # it may be fixed while the run is in progress
             return self._catching_up or self._inbox.ends_within(0.0)
         refused = getattr(error, "error_code", "") in REFUSALS
-        return refused or isinstance(error, FileNotFoundError) or (self._catching_up and type(error) is ParentMissing)
+        waits_for_other = isinstance(error, ParentMissing | NestedRunsBusy)
+        return refused or isinstance(error, FileNotFoundError) or (self._catching_up and waits_for_other)
 
 
 def serve(_: str = "") -> None:
@@ -363,6 +388,15 @@ def serve(_: str = "") -> None:
         with contextlib.suppress(OSError):  # the engine has gone
             connection.sendall(encode_frame(report))
         writer.close()
+
+
+def _choose_import_delay_s(started: Started) -> float:
+    """Return 0 if the user's code waits for the MLflow run's ID: a command, or a callback that logs the trials."""
+    search = get_section(started.spec, "search")
+    has_own_runs = get_section(started.spec, "tracking").get("trial_runs") == "none"
+    if is_command(started.spec) or is_command(search) or has_own_runs:
+        return 0.0
+    return SEARCH_IMPORT_DELAY_S if search.get("objective") else IMPORT_DELAY_S
 
 
 def _end_when_overdue(inbox: Inbox) -> None:
@@ -454,13 +488,6 @@ def _log_inputs(
     from ripieno.orchestrator.tracking.lineage import log_inputs
 
     log_inputs(run, started, folder, final.splits, parents, final.divided)
-
-
-def _log_children(run: MlflowRun, children: Sequence[ChildRun], paths: Sequence[str], zero_ms: int) -> str:
-    import_for_models()
-    from ripieno.orchestrator.tracking.nested_mlflow_runs import log_children
-
-    return log_children(run, children, paths, zero_ms)
 
 
 if __name__ == "__main__":

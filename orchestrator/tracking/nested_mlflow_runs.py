@@ -2,76 +2,129 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
 
-from mlflow.entities import Param, Run
+from mlflow.entities import Param, Run, RunData
 from mlflow.utils.mlflow_tags import MLFLOW_PARENT_RUN_ID
 from msgspec.structs import replace
 
-from ripieno.orchestrator.tracking.final_results_payload import CHILD, ChildRun
+from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.tracking.final_results_payload import CHILD, ChildRun, ModelFiles
+from ripieno.orchestrator.tracking.lazy_mlflow_import import import_for_models
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
+from ripieno.orchestrator.tracking.nested_runs_lock import lock_nested_runs
 from ripieno.orchestrator.tracking.params_and_tags import VALUE_LENGTH
+from ripieno.orchestrator.tracking.request_timeouts import LONGEST_TIMEOUT_S, extend_timeout
 
 INHERITED = ("mlflow.user", "mlflow.source.name", "mlflow.source.type", "mlflow.source.git.commit")
 PAGE = 1000
+ENDED = "ripieno.ended_ms"
+"""The tag with a child's end on the run's clock, which lags behind the times at which a trial logs."""
+
+CHANGED = "ripieno.latest."
+"""The prefix of a tag with the new value of a parameter, which MLflow does not let change."""
 
 
-def log_children(run: MlflowRun, children: Sequence[ChildRun], paths: Sequence[str], zero_ms: int) -> str:
-    """Log each child run once: skip finished ones and complete partial ones. Safe to retry.
+@dataclass(slots=True)
+class _KnownRun:
+    """A nested run in MLflow. `ended_ms` is None until a child has been logged to it completely."""
 
-    Args:
-        run: The parent run.
-        children: The child runs.
-        paths: Folders to search first for the task.
-        zero_ms: The Unix time of the run's start.
-    Returns:
-        A warning about their models, or "".
-    Cost: Three requests per child, plus 1 to 3 s for its model.
-    """
-    parent = run.client.get_run(run.run_id)
-    known = {found.data.tags[CHILD]: found for found in _iter_child_runs(run, parent)}
-    remarks = []
-    for child in children:
-        found = known.get(child.key) or _create_child_run(run, parent, child, zero_ms)
-        if found.info.status != "FINISHED" or "ripieno.outcome" not in found.data.tags:
-            params = {name: text for name, text in child.params.items() if sanitize_name(name) not in found.data.params}
-            child = replace(child, params=params)  # the trial may have logged some itself
-            remarks.append(_log_child(MlflowRun(run.client, found.info.run_id), child, paths, zero_ms))
-    return next(filter(None, remarks), "")
+    run_id: str
+    ended_ms: int | None = None
+    params: Collection[str] = ()
 
 
 class TrialRuns:
-    """The nested runs of the trials that log, which are created on first use. Safe to retry."""
+    """The nested runs of one run, which are created on first use and found again by their keys. Safe to retry."""
 
-    def __init__(self, run: MlflowRun) -> None:
+    def __init__(self, run: MlflowRun, folder: Path) -> None:
         self._run = run
+        self._folder = folder
         self._parent: Run | None = None
-        self._ids: dict[str, str] = {}
-
-    def refresh(self) -> None:
-        """List the runs again on next use, because `log_children` may have added some."""
-        self._parent = None
+        self._known: dict[str, _KnownRun] = {}
+        self._doubted: set[str] = set()  # keys of runs that a failed request may have created
 
     def open(self, key: str, started_ms: int) -> MlflowRun:
         """Return a trial's run. It is marked as finished at once, because nothing is logged when a trial crashes."""
-        run, parent = self._run, self._parent
-        self._parent = None  # a request that fails may still have created a run, so they are then listed again
-        if parent is None:
-            parent = run.client.get_run(run.run_id)
-            self._ids = {found.data.tags[CHILD]: found.info.run_id for found in _iter_child_runs(run, parent)}
-        if key not in self._ids:
-            child = ChildRun(key, key.replace("-", " "), {}, [])
-            self._ids[key] = _create_child_run(run, parent, child, started_ms).info.run_id
-            run.client.update_run(self._ids[key], status="FINISHED")
-        self._parent = parent
-        return MlflowRun(run.client, self._ids[key])
+        if (known := self._find(key)) is None:
+            known = self._create(ChildRun(key, key.replace("-", " "), {}, []), started_ms)
+            self._run.client.update_run(known.run_id, status="FINISHED")
+        return MlflowRun(self._run.client, known.run_id)
+
+    def log(self, child: ChildRun, paths: Sequence[str], zero_ms: int) -> str:
+        """Log what MLflow lacks of a child, which may have ended before and then continued.
+
+        Args:
+            paths: Folders to search first for the task.
+            zero_ms: The Unix time of the run's start.
+        Returns:
+            A warning about its model, or "".
+        Cost: Four requests, plus 1 to 3 s for its model.
+        """
+        ended_ms = _to_unix_ms(zero_ms, child.ended_s)
+        params = {sanitize_name(name): text[:VALUE_LENGTH] for name, text in child.params.items()}
+        found = self._find(child.key)
+        known = found or self._create(child, zero_ms)
+        run = MlflowRun(self._run.client, known.run_id)
+        remark = ""
+        if known.ended_ms != ended_ms:
+            remark = _log_child(run, replace(child, params=params), paths, ended_ms, is_new=found is None)
+        elif added := [Param(name, text) for name, text in params.items() if name not in known.params]:
+            run.log((), params=added)
+        known.ended_ms = ended_ms
+        known.params = {*known.params, *params}
+        return remark
+
+    def has_logged(self, child: ChildRun, zero_ms: int) -> bool:
+        known = self._find(child.key)
+        return known is not None and known.ended_ms == _to_unix_ms(zero_ms, child.ended_s)
+
+    def note_params(self, key: str, names: Iterable[str]) -> None:
+        """Record that a trial has logged these parameters to its open run."""
+        known = self._known[key]
+        known.params = {*known.params, *map(sanitize_name, names)}
+
+    def _find(self, key: str) -> _KnownRun | None:
+        if self._parent is None:
+            lock_nested_runs(self._folder)
+            parent = self._run.client.get_run(self._run.run_id)
+            self._read_runs(parent, "%")
+            self._parent = parent
+        elif key in self._doubted:
+            self._read_runs(self._parent, key)
+        self._doubted.discard(key)
+        return self._known.get(key)
+
+    def _read_runs(self, parent: Run, pattern: str) -> None:
+        for found in _iter_child_runs(self._run, parent, pattern):
+            ended_ms = _read_end_ms(found)
+            self._known[found.data.tags[CHILD]] = _KnownRun(found.info.run_id, ended_ms, set(found.data.params))
+
+    def _create(self, child: ChildRun, zero_ms: int) -> _KnownRun:
+        assert self._parent is not None
+        self._doubted.add(child.key)
+        with extend_timeout(LONGEST_TIMEOUT_S):  # a request that is repeated after a timeout creates a second run
+            created = _create_child_run(self._run, self._parent, child, zero_ms)
+        self._doubted.remove(child.key)
+        known = self._known[child.key] = _KnownRun(created.info.run_id)
+        return known
 
 
-def _iter_child_runs(run: MlflowRun, parent: Run) -> Iterator[Run]:
-    """Yield the existing child runs."""
-    query, token = f"tags.`{MLFLOW_PARENT_RUN_ID}` = '{run.run_id}' AND tags.`{CHILD}` LIKE '%'", None
+def _read_end_ms(found: Run) -> int | None:
+    """Return the end of the child that was last logged to this run, or None if that was not completed."""
+    if "ripieno.outcome" not in found.data.tags or found.info.end_time is None:
+        return None
+    ended_ms = int(found.data.tags.get(ENDED, found.info.end_time))
+    return ended_ms if found.info.end_time >= ended_ms else None
+
+
+def _iter_child_runs(run: MlflowRun, parent: Run, pattern: str) -> Iterator[Run]:
+    """Yield the existing child runs whose keys match a SQL pattern."""
+    query, token = f"tags.`{MLFLOW_PARENT_RUN_ID}` = '{run.run_id}' AND tags.`{CHILD}` LIKE '{pattern}'", None
     while token != "":
         found = run.client.search_runs([parent.info.experiment_id], query, max_results=PAGE, page_token=token)
         yield from found
@@ -86,18 +139,31 @@ def _create_child_run(run: MlflowRun, parent: Run, child: ChildRun, zero_ms: int
     )
 
 
-def _log_child(run: MlflowRun, child: ChildRun, paths: Sequence[str], zero_ms: int) -> str:
-    from ripieno.orchestrator.tracking.mlflow_logged_model import log_model  # only after `import_for_models`
-
-    ended_ms = _to_unix_ms(zero_ms, child.ended_s)
-    params = {sanitize_name(name): text[:VALUE_LENGTH] for name, text in child.params.items()}
+def _log_child(run: MlflowRun, child: ChildRun, paths: Sequence[str], ended_ms: int, *, is_new: bool) -> str:
     points = [Point(sanitize_name(name), value, ended_ms, step) for name, value, step in child.metrics]
-    run.log(points, params=[Param(*pair) for pair in params.items()])
-    last = max((point.step for point in points), default=0)
-    latest = [point for point in points if point.step == last]
-    remark = log_model(run, child.model, paths, latest) if child.model else ""
-    run.end("done", ended_ms, {})
+    before = None if is_new else run.client.get_run(run.run_id)
+    stored = before.data if before else RunData()
+    params = [Param(name, text) for name, text in child.params.items() if name not in stored.params]
+    tags = {name: redact_credentials(text) for name, text in child.tags.items() if text or name in stored.tags}
+    logged = set()
+    if "ripieno.outcome" in stored.tags:  # it has ended before
+        changed = (name for name, text in child.params.items() if stored.params.get(name, text) != text)
+        tags |= {f"{CHANGED}{name}": child.params[name] for name in changed}
+        for key in {point.key for point in points}:
+            logged |= {(key, old.value, old.step) for old in run.client.get_metric_history(run.run_id, key)}
+    run.log([point for point in points if (point.key, point.value, point.step) not in logged], params=params)
+    remark = _log_model(run, child.model, paths, points) if child.model else ""
+    started_ms = before.info.start_time if before else 0
+    run.end(child.outcome, max(started_ms, ended_ms), {**tags, ENDED: str(ended_ms)})
     return remark
+
+
+def _log_model(run: MlflowRun, model: ModelFiles, paths: Sequence[str], points: Sequence[Point]) -> str:
+    import_for_models()
+    from ripieno.orchestrator.tracking.mlflow_logged_model import log_model
+
+    last = max((point.step for point in points), default=0)
+    return log_model(run, model, paths, [point for point in points if point.step == last])
 
 
 def _to_unix_ms(zero_ms: int, time_s: float) -> int:

@@ -50,7 +50,7 @@ class UserRecords:
         self._run, self._folder, self._offset = run, folder, 0
         self._renamed = {FINAL_MODEL: USER_MODEL} if has_final_model else {}
         self._offsets: dict[str, int] = {}  # by MLflow run, since `track sync` may send to several servers
-        self.trials = TrialRuns(run)
+        self.trials = TrialRuns(run, folder)
         self.rejected: dict[str, None] = {}
         with suppress(OSError, ValueError, KeyError, TypeError):
             self._offsets = dict(json.loads((folder / PROGRESS).read_bytes()))
@@ -70,14 +70,16 @@ class UserRecords:
         for child, logged in by_child.items():
             started_ms = logged[0].get("ms") or time.time_ns() // 1_000_000
             self._send_values(self.trials.open(child, started_ms) if child else self._run, logged)
+            if child:
+                self.trials.note_params(child, (name for record in logged for name in record.get("params", ())))
         prefixed = [_add_prefix(record) for record in records if _is_prefixed(record)]
         self._send_values(self._run, prefixed)
         for name in dict.fromkeys(record["file"] for record in records if "file" in record):
             path, folder = str(self._folder / ARTIFACTS / name), posixpath.dirname(name) or None
-            self._send(name, partial(self._run.client.log_artifact, self._run.run_id, path, folder))
+            self.send_or_reject(name, partial(self._run.client.log_artifact, self._run.run_id, path, folder))
         models = {(record.get("child", ""), record["model"]): record for record in records if "model" in record}
         for (child, name), record in models.items():
-            self._send(f"the model {name}", partial(self._send_model, child, name, record))
+            self.send_or_reject(f"the model {name}", partial(self._send_model, child, name, record))
         self._offset = self._offsets[self._run.run_id] = offset
         write_durably(self._folder / PROGRESS, [json.dumps(self._offsets).encode()])
         return True
@@ -96,7 +98,7 @@ class UserRecords:
             for name, value in record.get("metrics", {}).items()
         ]
         for start in range(0, len(points), METRICS_PER_REQUEST):
-            self._send("metrics", partial(run.log, points[start : start + METRICS_PER_REQUEST]))
+            self.send_or_reject("metrics", partial(run.log, points[start : start + METRICS_PER_REQUEST]))
         self._send_params(run, [record for record in records if "params" in record])
         self._send_tags(run, {name: value for record in records for name, value in record.get("tags", {}).items()})
 
@@ -123,9 +125,9 @@ class UserRecords:
 
     def _send_strings(self, run: MlflowRun, kind: str, items: Sequence[Any]) -> None:
         if items:
-            self._send(kind, partial(run.client.log_batch, run.run_id, synchronous=True, **{kind: items}))
+            self.send_or_reject(kind, partial(run.client.log_batch, run.run_id, synchronous=True, **{kind: items}))
 
-    def _send(self, description: str, request: Callable[[], object]) -> None:
+    def send_or_reject(self, description: str, request: Callable[[], object]) -> None:
         """Make a request. One that can never succeed must not hold up the later ones."""
         try:
             request()

@@ -87,7 +87,8 @@ def test_no_finished_trial_runs_again_after_the_engine_is_killed(tmp_path):
     assert parent.data.metrics["best_loss"] == best[0]["value"]
     logged = {child.info.run_name: child.data.metrics for child in children}
     assert [logged[f"trial {row['trial']}"]["x"] for row in rows[6:]] == [row["config.x"] for row in rows[6:]]
-    assert {metrics["loss"] for metrics in logged.values() if "loss" in metrics} == {row["value"] for row in best}
+    assert [logged[f"trial {row['trial']}"]["loss"] for row in rows] == [row["value"] for row in rows]
+    assert len(children) == len(rows)
     run_ripieno(tmp_path, "replay", "last")
     run_ripieno(tmp_path, "report", "last")
 

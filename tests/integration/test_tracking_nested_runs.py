@@ -19,7 +19,7 @@ from ripieno.orchestrator.tracking import ChildRun, Destination, FinalRecord, Tr
 from ripieno.orchestrator.tracking.final_results_payload import CHILD
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun, open_run
 from ripieno.orchestrator.tracking.mlflow_writer_connection import Hello
-from ripieno.orchestrator.tracking.nested_mlflow_runs import log_children
+from ripieno.orchestrator.tracking.nested_mlflow_runs import TrialRuns
 from ripieno.orchestrator.tracking.run_id_file import load_identity
 from tests.support.tracked_runs import STARTED_MS, plain_rounds, sqlite_uri, started, stored_points, track, until
 
@@ -106,20 +106,22 @@ class LosingClient(MlflowClient):
         self._answered(super().set_terminated(*args, **kwargs))
 
 
-def test_a_nested_run_is_recorded_once_whichever_response_was_lost(folder: Path, state: Path) -> None:
+@pytest.mark.parametrize("restarts", [True, False])
+def test_a_nested_run_is_recorded_once_whichever_response_was_lost(folder: Path, state: Path, restarts: bool) -> None:
     expected, lost = children(1), 0
     for answers in range(20):
-        name = f"r-{answers}"
+        name = f"r-{answers}-{restarts}"
         (folder / name).mkdir()
         hello = Hello(
             record_serialization.encode(started(name)), folder / name, sqlite_uri(state), "lost answers", False
         )
         run = open_run(hello, started(name))
+        runs = TrialRuns(MlflowRun(LosingClient(hello.uri, answers), run.run_id), folder)
         try:
-            log_children(MlflowRun(LosingClient(hello.uri, answers), run.run_id), expected, [], STARTED_MS)
+            runs.log(expected[0], [], STARTED_MS)
         except ResponseLost:
             lost += 1
-        log_children(run, expected, [], STARTED_MS)
+        (TrialRuns(run, folder) if restarts else runs).log(expected[0], [], STARTED_MS)
         assert_recorded_once(run.client, run.run_id, expected)
         if lost == answers:
             break

@@ -15,6 +15,7 @@ from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
 from ripieno.orchestrator.spec.shared_sections import ByMetric
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.tracking.final_results_payload import ChildSource
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
@@ -43,6 +44,10 @@ def _no_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
 
 def _no_checkpoints(strategy: Strategy) -> Mapping[str, Model]:
     return {}
+
+
+def _no_children(spec: Spec, strategy: Strategy) -> None:
+    return None
 
 
 def _no_warnings(strategy: Strategy) -> Sequence[str]:
@@ -96,6 +101,8 @@ class Verb:
         tables: The current state of the result tables that are useful before the run is done, by file name.
         resolved: Resolves the spec's external references before it is stored. Raises `BadInput`.
         warnings: The strategy's latest warnings, oldest first.
+        children: The source of nested MLflow runs that are logged during the run, if any.
+        result_modules: Slow imports of `results`, which an idle engine makes in advance.
         validate: Finds conflicts between the verb's options, without I/O.
         preflight: Checks the options against the task, which is None if it failed to load, and against files.
         dry_run: Plans the dry run; None if `preflight` runs the model itself.
@@ -114,6 +121,8 @@ class Verb:
     tables: Callable[[Spec, Strategy], Mapping[str, pa.Table]] = _no_tables
     resolved: Callable[[Spec], Spec] = _unchanged
     warnings: Callable[[Strategy], Sequence[str]] = _no_warnings
+    children: Callable[[Spec, Strategy], ChildSource | None] = _no_children
+    result_modules: Sequence[str] = ()
     _: KW_ONLY
     validate: Callable[[Spec], Iterator[Violation]]
     preflight: Callable[[Spec, Context | None], Iterator[Violation]]

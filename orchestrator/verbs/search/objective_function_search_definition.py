@@ -29,12 +29,14 @@ from ripieno.orchestrator.text_formatting import format_count, format_task
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.search.earlier_search import build_scope, count_trials, resolve_earlier_search
 from ripieno.orchestrator.verbs.search.objective_function_search_results import (
+    RESULT_MODULES,
     build_objective_tables,
     describe_sweep_seed,
     list_warnings,
     write_objective_results,
 )
 from ripieno.orchestrator.verbs.search.objective_validation import check_objective_search, validate_objective_search
+from ripieno.orchestrator.verbs.search.results.ended_trials import watch_trials
 from ripieno.orchestrator.verbs.search.strategy.objective_function_search import (
     ObjectiveTrials,
 )
@@ -171,6 +173,8 @@ OBJECTIVE_SEARCH = Verb(
     results=write_objective_results,
     tables=build_objective_tables,
     resolved=resolve_earlier_search,
+    children=watch_trials,
+    result_modules=RESULT_MODULES,
     warnings=list_warnings,
     validate=validate_objective_search,
     preflight=lambda spec, context: check_objective_search(spec),

@@ -18,17 +18,16 @@ from ripieno.orchestrator.result_files.result_writer_interface import FinishedRu
 from ripieno.orchestrator.search_objectives.shared_paths import describe_shared_paths
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.tracking import ChildRun
 from ripieno.orchestrator.verbs.search.failed_leaders import (
     find_failed_leaders,
     summarize_failed_leaders,
     tag_failed_leaders,
 )
+from ripieno.orchestrator.verbs.search.results.ended_trials import build_trial_run
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
     TRIALS,
     TrialRow,
     build_trial_table,
-    format_config_value,
 )
 from ripieno.orchestrator.verbs.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.verbs.search.strategy.search_limits import warn_of_failed_majority
@@ -41,6 +40,13 @@ from ripieno.orchestrator.verbs.search.trial_settings_and_results import (
 
 if TYPE_CHECKING:
     import pyarrow as pa
+
+RESULT_MODULES = (
+    "ripieno.orchestrator.verbs.search.results.tables",
+    "matplotlib.figure",
+    "matplotlib.backends.backend_agg",
+    "sklearn.ensemble",  # for the importances
+)
 
 
 def list_warnings(strategy: Strategy) -> Sequence[str]:
@@ -82,7 +88,8 @@ def write_objective_results(finished: FinishedRun) -> Results:
     objectives = SearchObjectives(search.metric, search.direction, search.objectives)
     write_trial_files(rows, objectives, best[0].trial if best else -1, folder)
     write_importance(estimate_importance(search, list(state.trials.values())), folder)
-    children = [_build_child_run(row, search.metric) for row in best if finished.spec.tracking.trial_runs != "none"]
+    tracked = [] if finished.spec.tracking.trial_runs == "none" else best
+    children = [build_trial_run(strategy, row.trial, is_kept=True) for row in tracked]
     trials_folder = finished.files.path / "trials"
     tags: dict[str, str] = {}
     summary = [*_summarize_trials(strategy, rows)]
@@ -142,17 +149,6 @@ def _build_rows(strategy: ObjectiveTrials, keep: int) -> list[TrialRow]:
         )
         for number, trial in state.trials.items()
     ]
-
-
-def _build_child_run(row: TrialRow, metric: str) -> ChildRun:
-    last = round(row.epochs)
-    metrics = [(metric, value, round(step)) for step, value in row.points]
-    if row.value is not None and metrics[-1:] != [(metric, row.value, last)]:
-        last += bool(metrics)
-        metrics.append((metric, row.value, last))
-    metrics += [(name, value, last) for name, value in row.metrics.items()]
-    params = {"status": row.status, **{name: format_config_value(value) for name, value in row.config.items()}}
-    return ChildRun(f"trial-{row.trial}", f"trial {row.trial}", params, metrics, row.began_s, row.ended_s)
 
 
 def _summarize_trials(strategy: ObjectiveTrials, rows: Sequence[TrialRow]) -> Pairs:

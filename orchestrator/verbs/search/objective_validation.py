@@ -63,6 +63,8 @@ NEED_SPACE = {
     "known": "Use search.enqueue",
     "start_from": "Use search.extends",
 }
+TUNE_PACKAGE = b"ripieno.orchestrator.ray_tune"
+PICKLE_HEAD_BYTES = 1000
 IMPORT_PATH = re.compile(r"\w+(\.\w+)*:\w+")
 
 
@@ -235,6 +237,8 @@ def check_objective_search(spec: Spec) -> Iterator[Violation]:
     elif search.objective:
         try:
             pickled = Path(search.objective).read_bytes() if search.pickled else b""
+            if TUNE_PACKAGE in pickled[:PICKLE_HEAD_BYTES]:  # as in Ray Tune, a trainable is first loaded by a trial
+                return
             FunctionProcess(
                 FunctionSource(search.objective, pickled, sampler=search.sampler if search.is_optuna else ""), {}
             ).close()

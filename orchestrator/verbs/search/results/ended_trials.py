@@ -1,0 +1,78 @@
+"""The nested MLflow runs of a search over a function or command, as its trials end."""
+
+from __future__ import annotations
+
+from ripieno.orchestrator.core.engine_interfaces import Strategy
+from ripieno.orchestrator.searching.trial_score import WORST
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.tracking import ChildRun
+from ripieno.orchestrator.verbs.search.results.trial_table_rows import format_config_value
+from ripieno.orchestrator.verbs.search.strategy.objective_function_search import ObjectiveTrials
+from ripieno.orchestrator.verbs.search.strategy.trial_records import Status
+
+BACKLOG_LIMIT = 100
+"""The most trials that the end of a search waits for in the default database, which takes about 30 per second."""
+
+
+class EndedTrials:
+    """A `ChildSource` of the trials that have ended. One that is continued is listed again when it ends again.
+
+    Under PBT, trials are listed only at the end, because their configurations change and MLflow's parameters cannot.
+    Cost: O(running trials) per call of `list_ended`.
+    """
+
+    def __init__(self, spec: Spec, strategy: ObjectiveTrials) -> None:
+        self._strategy = strategy
+        self._seen = len(strategy.settings.earlier)
+        self._running: set[int] = set()
+        is_default = spec.tracking.trial_runs == "auto" and spec.tracking.uri is None
+        self.backlog_limit = BACKLOG_LIMIT if is_default else None
+
+    def list_ended(self, *, is_over: bool) -> list[int]:
+        state = self._strategy.progress
+        if self._strategy.settings.needs_checkpoints and not is_over:
+            return []
+        numbers = {*self._running, *range(self._seen, len(state.trials))}
+        self._seen = len(state.trials)
+        self._running = {n for n in (*numbers, *state.active) if not self._has_ended(n)}
+        return sorted(numbers - self._running)
+
+    def describe(self, number: int) -> ChildRun | None:
+        return build_trial_run(self._strategy, number) if self._has_ended(number) else None
+
+    def _has_ended(self, number: int) -> bool:
+        trial = self._strategy.progress.trials.get(number)
+        return trial is not None and trial.status is not Status.RUNNING
+
+
+def watch_trials(spec: Spec, strategy: Strategy) -> EndedTrials | None:
+    """Return the source of nested runs if every trial gets one. By default, a command creates its own."""
+    assert isinstance(strategy, ObjectiveTrials)
+    choice = spec.tracking.trial_runs
+    logs_all = choice == "all" or (choice == "auto" and not spec.runs_command)
+    return EndedTrials(spec, strategy) if logs_all else None
+
+
+def build_trial_run(strategy: ObjectiveTrials, number: int, *, is_kept: bool = False) -> ChildRun:
+    """Return a trial's nested run. The status of a kept trial is final, so it is also a parameter."""
+    trial = strategy.progress.trials[number]
+    metric = strategy.settings.metric
+    value = strategy.to_value(trial.score)
+    last = round(trial.epochs)
+    metrics = [(metric, reported, round(step)) for step, reported in trial.points]
+    if trial.score > WORST and metrics[-1:] != [(metric, value, last)]:
+        last += bool(metrics)
+        metrics.append((metric, value, last))
+    metrics += [(name, other, last) for name, other in trial.others.items()]
+    params = {"status": trial.status.value} if is_kept else {}
+    params |= {name: format_config_value(chosen) for name, chosen in trial.config.items()}
+    return ChildRun(
+        f"trial-{number}",
+        f"trial {number}",
+        params,
+        metrics,
+        trial.began_s,
+        max(trial.began_s, trial.ended_s),
+        outcome="failed" if trial.status in (Status.FAILED, Status.DIVERGED) else "done",
+        tags={"ripieno.status": trial.status.value, "ripieno.cause": trial.cause},
+    )
