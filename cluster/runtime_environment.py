@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
@@ -15,6 +16,16 @@ ENVIRONMENT_ENV = "RIPIENO_ENVIRONMENT"
 
 ENGINE_VARIABLE = "RIPIENO_ENGINE_OF"
 """Environment variable with the access file of the controller that started an engine."""
+
+SUBMITTED_VARIABLE = "RIPIENO_SUBMITTED_AT"
+"""Environment variable of such an engine with the Unix time of its run's submission."""
+
+SCRIPT_VARIABLE = "RIPIENO_SCRIPT_TOKEN"
+"""Environment variable with the credential by which a submitted command attaches its own runs to the queue."""
+
+NODE_ID_VARIABLE = "RIPIENO_RAY_NODE_ID"
+CLUSTER_VARIABLE = "RIPIENO_RAY_CLUSTER"
+"""Environment variables with the node and the cluster's address of a process that a Ray actor has started."""
 
 PRIVATE_RAY_ENV = "RIPIENO_PRIVATE_RAY"
 """Set if RAY_ADDRESS is a private instance on this machine, which has no runtime environments."""
@@ -71,3 +82,16 @@ def build_search_path() -> str:
     packages = RunEnvironment.get_active().packages
     folders = [packages and f"{packages}/bin", str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]
     return os.pathsep.join(filter(None, folders))
+
+
+@contextmanager
+def set_variables(variables: Mapping[str, str]) -> Iterator[None]:
+    """Set environment variables for the duration of the block."""
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            os.environ.pop(name, None)
+        os.environ.update(before)

@@ -75,6 +75,7 @@ nav:
   - Clusters:
       - multi-node.md
       - controller.md
+      - script-runs.md
       - remote.md
       - environment.md
       - scheduling.md

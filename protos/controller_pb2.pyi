@@ -287,7 +287,7 @@ class ListRunsResponse(_message.Message):
     def __init__(self, runs: _Optional[_Iterable[_Union[RunInfo, _Mapping]]] = ...) -> None: ...
 
 class RunInfo(_message.Message):
-    __slots__ = ("run", "status", "why", "user", "priority", "submitted_s", "since_s", "progress", "task", "waited_s", "evictions", "deaths", "spec", "outcome")
+    __slots__ = ("run", "status", "why", "user", "priority", "submitted_s", "since_s", "progress", "task", "waited_s", "evictions", "deaths", "parent", "spec", "outcome")
     RUN_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     WHY_FIELD_NUMBER: _ClassVar[int]
@@ -300,6 +300,7 @@ class RunInfo(_message.Message):
     WAITED_S_FIELD_NUMBER: _ClassVar[int]
     EVICTIONS_FIELD_NUMBER: _ClassVar[int]
     DEATHS_FIELD_NUMBER: _ClassVar[int]
+    PARENT_FIELD_NUMBER: _ClassVar[int]
     SPEC_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     run: str
@@ -314,9 +315,10 @@ class RunInfo(_message.Message):
     waited_s: float
     evictions: int
     deaths: int
+    parent: str
     spec: bytes
     outcome: bytes
-    def __init__(self, run: _Optional[str] = ..., status: _Optional[str] = ..., why: _Optional[str] = ..., user: _Optional[str] = ..., priority: _Optional[int] = ..., submitted_s: _Optional[float] = ..., since_s: _Optional[float] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., task: _Optional[str] = ..., waited_s: _Optional[float] = ..., evictions: _Optional[int] = ..., deaths: _Optional[int] = ..., spec: _Optional[bytes] = ..., outcome: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, run: _Optional[str] = ..., status: _Optional[str] = ..., why: _Optional[str] = ..., user: _Optional[str] = ..., priority: _Optional[int] = ..., submitted_s: _Optional[float] = ..., since_s: _Optional[float] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., task: _Optional[str] = ..., waited_s: _Optional[float] = ..., evictions: _Optional[int] = ..., deaths: _Optional[int] = ..., parent: _Optional[str] = ..., spec: _Optional[bytes] = ..., outcome: _Optional[bytes] = ...) -> None: ...
 
 class ChangeRunRequest(_message.Message):
     __slots__ = ("run", "wish", "priority")
@@ -347,7 +349,7 @@ class ReadLogResponse(_message.Message):
     def __init__(self, text: _Optional[bytes] = ..., run: _Optional[_Union[RunInfo, _Mapping]] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("run", "done", "total", "unit", "present", "workers", "frame", "doubled_speed", "unrecorded_s", "gpu_ids", "grant_serial", "attempts", "moves", "node_speeds", "alerts", "idle_gpu_s")
+    __slots__ = ("run", "done", "total", "unit", "present", "workers", "frame", "doubled_speed", "unrecorded_s", "gpu_ids", "grant_serial", "wanted_workers", "busy_nodes", "attempts", "moves", "node_speeds", "alerts", "idle_gpu_s")
     class GpuIdsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -373,6 +375,8 @@ class Progress(_message.Message):
     UNRECORDED_S_FIELD_NUMBER: _ClassVar[int]
     GPU_IDS_FIELD_NUMBER: _ClassVar[int]
     GRANT_SERIAL_FIELD_NUMBER: _ClassVar[int]
+    WANTED_WORKERS_FIELD_NUMBER: _ClassVar[int]
+    BUSY_NODES_FIELD_NUMBER: _ClassVar[int]
     ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     MOVES_FIELD_NUMBER: _ClassVar[int]
     NODE_SPEEDS_FIELD_NUMBER: _ClassVar[int]
@@ -389,12 +393,14 @@ class Progress(_message.Message):
     unrecorded_s: float
     gpu_ids: _containers.ScalarMap[str, str]
     grant_serial: int
+    wanted_workers: int
+    busy_nodes: _containers.RepeatedScalarFieldContainer[str]
     attempts: _containers.RepeatedCompositeFieldContainer[NodeAttempt]
     moves: _containers.RepeatedCompositeFieldContainer[MoveRequest]
     node_speeds: _containers.ScalarMap[str, float]
     alerts: _containers.RepeatedScalarFieldContainer[str]
     idle_gpu_s: float
-    def __init__(self, run: _Optional[str] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., unit: _Optional[str] = ..., present: _Optional[int] = ..., workers: _Optional[int] = ..., frame: _Optional[bytes] = ..., doubled_speed: _Optional[float] = ..., unrecorded_s: _Optional[float] = ..., gpu_ids: _Optional[_Mapping[str, str]] = ..., grant_serial: _Optional[int] = ..., attempts: _Optional[_Iterable[_Union[NodeAttempt, _Mapping]]] = ..., moves: _Optional[_Iterable[_Union[MoveRequest, _Mapping]]] = ..., node_speeds: _Optional[_Mapping[str, float]] = ..., alerts: _Optional[_Iterable[str]] = ..., idle_gpu_s: _Optional[float] = ...) -> None: ...
+    def __init__(self, run: _Optional[str] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., unit: _Optional[str] = ..., present: _Optional[int] = ..., workers: _Optional[int] = ..., frame: _Optional[bytes] = ..., doubled_speed: _Optional[float] = ..., unrecorded_s: _Optional[float] = ..., gpu_ids: _Optional[_Mapping[str, str]] = ..., grant_serial: _Optional[int] = ..., wanted_workers: _Optional[int] = ..., busy_nodes: _Optional[_Iterable[str]] = ..., attempts: _Optional[_Iterable[_Union[NodeAttempt, _Mapping]]] = ..., moves: _Optional[_Iterable[_Union[MoveRequest, _Mapping]]] = ..., node_speeds: _Optional[_Mapping[str, float]] = ..., alerts: _Optional[_Iterable[str]] = ..., idle_gpu_s: _Optional[float] = ...) -> None: ...
 
 class NodeAttempt(_message.Message):
     __slots__ = ("outcome", "work", "node_id", "gpus", "message")
@@ -421,14 +427,82 @@ class MoveRequest(_message.Message):
     def __init__(self, node_id: _Optional[str] = ..., cause: _Optional[str] = ..., is_aggregator: _Optional[bool] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("workers", "stop", "grant")
+    __slots__ = ("workers", "stop", "grant", "suspend")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     GRANT_FIELD_NUMBER: _ClassVar[int]
+    SUSPEND_FIELD_NUMBER: _ClassVar[int]
     workers: int
     stop: bool
     grant: str
-    def __init__(self, workers: _Optional[int] = ..., stop: _Optional[bool] = ..., grant: _Optional[str] = ...) -> None: ...
+    suspend: bool
+    def __init__(self, workers: _Optional[int] = ..., stop: _Optional[bool] = ..., grant: _Optional[str] = ..., suspend: _Optional[bool] = ...) -> None: ...
+
+class AttachRequest(_message.Message):
+    __slots__ = ("spec", "key", "session", "folder", "job", "node_ids")
+    SPEC_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    FOLDER_FIELD_NUMBER: _ClassVar[int]
+    JOB_FIELD_NUMBER: _ClassVar[int]
+    NODE_IDS_FIELD_NUMBER: _ClassVar[int]
+    spec: bytes
+    key: str
+    session: str
+    folder: str
+    job: str
+    node_ids: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, spec: _Optional[bytes] = ..., key: _Optional[str] = ..., session: _Optional[str] = ..., folder: _Optional[str] = ..., job: _Optional[str] = ..., node_ids: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class AttachResponse(_message.Message):
+    __slots__ = ("run", "user", "earlier_folder", "tracking_uri", "owner", "grant", "borrowed", "is_self_sufficient")
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_FOLDER_FIELD_NUMBER: _ClassVar[int]
+    TRACKING_URI_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    GRANT_FIELD_NUMBER: _ClassVar[int]
+    BORROWED_FIELD_NUMBER: _ClassVar[int]
+    IS_SELF_SUFFICIENT_FIELD_NUMBER: _ClassVar[int]
+    run: str
+    user: str
+    earlier_folder: str
+    tracking_uri: str
+    owner: str
+    grant: str
+    borrowed: int
+    is_self_sufficient: bool
+    def __init__(self, run: _Optional[str] = ..., user: _Optional[str] = ..., earlier_folder: _Optional[str] = ..., tracking_uri: _Optional[str] = ..., owner: _Optional[str] = ..., grant: _Optional[str] = ..., borrowed: _Optional[int] = ..., is_self_sufficient: _Optional[bool] = ...) -> None: ...
+
+class AttachedProgress(_message.Message):
+    __slots__ = ("run", "session", "progress", "holds_nothing", "has_ended", "failure")
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_NOTHING_FIELD_NUMBER: _ClassVar[int]
+    HAS_ENDED_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    run: str
+    session: str
+    progress: Progress
+    holds_nothing: bool
+    has_ended: bool
+    failure: str
+    def __init__(self, run: _Optional[str] = ..., session: _Optional[str] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., holds_nothing: _Optional[bool] = ..., has_ended: _Optional[bool] = ..., failure: _Optional[str] = ...) -> None: ...
+
+class AttachedOrder(_message.Message):
+    __slots__ = ("status", "wish", "why", "workers", "grant")
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    WISH_FIELD_NUMBER: _ClassVar[int]
+    WHY_FIELD_NUMBER: _ClassVar[int]
+    WORKERS_FIELD_NUMBER: _ClassVar[int]
+    GRANT_FIELD_NUMBER: _ClassVar[int]
+    status: str
+    wish: str
+    why: str
+    workers: int
+    grant: str
+    def __init__(self, status: _Optional[str] = ..., wish: _Optional[str] = ..., why: _Optional[str] = ..., workers: _Optional[int] = ..., grant: _Optional[str] = ...) -> None: ...
 
 class ListChangesRequest(_message.Message):
     __slots__ = ("since_s", "offset")

@@ -56,6 +56,16 @@ class ControllerStub:
                 request_serializer=ripieno_dot_protos_dot_controller__pb2.Progress.SerializeToString,
                 response_deserializer=ripieno_dot_protos_dot_controller__pb2.HeartbeatResponse.FromString,
                 _registered_method=True)
+        self.Attach = channel.unary_unary(
+                '/ripieno.v1.Controller/Attach',
+                request_serializer=ripieno_dot_protos_dot_controller__pb2.AttachRequest.SerializeToString,
+                response_deserializer=ripieno_dot_protos_dot_controller__pb2.AttachResponse.FromString,
+                _registered_method=True)
+        self.BeatAttached = channel.unary_unary(
+                '/ripieno.v1.Controller/BeatAttached',
+                request_serializer=ripieno_dot_protos_dot_controller__pb2.AttachedProgress.SerializeToString,
+                response_deserializer=ripieno_dot_protos_dot_controller__pb2.AttachedOrder.FromString,
+                _registered_method=True)
         self.Share = channel.unary_unary(
                 '/ripieno.v1.Controller/Share',
                 request_serializer=ripieno_dot_protos_dot_controller__pb2.ClusterUsageRequest.SerializeToString,
@@ -164,6 +174,18 @@ class ControllerServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Beat(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Attach(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def BeatAttached(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -283,6 +305,16 @@ def add_ControllerServicer_to_server(servicer, server):
                     servicer.Beat,
                     request_deserializer=ripieno_dot_protos_dot_controller__pb2.Progress.FromString,
                     response_serializer=ripieno_dot_protos_dot_controller__pb2.HeartbeatResponse.SerializeToString,
+            ),
+            'Attach': grpc.unary_unary_rpc_method_handler(
+                    servicer.Attach,
+                    request_deserializer=ripieno_dot_protos_dot_controller__pb2.AttachRequest.FromString,
+                    response_serializer=ripieno_dot_protos_dot_controller__pb2.AttachResponse.SerializeToString,
+            ),
+            'BeatAttached': grpc.unary_unary_rpc_method_handler(
+                    servicer.BeatAttached,
+                    request_deserializer=ripieno_dot_protos_dot_controller__pb2.AttachedProgress.FromString,
+                    response_serializer=ripieno_dot_protos_dot_controller__pb2.AttachedOrder.SerializeToString,
             ),
             'Share': grpc.unary_unary_rpc_method_handler(
                     servicer.Share,
@@ -561,6 +593,60 @@ class Controller:
             '/ripieno.v1.Controller/Beat',
             ripieno_dot_protos_dot_controller__pb2.Progress.SerializeToString,
             ripieno_dot_protos_dot_controller__pb2.HeartbeatResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Attach(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ripieno.v1.Controller/Attach',
+            ripieno_dot_protos_dot_controller__pb2.AttachRequest.SerializeToString,
+            ripieno_dot_protos_dot_controller__pb2.AttachResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def BeatAttached(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ripieno.v1.Controller/BeatAttached',
+            ripieno_dot_protos_dot_controller__pb2.AttachedProgress.SerializeToString,
+            ripieno_dot_protos_dot_controller__pb2.AttachedOrder.FromString,
             options,
             channel_credentials,
             insecure,

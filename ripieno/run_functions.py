@@ -69,6 +69,8 @@ def run(
 ) -> Outcome:
     """Run a spec to completion.
 
+    In a submitted script, or in a Ray job that names a controller, the run takes its turn in that controller's queue.
+
     Args:
         spec: A `Spec`, a mapping, or the path of a YAML or JSON file.
         ray_address: host:port of a Ray cluster. Default: the cluster that the script is connected to. Without one,
@@ -81,11 +83,13 @@ def run(
 
     Raises:
         SpecInvalid: The spec is invalid; lists every problem. Nothing was started.
+        Refused: The controller does not admit the run.
+        RunFailed: The run was cancelled in the controller's queue.
         NotGuarded: The call is at module level, outside `if __name__ == "__main__":`.
     """
     from ripieno.orchestrator.preflight import check
     from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
-    from ripieno.orchestrator.running.script_cluster import find_run_address
+    from ripieno.orchestrator.running.script_cluster import find_run_address, should_attach
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     for callback in callbacks:
@@ -94,7 +98,12 @@ def run(
         require_callback(callback)
     if debug:
         return _debug(spec, callbacks)
-    with Prestart(find_run_address(ray_address)) as prestart:
+    address = find_run_address(ray_address)
+    if should_attach(address) and address is not None:
+        from ripieno.orchestrator.running.script_runs import run_attached
+
+        return run_attached(spec, address, callbacks)
+    with Prestart(address) as prestart:
         checked_spec = check(spec, (), make_capacity_check(prestart), prestart.begin, prestart)
         from ripieno.orchestrator.running.start_and_resume import launch_run
 
@@ -136,7 +145,7 @@ def resume(
     """
     from ripieno.orchestrator.preflight.resume_overrides import override_resources
     from ripieno.orchestrator.replay.stored_run_reader import read_run
-    from ripieno.orchestrator.running.script_cluster import find_run_address
+    from ripieno.orchestrator.running.script_cluster import find_run_address, should_attach
     from ripieno.orchestrator.running.start_and_resume import resume_run
     from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
     from ripieno.orchestrator.storage.uris import require_path
@@ -146,7 +155,12 @@ def resume(
     resumed_spec = override_resources(
         before.spec, () if resources is None else [f"resources={json.dumps(dict(resources))}"]
     )
-    with Prestart(find_run_address(ray_address)) as prestart:
+    address = find_run_address(ray_address)
+    if should_attach(address) and address is not None:
+        from ripieno.orchestrator.running.script_runs import resume_attached
+
+        return resume_attached(before._replace(spec=resumed_spec), address)
+    with Prestart(address) as prestart:
         return resume_run(before._replace(spec=resumed_spec), prestart)
 
 

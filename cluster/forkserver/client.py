@@ -23,6 +23,7 @@ from ripieno.cluster.child_process_entry_points import make_python_command, make
 from ripieno.cluster.fork_hooks import cancel_close_on_fork, close_on_fork
 from ripieno.cluster.forkserver.daemonization import fork_daemon
 from ripieno.cluster.forkserver.protocol import HEAD, Request
+from ripieno.cluster.runtime_environment import set_variables
 
 PREFIX = "ripieno-zygote-"
 SOCKET, LOCK = "socket", "lock"
@@ -171,7 +172,7 @@ class ForkServer:
         Raises:
             ImportError, OSError: The server was not started.
         """
-        with _set_variables(self.environment):
+        with set_variables(self.environment):
             for module in shared:
                 importlib.import_module(module)
             with _lock_folder(self.name) as (folder, address), _listen(folder, address) as listener:
@@ -242,18 +243,6 @@ def _listen(folder: Path, address: str) -> Iterator[socket.socket]:
         listener.bind(address)
         listener.listen(128)
         yield listener
-
-
-@contextmanager
-def _set_variables(variables: Mapping[str, str]) -> Iterator[None]:
-    before = {name: os.environ[name] for name in variables if name in os.environ}
-    os.environ.update(variables)
-    try:
-        yield
-    finally:
-        for name in variables:
-            del os.environ[name]
-        os.environ.update(before)
 
 
 def _get_umask() -> int:

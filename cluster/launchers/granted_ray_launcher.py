@@ -93,7 +93,7 @@ class GrantedRayLauncher(RayLauncher):
 
         def rank_member(member: Member) -> tuple[bool, bool, bool]:
             starts_command = member.needed and member.evictable and not member.independent
-            is_fixed = member.is_aggregator or starts_command
+            is_fixed = member.is_aggregator or member.borrows or starts_command
             return not is_fixed, member.name not in inside, member.name not in self._allocations
 
         return sorted(members, key=rank_member)[:count]

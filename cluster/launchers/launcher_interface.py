@@ -80,6 +80,7 @@ class Member:
         grace_s: Additional time to exit by itself when the launcher closes.
         defaults: Environment variables that apply only on hosts that do not set them.
         is_aggregator: It takes the aggregator's place in a controller's grant.
+        borrows: It uses resources that another process has reserved on the node in `needs`, so it never moves.
     """
 
     name: str
@@ -97,6 +98,7 @@ class Member:
     grace_s: float = 0.0
     defaults: Mapping[str, str] = field(default_factory=dict)
     is_aggregator: bool = False
+    borrows: bool = False
 
 
 class Watcher(Protocol):

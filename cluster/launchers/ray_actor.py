@@ -24,7 +24,7 @@ from ripieno.cluster.launchers.errors import EngineUnreachable
 from ripieno.cluster.launchers.launcher_interface import Member
 from ripieno.cluster.launchers.node_liveness import Node, get_current_node
 from ripieno.cluster.launchers.process_forking import fork_member, fork_peer_host
-from ripieno.cluster.runtime_environment import RunEnvironment
+from ripieno.cluster.runtime_environment import CLUSTER_VARIABLE, NODE_ID_VARIABLE, RunEnvironment
 
 CONNECT_S = 8.0
 """A node that opens no TCP connection within this time cannot reach the engine. It covers three lost packets."""
@@ -42,6 +42,8 @@ class Host:
         self._sampler = HostSampler()
         self._children: dict[str, Child | None] = {}  # by launch id; None: finished or cancelled
         self._environment = RunEnvironment()
+        context = ray.get_runtime_context()
+        os.environ.update({NODE_ID_VARIABLE: context.get_node_id(), CLUSTER_VARIABLE: context.gcs_address})
 
     def activate(self, environment: RunEnvironment) -> None:
         """Give the run's environment to the members and the fork server that this actor starts."""

@@ -146,7 +146,11 @@ class RayLauncher:
             self._code_refs = {**self._code_refs, **{folder: ray.put(files) for folder, files in self._code.items()}}
             self._code = {}  # up to 100 MB, which Ray can spill to disk
         self._remove_members(self._allocations.keys() - {member.name for member in members})
-        allocations = self._allocate([member for member in members if member.name not in self._allocations])
+        added = [member for member in members if member.name not in self._allocations]
+        allocations = self._allocate([member for member in added if not member.borrows])
+        allocations += [
+            Allocation(member, Unreserved(get_actor_class(), [member.needs]), 0) for member in added if member.borrows
+        ]
         with self._lock:
             self._allocations.update((allocation.member.name, allocation) for allocation in allocations)
             checks = [(allocation.member.needed, self._run(allocation)) for allocation in allocations]
@@ -188,7 +192,7 @@ class RayLauncher:
 
     def relocate(self, member: str) -> bool:
         allocation = self._allocations.get(member)
-        if allocation is None or not self._can_move:
+        if allocation is None or not self._can_move or allocation.member.borrows:
             return False
         if sum(places > 0 for places in _count_places(allocation.member.needs)) < 2:
             return False
@@ -274,7 +278,7 @@ class RayLauncher:
     def _run(self, allocation: Allocation) -> Any:
         """Start a member. Return the call that first checks its connection to the engine, or None."""
         member, path, id_ = allocation.member, list(sys.path), token_hex(8)
-        if hides_unreserved_gpus() and not member.needs.gpu:
+        if hides_unreserved_gpus() and not member.needs.gpu and not member.borrows:
             member = replace(member, environment={**member.environment, **NO_GPUS})
             self._unreported.add(id_)
         shared = self._address is None and can_share_actor(allocation)
@@ -385,7 +389,7 @@ class RayLauncher:
 
     def _try_reserve_elsewhere(self, allocation: Allocation, nodes: Sequence[Node], reason: str) -> bool:
         """Try to reserve resources for a member outside `nodes`, and return whether that succeeded."""
-        if not self._can_move or not nodes:
+        if not self._can_move or not nodes or allocation.member.borrows:
             return False
         other_nodes = {NODE_ID: exclude_values(node.id for node in nodes)}
         reservation = self._reserve(
@@ -503,7 +507,7 @@ class RayLauncher:
         """Move members off draining nodes, each once the run is saved and another node has capacity."""
         for call_ref, launch in list(self._running.items()) if self._draining else ():
             allocation = launch.allocation
-            if not self._is_draining(launch):
+            if not self._is_draining(launch) or allocation.member.borrows:
                 continue
             if launch.id not in self._noticed:
                 self._report_drain(launch, watcher)
@@ -594,7 +598,8 @@ class RayLauncher:
             )
 
     def _is_preemptible(self, launch: Launch) -> bool:
-        return not launch.allocation.member.needed and bool(launch.get_nodes()) and not self._is_draining(launch)
+        member = launch.allocation.member
+        return not (member.needed or member.borrows) and bool(launch.get_nodes()) and not self._is_draining(launch)
 
     def _relocate(self, call_ref: Any, reason: str, watcher: Watcher) -> None:
         """Kill a member and schedule its restart wherever there is capacity."""

@@ -68,6 +68,12 @@ SENTENCES = {
     "task_changed": "the task's files have changed ({files})",
     "data_changed": "the data has changed ({splits})",
     "working_directory_gone": "the run's working directory {folder} no longer exists",
+    # runs from scripts
+    "controller_awaited": "the controller does not respond; trying again for {wait_s} s",
+    "run_queued": "{run} is waiting",
+    "run_not_queued": "this run does not go through the controller's queue",
+    "run_continued": "continuing {run}, which this script began in {folder}",
+    "run_not_continued": "{run} starts from the beginning, because this node finds no run in {folder}",
     # the controller
     "node_changed": "node {node} is now {state}. {reason}",
     "node_checked": "check of node {node}: {result}",

@@ -49,7 +49,7 @@ def render_queue(runs: Iterable[SubmittedRun], now_s: float) -> RenderableType:
     table.add_column("")
     for run in runs:
         headline = format_headline(run.outcome.metrics) if run.outcome is not None else format_queued_progress(run)
-        task = run.task.rpartition(":")[2]
+        task = f"from {run.parent}" if run.parent else run.task.rpartition(":")[2]
         table.add_row(run.run, render_status(run.status), run.user, task, _format_age(run, now_s), run.why or headline)
     return table
 
@@ -109,6 +109,8 @@ def list_queue_facts(run: SubmittedRun, now_s: float) -> Iterator[tuple[str, str
     if run.status not in FINISHED_STATUSES:
         yield from _list_status_rows(run, now_s)
     yield "submitted", f"{datetime.fromtimestamp(run.submitted_s):%Y-%m-%d %H:%M:%S} by {run.user}"
+    if run.parent:
+        yield "started by", run.parent
     yield "priority", str(run.priority)
     if run.waited_s:
         yield "waited", format_duration(run.waited_s)

@@ -21,7 +21,8 @@ from ripieno.protos.controller_pb2_grpc import ControllerStub
 SERVER_NAME = "ripieno-controller"
 """The name in a controller's certificate, regardless of its address."""
 
-PATIENCE_S, SPECIAL_PATIENCE_S = 35.0, {"Beat": 2.0, "Delete": 600.0, "Execute": None, "GetPage": 150.0}
+PATIENCE_S = 35.0
+SPECIAL_PATIENCE_S = {"Beat": 2.0, "BeatAttached": 5.0, "Delete": 600.0, "Execute": None, "GetPage": 150.0}
 """Timeouts of a call (the database may be locked for 30 s), and of the calls that are quicker or slower."""
 
 USER = "ripieno-user"

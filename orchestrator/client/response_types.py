@@ -40,6 +40,7 @@ class SubmittedRun(msgspec.Struct, frozen=True, kw_only=True):
         spec: The spec, without passwords.
         frame: The live view's data, or None before the first heartbeat.
         outcome: The result, or None if the run is unfinished or its engine wrote none.
+        parent: The submitted script that started this run, or "".
     """
 
     run: str
@@ -60,6 +61,7 @@ class SubmittedRun(msgspec.Struct, frozen=True, kw_only=True):
     spec: Mapping[str, Any]
     frame: Frame | None
     outcome: Outcome | None
+    parent: str = ""
 
 
 Submitted = SubmittedRun  # the earlier name
@@ -120,6 +122,7 @@ def parse_run_info(run: pb.RunInfo) -> SubmittedRun:
         spec=msgspec.msgpack.decode(run.spec) if run.spec else {},
         frame=_decode_optional(progress.frame, Frame),
         outcome=_decode_optional(run.outcome, Outcome),
+        parent=run.parent,
     )
 
 

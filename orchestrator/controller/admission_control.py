@@ -6,6 +6,7 @@ not silently mean a colleague's run.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -13,6 +14,8 @@ from math import inf
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from ripieno.behaviors import BEHAVIOR
+from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
 from ripieno.orchestrator.controller.autoscaling import add_future_pools, get_max_capacity
@@ -23,6 +26,7 @@ from ripieno.orchestrator.controller.node_pools import (
     match_pools,
 )
 from ripieno.orchestrator.controller.resource_request import RunResources
+from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.usage_and_quotas import Limits, explain_excess
 from ripieno.orchestrator.errors import RunExists
@@ -32,6 +36,7 @@ from ripieno.orchestrator.spec.shared_sections import Schedule
 from ripieno.orchestrator.storage.run_folder import RESERVED_NAMES, RUN_NAME_PATTERN, STAGE_NAME_PATTERN, RunFolder
 from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run
 
+SPEC_BYTES = 1 << 20
 SQLITE = "sqlite:///"
 MLFLOW_FILES = ("mlflow.db", "mlartifacts")
 """MLflow's files, which may be in the state folder, as with the Helm chart."""
@@ -153,6 +158,24 @@ class AdmissionRules:
                     "resources.per_worker.memory_gb"
                 )
         return ""
+
+
+def parse_submitted_spec(text: bytes, state: Path, tracking_uri: str | None) -> tuple[dict[str, Any], Spec]:
+    """Return a spec with the controller's defaults, as data and as a model. Raises Refused."""
+    if len(text) > SPEC_BYTES:
+        raise Refused(
+            f"the spec has {len(text):,} bytes; the limit is {SPEC_BYTES:,}; "
+            "move large values into files that the task reads"
+        )
+    try:
+        data = {"behavior": BEHAVIOR, **json.loads(text), "state": str(state)}
+        if tracking_uri is not None:
+            data["tracking"] = {"uri": tracking_uri, **data.get("tracking", {})}
+        spec = Spec.model_validate(data)
+        json.dumps(data, ensure_ascii=False, allow_nan=False).encode()  # reject NaN and invalid Unicode
+    except (TypeError, ValueError, RecursionError) as error:
+        raise Refused(f"the controller rejected the spec: {sanitize_text(str(error), MAX_SHOWN_CHARS)}") from None
+    return data, spec
 
 
 def require_free_name(run: str, spec: Spec, queue: Queue) -> None:

@@ -53,6 +53,7 @@ class Caller(NamedTuple):
         local: Uses the state folder's token, so it shares the controller's files and may submit for any project.
         projects: Projects that a non-local user may submit for.
         expires_s: Unix time at which the token expires, or 0.
+        script: The run whose script is calling for its user, or "".
     """
 
     user: str
@@ -60,6 +61,7 @@ class Caller(NamedTuple):
     local: bool = False
     projects: Sequence[str] = ()
     expires_s: float = 0.0
+    script: str = ""
 
 
 class Identity(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
@@ -10,12 +11,15 @@ from ripieno.cluster.launchers.node_labels import NODE_ID, exclude_values
 from ripieno.cluster.launchers.ray_demand import Gangs
 from ripieno.cluster.launchers.ray_reservations_and_actors import Outlook
 from ripieno.orchestrator.client.run_status import Status
+from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.node_pools import count_pools, get_resource_kind, match_pools, parse_pool_labels
 from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_queue import Entry
 from ripieno.orchestrator.controller.run_shapes import list_stages
-from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation
+from ripieno.orchestrator.controller.scheduling_policy_inputs import count_allocated, has_allocation, is_elastic_search
+from ripieno.orchestrator.controller.usage_and_quotas import Limits
 from ripieno.orchestrator.workers.resource_reservations import list_initial_resources
+from ripieno.orchestrator.workers.worker_scaling import MIN_PENDING
 
 UNLIMITED = {"CPU": 1_000_000, "GPU": 1_000_000}
 """The limits of a cluster whose autoscaler alone decides which nodes it adds, and how many."""
@@ -75,7 +79,11 @@ class Autoscaling:
         return self._holds[key]
 
     def serve(
-        self, entries: Mapping[str, Sequence[Entry]], available: Mapping[str, int], unusable: Sequence[str] = ()
+        self,
+        entries: Mapping[str, Sequence[Entry]],
+        available: Mapping[str, int],
+        unusable: Sequence[str] = (),
+        missing: Mapping[str, int] = {},
     ) -> None:
         """State the demand of the waiting runs, and of those that have lost workers.
 
@@ -83,6 +91,7 @@ class Autoscaling:
             entries: By node pool and in order of precedence, the runs that are within their quotas.
             available: Current size of each pool.
             unusable: Ray's IDs of the nodes that are out of service.
+            missing: The result of `count_missing_workers`. Each of those workers is a gang of its own.
         """
         max_capacity, gangs = get_max_capacity(available, self.limits), {}
         for part, runs in entries.items():
@@ -99,8 +108,44 @@ class Autoscaling:
                 if unusable:
                     labels[NODE_ID] = exclude_values(unusable)
                 gangs[run.run] = [need._replace(labels={**labels, **need.labels}) for need in bundles]
+            labels = parse_pool_labels(part) | ({NODE_ID: exclude_values(unusable)} if unusable else {})
+            for name, bundles in islice(_select_missing(runs, missing, max_capacity.get(part, 0)), MAX_GANGS):
+                gangs[name] = [need._replace(labels={**labels, **need.labels}) for need in bundles]
         self.outlooks = self._ask(gangs)
         self._holds = {}
+
+
+def count_missing_workers(entries: Sequence[Entry], limits: Limits, heartbeats: Heartbeats) -> dict[str, int]:
+    """Return the further workers that each running elastic search could use next, within its account's quota."""
+    used = defaultdict[tuple[str, str], float](float)
+    for entry in entries:
+        used[entry.account, get_resource_kind(entry.kind)] += count_allocated(entry)
+    missing = {}
+    for entry in entries:
+        if entry.status is not Status.RUNNING or not is_elastic_search(entry):
+            continue
+        kind = get_resource_kind(entry.kind)
+        count = min(MIN_PENDING, entry.most - entry.workers)
+        if (wanted := heartbeats.get_state(entry.run).wanted_workers) is not None:
+            count = min(count, wanted - entry.workers)
+        if (quota := limits.get(entry.account).get_quota(kind)) is not None:
+            count = min(count, int(round((quota - used[entry.account, kind]) / entry.each, 4)))
+        if count > 0:
+            missing[entry.run] = count
+            used[entry.account, kind] += count * entry.each
+    return missing
+
+
+def _select_missing(
+    runs: Sequence[Entry], missing: Mapping[str, int], limit: int
+) -> Iterator[tuple[str, Sequence[ResourceRequest]]]:
+    """Yield a name and the bundles of each missing worker that fits beside all runs in a pool of the maximum size."""
+    size = sum(count_allocated(run) or run.amount(run.least) for run in runs) if missing else 0.0
+    for run in runs:
+        for number in range(missing.get(run.run, 0)):
+            if size + run.each <= limit:
+                size += run.each
+                yield f"{run.run} worker {run.workers + number}", list_bundles(run)[-run.hosts :]
 
 
 def _select_waiting(runs: Sequence[Entry], limit: int) -> Iterator[Entry]:

@@ -21,7 +21,7 @@ from ripieno.cluster.forkserver import ChildEnded, ForkServer, ForkServerUnavail
 from ripieno.cluster.launchers import RayJobs
 from ripieno.cluster.launchers.node_grant import GRANT_VARIABLE, Grant, encode_grant
 from ripieno.cluster.launchers.ray_reservations_and_actors import OWNER_VARIABLE
-from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE, SUBMITTED_VARIABLE
 from ripieno.orchestrator.client.credentials_file import FILE
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.database import QueueUnusable
@@ -195,6 +195,7 @@ class LocalEngines:
         return ["--refusal-file", str(refusal), "run", str(spec), "--name", entry.run, "--resume"], {
             "PYTHONPATH": f"{make_pythonpath_env()['PYTHONPATH']}{os.pathsep}{folders.spec_folder}",
             ENGINE_VARIABLE: str(self._folder / FILE),
+            SUBMITTED_VARIABLE: repr(entry.submitted_s),
             OWNER_VARIABLE: f"{name_owner(self._folder)}-{entry.run}",
             NODES_VARIABLE: json.dumps(
                 {**make_label_selector(entry.part, self._parts), **parse_host_labels(entry.kind)}
@@ -316,6 +317,8 @@ def stop_local_engines(queue: Queue) -> int:
     stopping: dict[str, psutil.Process] = {}  # a second SIGTERM would make these exit without a snapshot
     try:
         for entry in queue.open():
+            if entry.attachment is not None:  # it stops with its script
+                continue
             if entry.status in (Status.RUNNING, Status.STOPPING) and (engine := find_local_engine(entry)):
                 (running if entry.status is Status.RUNNING else stopping)[entry.run] = engine
         for run in running:

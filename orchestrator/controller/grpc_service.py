@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -17,7 +16,6 @@ from typing import Any, NamedTuple
 import grpc
 import msgspec
 
-from ripieno.behaviors import BEHAVIOR
 from ripieno.cluster.certificates.public_key_pinning import issue_pinned_server
 from ripieno.cluster.gpu_count_and_ip import get_host_address
 from ripieno.cluster.launchers.node_grant import encode_grant
@@ -30,11 +28,14 @@ from ripieno.orchestrator.controller.admin_service import AdminService
 from ripieno.orchestrator.controller.admin_settings import TeamPolicy, load_setting
 from ripieno.orchestrator.controller.admission_control import (
     AdmissionRules,
+    parse_submitted_spec,
     require_free_name,
     require_shared_storage,
     resolve_references,
     resolve_tracking_uri,
 )
+from ripieno.orchestrator.controller.attached_runs import is_self_sufficient
+from ripieno.orchestrator.controller.attachment_service import AttachmentService
 from ripieno.orchestrator.controller.auth import Caller, Role, UserStore
 from ripieno.orchestrator.controller.cluster_capacity import build_local_node, count_taken
 from ripieno.orchestrator.controller.cluster_overview import count_unusable, describe_node, describe_pool_usage
@@ -43,7 +44,7 @@ from ripieno.orchestrator.controller.heartbeats import Heartbeats, HeartbeatStat
 from ripieno.orchestrator.controller.node_table import load_ordered_nodes
 from ripieno.orchestrator.controller.page_process import PageProcess
 from ripieno.orchestrator.controller.remote_command_service import CommandService
-from ripieno.orchestrator.controller.resource_request import compute_run_resources
+from ripieno.orchestrator.controller.resource_request import RunResources, compute_run_resources
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_role
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_submission import Submission, lock_name, submit
@@ -60,7 +61,7 @@ from ripieno.protos import controller_pb2 as pb
 from ripieno.protos.controller_pb2_grpc import add_ControllerServicer_to_server
 
 THREADS = 20
-MESSAGE_BYTES, SPEC_BYTES, OUTPUT_BYTES = 4 << 20, 1 << 20, 1 << 20
+MESSAGE_BYTES, OUTPUT_BYTES = 4 << 20, 1 << 20
 MAX_FINISHED = 100  # finished runs in one response
 MAX_CHANGES = 500  # changed runs in one response
 MAX_PRIORITY = 1000  # maximum absolute priority
@@ -131,7 +132,7 @@ def _describe_change(request: pb.ChangeRunRequest) -> str:
     return ", ".join([*desired, *([f"priority {request.priority}"] if request.HasField("priority") else [])])
 
 
-class _Service(AdminService, CommandService):
+class _Service(AdminService, AttachmentService, CommandService):
     """The RPC handlers for runs."""
 
     def __init__(self, queue: Queue, heartbeats: Heartbeats, token: str, settings: ServiceSettings) -> None:
@@ -146,20 +147,9 @@ class _Service(AdminService, CommandService):
 
     @require_role(Role.SUBMIT)
     def Submit(self, request: pb.SubmitRequest, caller: Caller) -> pb.RunInfo:
-        if len(request.spec) > SPEC_BYTES:
-            raise Refused(
-                f"the spec has {len(request.spec):,} bytes; the limit is {SPEC_BYTES:,}; "
-                "move large values into files that the task reads"
-            )
         is_remote = bool(request.package) or not caller.local
-        try:
-            data = {"behavior": BEHAVIOR, **json.loads(request.spec), "state": str(self._queue.state)}
-            if (uri := self._tracking if is_remote else self._local_tracking) is not None:
-                data["tracking"] = {"uri": uri, **data.get("tracking", {})}
-            spec = Spec.model_validate(data)
-            json.dumps(data, ensure_ascii=False, allow_nan=False).encode()  # reject NaN and invalid Unicode
-        except (TypeError, ValueError, RecursionError) as error:
-            raise Refused(f"the controller rejected the spec: {sanitize_text(str(error), MAX_SHOWN_CHARS)}") from None
+        tracking = self._tracking if is_remote else self._local_tracking
+        data, spec = parse_submitted_spec(request.spec, self._queue.state, tracking)
         require_free_name(request.run, spec, self._queue)
         if is_remote:
             require_shared_storage(spec)
@@ -167,24 +157,30 @@ class _Service(AdminService, CommandService):
         with lock_name(request.run):
             if (known := self._queue.find(request.run)) is not None:
                 self._require_owner(known, caller)
+                _require_own_engine(known)
             entry = self._admit(request, spec, data, known, caller)
             secrets = read_secrets(spec.environment.secrets, request.spec, request.secrets)
             submit(self._queue, known, entry, Submission(sanitize_text(request.commit, MAX_SHOWN_CHARS), secrets))
         self._heartbeats.reconcile_requested.set()
         return self._describer.describe(entry if known is None else self._get_entry(request.run))
 
-    def _admit(
-        self, request: pb.SubmitRequest, spec: Spec, data: Mapping[str, Any], known: Entry | None, caller: Caller
-    ) -> Entry:
-        """Return a submission's entry. Raises Refused if the rules or the team's policy do not allow it."""
+    def _admit_spec(self, spec: Spec, caller: Caller) -> tuple[str, RunResources]:
+        """Return the account to charge and the request as it is counted. Raises Refused."""
         account = _get_account(spec.schedule.project, caller)
         rules = self._load_rules()
         demand = rules.admit_run(spec.import_path, compute_run_resources(spec), account)
         for callback in spec.callbacks:  # the engine imports these too
             rules.admit_run(callback, demand, account)
         rules.admit_schedule(spec.schedule, demand, caller.user, account)
+        return account, demand
+
+    def _admit(
+        self, request: pb.SubmitRequest, spec: Spec, data: Mapping[str, Any], known: Entry | None, caller: Caller
+    ) -> Entry:
+        """Return a submission's entry. Raises Refused if the rules or the team's policy do not allow it."""
+        account, demand = self._admit_spec(spec, caller)
         if known is None or known.status in FINISHED_STATUSES:
-            self._require_queue_space(rules, account)
+            self._require_queue_space(self._load_rules(), account)
         folder, spec_folder = self._resolve_folders(request, caller)
         now_s = time.time()
         return Entry(
@@ -226,6 +222,7 @@ class _Service(AdminService, CommandService):
         if request.priority > entry.priority and request.HasField("priority") and caller.role < Role.OPERATE:
             self._load_rules().admit_priority(request.priority, caller.user)
         if request.wish == DesiredState.RUN and entry.status in (Status.FAILED, Status.CANCELLED):
+            _require_own_engine(entry)
             self._require_queue_space(self._load_rules(), entry.account)
         if request.HasField("wish"):
             self._queue.set_desired_state(request.run, DesiredState(request.wish), time.time())
@@ -238,7 +235,7 @@ class _Service(AdminService, CommandService):
     def Read(self, request: pb.ReadLogRequest, _: Caller) -> pb.ReadLogResponse:
         # Read the status before the log, so that no final output is missed.
         entry, text = (self._get_entry(request.run), b"")
-        if (log := get_log_path(self._queue.folder, request.run)).exists():
+        if (log := get_log_path(self._queue.folder, entry.parent or entry.run)).exists():
             with log.open("rb") as file:
                 if request.last:
                     file.seek(-min(request.last, log.stat().st_size), os.SEEK_END)
@@ -320,6 +317,13 @@ class _Service(AdminService, CommandService):
         return folder, folder / request.spec_folder
 
 
+def _require_own_engine(entry: Entry) -> None:
+    """Raise Refused if the controller cannot start a run again, because a script is its engine."""
+    if entry.attachment is not None:
+        fix = f"use `ripieno resume {entry.parent}`" if entry.parent else "submit its Ray job again"
+        raise Refused(f"run {entry.run} executes in the process of its script, so it cannot start by itself; {fix}")
+
+
 def _get_account(project: str | None, caller: Caller) -> str:
     """Return the project or user to charge. Raises Refused."""
     if project is None or caller.local or project in caller.projects:
@@ -393,7 +397,11 @@ class RunDescriber:
             waited_s=entry.waited_s,
             evictions=entry.evictions,
             deaths=entry.deaths,
+            parent=entry.parent,
         )
+        if entry.status is Status.WAITING and is_self_sufficient(entry):  # it waits only for further workers
+            info.status = Status.RUNNING
+            info.why = ""
         if not full:
             info.progress.ClearField("frame")
             return info

@@ -37,6 +37,11 @@ class HeartbeatState(NamedTuple):
     rates: Mapping[int, float] = {}
     has_progressed: bool = False
 
+    @property
+    def wanted_workers(self) -> int | None:
+        """The most workers that the engine has work for, or None for any number."""
+        return self.latest.wanted_workers if self.latest and self.latest.HasField("wanted_workers") else None
+
 
 class QueueOrder(NamedTuple):
     """The waiting runs of each node pool in order of precedence, and why none can start, or ""."""
@@ -66,6 +71,8 @@ class Heartbeats:
         self._reports = deque[pb.Progress](maxlen=MAX_REPORTS)
         self._acknowledged: dict[str, EngineOrder] = {}  # runs that have confirmed their latest target
         self._stopped: dict[str, None] = {}  # runs that were told to stop
+        self._heard_s: dict[str, float] = {}  # by attached run
+        self._released: dict[str, None] = {}  # attached runs that have given up their slots
 
     def record(self, progress: pb.Progress) -> int:
         """Record a heartbeat and return the run's target worker count, or 0 for no change."""
@@ -86,8 +93,29 @@ class Heartbeats:
             return order.workers
 
     def get_grant(self, run: str) -> Grant | None:
+        return self.get_order(run).grant
+
+    def get_order(self, run: str) -> EngineOrder:
         with self._lock:
-            return self._orders.get(run, EngineOrder()).grant
+            return self._orders.get(run, EngineOrder())
+
+    def note_script(self, run: str, *, has_released: bool = False) -> None:
+        """Record that an attached run's script is alive, and whether it has followed the order to stop."""
+        with self._lock:
+            self._heard_s[run] = self._clock()
+            if has_released:
+                self._released[run] = None
+                self._orders.pop(run, None)
+                self.reconcile_requested.set()
+
+    def has_released(self, run: str) -> bool:
+        with self._lock:
+            return run in self._released
+
+    def measure_silence_s(self, run: str) -> float:
+        """Return the time since an attached run's script was heard, or since this leader first asked."""
+        with self._lock:
+            return self._clock() - self._heard_s.setdefault(run, self._clock())
 
     def take_reports(self) -> list[pb.Progress]:
         """Return the heartbeats since the last call that report something only once, such as a fault."""
@@ -117,6 +145,7 @@ class Heartbeats:
         self.order(run, 0)
         with self._lock:
             self._stopped.pop(run, None)
+            self._released.pop(run, None)
             self._latest.pop(run, None)
             self._meters.setdefault(run, ThroughputMeter()).updated = False
 
@@ -145,6 +174,7 @@ class Heartbeats:
     def keep(self, runs: Collection[str]) -> None:
         """Forget all runs except these."""
         with self._lock:
-            for known in (self._latest, self._meters, self._orders, self._acknowledged, self._stopped):
+            of_scripts = self._heard_s, self._released
+            for known in (self._latest, self._meters, self._orders, self._acknowledged, self._stopped, *of_scripts):
                 for run in known.keys() - runs:
                     del known[run]

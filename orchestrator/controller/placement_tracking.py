@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from math import ceil
 
 from msgspec import structs
 
@@ -15,6 +16,7 @@ from ripieno.orchestrator.controller.node_pools import get_node_pool
 from ripieno.orchestrator.controller.run_queue import Entry, Placement
 from ripieno.orchestrator.controller.run_shapes import list_stages, make_local_shape, make_shape
 from ripieno.orchestrator.controller.run_transitions import RunTransitions
+from ripieno.orchestrator.controller.scheduling_policy_inputs import list_worker_counts
 from ripieno.orchestrator.scheduling.cluster_model import UNITS, Node, Shape, Slot, Slots, to_units
 from ripieno.orchestrator.scheduling.draft_plan import order_like, subtract_slots
 from ripieno.orchestrator.scheduling.free_resources import FreeNode, FreeResources
@@ -62,6 +64,7 @@ class PlacementTracker:
                 entry = self._adopt(entry, reserved[entry.run], now_s)
             if entry.status is Status.RUNNING:
                 entry = self._follow_engine(entry, now_s)
+                entry = self._release_idle_slots(entry, now_s)
                 for move in moves.get(entry.run, ()):
                     entry = self._handle_move(entry, move, now_s)
                 if self._must_stop_to_leave(entry):
@@ -103,6 +106,31 @@ class PlacementTracker:
             self._released_s[entry.run] = now_s
             entry = self._runs.set_placement(entry, structs.replace(entry.placement, releasing=()), now_s)
         return entry
+
+    def _release_idle_slots(self, entry: Entry, now_s: float) -> Entry:
+        """Take back the slots that a run has no work for. Those of its busy workers stay."""
+        placement = entry.placement
+        latest = self._heartbeats.latest(entry.run)
+        if latest is None or not latest.HasField("wanted_workers") or latest.workers != len(placement.slots):
+            return entry
+        counts = list_worker_counts(entry, ceil(entry.amount(placement.workers)))
+        kept = next((count for count in counts if count >= latest.wanted_workers), placement.workers)
+        busy = Counter(map(self._nodes.find_name, latest.busy_nodes))
+        idle = []
+        for slot in placement.slots:
+            busy[slot.node] -= 1
+            if busy[slot.node] < 0:
+                idle.append(slot)
+        leaving = tuple(idle[::-1][: max(0, placement.workers - kept)])
+        if not leaving or not self._heartbeats.has_confirmed(entry.run, placement.serial):
+            return entry
+        placement = structs.replace(
+            placement,
+            slots=subtract_slots(placement.slots, leaving),
+            releasing=placement.releasing + leaving,
+            serial=placement.serial + 1,
+        )
+        return self._runs.set_placement(entry, placement, now_s)
 
     def _must_stop_to_leave(self, entry: Entry) -> bool:
         """Return whether a run is on a draining node, and has an engine that follows no grant."""

@@ -18,6 +18,8 @@ import structlog
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.client.errors import NotSubmitted, Refused
 from ripieno.orchestrator.client.grpc_connection import PROTOCOL, PROTOCOL_KEY, RATE_LIMIT_KEY, USER
+from ripieno.orchestrator.client.run_status import Status
+from ripieno.orchestrator.client.script_access import TOKEN_PREFIX, make_script_token
 from ripieno.orchestrator.controller.auth import Caller, Role, UserStore
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
@@ -69,6 +71,8 @@ class GuardedService(ControllerServicer):
         if compare_digest(token.encode(), self._token.encode()):
             user = sanitize_text(unquote(str(metadata.get(USER, ""))), MAX_SHOWN_CHARS)
             return Caller(user, Role.OPERATE, local=True)
+        if token.startswith(TOKEN_PREFIX):
+            return self._authenticate_script(token)
         if (caller := self.users.authenticate(token)) is None:
             raise Refused("the controller does not recognize this token; ask an operator for a new access file")
         if 0 < caller.expires_s <= time.time():
@@ -77,6 +81,14 @@ class GuardedService(ControllerServicer):
                 f"{datetime.fromtimestamp(caller.expires_s, UTC):%Y-%m-%d %H:%M} UTC; ask an operator for a new one"
             )
         return caller
+
+    def _authenticate_script(self, token: str) -> Caller:
+        entry = self._queue.find(token.removeprefix(TOKEN_PREFIX).partition(":")[0])
+        if entry is not None and entry.status in (Status.RUNNING, Status.STOPPING):
+            expected = make_script_token(self._token, entry.run, entry.submitted_s)
+            if compare_digest(token.encode(), expected.encode()):
+                return Caller(entry.user, Role.SUBMIT, projects=[entry.account], script=entry.run)
+        raise Refused("this token does not belong to a submitted script that is running")
 
     def _require_owner(self, entry: Entry, caller: Caller) -> None:
         if caller.role < Role.OPERATE and caller.user != entry.user:
@@ -92,13 +104,19 @@ class GuardedService(ControllerServicer):
 
 
 def require_role(
-    minimum: Role, *, audited: bool = True, metered: bool = True, action: Callable[[Any], str] | None = None
+    minimum: Role,
+    *,
+    audited: bool = True,
+    metered: bool = True,
+    for_scripts: bool = False,
+    action: Callable[[Any], str] | None = None,
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Decorate an RPC of a `GuardedService` that requires the role `minimum`. Errors become the status details.
 
     Args:
         audited: Write every call to the audit log. Rejected calls always are, unless they exceed the rate limit.
         metered: Count the call toward the rate limit. Rejected calls always count.
+        for_scripts: Accept the token of a submitted script.
         action: Describes a request for the audit log. Default: the RPC's name.
     """
 
@@ -112,6 +130,8 @@ def require_role(
                 user, counted = caller.user, metered
                 if metered and not caller.local and not self.rate_limit.take(user, time.monotonic()):
                     raise _RateExceeded
+                if caller.script and not for_scripts:
+                    raise Refused("permission denied: a script's token can only start that script's own runs")
                 if caller.role < minimum:
                     raise Refused(
                         f"permission denied: {user} has role {caller.role.name.lower()}, but this call needs "

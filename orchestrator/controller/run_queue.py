@@ -85,6 +85,27 @@ NO_PLACEMENT = Placement()
 _decode_placement = msgspec.json.Decoder(Placement).decode
 
 
+class Attachment(msgspec.Struct, frozen=True, gc=False):
+    """The script whose process is a run's engine.
+
+    Attributes:
+        parent: The script's own run, or "" for a Ray job.
+        folder: The run's folder, as the script sees it.
+        session: Identifies the script's latest process.
+        borrowed: Workers that run in the parent's allocation. The entry's other fields do not count them.
+        is_self_sufficient: The run can start with those alone.
+        has_ended, failure: The script's last report.
+    """
+
+    parent: str
+    folder: str
+    session: str
+    borrowed: int = 0
+    is_self_sufficient: bool = False
+    has_ended: bool = False
+    failure: str = ""
+
+
 class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A run in the queue.
 
@@ -114,6 +135,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         waited_s: Total time in the queue until the last start.
         evictions: Number of preemptions.
         ran_s: Time with an allocation until `changed_s`, since the run was submitted or resumed after it ended.
+        attachment: None if the controller starts the run's engine.
         damage: What is wrong with the stored record, whose unreadable fields then have defaults. Not stored.
     """
 
@@ -152,7 +174,12 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     waited_s: float = 0.0
     evictions: Count = 0
     ran_s: float = 0.0
+    attachment: Attachment | None = None
     damage: str = ""
+
+    @property
+    def parent(self) -> str:
+        return self.attachment.parent if self.attachment else ""
 
     @property
     def resources(self) -> RunResources:
@@ -216,6 +243,7 @@ _TABLE = Table(
     *(Column(name, Double, nullable=False) for name in ("cpus", "cpus_each", "memory_each", "ran_s")),
     Column("hosts", Integer, nullable=False),
     Column("placement", Text, nullable=False),
+    Column("attachment", Text, nullable=False),
 )
 _FIELDS = tuple(str(column.name) for column in _TABLE.columns if column.name != "number")
 
@@ -446,9 +474,8 @@ class Queue:
 
 
 def _encode_values(values: Mapping[str, Any]) -> Mapping[str, Any]:
-    if "placement" not in values:
-        return values
-    return {**values, "placement": msgspec.json.encode(values["placement"]).decode()}
+    structured = values.keys() & {"placement", "attachment"}
+    return {**values, **{name: msgspec.json.encode(values[name]).decode() for name in structured}}
 
 
 def _parse_row(row: Sequence[Any]) -> Entry:
@@ -459,13 +486,14 @@ def _parse_row(row: Sequence[Any]) -> Entry:
     except (msgspec.DecodeError, TypeError):  # the next pass derives it from Ray's reservations
         fields["placement"] = NO_PLACEMENT
     try:
-        return msgspec.convert({**fields, "spec": msgspec.json.decode(fields["spec"])}, Entry)
+        attachment = msgspec.json.decode(fields["attachment"])
+        return msgspec.convert({**fields, "spec": msgspec.json.decode(fields["spec"]), "attachment": attachment}, Entry)
     except (msgspec.MsgspecError, TypeError, RecursionError):  # json reads more than msgspec, such as NaN
         readable = {"run": fields["run"], "spec": {}, "cwd": "", "folder": "", "kind": "CPU", "submitted_s": 0.0}
     damaged = []
     for name, value in fields.items():
         try:
-            field = {name: json.loads(value) if name == "spec" else value}
+            field = {name: json.loads(value) if name in ("spec", "attachment") else value}
             msgspec.convert(readable | field, Entry)
             readable |= field
         except (ValueError, TypeError, RecursionError):

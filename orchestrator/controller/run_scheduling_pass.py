@@ -10,7 +10,14 @@ from ripieno.cluster.launchers.ray_reservations_and_actors import describe_bundl
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.admin_settings import Maintenance, TeamPolicy, load_setting
-from ripieno.orchestrator.controller.autoscaling import Autoscaling, add_future_pools, get_max_capacity, list_bundles
+from ripieno.orchestrator.controller.attached_runs import is_self_sufficient, needs_slots
+from ripieno.orchestrator.controller.autoscaling import (
+    Autoscaling,
+    add_future_pools,
+    count_missing_workers,
+    get_max_capacity,
+    list_bundles,
+)
 from ripieno.orchestrator.controller.cluster_capacity import build_local_node, count_taken
 from ripieno.orchestrator.controller.engine_processes import Engines
 from ripieno.orchestrator.controller.heartbeats import Heartbeats, QueueOrder
@@ -98,9 +105,10 @@ class Controller:
         entries = self._refresh(self._queue.open(), now_s)
         usable = dict.fromkeys(self._capacity, 0) if runs.unavailable else self._capacity
         prometheus_metrics.update_gauges(entries, usable, now_s)
-        self._heartbeats.keep({entry.run for entry in entries if has_allocation(entry)})
+        self._heartbeats.keep({entry.run for entry in entries if has_allocation(entry) or entry.attachment})
         prometheus_metrics.ENGINES.latest = self._heartbeats.get_latest()
         active = [entry for entry in entries if entry.status not in INACTIVE_STATUSES]
+        active = [entry for entry in active if needs_slots(entry, self._heartbeats) or has_allocation(entry)]
         maintenance = load_setting(self._queue, Maintenance)
         if maintenance.mode or runs.unavailable:
             self._hold(active, maintenance, now_s)
@@ -181,7 +189,8 @@ class Controller:
             for pool, listed in ordered.items()
         }
         unusable = [record.seen.id for record in self._nodes.present.values() if not record.health.is_in_service]
-        self._growth.serve(allowed, self._capacity, unusable)
+        missing = count_missing_workers([*entries.values()], limits, self._heartbeats) if self._growth.limits else {}
+        self._growth.serve(allowed, self._capacity, unusable, missing)
 
     def _explain(self, schedule: Schedule, entries: Mapping[str, Entry], free: FreeResources, now_s: float) -> None:
         """Store why each run waits, or lacks workers."""
@@ -230,6 +239,8 @@ class Controller:
 
     def _explain_unschedulable(self, entry: Entry, now_s: float) -> str:
         """Return why a run can never start, regardless of other runs, or ""."""
+        if is_self_sufficient(entry):
+            return ""
         if now_s > _get_start_deadline_s(entry):
             return f"the run waited longer than schedule.max_wait_h: {entry.why}. Raise max_wait_h and resubmit"
         if (outlook := self._growth.outlooks.get(entry.run)) and outlook.is_final:

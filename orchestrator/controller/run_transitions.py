@@ -13,11 +13,13 @@ from ripieno.cluster.launchers.node_grant import Grant
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState, Status
 from ripieno.orchestrator.controller import prometheus_metrics
+from ripieno.orchestrator.controller.attached_runs import AttachedEngines, find_end, needs_slots
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.engine_processes import Engines
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.node_monitor import NodeMonitor
 from ripieno.orchestrator.controller.run_queue import NO_PLACEMENT, Entry, Placement, Queue
+from ripieno.orchestrator.controller.run_submission import lock_name
 from ripieno.orchestrator.controller.scheduling_policy_inputs import (
     has_allocation,
 )
@@ -79,12 +81,15 @@ class RunTransitions:
         self._registrations_s = 0.0
         self._unchecked_s: dict[str, float] = {}  # by run: time of the first of consecutive errors
 
+    def _get_engines(self, entry: Entry) -> Engines:
+        return self._engines if entry.attachment is None else AttachedEngines(self._heartbeats)
+
     def finish_registered(self, now_s: float) -> None:
         """Mark the failed runs as done whose model `ripieno track sync` has registered since."""
         if abs(now_s - self._registrations_s) >= REGISTRATIONS_S:
             self._registrations_s = now_s
             for entry in self._queue.list_failed(NOT_REGISTERED):
-                if not entry.damage and self._engines.end(entry).outcome == "done":
+                if not entry.damage and self._get_engines(entry).end(entry).outcome == "done":
                     self._set_status(entry, now_s, Status.DONE)
 
     def refresh(self, entry: Entry, now_s: float, explain_unschedulable: Callable[[Entry, float], str]) -> Entry:
@@ -98,7 +103,7 @@ class RunTransitions:
                 if now_s - self._unchecked_s.setdefault(entry.run, now_s) < UNCHECKED_S:
                     return entry
                 with suppress(Exception):
-                    self._engines.stop(entry)
+                    self._get_engines(entry).stop(entry)
             refreshed = self._fail_on_error(entry, now_s, error)
         self._unchecked_s.pop(entry.run, None)
         return refreshed
@@ -111,6 +116,8 @@ class RunTransitions:
 
     def _refresh_entry(self, entry: Entry, now_s: float, explain_unschedulable: Callable[[Entry, float], str]) -> Entry:
         """Update an entry from the state of its engine and return it."""
+        if end := find_end(entry, self._queue, self._heartbeats):
+            return self._end_attached(entry, now_s, *end)
         if entry.status in (Status.WAITING, Status.PAUSED):
             if entry.damage:
                 return self._set_status(entry, now_s, Status.FAILED, why=entry.damage)
@@ -120,17 +127,18 @@ class RunTransitions:
             return entry if entry.status is status else self._set_status(entry, now_s, status, deaths=0)
         if entry.pid == UNKNOWN_PID:
             return self._start_engine(entry, now_s)
-        if self._engines.alive(entry):
+        if self._get_engines(entry).alive(entry):
             if entry.status is Status.STOPPING:
                 self._heartbeats.stop(entry.run)  # reaches an engine on another machine too
                 if now_s - entry.since_s > STOP_GRACE_S:
                     return self._kill(entry)
-            if entry.wish is not DesiredState.RUN and entry.status is Status.RUNNING:
+            is_wanted = entry.wish is DesiredState.RUN and needs_slots(entry, self._heartbeats)
+            if not is_wanted and entry.status is Status.RUNNING:
                 return self.stop(entry, now_s)
             if entry.status is Status.RUNNING and (why := self._explain_overtime(entry, now_s)):
                 return self.stop(entry, now_s, why=why)
             return entry
-        outcome, reason = self._engines.end(entry)
+        outcome, reason = self._get_engines(entry).end(entry)
         if outcome == "done":
             self._nodes.record_success(entry.placement.nodes, entry.run, COMMAND, now_s)
         if outcome in ("done", "failed"):
@@ -144,6 +152,13 @@ class RunTransitions:
         if outcome or entry.wish is not DesiredState.RUN or entry.status is Status.STOPPING:
             return self._set_status(entry, now_s, IDLE_STATUS[entry.wish], deaths=0)
         return self._handle_engine_death(entry, now_s, reason)
+
+    def _end_attached(self, entry: Entry, now_s: float, status: Status, why: str) -> Entry:
+        """End an attached run, unless another process of its script has attached since the entry was read."""
+        with lock_name(entry.run):
+            if self._queue.get(entry.run).attachment != entry.attachment:
+                return entry
+            return self._set_status(entry, now_s, status, why)
 
     def _explain_overtime(self, entry: Entry, now_s: float) -> str:
         """Return the time limit that a run with an allocation has reached, or ""."""
@@ -174,14 +189,14 @@ class RunTransitions:
     def stop(self, entry: Entry, now_s: float, why: str = "", **values: float) -> Entry:
         """Ask a run's engine to stop. The run holds its resources until it exits."""
         try:
-            self._engines.stop(entry)
+            self._get_engines(entry).stop(entry)
         except Exception:  # the reply to the next heartbeat stops the engine too
             _log.exception("run_error", run=entry.run)
         return self._set_status(entry, now_s, Status.STOPPING, why=why, **values)
 
     def _kill(self, entry: Entry) -> Entry:
         """Kill an engine that did not stop in time. The run holds its resources until the engine is gone."""
-        self._engines.kill(entry)
+        self._get_engines(entry).kill(entry)
         why = f"the run's main process did not stop within {STOP_GRACE_S / 60:g} minutes and is being killed"
         if entry.why == why:
             return entry
@@ -214,7 +229,7 @@ class RunTransitions:
     def _start_engine(self, entry: Entry, now_s: float) -> Entry:
         self._heartbeats.reset(entry.run)
         try:
-            pid, created_s = self._engines.start(entry, self._make_grant(entry.placement))
+            pid, created_s = self._get_engines(entry).start(entry, self._make_grant(entry.placement))
         except OSError as error:
             return self._handle_engine_death(entry, now_s, str(error))
         except QueueUnusable:
@@ -233,7 +248,7 @@ class RunTransitions:
 
     def send_order(self, entry: Entry) -> None:
         """Have the replies to a run's heartbeats carry its stored placement."""
-        workers = max(entry.least, entry.placement.workers) if entry.least < entry.most else 0
+        workers = max(entry.least, entry.placement.workers) if entry.least < entry.most or entry.attachment else 0
         self._heartbeats.order(entry.run, workers, entry.placement.serial, self._make_grant(entry.placement))
 
     def _make_grant(self, placement: Placement) -> Grant | None:

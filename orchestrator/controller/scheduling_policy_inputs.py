@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 
 from ripieno.orchestrator.client.run_status import Status
@@ -13,6 +14,10 @@ from ripieno.orchestrator.scheduling.speedup_model import predict_speeds
 
 SCRIPT_LEFT_S = 86_400.0
 """An elastic script is assumed to scale linearly, and to need this much longer at its smallest size."""
+
+SEARCH_SCALING = 0.75
+"""An elastic search is assumed to be that long too, with a speed of workers to this power. Its trials may take hours,
+so it cannot wait for a measurement. An exponent below 1 makes searches share a pool."""
 
 HOLD_S = 60.0
 """Time after its start during which a run is not preempted, so that it makes progress."""
@@ -47,13 +52,21 @@ def count_allocated(entry: Entry) -> float:
     return entry.amount(entry.workers) if has_allocation(entry) else 0.0
 
 
+def is_elastic_search(entry: Entry) -> bool:
+    """Return whether a run is a search over a function or command with a variable number of workers."""
+    search = entry.spec.get("search") if entry.least < entry.most else None
+    return isinstance(search, dict) and bool(search.get("objective") or search.get("command"))
+
+
 def make_run(entry: Entry, shape: Shape, pools: Mapping[str, int], now_s: float, heartbeat: HeartbeatState) -> Run:
     """Describe an entry that may use these pools, which are given with their sizes."""
     counts = list_worker_counts(entry, max(pools.values()))
+    if (wanted := heartbeat.wanted_workers) is not None:  # `PlacementTracker` takes the idle workers' slots
+        counts = counts[: 1 + bisect_left(counts, max(wanted, entry.placement.workers))]
     allocated = count_allocated(entry)
     served_s = entry.served_s + allocated * (now_s - entry.changed_s)
-    # A command reports no progress.
-    hold_s = HOLD_S if heartbeat.has_progressed or entry.spec.get("command") else START_S
+    # A command reports no progress, and a search none before a trial ends.
+    hold_s = HOLD_S if heartbeat.has_progressed or entry.spec.get("command") or is_elastic_search(entry) else START_S
     preemptible = entry.preemptible and entry.status is Status.RUNNING and now_s - entry.since_s >= hold_s
     speeds: Sequence[float] = ()
     left = 0.0
@@ -61,6 +74,10 @@ def make_run(entry: Entry, shape: Shape, pools: Mapping[str, int], now_s: float,
     # Without speeds, a preempted script would count as new, and at once preempt its successor.
     if (progress is not None or entry.evictions) and entry.spec.get("command") and entry.least < entry.most:
         speeds, left = [workers / entry.least for workers in counts], SCRIPT_LEFT_S
+    elif is_elastic_search(entry):
+        if allocated or entry.evictions or (entry.attachment and entry.attachment.is_self_sufficient):
+            speeds = [(workers / entry.least) ** SEARCH_SCALING for workers in counts]
+            left = SCRIPT_LEFT_S
     elif progress is not None:
         speeds, left = _estimate_speeds(heartbeat.rates, counts), progress.total - progress.done
     return Run(
@@ -79,6 +96,7 @@ def make_run(entry: Entry, shape: Shape, pools: Mapping[str, int], now_s: float,
         priority=entry.priority,
         keeps=holds_place(entry) and not preemptible,
         pools=tuple(pools),
+        parent=entry.parent,
     )
 
 

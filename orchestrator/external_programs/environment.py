@@ -15,7 +15,7 @@ import msgspec
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.log_streaming.log_sender import OUTPUT_ENV, SOURCE_ENV
 from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV, find_interface
-from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV, build_search_path
+from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV, SCRIPT_VARIABLE, SUBMITTED_VARIABLE, build_search_path
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.external_programs.arguments import build_arguments
 from ripieno.orchestrator.external_programs.script_hooks import HOOKS
@@ -33,6 +33,8 @@ INTERNAL_VARIABLES = (
     "RIPIENO_GRANT",
     "RIPIENO_NODES",
     "RIPIENO_QUEUED",
+    SCRIPT_VARIABLE,
+    SUBMITTED_VARIABLE,
     OUTPUT_ENV,
     SOURCE_ENV,
 )
@@ -52,7 +54,7 @@ class CommandSettings(msgspec.Struct, frozen=True):
         checkpoint_uri: The object store's folder, if `checkpoints` is a local copy of it.
         rank_variables: Set the variables by which scripts recognize a distributed launch.
         config, parameters, argument_style: For a trial; see `build_arguments`.
-        variables: A trial's own variables.
+        variables: A trial's own variables, or a submitted command's credential.
         is_elastic: Fewer than `nodes` may run. MASTER_ADDR is then unset, so that PyTorch fails instead of waiting.
     """
 

@@ -24,6 +24,7 @@ from ripieno.orchestrator.core.event_and_action_types import GPUS, HOST, Actions
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.progress import Frame, View
 from ripieno.orchestrator.progress.live_view import ProgressUpdate
+from ripieno.orchestrator.running.controller_attachment import ControllerLink, active_link
 from ripieno.orchestrator.running.stop_signal import Stop
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking.run_id_file import load_recorded_s
@@ -49,7 +50,7 @@ def send_heartbeats(spec: Spec, stop: Stop) -> Iterator[tuple[Scaling, Sequence[
     if (access := os.environ.get(ENGINE_VARIABLE)) is None:
         yield request_workers, (), stop
         return
-    heartbeat = _Heartbeat(Client(access=access), stop)
+    heartbeat = _Heartbeat(active_link.get() or Client(access=access), stop)
     interval_s = COMMAND_INTERVAL_S if spec.command else HEARTBEAT_INTERVAL_S
     with View(get_verb(spec).goal(spec), heartbeat.beat, interval_s) as view:
         yield heartbeat.scaling, (view, heartbeat), heartbeat
@@ -58,12 +59,13 @@ def send_heartbeats(spec: Spec, stop: Stop) -> Iterator[tuple[Scaling, Sequence[
 class _Heartbeat:
     """The heartbeat client, which is also a stop signal. If the controller is down, the run keeps its workers."""
 
-    def __init__(self, client: Client, stop: Stop) -> None:
+    def __init__(self, client: Client | ControllerLink, stop: Stop) -> None:
         self._client, self._stop = client, stop
         self._stopped, self._callbacks = False, list[Callable[[], None]]()
         self._run, self._workers = "", 0  # empty until workers are launched
         self._resize: Resize = lambda workers: None
         self._has_started = False
+        self._may_resize = False
         self._channel = get_grant_channel()
         self._pool: RemotePool | None = None
         self._unsent = pb.Progress()  # the fields that are sent once
@@ -101,8 +103,17 @@ class _Heartbeat:
         if spec.tracking.enabled:
             state = Path(spec.state).resolve()
             self._recorded_s = partial(load_recorded_s, state / started.run, spec.tracking_uri(state))
-        resize(spec.section.initial_worker_count)
-        self._workers = spec.section.initial_worker_count  # from here on the heartbeat thread may resize
+        client = self._client
+        first = client.begin_session(spec) if isinstance(client, ControllerLink) else spec.section.initial_worker_count
+        self._set_workers(first)
+        self._may_resize = True
+
+    def _set_workers(self, workers: int) -> None:
+        """Resize the run. Time without workers counts toward neither its patience nor its budget."""
+        self._resize(workers)
+        self._workers = workers
+        if self._pool is not None:
+            self._pool.clock.set_suspended(not workers)
 
     def beat(self, frame: Frame, _: Sequence[ProgressUpdate]) -> None:
         """Send progress to the controller and apply its reply. Called periodically on the view's thread."""
@@ -110,7 +121,7 @@ class _Heartbeat:
             return
         with suppress(ControllerUnreachable, Refused):
             order = self._send(frame)
-            while self._workers and self._follow(order):  # report immediately: other runs wait for the freed resources
+            while self._may_resize and self._follow(order):  # report at once: other runs wait for the freed resources
                 order = self._send(frame)
             if order.stop and not self._stopped:
                 self._stopped = True
@@ -122,10 +133,9 @@ class _Heartbeat:
         channel = self._channel
         if channel is not None and order.grant:
             channel.announced = decode_grant(order.grant)
-        is_new = order.workers not in (0, self._workers)
+        is_new = order.workers != self._workers and (order.workers > 0 or order.suspend)
         if is_new:
-            self._resize(order.workers)
-            self._workers = order.workers
+            self._set_workers(order.workers)
         if channel is not None and order.grant:
             is_new |= channel.grant != channel.announced
             channel.grant = channel.announced
@@ -138,6 +148,9 @@ class _Heartbeat:
         progress.MergeFrom(self._unsent)
         if self._channel is not None:
             progress.grant_serial = self._channel.grant.serial if self._channel.is_followed() else 0
+        if self._pool is not None and (wanted := self._pool.count_wanted_workers()) is not None:
+            progress.wanted_workers = wanted
+            progress.busy_nodes.extend(self._pool.list_busy_nodes() if wanted < self._workers else ())
         order = self._client.beat(progress)
         self._unsent.Clear()
         # A new leader sends no grant until it has adopted the nodes that the run chose in the meantime.

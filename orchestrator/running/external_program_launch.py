@@ -12,6 +12,7 @@ import structlog
 
 from ripieno.cluster.launchers import Member
 from ripieno.cluster.worker_connections import SessionCredentials
+from ripieno.orchestrator.client.script_access import make_script_variables
 from ripieno.orchestrator.core.event_and_action_types import WORKER
 from ripieno.orchestrator.external_programs.environment import (
     MLFLOW_VARIABLES,
@@ -64,6 +65,7 @@ def describe_command_members(
         checkpoints=checkpoints,
         tracking=_make_tracking_variables(spec, files, stopped),
         rank_variables=command.rank_variables,
+        variables=make_script_variables(started.parent or started.run),
     )
     nodes = [msgspec.structs.replace(settings, name=f"{WORKER}-{number}") for number in range(settings.nodes)]
     return [

@@ -5,15 +5,42 @@ Ray is imported lazily, because reading a search's result does not need it.
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 from collections.abc import Mapping
 
+from ripieno.cluster.runtime_environment import CLUSTER_VARIABLE, NODE_ID_VARIABLE, SCRIPT_VARIABLE
+
 LOCAL = "local"
 
 
+def get_ray_job() -> str:
+    """Return the submission ID of the Ray job that this process belongs to, or ""."""
+    config = json.loads(os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}"))
+    return str(config.get("metadata", {}).get("job_submission_id", ""))
+
+
 def is_under_controller() -> bool:
-    """Return whether the runs that this script starts go through a controller's queue."""
+    """Return whether this process belongs to a submitted command, or to a Ray job that names a controller."""
+    return SCRIPT_VARIABLE in os.environ or bool(os.environ.get("RIPIENO_ACCESS") and get_ray_job())
+
+
+def should_attach(address: str | None) -> bool:
+    """Return whether a run on this cluster goes through a controller's queue. Warn if it bypasses one."""
+    if not is_under_controller():
+        return False
+    if not _can_reach_controller():
+        why = "the controller accepts no connections from other hosts. An operator can change that with --listen"
+    elif address is None:
+        why = "it uses a Ray instance of its own, and therefore only the resources of its script"
+    elif _is_other_cluster(address):
+        why = f"{address} is not the controller's cluster"
+    else:
+        return True
+    import structlog
+
+    structlog.get_logger().warning("run_not_queued", because=why)
     return False
 
 
@@ -23,11 +50,15 @@ def find_ray_address(given: str | None) -> str | None:
 
 
 def find_run_address(given: str | None, default: str | None = None) -> str | None:
-    """Return the given address, or that of the cluster that the script is connected to, or else the default."""
+    """Return the given address, or else that of the script's connection, of its controller, or the default."""
     if not given and (connected := _get_connected_address()):
         from ripieno.cluster.launchers.ray_queries import has_started_instance
 
         return None if has_started_instance() else connected
+    if SCRIPT_VARIABLE in os.environ:
+        default = os.environ.get(CLUSTER_VARIABLE) if _can_reach_controller() else None
+    elif is_under_controller():
+        default = os.environ.get("RAY_ADDRESS")
     address = given or default or LOCAL
     return None if address == LOCAL else address
 
@@ -52,6 +83,25 @@ def allow_fewer_workers(most: int, address: str | None) -> int | dict[str, int]:
     """Return `search.workers` for up to this many workers, unless Ray is started for the search and holds them all."""
     is_shared = address is not None or _get_connected_address() is not None
     return {"min": 1, "max": most} if is_shared and most > 1 else most
+
+
+def _can_reach_controller() -> bool:
+    from ripieno.orchestrator.client.script_access import read_script_access
+
+    script = read_script_access()
+    return script is None or script.is_reachable
+
+
+def _is_other_cluster(address: str) -> bool:
+    """Return whether a submitted script is not on a node of this cluster. For a Ray job, the controller checks."""
+    from ripieno.cluster.launchers import ClusterError, read_cluster
+
+    if SCRIPT_VARIABLE not in os.environ or address == os.environ.get(CLUSTER_VARIABLE):
+        return False
+    try:
+        return all(node.id != os.environ.get(NODE_ID_VARIABLE) for node in read_cluster(address).nodes)
+    except ClusterError:  # preflight reports it
+        return True
 
 
 def _get_connected_address() -> str | None:

@@ -65,7 +65,9 @@ def launch_run(
     return engine.start(spec, name)
 
 
-def resume_run(run: RecordedRun, prestart: Prestart, *, watch: RunWrapper = run_unobserved) -> Outcome:
+def resume_run(
+    run: RecordedRun, prestart: Prestart, *, watch: RunWrapper = run_unobserved, callbacks: Sequence[Callback] = ()
+) -> Outcome:
     """Resume a run or chain with the resources in its spec. Return the stored outcome if it is already done.
 
     Cluster capacity is checked again, because the cluster may have changed. May re-execute this process; see
@@ -87,7 +89,7 @@ def resume_run(run: RecordedRun, prestart: Prestart, *, watch: RunWrapper = run_
         with chdir(run.started.folder if Path(run.started.folder).is_dir() else "."):  # tracking.uri may be relative
             check_tracking(run.spec.model_copy(update={"state": str(state)}), "resume", prestart.fork_server)
     require_capacity(run.spec, prestart)
-    engine = _Launcher(prestart, watch)
+    engine = _Launcher(prestart, watch, callbacks)
     if run.spec.then:
         return resume_chain(folder, run.spec.resources, do=engine.run_stage, fork_server=prestart.fork_server)
     return engine.resume(run.spec, folder)

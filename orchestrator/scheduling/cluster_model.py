@@ -107,6 +107,7 @@ class Run(Struct, frozen=True, gc=False, omit_defaults=True):
         avoided: The same, unless the run could never start without them.
         unwanted: Slots to exchange for ones on other nodes, if such are free.
         is_reserving: The previous plan was emptying nodes for it.
+        parent: The run that it would stop with, and therefore never preempts.
     """
 
     id: str
@@ -129,6 +130,7 @@ class Run(Struct, frozen=True, gc=False, omit_defaults=True):
     avoided: frozenset[str] = frozenset()
     unwanted: Slots = ()
     is_reserving: bool = False
+    parent: str = ""
 
     @property
     def since_s(self) -> float:

@@ -258,4 +258,4 @@ def _limit_job(job: Job, size: int) -> Job:
 
 def _classify(run: Run, by_user: bool = True) -> Hashable:
     """Return a value that is equal for runs that fit in the same places and may preempt the same runs."""
-    return run.shape, run.counts[0], run.priority, by_user and run.user, run.excluded, run.avoided
+    return run.shape, run.counts[0], run.priority, by_user and run.user, run.excluded, run.avoided, run.parent

@@ -31,6 +31,8 @@ def iter_victims(
         return other.priority <= run.priority
 
     def may_preempt(other: Run) -> bool:
+        if other.id == run.parent:
+            return False
         if on_gpus != bool(other.shape.gpu):
             return on_gpus
         if other.priority == run.priority:

@@ -186,6 +186,11 @@ class RemotePool:
         """Return how many workers the run has use for, or None for any number. Any thread may call it."""
         return self.demand.count_wanted(self.fixed_workers)
 
+    def list_busy_nodes(self) -> list[str]:
+        """Return the node ID of each busy worker that is not fixed; see `Launcher.get_node_id`."""
+        busy = self.demand.busy - self.fixed_workers
+        return [*map(self._launcher.get_node_id, busy)] if self._launcher else []
+
     def set_members(self, members: Sequence[Member]) -> None:
         """Have the launcher run exactly these workers. Call it from one thread, which need not be the engine's.
 

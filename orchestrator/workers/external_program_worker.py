@@ -138,7 +138,9 @@ class _Node:
             file.write(msgspec.json.encode((self._settings.endpoint, labels)))
             hooks = json.dumps({"stacks": {"folder": gettempdir()}})
             return NodeProcesses(
-                msgspec.structs.replace(self._settings, variables={ENGINE_FILE: file.name, HOOKS: hooks}),
+                msgspec.structs.replace(
+                    self._settings, variables={**self._settings.variables, ENGINE_FILE: file.name, HOOKS: hooks}
+                ),
                 start,
                 self._address,
                 self._print_line,

@@ -29,6 +29,7 @@ from ripieno.orchestrator.user_code.import_path import add_import_paths, list_us
 from ripieno.orchestrator.worker_pools.executor_interface import ONLY_OUTPUTS, Execute, WorkFailed
 from ripieno.orchestrator.worker_pools.gpu_retirement import Location
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
+from ripieno.orchestrator.workers.borrowed_resources import active_loan
 from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import Prestart, build_worker_environment, select_fork_server
 from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE, get_worker_resources
@@ -167,8 +168,9 @@ def launch_single_worker(spec: Spec, cluster: Prestart, code: CodeLocation | Non
         task = TaskSettings(spec.task, spec.seed, device=device, folders=tuple(code.paths), folder=code.folder)
         settings = WorkerSettings(pool.endpoint, f"{WORKER}-0", training=task)
         env = build_worker_environment(spec, code.hash_seed)
+        member = Member(settings.name, f"{__name__}:serve", settings.to_json(), needs, env, restarts=0)
         try:
-            pool.set_members([Member(settings.name, f"{__name__}:serve", settings.to_json(), needs, env, restarts=0)])
+            pool.set_members([*active_loan.get().apply([member])])
         except ClusterError as error:
             raise NoPlace(str(error)) from error
         if (labels := pool.wait_for_worker(spec.times.patience_s)) is None:

@@ -14,6 +14,7 @@ from ripieno.orchestrator.core.event_and_action_types import WORKER
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
+from ripieno.orchestrator.workers.borrowed_resources import active_loan
 
 POLL_S = 0.25
 
@@ -69,12 +70,14 @@ class MemberSelection:
         self._spec = spec
         self._pool = pool
         self._launcher = launcher
-        self._described = iter(described)
+        loan = active_loan.get()
+        self._described = loan.apply(described)
         self._known: list[Member] = []
         self._chosen: set[str] | None = None
         gang = spec.section.initial_worker_count
-        if gang > 1 and not isinstance(launcher, GrantedRayLauncher):  # Ray releases their resources only together
-            pool.fixed_workers = {f"{WORKER}-{number}" for number in range(gang)}
+        shares_reservation = gang > 1 and not isinstance(launcher, GrantedRayLauncher)  # released only as a whole
+        fixed = max(loan.workers, gang if shares_reservation else 0)
+        pool.fixed_workers = {f"{WORKER}-{number}" for number in range(fixed)}
 
     def resize(self, workers: int) -> None:
         """Run this many workers. A search gives up those that wait for resources first, and then the idle ones."""

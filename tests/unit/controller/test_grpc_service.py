@@ -116,7 +116,7 @@ def test_an_invalid_submission_is_rejected_and_not_queued(
         older.setattr("ripieno.orchestrator.client.grpc_connection.PROTOCOL", "0")
         with pytest.raises(Refused, match=r"version 0.* version 1"):
             client.runs()
-    monkeypatch.setattr("ripieno.orchestrator.controller.grpc_service.SPEC_BYTES", 50)
+    monkeypatch.setattr("ripieno.orchestrator.controller.admission_control.SPEC_BYTES", 50)
     with pytest.raises(Refused, match=r"bytes.* 50\b"):
         client.submit(DIGITS)
     assert not client.runs()
