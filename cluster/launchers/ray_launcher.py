@@ -235,6 +235,8 @@ class RayLauncher:
             for call_ref, launch in list(self._running.items()):
                 if launch.allocation.member.name in names:
                     del self._running[call_ref]
+                    if launch.shares_actor:
+                        call_ref.future()  # Ray would print the unread error of the killed process
                     launch.kill()
             for allocation in removed:
                 self._release_reservation(allocation)

@@ -47,12 +47,16 @@ def save_figure(figure: Figure, file: Path) -> None:
     layout = figure.get_layout_engine()
     assert layout is not None
     layout.execute(figure)
+    is_wrapped = False
     for axes, text in labels:
         side = "height" if text is axes.yaxis.label else "width"
         whole, columns = text.get_text(), len(text.get_text())
         while columns > 1 and (excess := getattr(text.get_window_extent(), side) / getattr(axes.bbox, side)) > 1:
             columns = max(1, min(columns - 1, int(max(map(len, text.get_text().splitlines())) / excess)))
             text.set_text(fill(whole, columns, max_lines=MAX_LINES, placeholder="…"))
+            is_wrapped = True
+    if not is_wrapped:  # saving would compute the layout again, which takes a third of the time
+        figure.set_layout_engine(None)
     figure.savefig(file)
 
 

@@ -36,7 +36,7 @@ from ripieno.orchestrator.search_objectives.trial_api import (
     Trial,
     parse_report,
 )
-from ripieno.orchestrator.spec.wandb_options import NO_METRIC
+from ripieno.orchestrator.searching.trial_score import NO_METRIC
 from ripieno.orchestrator.storage.uris import join_uri
 from ripieno.run_logging.script_startup import ripieno_script_wandb
 from ripieno.run_logging.script_startup.ripieno_script_writes import WriteRecorder

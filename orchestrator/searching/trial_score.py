@@ -8,6 +8,9 @@ from collections.abc import Mapping, MutableMapping, Sequence
 from math import isfinite
 from typing import Literal, TypeAlias
 
+NO_METRIC = "completed"
+"""The metric of a sweep that has none. It is 1 for each trial that exits with 0."""
+
 WORST = -sys.float_info.max
 """Score of a diverged or failed trial: below all others, and finite so that JSON can store it."""
 

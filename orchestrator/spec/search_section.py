@@ -12,14 +12,14 @@ from pydantic.json_schema import SkipJsonSchema
 from ripieno.orchestrator.searching.searchers import SEARCHERS
 from ripieno.orchestrator.searching.space_discretization import build_config, discretize
 from ripieno.orchestrator.searching.space_parsing import read_space, to_plain_declaration, walk_parameters
-from ripieno.orchestrator.searching.trial_score import Mode, infer_direction
+from ripieno.orchestrator.searching.trial_score import NO_METRIC, Mode, infer_direction
 from ripieno.orchestrator.searching.trial_settings import TrialSettings
 from ripieno.orchestrator.spec.autohas_options import AutohasOptions
 from ripieno.orchestrator.spec.distributed_backend_options import TRAINER, Trainer
 from ripieno.orchestrator.spec.schema_generation import TrainSection, add_choices
 from ripieno.orchestrator.spec.shared_sections import ByMetric, OneOf, Optimizer, Section, VerbSection, Workers
 from ripieno.orchestrator.spec.train_section import Schedule
-from ripieno.orchestrator.spec.wandb_options import NO_METRIC, WandbOptions
+from ripieno.orchestrator.spec.wandb_options import WandbOptions
 
 MAX_TRIALS_PER_WORKER = 64
 """Limit on the trials that share a worker by `trial_resources`."""

@@ -8,9 +8,6 @@ from pydantic import Field
 
 from ripieno.orchestrator.spec.shared_sections import Section
 
-NO_METRIC = "completed"
-"""The metric of a sweep that has none. It is 1 for each trial that exits with 0."""
-
 
 class GridTermination(Section):
     """Early stopping of a grid's trials, by the rule of `asha`."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -44,6 +43,8 @@ EXPORT_S = 300.0  # for writing, checking and uploading a large model; never spe
 UPLOAD_BYTES_PER_S = 1e6  # the slowest upload that is waited for
 CHILD_S = 1.0  # time allowed per nested run of a trial; 0.03 s in a local database
 INTERRUPTED_BACKLOG = 20  # nested runs that an interrupted run waits for; a resume sends the others
+PROMPT_CHILDREN = 100  # the first nested runs are passed on at once, and later ones like entries
+HAND_OVER_CHILDREN = 100  # per frame
 HAND_OVER_S = 1.0
 HAND_OVER_ENTRIES = 1000  # per frame, so that a frame fits the connection's buffer
 
@@ -92,8 +93,9 @@ class Tracker:
         self._handed_over_s = time.monotonic()
         self._lost = 0  # dropped entries
         self._source: ChildSource | None = None
-        self._unsent = deque[int]()  # of the source's children
+        self._unsent: list[int] = []  # of the source's children
         self._children = 0  # sent ones
+        self._children_sent_s = 0.0
         self._error = ""
         self._sync_options = ""
         self._zero_ms = 0  # Unix time of the run's start
@@ -146,7 +148,10 @@ class Tracker:
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         """Record an event batch, and pass entries to the writer about once per second."""
-        self._send_children(self._patience_s)
+        if self._source is not None:
+            self._unsent.extend(self._source.list_ended(is_over=False))
+            if self._children < PROMPT_CHILDREN or time.monotonic() - self._children_sent_s >= HAND_OVER_S:
+                self._send_children(self._patience_s)
         entry = self._sampler.sample_entry(batch, actions)
         if entry is not None:
             self._entries.append(entry)
@@ -207,12 +212,13 @@ class Tracker:
         if self._source is None:
             return
         self._unsent.extend(self._source.list_ended(is_over=is_over))
-        while self._unsent:
-            child = self._source.describe(self._unsent[0])
-            if child is not None and not self._offer(Children([child]), wait_s):
+        while numbers := self._unsent[:HAND_OVER_CHILDREN]:
+            self._children_sent_s = time.monotonic()
+            children = [child for child in map(self._source.describe, numbers) if child]
+            if not self._offer(Children(children), wait_s):
                 return
-            self._unsent.popleft()
-            self._children += 1
+            del self._unsent[:HAND_OVER_CHILDREN]
+            self._children += len(children)
 
     def _choose_backlog_limit(self, outcome: str) -> int | None:
         if self._source is None or self._hello.catching_up:

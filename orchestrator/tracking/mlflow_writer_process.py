@@ -436,7 +436,7 @@ def _open(hello: Hello, started: Started) -> MlflowRun:
         import_for_metrics()  # only now, so that a missing MLflow is an ordinary tracking failure
         from ripieno.orchestrator.tracking.mlflow_run import open_run
 
-    return open_run(hello, started)
+        return open_run(hello, started)  # imports the client's store
 
 
 def _open_user_records(run: MlflowRun, hello: Hello, started: Started) -> UserRecords:

@@ -17,6 +17,7 @@ from math import inf
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Event, Thread
+from typing import TYPE_CHECKING
 
 import msgspec
 import numpy as np
@@ -33,13 +34,14 @@ from ripieno.orchestrator.search_objectives.command_process import run_for_first
 from ripieno.orchestrator.search_objectives.trial_executor import ObjectiveExecutor, ObjectiveSettings
 from ripieno.orchestrator.search_objectives.wandb_agent import SweepSettings
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
-from ripieno.orchestrator.spec import Search, Spec
-from ripieno.orchestrator.spec.external_program_section import find_launcher
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
 from ripieno.orchestrator.workers.host_labels import describe_host
 from ripieno.orchestrator.workers.worker_main_loop import WorkerSettings, serve_work
+
+if TYPE_CHECKING:
+    from ripieno.orchestrator.spec import Search, Spec
 
 ENTRY = "ripieno.orchestrator.workers.search_trial_worker:serve"
 """Entry point for a launcher's `Member`. It takes the result of `encode_argument`."""
@@ -75,6 +77,8 @@ def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str
 def _build_command_settings(
     spec: Spec, search: Search, files: RunFolder, folder: str, tracking: Mapping[str, str]
 ) -> CommandSettings:
+    from ripieno.orchestrator.spec.external_program_section import find_launcher
+
     args, per_worker = search.command or [], spec.resources.per_worker
     launches = bool(find_launcher(args))
     is_distributed = bool(search.processes or per_worker.hosts > 1 or launches)
