@@ -131,6 +131,7 @@ class Tuner:
 
     def _run(self) -> ray.tune.ExperimentAnalysis:
         from ripieno.orchestrator.ray_tune.tuner_translation import translate_tuner
+        from ripieno.orchestrator.running.script_call_identity import identify_by
 
         if self._is_restored and self._folder is not None:
             resume("last", state=self._folder, ray_address=find_ray_address(None))
@@ -141,7 +142,9 @@ class Tuner:
         options["workers"] = choose_workers(options["workers"], per_worker, find_ray_address(None))
         self._folder = Path(options["state"])
         _store_experiment(translation.experiment, self._folder)
-        result = _search(translation)
+        with identify_by(self._trainable, self._param_space):
+            result = _search(translation)
+        self._folder = result.outcome.folder.parent  # a restarted script continues in its earlier folder
         analysis = _analyze(translation.experiment, result)
         if self._run_config.verbose != 0:
             print(f"trials {dict(result.outcome.rows)['trials']}; in {result.outcome.folder}", file=sys.stderr)
