@@ -10,6 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ripieno.orchestrator.running.garbage_collection import collect_rarely
+
 if TYPE_CHECKING:
     from torch import nn
 
@@ -60,6 +62,7 @@ def _preserve_process_state() -> Iterator[None]:
 
 
 @_preserve_process_state()
+@collect_rarely()
 def run(
     spec: Spec | Mapping[str, Any] | Path | str,
     *,
@@ -121,6 +124,7 @@ def _debug(spec: Spec | Mapping[str, Any] | Path | str, callbacks: Sequence[Call
 
 
 @_preserve_process_state()
+@collect_rarely()
 def resume(
     run: str, *, resources: Mapping[str, Any] | None = None, state: Path | str = STATE, ray_address: str | None = None
 ) -> Outcome:

@@ -30,6 +30,7 @@ from ripieno.orchestrator.core.journaled_choices import REPEAT
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.journal.records import Kept, Snapshot
 from ripieno.orchestrator.journal.snapshots import to_json
+from ripieno.orchestrator.running.garbage_collection import collect_rarely
 from ripieno.orchestrator.tensor_store.garbage_collection_roots import (
     find_exported_refs,
     find_idle_refs,
@@ -45,7 +46,6 @@ from ripieno.trainers.weights.worker_local_tensor_placeholder import is_remote_r
 
 SNAPSHOTS_KEPT = 3
 MAX_IMMORTAL_OBJECTS = 10_000  # Python 3.12 counts a few hundred as frozen
-GC_THRESHOLD = 100_000  # net allocations between garbage collections
 SWEEP_SLACK = 8  # sweep once live values have grown by 1/8, for amortized O(1) cost per value
 
 
@@ -335,14 +335,13 @@ def freeze_gc() -> Iterator[None]:
 
     Objects that are frozen already stay so. They are shared with a fork server, and a collection would copy them all.
     """
-    thresholds, is_shared = gc.get_threshold(), gc.get_freeze_count() > MAX_IMMORTAL_OBJECTS
+    is_shared = gc.get_freeze_count() > MAX_IMMORTAL_OBJECTS
     gc.collect()
     if not is_shared:
         gc.freeze()
-    gc.set_threshold(GC_THRESHOLD, *thresholds[1:])
     try:
-        yield
+        with collect_rarely():
+            yield
     finally:
-        gc.set_threshold(*thresholds)
         if not is_shared:
             gc.unfreeze()

@@ -161,10 +161,7 @@ def test_each_trial_logs_to_a_nested_run_under_the_same_names(search):
     assert sorted((run.info.run_name, run.data.metrics["x"], float(run.data.params["y"])) for run in children) == [
         (f"trial {row['trial']}", row["config.x"], row["config.y"]) for row in rows
     ]
-    assert Counter((run.info.status, "loss" in run.data.metrics) for run in children) == {
-        ("FINISHED", True): 2,
-        ("FINISHED", False): 7,
-    }
+    assert Counter((run.info.status, "loss" in run.data.metrics) for run in children) == {("FINISHED", True): 9}
 
 
 RESUMING = """
