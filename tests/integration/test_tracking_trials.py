@@ -17,6 +17,7 @@ from tests.integration.test_command_search_libraries import read_table
 from tests.integration.test_objective_processes import open_pool
 from tests.integration.test_tracking_nested_runs import nested
 from tests.support.forked_command import start_command
+from tests.support.mlflow_server import MlflowServer
 from tests.support.tracked_runs import sqlite_uri
 
 pytestmark = pytest.mark.usefixtures("forked_writers")
@@ -146,3 +147,21 @@ print(json.dumps([find_script_tracking(), mlflow.start_run().info.run_id, find_s
     before, run_id, after = json.loads(subprocess.check_output([sys.executable, "-c", script], env=environment))
     assert before == {"uri": client.tracking_uri, "experiment": "called"}
     assert after == {**before, "parent_run_id": run_id}
+
+
+@pytest.mark.soak
+def test_trials_that_end_during_an_outage_reach_the_server_later(client, tmp_path):
+    (tmp_path / "server").mkdir()
+    server = MlflowServer(tmp_path / "server")
+
+    class StartServer:
+        def observe(self, batch, actions):
+            if any(row.metrics["trials"] == 150 for row in actions.rows):
+                server.start()
+
+    try:
+        spec = make_spec(tracking={"uri": server.uri}, trials=150)
+        outcome = start(spec, open_pool=open_pool, observers=[StartServer()])
+        assert_has_every_trial(MlflowClient(server.uri), outcome)
+    finally:
+        server.stop()
