@@ -11,7 +11,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import pandas as pd
 from pyarrow.fs import LocalFileSystem
 from ray import tune
 from ray.tune.result import DEFAULT_METRIC
@@ -25,6 +24,7 @@ from ripieno.orchestrator.ray_tune.experiment import (
     USER_FILES,
     Experiment,
 )
+from ripieno.orchestrator.ray_tune.result_dataframes import build_dataframes
 from ripieno.orchestrator.ray_tune.trial_session import rank_checkpoints, read_results
 from ripieno.orchestrator.search_objectives.objective_pickling import load_text
 from ripieno.orchestrator.search_objectives.tune_session import format_trial_id
@@ -100,9 +100,8 @@ class SearchAnalysis(tune.ExperimentAnalysis):  # type: ignore[misc]
         self.trials = [EndedTrial(experiment, files, row) for row in rows]
         self._fs = LocalFileSystem()
         self._experiment_fs_path = str(files.state)
-        self._trial_dataframes = {
-            trial.trial_id: pd.DataFrame([flatten_dict(result) for result in trial.results]) for trial in self.trials
-        }
+        frames = build_dataframes([flatten_dict(result) for result in trial.results] for trial in self.trials)
+        self._trial_dataframes = {trial.trial_id: frame for trial, frame in zip(self.trials, frames, strict=True)}
         if remote := sum(trial.is_remote for trial in self.trials):
             warnings.warn(
                 f"the folders of {remote} trials are on other hosts, so only their last results and the best trials' "
