@@ -274,3 +274,30 @@ def test_a_ray_job_that_names_the_controller_searches_within_its_quota(tmp_path,
         assert team.client.wait(run.run).status == "done"
         eventually(lambda: ray_head.status(head, "job") != "RUNNING")
         assert (script.folder / "winner").read_text() == "5"
+
+
+SLOW_ENGINE = """
+import threading
+
+
+def block_once(frame, event, argument):
+    if frame.f_code.co_name == "tell":
+        sys.setprofile(None)
+        (FOLDER / "blocked").touch()
+        threading.Event().wait(75)
+
+
+sys.setprofile(block_once)
+search(gpu=1)
+"""
+
+
+@pytest.mark.soak
+def test_an_engine_that_blocks_for_over_a_minute_loses_neither_workers_nor_its_place(tmp_path):
+    with start_team(tmp_path, [1]) as team:
+        script = Script(team, "ann", SLOW_ENGINE).submit()
+        script.finish()
+        assert (script.folder / "blocked").exists()
+        assert len(script.list_starts()) == TRIALS
+        assert "run_failed" not in team.controller.read_output()
+        assert "worker_left" not in script.read_log()
