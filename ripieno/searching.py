@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     import optuna
     import pyarrow as pa
 
+    from ripieno.orchestrator.search_objectives.advisor_handover import Handover
     from ripieno.orchestrator.summary.run_outcome_types import Outcome
 
 
@@ -120,8 +121,8 @@ def search(
             the values that it uses, and stored with the run.
         space: The range of each parameter, as in `search.space`. For a function, it may also hold any Python values,
             constants, nested dicts and Ray Tune's ranges. Without it, the function receives an Optuna trial.
-        study: An Optuna study, whose sampler, pruner, directions and trials an Optuna objective uses. The search's
-            trials are added to it at the end.
+        study: An Optuna study, whose sampler, pruner, directions and trials an Optuna objective uses. Its storage
+            has each trial as soon as that ends.
         ray_address: host:port of a Ray cluster, or "local" for this machine. Default: the cluster that the script
             is connected to, or else `RAY_ADDRESS`. On a cluster, the search starts with the workers that fit.
         **options: Other keys of the `search` section, such as `metric`, `trials`, `method` and `workers` (default: 1),
@@ -169,18 +170,55 @@ def _search_study(objective: Any, study: optuna.Study, options: Mapping[str, Any
     import optuna
 
     from ripieno.orchestrator.errors import BadInput
-    from ripieno.orchestrator.search_objectives.optuna_user_study import add_trials, attach_study
+    from ripieno.orchestrator.running.script_call_identity import identify_by
+    from ripieno.orchestrator.search_objectives.advisor_handover import Handover
+    from ripieno.orchestrator.search_objectives.optuna_remote_trial import RemoteStudyObjective
+    from ripieno.orchestrator.search_objectives.optuna_study_advisor import StudyAdvisor
+    from ripieno.orchestrator.spec.search_section import DEFAULT_TRIALS, MAX_TRIALS
 
     if not isinstance(study, optuna.Study):
         raise BadInput(f"study is {study!r:.80}, but must be the result of optuna.create_study or optuna.load_study.")
     if not callable(objective):
         raise BadInput(f"the objective is {objective!r:.80}, but a study needs the function itself.")
-    attached, section = attach_study(objective, study)
-    if clashes := [key for key in (*section, "space", "extends") if options.get(key) is not None]:
+    mode, *other_modes = (direction.name[:3].lower() for direction in study.directions)
+    objectives = {f"value_{number}": other for number, other in enumerate(other_modes, start=1)}
+    sampler = type(study.sampler).__name__
+    section = {
+        "advisor": "optuna",
+        "optuna_sampler": sampler,
+        "method": "random",
+        "mode": mode,
+        "objectives": objectives,
+    }
+    if clashes := [key for key in (*section, "space", "extends", "enqueue") if options.get(key) is not None]:
         raise BadInput(f"{clashes[0]} cannot be combined with study, which decides it. Remove {clashes[0]}.")
-    result = search(attached, **{**options, **section})
-    add_trials(study, result.to_optuna().trials, result.trials.to_pylist())
-    return result
+    has_budget = any(map(options.get, ("budget_s", "budget_steps", "budget_gpu_s")))
+    handover = Handover(StudyAdvisor(study, options.get("trials", MAX_TRIALS if has_budget else DEFAULT_TRIALS)))
+    function = RemoteStudyObjective(objective, list(objectives))
+    with identify_by(objective):
+        result = run_advised(handover, lambda: search(function, **{**options, **section, "enqueue": []}).outcome)
+    if result is None:
+        raise KeyboardInterrupt
+    return _read_result(result)
+
+
+def run_advised(handover: Handover, execute: Callable[[], Outcome]) -> Outcome | None:
+    """Start or resume a search with the script's objects. Return None if Ctrl-C has stopped it. Raises RunFailed."""
+    from ripieno.orchestrator.errors import RunFailed
+    from ripieno.orchestrator.running.advisor_attachment import restore_advisor
+    from ripieno.orchestrator.search_objectives.advisor_handover import hand_over
+
+    advisor = handover.advisor
+    try:
+        with hand_over(handover):
+            outcome = _read_result(execute()).outcome
+    except RunFailed as failed:
+        if handover.was_interrupted:
+            return None
+        raise failed from advisor.failure[1] if advisor and advisor.failure else None
+    if advisor and not handover.was_opened:
+        restore_advisor(advisor, outcome.folder)
+    return outcome
 
 
 def _pickle_function(function: Callable[..., Any], name: str, folder: Path) -> str:

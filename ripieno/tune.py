@@ -5,31 +5,38 @@ Names that this module does not define, such as `TuneConfig`, `uniform` and `rep
 
 from __future__ import annotations
 
-import pickle
+import random
 import sys
 import warnings
 from collections.abc import Callable, Mapping
-from dataclasses import fields, replace
+from dataclasses import fields
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import ray
 import ray.tune
 
-from ripieno.orchestrator.errors import BadInput
+from ripieno import run_functions, searching
+from ripieno.orchestrator.compat import stored_tune_experiments
+from ripieno.orchestrator.errors import BadInput, ObjectiveNotPicklable, RunFailed
+from ripieno.orchestrator.replay.stored_run_reader import read_run
+from ripieno.orchestrator.running.advisor_attachment import load_advisor, restore_advisor
+from ripieno.orchestrator.running.script_call_identity import identify_by
 from ripieno.orchestrator.running.script_cluster import choose_workers, find_ray_address
-from ripieno.run_functions import resume, runs
-from ripieno.searching import SearchResult, search
-
-if TYPE_CHECKING:
-    from ripieno.orchestrator.ray_tune.experiment import Experiment
-    from ripieno.orchestrator.ray_tune.tuner_translation import Translation
+from ripieno.orchestrator.running.tune_tracking import choose_tracking, nest_logged_trials
+from ripieno.orchestrator.search_objectives.advisor_handover import Handover
+from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
+from ripieno.orchestrator.tune_adapter.param_space import ParamSpace
+from ripieno.orchestrator.tune_adapter.result_analysis import TrialAnalysis
+from ripieno.orchestrator.tune_adapter.trial_objective import TuneObjective
+from ripieno.orchestrator.tune_adapter.trial_parameters import TrialParameters
+from ripieno.orchestrator.tune_adapter.tune_advisor import TuneAdvisor
+from ripieno.orchestrator.tune_adapter.tuner_settings import prepare_experiment, refuse
 
 __all__ = ["Tuner", "run", "with_parameters"]
 
-_EXPERIMENT_FILE = "ripieno_tuner.pkl"
-_TRIAL_NAMES = {"draw": {"int": [0, 2**31]}}  # the search's space; each trial replaces its configuration
 _OLD_CHECKPOINT_OPTIONS = {"keep_checkpoints_num": "num_to_keep", "checkpoint_freq": "checkpoint_frequency"}
+_REPEAT_OPTIONS = ("resume_errored", "restart_errored")
 _REFUSED = ("run_experiments", "Experiment", "register_trainable", "register_env")
 
 
@@ -57,34 +64,34 @@ class Tuner:
         self._run_config = run_config or ray.tune.RunConfig()
         self._folder: Path | None = None
         self._is_restored = False
+        self._repeats = ""  # the option of `restore` for failed trials
 
     def fit(self) -> ray.tune.ResultGrid:
         """Run all trials, or after `restore` the remaining ones.
 
         Returns:
-            Tune's own result grid.
+            Tune's own result grid. After Ctrl-C, it has the trials so far.
 
         Raises:
             BadInput: A setting is invalid or has no equivalent. Nothing was started.
-            RunFailed: No trial is usable, or one failed with `fail_fast`.
+            RunFailed: No trial is usable, one failed with `fail_fast`, or a searcher, scheduler, stopper or callback
+                raised an exception. `get_results` has the finished trials.
         """
         return ray.tune.ResultGrid(self._run())
 
     def get_results(self) -> ray.tune.ResultGrid:
-        """Read the results of a finished experiment, without running anything.
+        """Read the results so far, without running anything.
 
         Returns:
             Tune's own result grid.
 
         Raises:
             BadInput: The experiment has not started.
-            RunFailed: It has not finished.
+            RunFailed: Release 0.3.0 started it, and it has not finished.
         """
-        if self._folder is None:
+        if self._folder is None or not self.can_restore(self._folder):
             raise BadInput("this Tuner has no results. Call its fit(), or Tuner.restore(path).")
-        return ray.tune.ResultGrid(
-            _analyze(_load_experiment(self._folder), SearchResult.load("last", state=self._folder))
-        )
+        return ray.tune.ResultGrid(_load_analysis(self._folder))
 
     @classmethod
     def can_restore(cls, path: str | Path) -> bool:
@@ -97,7 +104,9 @@ class Tuner:
             True if it holds a search of `ripieno.tune`.
         """
         folder = Path(path).expanduser()
-        return (folder / _EXPERIMENT_FILE).is_file() and bool(runs(state=folder))
+        return bool(
+            _find_run(folder) or (stored_tune_experiments.is_stored(folder) and run_functions.runs(state=folder))
+        )
 
     @classmethod
     def restore(
@@ -107,49 +116,131 @@ class Tuner:
 
         Args:
             path: The experiment's folder, `storage_path/name`.
-            trainable: As in Tune, it must be the original one. The search continues with its stored copy.
-            param_space: Likewise.
-            **options: Tune's other options, which must have their defaults.
+            trainable: The trainable of the remaining trials. By default, the stored one.
+            param_space: The original space, whose Python objects take the place of the stored ones.
+            **options: `resume_errored` repeats failed trials from their checkpoints, and `restart_errored` from the
+                start. Tune's other options must have their defaults.
 
         Returns:
             A tuner whose `fit` resumes the search.
 
         Raises:
-            BadInput: The folder has no such search, or an option is set.
+            BadInput: The folder has no such search, or another option is set.
         """
-        from ripieno.orchestrator.ray_tune.scheduler_translation import refuse
-
         for name, value in options.items():
-            if bool(value) != (name == "resume_unfinished"):
+            if name not in _REPEAT_OPTIONS and bool(value) != (name == "resume_unfinished"):
                 refuse(f"Tuner.restore({name}={value!r})")
         if not cls.can_restore(path):
             raise BadInput(f"{path} holds no search of ripieno.tune. Pass the folder storage_path/name.")
-        tuner = cls(trainable)
+        tuner = cls(trainable, param_space=param_space)
+        tuner._repeats = next(filter(options.get, _REPEAT_OPTIONS), "")
         tuner._folder = Path(path).expanduser().absolute()
         tuner._is_restored = True
         return tuner
 
     def _run(self) -> ray.tune.ExperimentAnalysis:
-        from ripieno.orchestrator.ray_tune.tuner_translation import translate_tuner
-        from ripieno.orchestrator.running.script_call_identity import identify_by
+        if not self._is_restored or self._folder is None:
+            prepared = prepare_experiment(self._trainable, self._param_space, self._tune_config, self._run_config)
+            advisor = TuneAdvisor(*prepared)
+            self._folder = _create_folder(advisor.experiment.options["state"])
+            return self._execute(advisor, partial(self._start, advisor))
+        resume = partial(run_functions.resume, "last", state=self._folder, ray_address=find_ray_address(None))
+        if (folder := _find_run(self._folder)) is None:
+            if self._repeats:
+                refuse(f"{self._repeats} for an experiment of release 0.3.0")
+            replace_objective = partial(stored_tune_experiments.replace_trainable, self._trainable)
+            searching.run_advised(Handover(None, replace_objective), resume)
+            return _load_analysis(self._folder)
+        advisor = self._load_advisor(folder)
+        if self._repeats:
+            if self._trainable is None:
+                raise BadInput(f"{self._repeats} needs the trainable. Pass it to Tuner.restore.")
+            earlier = self._load_advisor(folder)
+            restore_advisor(earlier, folder)
+            if any(trial.status == "ERROR" for trial in earlier.lifecycle.trials.all):
+                earlier.repeat_failed(advisor, from_checkpoints=self._repeats == "resume_errored")
+                return self._repeat_failed(advisor)
+        return self._execute(advisor, resume)
 
-        if self._is_restored and self._folder is not None:
-            resume("last", state=self._folder, ray_address=find_ray_address(None))
-            return _analyze(_load_experiment(self._folder), SearchResult.load("last", state=self._folder))
-        translation = translate_tuner(self._trainable, self._param_space, self._tune_config, self._run_config)
-        options = translation.options
+    def _repeat_failed(self, advisor: TuneAdvisor) -> ray.tune.ExperimentAnalysis:
+        """Start a run of the failed trials. If they all fail again, the experiment still has its other results."""
+        try:
+            return self._execute(advisor, partial(self._start, advisor))
+        except RunFailed:
+            trials = advisor.lifecycle.trials
+            if advisor.failure or trials.live or all(trial.status == "ERROR" for trial in trials.all):
+                raise
+        analysis = TrialAnalysis(advisor)
+        _warn_of_problems(advisor, analysis)
+        return analysis
+
+    def _load_advisor(self, folder: Path) -> TuneAdvisor:
+        advisor: TuneAdvisor = load_advisor(folder)
+        if self._param_space:
+            if self._trainable is None and advisor.lifecycle.space.objects:
+                warnings.warn("param_space has no effect without the trainable. Pass both", stacklevel=4)
+                return advisor
+            advisor.lifecycle.space.replace_objects(ParamSpace(self._param_space))
+        return advisor
+
+    def _start(self, advisor: TuneAdvisor) -> Any:
+        options = {**advisor.experiment.options, "state": str(self._folder), "advisor": "tune", "method": "random"}
         per_worker = options["resources"]["per_worker"]
         options["workers"] = choose_workers(options["workers"], per_worker, find_ray_address(None))
-        self._folder = Path(options["state"])
-        _store_experiment(translation.experiment, self._folder)
-        with identify_by(self._trainable, self._param_space):
-            result = _search(translation)
-        self._folder = result.outcome.folder.parent  # a restarted script continues in its earlier folder
-        analysis = _analyze(translation.experiment, result)
-        if self._run_config.verbose != 0:
-            print(f"trials {dict(result.outcome.rows)['trials']}; in {result.outcome.folder}", file=sys.stderr)
-        _warn_of_problems(translation.experiment, analysis)
+        options["tracking"] = choose_tracking(advisor.lifecycle.user.callbacks)
+        with warnings.catch_warnings(), identify_by(self._trainable, self._param_space):
+            if not advisor.experiment.trial_settings.metrics:
+                warnings.filterwarnings("ignore", "all .* trials have the same")
+            return searching.search(_build_objective(self._trainable, advisor), **options).outcome
+
+    def _execute(self, advisor: TuneAdvisor, start_or_resume: Callable[[], Any]) -> ray.tune.ExperimentAnalysis:
+        def replace_objective(stored: bytes) -> bytes:
+            if self._trainable is None:
+                return stored
+            objective = _build_objective(self._trainable, advisor)
+            try:
+                return dump_bytes(objective)
+            except Exception as error:  # the user's objects may raise anything
+                raise ObjectiveNotPicklable(objective.__name__, f"{type(error).__name__}: {error}") from error
+
+        handover = Handover(advisor, replace_objective, partial(nest_logged_trials, advisor.lifecycle.user.callbacks))
+        outcome = searching.run_advised(handover, start_or_resume)
+        if handover.was_opened:
+            random.setstate(advisor.random_state)
+        self._folder = Path(advisor.lifecycle.root)  # a restarted script continues in its earlier folder
+        if outcome is None:
+            print(f"interrupted; continue with Tuner.restore({str(self._folder)!r}, trainable)", file=sys.stderr)
+        elif self._run_config.verbose != 0:
+            print(f"trials {dict(outcome.rows)['trials']}; in {outcome.folder}", file=sys.stderr)
+        analysis = TrialAnalysis(advisor)
+        _warn_of_problems(advisor, analysis)
         return analysis
+
+
+class _AnyAnalysis(type):
+    def __instancecheck__(cls, instance: object) -> bool:
+        return (
+            isinstance(instance, ray.tune.ExperimentAnalysis)
+            if cls is ExperimentAnalysis
+            else super().__instancecheck__(instance)
+        )
+
+
+class ExperimentAnalysis(ray.tune.ExperimentAnalysis, metaclass=_AnyAnalysis):  # type: ignore[misc]
+    """Tune's class, which also reads the experiments of `ripieno.tune`.
+
+    Args:
+        experiment_checkpoint_path: The experiment's folder, `storage_path/name`.
+        **options: Tune's other arguments, such as `default_metric` and `default_mode`.
+    """
+
+    def __init__(self, experiment_checkpoint_path: str | Path, **options: Any) -> None:
+        folder = Path(experiment_checkpoint_path).expanduser().absolute()
+        if not Tuner.can_restore(folder):
+            super().__init__(experiment_checkpoint_path, **options)
+            return
+        self.__dict__.update(vars(_load_analysis(folder)))
+        self.__dict__.update({name: value for name, value in options.items() if value is not None})
 
 
 def run(run_or_experiment: Callable[..., Any], **options: Any) -> ray.tune.ExperimentAnalysis:
@@ -168,7 +259,6 @@ def run(run_or_experiment: Callable[..., Any], **options: Any) -> ray.tune.Exper
         RunFailed: As for `Tuner.fit`.
         ray.tune.TuneError: A trial failed, and `raise_on_failed_trial` is not False.
     """
-    from ripieno.orchestrator.ray_tune.scheduler_translation import refuse
 
     def take(kind: Any) -> Any:
         return kind(**{field.name: options.pop(field.name) for field in fields(kind) if field.name in options})
@@ -198,7 +288,7 @@ def run(run_or_experiment: Callable[..., Any], **options: Any) -> ray.tune.Exper
 
 
 def with_parameters(trainable: Callable[..., Any], **parameters: Any) -> Callable[..., Any]:
-    """Pass more arguments to a trainable. They are pickled with it, and sent to each worker once.
+    """Pass more arguments to a trainable. They are sent to each worker once, and each trial gets its own copy.
 
     Args:
         trainable: A function, or a subclass of `tune.Trainable`.
@@ -207,16 +297,17 @@ def with_parameters(trainable: Callable[..., Any], **parameters: Any) -> Callabl
     Returns:
         A trainable that needs only its configuration.
     """
+    values = TrialParameters(parameters)
     if isinstance(trainable, type):
         original: Any = trainable
 
         def setup(self: Any, config: Mapping[str, Any]) -> None:
-            original.setup(self, config, **parameters)
+            original.setup(self, config, **values.copy())
 
         return type(trainable.__name__, (trainable,), {"setup": setup})
 
     def call(config: Mapping[str, Any]) -> Any:
-        return trainable(config, **parameters)
+        return trainable(config, **values.copy())
 
     call.__name__ = getattr(trainable, "__name__", "trainable")
     vars(call)["_resources"] = getattr(trainable, "_resources", None)
@@ -231,57 +322,40 @@ def __getattr__(name: str) -> Any:
     return getattr(ray.tune, name)
 
 
-def _search(translation: Translation) -> SearchResult:
-    from ripieno.orchestrator.ray_tune.trial_objective import TuneObjective
-    from ripieno.orchestrator.search_objectives.optuna_user_study import add_trials, attach_study
-
-    experiment, options, study = translation
-    objective = TuneObjective(experiment)
-    with warnings.catch_warnings():
-        if not experiment.metrics:
-            warnings.filterwarnings("ignore", "all .* trials have the same")
-        if study is None:
-            return search(objective, _TRIAL_NAMES, **options)
-        attached, section = attach_study(objective, study)
-        result = search(replace(attached, pruner=None), **{**section, **options})
-    add_trials(study, result.to_optuna().trials, result.trials.drop_columns("user_attrs").to_pylist())
-    return result
+def _build_objective(trainable: Any, advisor: TuneAdvisor) -> TuneObjective:
+    return TuneObjective(trainable, advisor.experiment.trial_settings, TrialParameters(advisor.lifecycle.space.objects))
 
 
-def _store_experiment(experiment: Experiment, folder: Path) -> None:
-    """Save what `restore` needs to read the results."""
-    from ripieno.orchestrator.errors import ObjectiveNotPicklable
-    from ripieno.orchestrator.ray_tune.scheduler_translation import refuse
-    from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
-
+def _create_folder(path: str) -> Path:
     try:
-        whole = dump_bytes(experiment) if ray.is_initialized() else b""
-        stored = dump_bytes(replace(experiment, trainable=None, stop=None))
-    except Exception as error:  # the user's objects may raise anything
-        raise ObjectiveNotPicklable(experiment.name, f"{type(error).__name__}: {error}") from error
-    if b"ray._raylet" in whole or b"_deserialization_helper" in whole:
-        refuse("Ray's object references and actors in a trial", "Pass the values themselves to tune.with_parameters")
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-        (folder / _EXPERIMENT_FILE).write_bytes(stored)
+        Path(path).mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise BadInput(f"{folder} cannot be written: {error.strerror}. Set RunConfig(storage_path=…).") from None
+        raise BadInput(f"{path} cannot be written: {error.strerror}. Set RunConfig(storage_path=…).") from None
+    return Path(path)
 
 
-def _load_experiment(folder: Path) -> Experiment:
-    experiment: Experiment = pickle.loads((folder / _EXPERIMENT_FILE).read_bytes())
-    return experiment
+def _find_run(experiment: Path) -> Path | None:
+    """Return the folder of an experiment's latest run, unless it has none or release 0.3.0 started that."""
+    for latest in run_functions.runs(state=experiment)[:1] if experiment.is_dir() else ():
+        section = read_run(latest.folder).spec.search
+        if section and section.advisor == "tune":
+            return latest.folder
+    return None
 
 
-def _analyze(experiment: Experiment, result: SearchResult) -> ray.tune.ExperimentAnalysis:
-    from ripieno.orchestrator.ray_tune.result_analysis import SearchAnalysis
-    from ripieno.orchestrator.storage.run_folder import RunFolder
+def _load_analysis(experiment: Path) -> ray.tune.ExperimentAnalysis:
+    if (folder := _find_run(experiment)) is None:
+        result = searching.SearchResult.load("last", state=experiment)
+        return stored_tune_experiments.analyze(result.outcome.folder, result.trials.to_pylist())
+    advisor = load_advisor(folder)
+    restore_advisor(advisor, folder)
+    return TrialAnalysis(advisor)
 
-    return SearchAnalysis(experiment, RunFolder(result.outcome.folder), result.trials.to_pylist())
 
-
-def _warn_of_problems(experiment: Experiment, analysis: ray.tune.ExperimentAnalysis) -> None:
+def _warn_of_problems(advisor: TuneAdvisor, analysis: ray.tune.ExperimentAnalysis) -> None:
     if failed := [trial for trial in analysis.trials if trial.status == "ERROR"]:
-        warnings.warn(f"{len(failed)} trials failed; the first with {failed[0].get_error()}", stacklevel=4)
-    if experiment.schedule.mutations and not any(trial.checkpoint for trial in analysis.trials):
-        warnings.warn("no trial reported a checkpoint, so PopulationBasedTraining changed nothing", stacklevel=4)
+        cause = str(failed[0].get_error()).strip().rpartition("\n")[2]
+        warnings.warn(f"{len(failed)} trials failed; the first with {cause}", stacklevel=5)
+    is_pbt = isinstance(advisor.lifecycle.user.scheduler, ray.tune.schedulers.PopulationBasedTraining)
+    if is_pbt and not any(trial.checkpoint for trial in analysis.trials):
+        warnings.warn("no trial reported a checkpoint, so PopulationBasedTraining changed nothing", stacklevel=5)

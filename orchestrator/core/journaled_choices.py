@@ -13,6 +13,9 @@ T = TypeVar("T")
 CONFIG, POLICY, QUORUM, NUMBER = "config", "policy", "quorum", "number"
 """Kinds of choices: a trial's configuration, a sample of AutoHAS, a quorum's decision, and a sum or power."""
 
+ADVICE = "advice"
+"""The kind of the answers of a search's advisor."""
+
 REPEAT = "repeat"
 """The trials of `Choices.unverified` with their configurations, in the first event batch after a resume."""
 

@@ -20,12 +20,16 @@ RUN_TRIAL = "objective"
     reported: If the trial starts again without a checkpoint: its latest metrics, and their step.
     study: For an Optuna objective; see `optuna_objective_study`.
     prune: If present, an Optuna objective's `should_prune` returns True from now on.
+    replies: If present, the next piece of the advisor's messages to the trial. Each message is a line.
 
-A report with a checkpoint ends the work item, whose output CHECKPOINT is then a ZIP file.
+A report with a checkpoint ends the work item, whose output CHECKPOINT is then a ZIP file. So does a question to the
+advisor, without an output.
 """
 
 STOP_TRIAL = "stop_objective"
-"""Stop the trial with the number `trial`."""
+"""Stop the trial with the number `trial`. For NO_TRIAL, wait a moment instead."""
+
+NO_TRIAL = -1
 
 ENDED, SECONDS = "ended", "seconds"
 """Metrics of a result: 1 if the trial is over, and the time since its start."""
@@ -44,8 +48,11 @@ RETIRED_GPU = "retired_gpu."
 
 MAX_POINTS = 1000
 
+MAX_PIECE_CHARS = 1 << 19
+"""Size of the messages to or from an advisor that one work item or result carries."""
 
-class TrialDetails(Struct):
+
+class TrialDetails(Struct, omit_defaults=True):
     """The `Result.report` of an objective that chooses its own configuration.
 
     Attributes:
@@ -55,6 +62,7 @@ class TrialDetails(Struct):
             study, as JSON.
         optuna: At the trial's end: its "record" as JSON, the pickled "sampler", and a constraint that it "violated".
         requests: "stop" after `trial.study.stop()`, and "last" if the trial ends after its next report.
+        messages: The next piece of the trial's messages to the advisor.
     """
 
     config: dict[str, Any] = {}
@@ -64,6 +72,7 @@ class TrialDetails(Struct):
     chosen: dict[str, Any] = {}
     study_attrs: dict[str, str] = {}
     optuna: dict[str, str] = {}
+    messages: str = ""
 
 
 def thin_points(points: list[tuple[float, float]]) -> None:

@@ -1,1 +1,1 @@
-"""The translation of a Ray Tune experiment onto a search over a function; see `ripieno.tune`."""
+"""The trials and results of the Tune experiments that release 0.3.0 stored. Their pickles name these modules."""

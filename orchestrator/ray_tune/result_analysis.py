@@ -24,11 +24,11 @@ from ripieno.orchestrator.ray_tune.experiment import (
     USER_FILES,
     Experiment,
 )
-from ripieno.orchestrator.ray_tune.result_dataframes import build_dataframes
 from ripieno.orchestrator.ray_tune.trial_session import rank_checkpoints, read_results
 from ripieno.orchestrator.search_objectives.objective_pickling import load_text
 from ripieno.orchestrator.search_objectives.tune_session import format_trial_id
 from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.tune_adapter.result_dataframes import build_dataframes
 
 
 class EndedTrial:

@@ -275,11 +275,18 @@ class Engine:
     def _decide(self, batch: EventBatch) -> Actions:
         """Let the core, which has no effects, handle a batch. Journal the batch with its choices as one record."""
         decisions = self.core.state.decisions
-        try:
-            return self.core.handle(batch)
-        finally:
+
+        def append() -> None:
             choices = {**batch.choices, **self.core.choices.made}
             self.journal.append(EventBatch(batch.now_s, batch.events, decisions, batch.stop, batch.drain, choices))
+
+        try:
+            actions = self.core.handle(batch)
+        except Exception:  # after Ctrl-C, in contrast, some choices would be missing
+            append()
+            raise
+        append()
+        return actions
 
     def _find_unreproducible(self, batch: EventBatch) -> list[Ref]:
         """Return outputs that a resume cannot recompute, because they depend on state kept on a remote worker."""

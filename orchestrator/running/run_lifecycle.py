@@ -24,6 +24,7 @@ from ripieno.orchestrator.models.previous_stage_artifacts import resolve_previou
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck, build_replay_core
 from ripieno.orchestrator.replay.mlflow_sync import retry_registration
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_replayable, require_folders, require_records
+from ripieno.orchestrator.running.advisor_attachment import attach_advisor
 from ripieno.orchestrator.running.callback_runner import CallbackRunner
 from ripieno.orchestrator.running.checkpoint_writing import CheckpointFiles, ModelWriter
 from ripieno.orchestrator.running.engine_event_loop import Engine, freeze_gc, reconcile, run_now
@@ -77,6 +78,7 @@ from ripieno.orchestrator.tracking.mlflow_destination import get_destination
 from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import Verb, get_verb
+from ripieno.orchestrator.verbs.search.strategy.advised_search import keep_missed_calls
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.command_hang_detection import HangDetector
 from ripieno.orchestrator.worker_pools.export_storage import ExportStorage
@@ -245,7 +247,8 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
     )
     with memory, RunOutput(run.files), ExitStack() as workers:
         try:
-            restored, lost = (core, None) if core else restore_core(run, tracker)
+            with keep_missed_calls():
+                restored, lost = (core, None) if core else restore_core(run, tracker)
             # the workers of a finished run still describe its model
             pool = None if restored.finished and not run.spec.task else _open_pool(run, hooks, executor, workers)
             if tracker and isinstance(pool, RemotePool):
@@ -362,7 +365,10 @@ def _drive_core(
     federate = run.spec.federate  # client state leaves memory with snapshots, whose cost then grows with the interval
     spills = federate and federate.keeps_client_values and federate.part <= RARELY_SAMPLED
     interval = SnapshotInterval(run.spec.times.snapshot_s or (SPILL_INTERVAL_S if spills else None))
-    with ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer:
+    with (
+        attach_advisor(run, core.strategy, pool, stop, is_resumed=bool(resumed_on)) as is_stopped_for_advisor,
+        ThreadPoolExecutor(1, thread_name_prefix="snapshot") as writer,
+    ):
 
         def on_snapshot(now_s: float, duration_s: float) -> None:
             interval.restart(now_s, duration_s)
@@ -381,7 +387,9 @@ def _drive_core(
 
         def is_stopped() -> bool:
             run.backup.check()
-            return stop() or (not core.strategy.can_stop and bool(callbacks.stop_request and core.state.stopped_by))
+            if stop() or is_stopped_for_advisor():
+                return True
+            return not core.strategy.can_stop and bool(callbacks.stop_request and core.state.stopped_by)
 
         with freeze_gc():
             done = engine.run(is_stopped) or engine.finish_gracefully()

@@ -29,14 +29,16 @@ from ripieno.orchestrator.search_objectives.objective_function_runner import (
     Restored,
     Returned,
     Start,
+    ToAdvisor,
     Verdict,
+    needs_answer,
 )
 from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
 from ripieno.orchestrator.search_objectives.trial_api import (
     Report,
 )
 
-Message: TypeAlias = Report | Restored | Details | Returned | Failed
+Message: TypeAlias = Report | Restored | Details | ToAdvisor | Returned | Failed
 
 FUNCTION_MODULE = "ripieno.orchestrator.workers.search_trial_process"
 FORK_ENTRY = f"{FUNCTION_MODULE}:run_in_fork"
@@ -102,6 +104,11 @@ class FunctionProcess:
         self.verdict = "continue"
         self._send(start)
 
+    def reply(self, text: str) -> None:
+        """Answer the trial's question to the advisor."""
+        self._paused = False
+        self._send(text)
+
     def receive(self, timeout_s: float) -> Message | None:
         """Let the trial continue, and return its next message, or None after `timeout_s`."""
         if self._paused:
@@ -117,7 +124,7 @@ class FunctionProcess:
             end = self._command.wait(2 * GRACE_S) if self._command else None
             self.close()
             return _describe_exit(end)
-        self._paused = isinstance(message, Report)
+        self._paused = needs_answer(message)
         if isinstance(message, Loaded):
             self.obstacle = message.obstacle
             return Returned({})

@@ -2,6 +2,7 @@
 
 The worker sends a `FunctionSource` and gets `Loaded` or `Failed`. For each trial it then sends `Start`, answers every
 `Report` with a `Verdict`, and gets `Returned` or `Failed`. `Restored` and `Details` need no answer.
+A `ToAdvisor` that waits is answered with the advisor's reply, or with "stop".
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import IO, Any, Literal, NamedTuple, TypeAlias
 from ripieno.cluster.device_errors import find_device_error
 from ripieno.orchestrator.search_objectives.import_seeding import ImportGenerators
 from ripieno.orchestrator.search_objectives.objective_loading import ObjectiveInvalid, load_function
+from ripieno.orchestrator.search_objectives.ray_in_trials import enter_trial_process, redirect_ray_init
 from ripieno.orchestrator.search_objectives.trial_api import (
     Report,
     Trial,
@@ -35,7 +37,7 @@ from ripieno.orchestrator.search_objectives.tune_session import connect_tune
 from ripieno.run_logging.log_functions import write_strings
 from ripieno.run_logging.scope import get_scope, log_to
 
-OWN_MODULES = (str(__package__), "ripieno.orchestrator.ray_tune", "importlib")
+OWN_MODULES = (str(__package__), "ripieno.orchestrator.ray_tune", "ripieno.orchestrator.tune_adapter", "importlib")
 
 Verdict: TypeAlias = Literal["continue", "prune", "stop"]
 
@@ -65,6 +67,13 @@ class Details(NamedTuple):
     fields: dict[str, dict[str, Any]]
 
 
+class ToAdvisor(NamedTuple):
+    """A message for the search's advisor. The trial `waits` if it needs a reply."""
+
+    text: str
+    waits: bool
+
+
 class Returned(NamedTuple):
     """The end of a trial, with the metrics that it returned. It is `pruned` if it raised `optuna.TrialPruned`."""
 
@@ -78,10 +87,16 @@ class Failed(NamedTuple):
     device_error: str = ""
 
 
+def needs_answer(message: object) -> bool:
+    return isinstance(message, Report) or (isinstance(message, ToAdvisor) and message.waits)
+
+
 def serve(connection: Connection, *, owns_process: bool = True) -> None:
     """Serve one worker until it closes the connection. In another's process, the random generators are left alone."""
     with connection, suppress(EOFError, ConnectionError):
         source = connection.recv()
+        if owns_process:
+            enter_trial_process()
         generators = ImportGenerators(source.seed)
         forks = TrialForks(generators.reseed) if source.isolate else None
         try:
@@ -98,6 +113,7 @@ def serve(connection: Connection, *, owns_process: bool = True) -> None:
         def run_trial() -> Returned | Failed:
             return _RunningTrial(connection.recv(), connection).run(function)
 
+        redirect_ray_init()
         connection.send(loaded := Loaded(forks.prepare() if forks else ""))
         if forks and not loaded.obstacle:
             forks.serve(run_trial, connection.send)
@@ -120,7 +136,7 @@ class _RunningTrial:
         self._is_running, self._has_logged = True, False
 
     def run(self, function: Callable[[Any], Any]) -> Returned | Failed:
-        link = TrialLink(self._start.trial, self._deliver, self._restore, self._record)
+        link = TrialLink(self._start.trial, self._deliver, self._restore, self._record, self._tell, self._ask)
         thread_link.set(link)
         process_links.append(link)
         try:
@@ -171,22 +187,28 @@ class _RunningTrial:
     def _deliver(self, reported: Report) -> bool:
         return self._send(reported) == "prune"
 
+    def _tell(self, text: str) -> None:
+        self._send(ToAdvisor(text, waits=False))
+
+    def _ask(self, text: str) -> str:
+        return self._send(ToAdvisor(text, waits=True))
+
     def _restore(self) -> Path | None:
         if not self._start.checkpoint:
             return None
         self._send(Restored())
         return Path(self._start.checkpoint)
 
-    def _send(self, message: Report | Restored | Details) -> Verdict:
-        """Send a message, and wait for the verdict on a report. Raises TrialStopped."""
+    def _send(self, message: Report | Restored | Details | ToAdvisor) -> str:
+        """Send a message, and wait for the answer to a report or question. Raises TrialStopped."""
         if os.getpid() != self._pid:
             raise RuntimeError("ripieno.report was called in a subprocess; call it in the objective's own process")
-        verdict: Verdict = "stop"
+        verdict = "stop"
         with self._lock:
             if self._is_running:
                 with suppress(EOFError, ConnectionError):  # the worker has stopped the trial
                     self._connection.send(message)
-                    verdict = self._connection.recv() if isinstance(message, Report) else "continue"
+                    verdict = self._connection.recv() if needs_answer(message) else "continue"
                 self._enter_scope()  # in a debug run, other trials and work items have entered their scopes meanwhile
             self._is_running = verdict != "stop"
         if verdict == "stop":

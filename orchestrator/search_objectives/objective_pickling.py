@@ -7,33 +7,70 @@ import pickle
 import sys
 import zlib
 from base64 import b64decode, b64encode
+from collections.abc import Mapping
 from importlib import import_module
 from types import ModuleType
-from typing import Any
+from typing import IO, Any
 
 import cloudpickle
 
+from ripieno.orchestrator.search_objectives.ray_in_trials import list_ray_types, reduce_ray_object
+
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    def __init__(self, file: IO[bytes], **options: Any) -> None:
+        super().__init__(file, **options)
+        self._ray_types = list_ray_types()
+
     def reducer_override(self, obj: Any) -> Any:
-        """Store a lazy module, such as `optuna.integration`, by name like any other module."""
+        """Store Ray's objects with their cluster, and a lazy module, such as `optuna.integration`, by name."""
+        if issubclass(type(obj), self._ray_types):
+            return reduce_ray_object(obj)
         is_lazy = issubclass(type(obj), ModuleType) and type(obj) is not ModuleType
         if is_lazy and sys.modules.get(name := obj.__name__) is obj:
             return import_module, (name,)
         return super().reducer_override(obj)
 
 
-def dump_bytes(value: Any) -> bytes:
-    """Pickle a value, including the functions and classes of a script or notebook."""
+class _SharingPickler(_Pickler):
+    def __init__(self, file: IO[bytes], shared: Mapping[Any, Any]) -> None:
+        super().__init__(file)
+        self._keys = {id(value): key for key, value in shared.items()}
+
+    def persistent_id(self, obj: Any) -> Any:
+        return self._keys.get(id(obj))
+
+
+class _SharingUnpickler(pickle.Unpickler):
+    def __init__(self, file: IO[bytes], shared: Mapping[Any, Any]) -> None:
+        super().__init__(file)
+        self._shared = shared
+
+    def persistent_load(self, key: Any) -> Any:
+        return self._shared[key]
+
+
+def dump_bytes(value: Any, shared: Mapping[Any, Any] = {}, **options: Any) -> bytes:
+    """Pickle a value, including the functions and classes of a script or notebook.
+
+    Args:
+        shared: Objects that the reader has too. Only their keys are stored.
+        **options: Arguments of `pickle.Pickler`.
+    """
     file = io.BytesIO()
-    _Pickler(file).dump(value)
+    pickler = _SharingPickler(file, shared) if shared else _Pickler(file, **options)
+    pickler.dump(value)
     return file.getvalue()
 
 
-def dump_text(value: Any) -> str:
-    """Pickle a value as text, which a work item or a trial's record can hold."""
-    return b64encode(zlib.compress(dump_bytes(value), 1)).decode()
+def load_bytes(data: bytes, shared: Mapping[Any, Any] = {}) -> Any:
+    return _SharingUnpickler(io.BytesIO(data), shared).load()
 
 
-def load_text(text: str) -> Any:
-    return pickle.loads(zlib.decompress(b64decode(text)))
+def dump_text(value: Any, shared: Mapping[Any, Any] = {}) -> str:
+    """Pickle a value as one line of text, which a work item or a trial's record can hold."""
+    return b64encode(zlib.compress(dump_bytes(value, shared), 1)).decode()
+
+
+def load_text(text: str, shared: Mapping[Any, Any] = {}) -> Any:
+    return load_bytes(zlib.decompress(b64decode(text)), shared)

@@ -35,20 +35,25 @@ def call_objective(
     """Run one trial as `Study.optimize` would, and return its result with names for several values."""
     trial = LinkedTrial(link, study, given, function if isinstance(function, StudyObjective) else None)
     try:
-        result = function(trial)
-        if isinstance(result, list | tuple):
-            if len(result) != len(names := [UNNAMED, *study["objectives"]]):
-                raise ObjectiveInvalid(
-                    f"the objective returned {len(result)} values instead of {len(names)}. The first is search.metric; "
-                    "name the others in search.objectives"
-                )
-            result = dict(zip(names, result, strict=True))
+        result = name_values(function(trial), study["objectives"])
         if isinstance(result, Mapping) or hasattr(result, "__float__"):
             trial.complete(parse_report(result).metrics)
     except Exception as error:
         trial.finish(TrialState.PRUNED if isinstance(error, optuna.TrialPruned) else TrialState.FAIL)
         raise
     return result
+
+
+def name_values(result: Any, objectives: Sequence[str]) -> Any:
+    """Return an objective's result with names, if it has several values. Raises ObjectiveInvalid."""
+    if not isinstance(result, list | tuple):
+        return result
+    if len(result) != len(names := [UNNAMED, *objectives]):
+        raise ObjectiveInvalid(
+            f"the objective returned {len(result)} values instead of {len(names)}. The first is search.metric; "
+            "name the others in search.objectives"
+        )
+    return dict(zip(names, result, strict=True))
 
 
 class LinkedTrial(optuna.Trial):

@@ -63,12 +63,16 @@ class TrialLink(NamedTuple):
     Attributes:
         deliver: Sends a report, and returns True if an Optuna objective should be pruned.
         record: Sends additions to the fields of the trial's `TrialDetails`.
+        tell: Sends a line of text to the search's advisor.
+        ask: Sends one unless it is empty, and returns the advisor's next reply.
     """
 
     trial: Trial
     deliver: Callable[[Report], bool]
     restore: Callable[[], Path | None]
     record: Callable[[dict[str, dict[str, Any]]], None]
+    tell: Callable[[str], object]
+    ask: Callable[[str], str]
 
 
 thread_link: ContextVar[TrialLink | None] = ContextVar("trial", default=None)

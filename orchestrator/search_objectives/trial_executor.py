@@ -13,7 +13,7 @@ from pathlib import Path
 from shutil import rmtree
 from tempfile import mkdtemp
 from threading import Lock
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any
 from zipfile import ZIP_STORED, ZipFile
 
@@ -25,7 +25,9 @@ from ripieno.cluster.zip_archives import extract_files, zip_files
 from ripieno.orchestrator.core.event_and_action_types import CHECKPOINT, Cause, Failure, Ref, Work
 from ripieno.orchestrator.core.objective_function_trial_requests import (
     ENDED,
+    MAX_PIECE_CHARS,
     METRIC,
+    NO_TRIAL,
     PICKLE,
     POINT,
     PRUNED,
@@ -36,7 +38,14 @@ from ripieno.orchestrator.core.objective_function_trial_requests import (
 from ripieno.orchestrator.external_programs.environment import CommandSettings
 from ripieno.orchestrator.search_objectives.command_process import CommandProcess, CommandTrial
 from ripieno.orchestrator.search_objectives.function_process import FunctionProcess, LoadFailed
-from ripieno.orchestrator.search_objectives.objective_function_runner import Details, Failed, Restored, Returned, Start
+from ripieno.orchestrator.search_objectives.objective_function_runner import (
+    Details,
+    Failed,
+    Restored,
+    Returned,
+    Start,
+    ToAdvisor,
+)
 from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
 from ripieno.orchestrator.search_objectives.trial_api import METRICS_PREFIX, STEP, UNNAMED, Report, Trial
 from ripieno.orchestrator.search_objectives.wandb_agent import SweepSettings
@@ -44,6 +53,7 @@ from ripieno.orchestrator.worker_pools.executor_interface import MetricsWithRepo
 
 MAX_METRICS = 1000
 LONGEST_WAIT_S = 3600.0
+PAUSE_S = 0.5  # until an advisor that had no trial is asked again
 THREAD_VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 
@@ -62,6 +72,7 @@ class ObjectiveSettings:
         trials_folder: The parent of the trials' own folders.
         sampler, import_seed: See `FunctionSource`.
         separates_outputs, sweep: See `CommandTrial`.
+        variables: Environment variables of a function's process.
     """
 
     function: str
@@ -79,6 +90,7 @@ class ObjectiveSettings:
     import_seed: int | None = None
     separates_outputs: bool = False
     sweep: SweepSettings | None = None
+    variables: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -89,6 +101,7 @@ class _Running:
         resume: The parameter `resume`, until the trial asks for its checkpoint, which is in `checkpoint_copy`.
         saved: The folder of a checkpoint that it has just reported.
         details: The fields of `TrialDetails` that were not yet sent.
+        messages, replies: The text for and from the advisor that was not yet passed on.
     """
 
     number: int
@@ -102,6 +115,24 @@ class _Running:
     step: float = 0.0
     metrics: dict[str, float] = field(default_factory=dict)
     points: list[tuple[float, float]] = field(default_factory=list)
+    messages: str = ""
+    replies: str = ""
+    awaits_reply: bool = False
+
+    def pass_reply(self) -> bool:
+        """Give the process the reply that it waits for. Return False if it cannot go on before the next work item."""
+        if self.awaits_reply and "\n" in self.replies and isinstance(self.process, FunctionProcess):
+            reply, _, self.replies = self.replies.partition("\n")
+            self.process.reply(reply)
+            self.awaits_reply = False
+        return not self.awaits_reply and len(self.messages) <= MAX_PIECE_CHARS
+
+    def take_details(self) -> bytes:
+        """Return the next `TrialDetails`, or nothing if it would be empty."""
+        details = {**self.details, "messages": self.messages[:MAX_PIECE_CHARS]} if self.messages else self.details
+        self.details = {}
+        self.messages = self.messages[MAX_PIECE_CHARS:]
+        return msgspec.msgpack.encode(details) if details else b""
 
 
 class ObjectiveExecutor:
@@ -130,6 +161,8 @@ class ObjectiveExecutor:
         """Start, continue or stop a trial. Raises WorkFailed, with the metrics so far, if the trial fails."""
         params: Mapping[str, Any] = work.params
         number = params["trial"]
+        if number == NO_TRIAL:
+            sleep(PAUSE_S)
         if work.kind == STOP_TRIAL or "config" in params:
             for stopped in (*params.get("stop", ()), number):
                 self._end(stopped, stop=True)
@@ -142,6 +175,7 @@ class ObjectiveExecutor:
             )
         if "prune" in params and isinstance(trial.process, FunctionProcess):
             trial.process.verdict = "prune"
+        trial.replies += params.get("replies", "")
         failure, ended = self._advance(
             trial, params["until"] or inf, params["wait_s"] or inf, params["timeout_s"] or inf
         )
@@ -152,8 +186,8 @@ class ObjectiveExecutor:
         metrics |= {f"{METRIC}{name}": value for name, value in trial.metrics.items()}
         metrics |= {f"{POINT}{step!r}": value for step, value in trial.points}
         metrics |= {PRUNED: 1.0} if trial.is_pruned else {}
-        metrics.report = msgspec.msgpack.encode(trial.details) if trial.details else b""
-        trial.points, trial.details, trial.saved = [], {}, ""
+        metrics.report = trial.take_details()
+        trial.points, trial.saved = [], ""
         if failure is not None:
             raise WorkFailed(failure, metrics)
         return outputs, metrics
@@ -181,7 +215,7 @@ class ObjectiveExecutor:
             journaled = [Report(*params["reported"])] if "reported" in params else []
             self._commands.add(command := CommandProcess(settings.command, settings.trials_folder, launch, journaled))
             return _Running(number, command)
-        environment, copy = _build_environment(params), ""
+        environment, copy = {**settings.variables, **_build_environment(params)}, ""
         try:
             if CHECKPOINT in work.inputs:
                 copy = mkdtemp(prefix="ripieno-checkpoint-")
@@ -251,7 +285,7 @@ class ObjectiveExecutor:
         """Run a trial until step `until`, its end, or for `wait_s`. Return its failure, and whether it has ended."""
         overdue_s = inf if self._in_process else trial.started_s + timeout_s
         deadline_s = min(monotonic() + wait_s, overdue_s)
-        while True:
+        while trial.pass_reply():
             message = trial.process.receive(min(deadline_s - monotonic(), LONGEST_WAIT_S))
             match message:
                 case Failed() | Failure():
@@ -267,6 +301,9 @@ class ObjectiveExecutor:
                 case Details(fields):
                     for name, additions in fields.items():
                         trial.details.setdefault(name, {}).update(additions)
+                case ToAdvisor(text, waits):
+                    trial.messages += f"{text}\n" if text else ""
+                    trial.awaits_reply = waits
                 case Report():
                     if outcome := self._take_report(trial, message, until):
                         return outcome
@@ -275,7 +312,8 @@ class ObjectiveExecutor:
                 reason = f"timeout: the trial did not end within {timeout_s:g} s; times.hard_deadline_s sets this limit"
                 return Failure(Cause.USER_ERROR, reason), True
             if monotonic() >= deadline_s:
-                return None, False
+                break
+        return None, False
 
     def _take_report(self, trial: _Running, report: Report, until: float) -> tuple[Failure | None, bool] | None:
         """Record a report. If it ends the work item, return as `_advance`."""

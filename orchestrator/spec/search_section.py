@@ -119,8 +119,12 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
         default=None,
         min_length=1,
         max_length=200,
-        description="class of the Optuna sampler that is pickled with the objective. `ripieno.search(objective, "
-        "study=…)` sets it",
+        description="class of the Optuna sampler of the study. `ripieno.search(objective, study=…)` sets it",
+    )
+    advisor: Literal["tune", "optuna"] | None = Field(
+        default=None,
+        description="library whose objects, in the script that starts the search, choose and stop the trials. "
+        "`ripieno.tune` and `ripieno.search(objective, study=…)` set it",
     )
     objectives: dict[str, Mode] = Field(
         default={},
@@ -349,7 +353,7 @@ class Search(TrainSection, ByMetric, VerbSection):  # type: ignore[misc, metacla
 
     @property
     def is_optuna(self) -> bool:
-        """True if `objective` takes an Optuna trial, with which it defines the space."""
+        """True if `objective` has no space: it takes an Optuna trial, or an advisor chooses its values."""
         return bool(self.objective) and not self.space
 
     @property

@@ -32,7 +32,12 @@ WORKER_MODULES = (
 """Modules that every worker imports."""
 
 SEARCH_WORKER_MODULE = "ripieno.orchestrator.workers.search_trial_worker"
-TUNE_MODULES = (SEARCH_WORKER_MODULE, "ripieno.orchestrator.workers.search_trial_process", "ray.tune")
+TUNE_MODULES = (
+    SEARCH_WORKER_MODULE,
+    "ripieno.orchestrator.workers.search_trial_process",
+    "ray.tune",
+    "ripieno.orchestrator.tune_adapter.trial_objective",
+)
 """Modules of a Tune script's workers and trials. Each trial's process would need two seconds to import them."""
 
 GANG_MODULES = ("ripieno.trainers.distributed.sharded_model_all_reduce",)

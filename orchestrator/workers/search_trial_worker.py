@@ -24,6 +24,7 @@ import numpy as np
 from safetensors.numpy import load, save
 
 from ripieno import behaviors
+from ripieno.cluster.launchers.node_grant import get_grant_channel
 from ripieno.cluster.peer_host_connections import accept_peers
 from ripieno.cluster.worker_connections import SessionCredentials, WorkerSession
 from ripieno.orchestrator.core.engine_interfaces import Values
@@ -31,6 +32,7 @@ from ripieno.orchestrator.core.event_and_action_types import Cause, Ref, Work
 from ripieno.orchestrator.external_programs.environment import CommandSettings, locate_checkpoints, prepare_node
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.search_objectives.command_process import run_for_first_host
+from ripieno.orchestrator.search_objectives.ray_in_trials import describe_connection
 from ripieno.orchestrator.search_objectives.trial_executor import ObjectiveExecutor, ObjectiveSettings
 from ripieno.orchestrator.search_objectives.wandb_agent import SweepSettings
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
@@ -50,6 +52,7 @@ PEER_ENTRY = "ripieno.orchestrator.workers.search_trial_worker:serve_peer"
 """Entry point for the other hosts of a worker, with the same argument."""
 
 POLL_S = 0.1
+REFUSE_RAY_TRAIN = {"RAY_TRAIN_CALLBACKS": "ripieno.orchestrator.search_objectives.ray_train_refusal.RefuseTrainer"}
 
 
 def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str, str] = {}) -> ObjectiveSettings:
@@ -65,12 +68,13 @@ def build_objective_settings(spec: Spec, started: Started, tracking: Mapping[str
         started.folder,
         str(files.path / "trials"),
         search.reuse_processes,
-        search.sampler if search.is_optuna else "",
+        search.sampler if search.is_optuna and not search.advisor else "",
         search.grace_s,
         search.prefetch,
         import_seed=spec.seed if behaviors.seeds_objective_import(spec.behavior) else None,
         separates_outputs=behaviors.separates_trial_outputs(spec.behavior),
         sweep=SweepSettings(search.metric, search.wandb.nested) if search.wandb else None,
+        variables=describe_connection() | (REFUSE_RAY_TRAIN if get_grant_channel() else {}),
     )
 
 
@@ -134,7 +138,8 @@ def make_debug_executor(spec: Spec, started: Started, values: Values) -> Execute
             if not error.failure.traceback:
                 raise
             executor.close()
-            raise WorkFailed(error.failure) from BdbQuit() if error.failure.message == "BdbQuit" else error
+            cause = BdbQuit() if error.failure.message == "BdbQuit" else error
+            raise WorkFailed(error.failure, error.metrics) from cause
 
     weakref.finalize(execute, executor.close)
     return execute

@@ -141,7 +141,7 @@ def test_the_cluster_is_taken_from_the_environment(addresses, monkeypatch):
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
     for given in (None, "local"):
         search(lambda config: config["x"], {"x": {"int": [0, 1]}}, mode="min", ray_address=given)
-    assert addresses == ["127.0.0.1:1", None]
+    assert addresses == ["127.0.0.1:1", "local"]
 
 
 @pytest.mark.parametrize("method", ["asha", "sobol", "tpe", "cma_es", "successive_halving", {"grid": {"values": 9}}])

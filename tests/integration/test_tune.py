@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import ray.tune
-from ray.tune import schedulers, search, stopper
+from ray.tune import schedulers, search
 
 import ripieno
 from ripieno import tune
@@ -20,8 +20,17 @@ from tests.support.ray_environment import make_ray_home
 
 
 @pytest.mark.soak
-def test_a_script_with_one_changed_line_has_the_trials_and_results_of_tune(tmp_path):
-    names = ["grid", "spaces", "with_optuna", "with_class", "median"]
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["grid", "spaces", "with_optuna", "with_class", "median"],
+        ["seeded_asha", "seeded_median", "with_ray"],
+        ["with_hyperopt"],
+    ],
+)
+def test_a_script_with_one_changed_line_has_the_trials_and_results_of_tune(tmp_path, names):
+    if "with_hyperopt" in names:
+        pytest.importorskip("hyperopt")
     found = {}
     for library in ("ray", "ripieno"):
         folder = tmp_path / library
@@ -74,19 +83,14 @@ def test_an_objective_of_search_may_use_the_functions_and_grids_of_tune():
         ripieno.search(objective, {**space, "x": tune.uniform(0, 1)}, **options)
 
 
-class Custom(schedulers.FIFOScheduler):
-    pass
-
-
 @pytest.mark.parametrize(
     ("options", "name"),
     [
-        ({"scheduler": Custom()}, "Custom"),
-        ({"scheduler": schedulers.ASHAScheduler(brackets=2)}, "brackets"),
+        ({"scheduler": schedulers.ResourceChangingScheduler()}, "ResourceChangingScheduler"),
         ({"scheduler": schedulers.ASHAScheduler(metric="other")}, "other"),
         ({"search_alg": search.Searcher()}, "Searcher"),
-        ({"stop": stopper.ExperimentPlateauStopper("loss")}, "ExperimentPlateauStopper"),
-        ({"callbacks": [ray.tune.Callback()]}, "callbacks"),
+        ({"callbacks": [print]}, "callbacks"),
+        ({"log_to_file": 3}, "log_to_file"),
         ({"resources_per_trial": {"custom_resources": {"disk": 1}}}, "disk"),
         ({"resources_per_trial": lambda config: {"cpu": 1}}, "resources"),
         ({"export_formats": ["model"]}, "export_formats"),

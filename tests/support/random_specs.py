@@ -221,7 +221,7 @@ NOT_VARIED = {
     *("sparse", "watch"),  # see tests/integration/test_step_hooks.py
     *("objective", "command", "trial_resources"),  # without a task
     *("reuse_processes", "argument_style", "processes", "grace_s", "wandb"),  # likewise
-    *("extends", "inherited_trials", "optuna_sampler"),  # see tests/integration/test_search_api.py
+    *("extends", "inherited_trials", "optuna_sampler", "advisor"),  # see tests/integration/test_search_api.py
     *("weighting", "client_state", "target"),  # see tests/integration/test_federated_experiments.py
     "balance",  # needs leases; see tests/simulation/test_balanced_tasks.py
     "callbacks",  # see tests/integration/test_user_logging.py

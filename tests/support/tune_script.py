@@ -7,9 +7,11 @@ from pathlib import Path
 
 import numpy as np
 import optuna
+import ray
 from ray import tune
 from ray.tune.schedulers import ASHAScheduler, HyperBandScheduler, MedianStoppingRule, PopulationBasedTraining
 from ray.tune.search import BasicVariantGenerator, ConcurrencyLimiter
+from ray.tune.search.hyperopt import HyperOptSearch
 from ray.tune.search.optuna import OptunaSearch
 
 STORAGE = str(Path("storage").absolute())
@@ -98,6 +100,40 @@ def asha():
 
 def median():
     return schedule(MedianStoppingRule("training_iteration", grace_period=3, min_samples_required=2))
+
+
+def cross(config):
+    for step in range(1, 13):
+        tune.report({"loss": config["lr"] + config["speed"] / step})
+
+
+def search_crossing_curves(**settings):
+    np.random.seed(0)
+    space = {"lr": tune.uniform(0, 1), "speed": tune.loguniform(0.1, 5)}
+    return fit(cross, space, num_samples=16, max_concurrent_trials=1, **settings)
+
+
+def seeded_asha():
+    return search_crossing_curves(scheduler=ASHAScheduler(max_t=10, reduction_factor=2, brackets=2))
+
+
+def seeded_median():
+    return search_crossing_curves(scheduler=MedianStoppingRule("training_iteration", grace_period=2))
+
+
+def with_hyperopt():
+    searcher = HyperOptSearch(n_initial_points=4, random_state_seed=1)
+    return search_crossing_curves(search_alg=searcher, scheduler=ASHAScheduler(max_t=10))
+
+
+def with_ray():
+    def add(config, reference):
+        return {"loss": config["lr"] + ray.get(reference) + ray.get(captured), "step": ray.cluster_resources()["mark"]}
+
+    ray.shutdown()
+    ray.init(num_cpus=1, resources={"mark": 7}, include_dashboard=False)
+    captured = ray.put(10)
+    return fit(tune.with_parameters(add, reference=ray.put(100)), {"lr": tune.grid_search([1, 2])})
 
 
 def hyperband():

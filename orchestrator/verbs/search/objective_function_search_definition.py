@@ -14,6 +14,8 @@ from ripieno.orchestrator.core.event_and_action_types import GIVEN, Ref
 from ripieno.orchestrator.core.objective_function_trial_requests import PICKLE
 from ripieno.orchestrator.quorum import First
 from ripieno.orchestrator.result_files.result_writer_interface import Pairs
+from ripieno.orchestrator.search_objectives.advisor_handover import ADVISOR, current_handover
+from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
 from ripieno.orchestrator.search_objectives.wandb_agent import get_mode
 from ripieno.orchestrator.searching.full_budget_searcher import FullBudgetSearcher
 from ripieno.orchestrator.searching.pruners import HalvingPruner, MedianPruner, Pruner
@@ -37,6 +39,7 @@ from ripieno.orchestrator.verbs.search.objective_function_search_results import 
 )
 from ripieno.orchestrator.verbs.search.objective_validation import check_objective_search, validate_objective_search
 from ripieno.orchestrator.verbs.search.results.ended_trials import watch_trials
+from ripieno.orchestrator.verbs.search.strategy.advised_search import AdvisedTrials
 from ripieno.orchestrator.verbs.search.strategy.objective_function_search import (
     ObjectiveTrials,
 )
@@ -71,6 +74,8 @@ def _build_strategy(spec: Spec) -> ObjectiveTrials:
         target=search.wandb.target if search.wandb else None,
         **build_limits(spec),
     )
+    if search.advisor:
+        return AdvisedTrials(settings, is_optuna=search.advisor == "optuna")
     pruner, first = _build_pruner(search), len(settings.earlier)
     if search.is_optuna:
         options = search.method.options.model_dump(include={"startup", "candidates", "population"})
@@ -121,7 +126,10 @@ def _read_pickle(spec: Spec) -> Mapping[str, bytes]:
     search = get_search_section(spec)
     if not search.pickled:
         return {}
-    return {PICKLE: Path(str(search.objective)).read_bytes()}
+    inputs = {PICKLE: Path(str(search.objective)).read_bytes()}
+    if search.advisor and (handover := current_handover.get()):
+        inputs[ADVISOR] = dump_bytes(handover.advisor)
+    return inputs
 
 
 def _get_goal(spec: Spec) -> Goal:
@@ -138,7 +146,7 @@ def _describe(spec: Spec) -> Pairs:
     return [
         ("command", command) if command else ("objective", format_task(spec.model_dump())),
         ("workers", f"{search.workers}"),
-        ("search", f"{search.optuna_sampler or search.method}, {describe_trial_count(spec, steps)}"),
+        ("search", f"{search.optuna_sampler or search.advisor or search.method}, {describe_trial_count(spec, steps)}"),
         ("chosen by", criterion if search.has_metric else "nothing, because the sweep has no metric"),
         *describe_space(search),
         *_describe_sweep(spec),

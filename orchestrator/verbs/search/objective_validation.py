@@ -15,6 +15,7 @@ from ripieno import behaviors
 from ripieno.cluster.runtime_environment import build_search_path
 from ripieno.orchestrator.external_programs.arguments import READS_ARGUMENTS
 from ripieno.orchestrator.external_programs.placeholders import BUILT_IN, PLACEHOLDER, find_script, list_placed_names
+from ripieno.orchestrator.search_objectives.advisor_handover import current_handover
 from ripieno.orchestrator.search_objectives.function_process import FunctionProcess, LoadFailed
 from ripieno.orchestrator.search_objectives.objective_loading import FunctionSource
 from ripieno.orchestrator.searching.search_space import Float, Space
@@ -51,7 +52,7 @@ SEARCH_KEYS = frozenset((
     "objective", "command", "space", "constraints", "method", "metric", "mode", "objectives", "trials", "epochs",
     "budget_s", "budget_steps", "budget_gpu_s", "patience", "max_failed_trials", "start_from", "known", "keep",
     "workers", "min_workers", "prefetch", "trial_resources", "extends", "enqueue", "inherited_trials",
-    "reuse_processes", "fail_early", "optuna_sampler", *COMMAND_KEYS,
+    "reuse_processes", "fail_early", "optuna_sampler", "advisor", *COMMAND_KEYS,
 ))
 # fmt: on
 """The keys that apply without a Task. All others must keep their defaults."""
@@ -63,8 +64,6 @@ NEED_SPACE = {
     "known": "Use search.enqueue",
     "start_from": "Use search.extends",
 }
-TUNE_PACKAGE = b"ripieno.orchestrator.ray_tune"
-PICKLE_HEAD_BYTES = 1000
 IMPORT_PATH = re.compile(r"\w+(\.\w+)*:\w+")
 
 
@@ -227,6 +226,8 @@ def check_objective_search(spec: Spec) -> Iterator[Violation]:
     if not faults and search.command and behaviors.formats_command_arguments(spec.behavior):
         warn_of_changed_placeholders(search.command, space)
     yield from check_earlier_search(spec, search)
+    if search.advisor and current_handover.get() is None:
+        yield reject(("search", "advisor"), "needs the objects of a script. Call ripieno.search or ripieno.tune there.")
     if any(_validate_target(search, space)) or spec.environment.image:  # this process is outside the image
         return
     if search.command:
@@ -234,11 +235,9 @@ def check_objective_search(spec: Spec) -> Iterator[Violation]:
         if not PLACEHOLDER.search(program) and shutil.which(program, os.X_OK, build_search_path()) is None:
             fix = f"Start it as [python, {program}]" if program.endswith(".py") else "List each argument separately"
             yield reject(COMMAND, f"starts with {program!r}, which is not an executable program. {fix}.")
-    elif search.objective:
+    elif search.objective and search.advisor != "tune":  # as in Ray Tune, a trainable is first loaded by a trial
         try:
             pickled = Path(search.objective).read_bytes() if search.pickled else b""
-            if TUNE_PACKAGE in pickled[:PICKLE_HEAD_BYTES]:  # as in Ray Tune, a trainable is first loaded by a trial
-                return
             FunctionProcess(
                 FunctionSource(search.objective, pickled, sampler=search.sampler if search.is_optuna else ""), {}
             ).close()

@@ -92,6 +92,8 @@ def validate_sampling(spec: Spec) -> Iterator[Violation]:
     if search.optuna_sampler and not (search.is_optuna and search.pickled):
         why = "is set by ripieno.search(objective, study=…), and needs an objective without a space. Use search.method."
         yield reject(("search", "optuna_sampler"), why)
+    if search.advisor and not (search.is_optuna and search.pickled):
+        yield reject(("search", "advisor"), "is set by ripieno.tune and ripieno.search(objective, study=…). Remove it.")
     if search.target is not None and not (spec.federate and search.method.name == "grid"):
         why = "applies only to the table of a grid search over a federation. Remove it."
         yield reject(("search", "target"), why, ("search", "method"))

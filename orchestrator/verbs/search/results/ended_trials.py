@@ -17,7 +17,7 @@ BACKLOG_LIMIT = 100
 class EndedTrials:
     """A `ChildSource` of the trials that have ended. One that is continued is listed again when it ends again.
 
-    Under PBT, trials are listed only at the end, because their configurations change and MLflow's parameters cannot.
+    A paused trial is not listed, because its configuration may change and MLflow's parameters cannot.
     Cost: O(running trials) per call of `list_ended`.
     """
 
@@ -30,11 +30,11 @@ class EndedTrials:
 
     def list_ended(self, *, is_over: bool) -> list[int]:
         state = self._strategy.progress
-        if self._strategy.settings.needs_checkpoints and not is_over:
-            return []
         numbers = {*self._running, *range(self._seen, len(state.trials))}
         self._seen = len(state.trials)
         self._running = {n for n in (*numbers, *state.active) if not self._has_ended(n)}
+        if not is_over:
+            self._running.update(filter(self._strategy.is_paused, numbers))
         return sorted(numbers - self._running)
 
     def describe(self, number: int) -> ChildRun | None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf, isfinite, nan
-from sys import intern
 from typing import Any
 
 import msgspec
@@ -76,6 +75,7 @@ class ObjectiveTrials(Strategy):
 
     def __init__(self, settings: ObjectiveSearchSettings, searcher: Searcher, pruner: Pruner | None = None) -> None:
         self.settings, self.searcher, self._pruner = settings, searcher, pruner
+        self._is_optuna = isinstance(searcher, OptunaStudy)  # its objective may report another metric than it returns
         self._state = State(dict(enumerate(settings.earlier)), front=find_front(settings.earlier, settings.objectives))
         self._state.best = next(iter(self.list_best(1)), -1)
         for trial in settings.earlier:
@@ -190,9 +190,12 @@ class ObjectiveTrials(Strategy):
     def list_best(self, count: int, among: Iterable[int] | None = None) -> list[int]:
         """Return the numbers of the best trials that have ended, best first. Cost: O(trials)."""
         trials = self._state.trials if among is None else {number: self._state.trials[number] for number in among}
-        is_optuna = isinstance(self.searcher, OptunaStudy)  # its objective may report another metric than it returns
-        finished_first = is_optuna or not behaviors.ranks_stopped_trials_with_finished(self.settings.behavior)
+        finished_first = self._is_optuna or not behaviors.ranks_stopped_trials_with_finished(self.settings.behavior)
         return rank_trials(trials, count, self.settings.mode, finished_first=finished_first)
+
+    def is_paused(self, number: int) -> bool:
+        """Return True if a trial that has ended may continue with another configuration."""
+        return self.settings.needs_checkpoints
 
     def _rank(self, number: int) -> tuple[float, float, int]:
         return *get_rank_key(self._state.trials[number]), number
@@ -343,7 +346,7 @@ class ObjectiveTrials(Strategy):
         if failure is not None or result.metrics[ENDED]:
             self._release(number)
             self._end_trial(number, active, Status.STOPPED if PRUNED in result.metrics else Status.DONE, failure, value)
-        elif self._should_continue(trial, active, value, has_saved=CHECKPOINT in result.outputs):
+        elif self._should_continue(number, value, has_saved=CHECKPOINT in result.outputs):
             state.continuing.append(number)
             self._warn_of_silence(number, active)
         else:
@@ -387,20 +390,14 @@ class ObjectiveTrials(Strategy):
         return value
 
     def _record_details(self, number: int, details: TrialDetails) -> None:
-        trial = self._state.trials[number]
-        trial.config = details.chosen or trial.config | details.config
-        trial.distributions |= {name: intern(text) for name, text in details.distributions.items()}
-        trial.attributes |= details.attributes
-        trial.optuna = details.optuna.get("record", trial.optuna)
-        if "violated" in details.optuna:
-            trial.is_infeasible = True
-            trial.cause = f"violates the constraint {details.optuna['violated']}"
+        self._state.trials[number].add_details(details)
         self._state.active[number].is_ending |= "last" in details.requests
         if isinstance(self.searcher, OptunaStudy):
             self.searcher.record_details(number, details)
 
-    def _should_continue(self, trial: Trial, active: ActiveTrial, value: float | None, *, has_saved: bool) -> bool:
+    def _should_continue(self, number: int, value: float | None, *, has_saved: bool) -> bool:
         state = self._state
+        trial, active = state.trials[number], state.active[number]
         if value is None or active.is_ending:
             return True
         may_pause = not self.settings.needs_checkpoints or (has_saved and trial.epochs < self.settings.max_step)

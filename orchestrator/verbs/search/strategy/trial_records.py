@@ -8,11 +8,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from heapq import nsmallest
 from math import isfinite
+from sys import intern
 
 from msgspec import Struct
 
 from ripieno.orchestrator.core.event_and_action_types import NONE, Json, Ref, WorkResult
-from ripieno.orchestrator.core.objective_function_trial_requests import SECONDS
+from ripieno.orchestrator.core.objective_function_trial_requests import SECONDS, TrialDetails
 from ripieno.orchestrator.searching.searcher_interface import Checkpoint, Segment
 from ripieno.orchestrator.searching.trial_score import WORST, Mode, Scores, add_to_front, compute_pareto_front, to_score
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import TrainingSegment, get_numeric_param
@@ -76,6 +77,16 @@ class Trial(Struct, omit_defaults=True):
     is_infeasible: bool = False
     continued_at: tuple[float, float] | None = None
     tested: list[float | None] = []
+
+    def add_details(self, details: TrialDetails) -> None:
+        """Record what the objective or an advisor has chosen for this trial."""
+        self.config = details.chosen or self.config | details.config
+        self.distributions |= {name: intern(text) for name, text in details.distributions.items()}
+        self.attributes |= details.attributes
+        self.optuna = details.optuna.get("record", self.optuna)
+        if "violated" in details.optuna:
+            self.is_infeasible = True
+            self.cause = f"violates the constraint {details.optuna['violated']}"
 
     def note_continuation(self) -> None:
         """Remember the score so far, if there is one, before a new attempt can replace it."""

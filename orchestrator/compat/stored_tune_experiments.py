@@ -1,0 +1,34 @@
+"""The Tune experiments of release 0.3.0, whose searcher and scheduler were translated to a search method."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from ripieno.orchestrator.ray_tune.result_analysis import SearchAnalysis
+from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
+from ripieno.orchestrator.storage.run_folder import RunFolder
+
+EXPERIMENT_FILE = "ripieno_tuner.pkl"
+
+
+def is_stored(experiment: Path) -> bool:
+    return (experiment / EXPERIMENT_FILE).is_file()
+
+
+def analyze(folder: Path, rows: Sequence[Mapping[str, Any]]) -> SearchAnalysis:
+    """Return the analysis of a finished run, given the rows of its trial table."""
+    return SearchAnalysis(pickle.loads((folder.parent / EXPERIMENT_FILE).read_bytes()), RunFolder(folder), rows)
+
+
+def replace_trainable(trainable: Any, stored: bytes) -> bytes:
+    """Return a pickled objective with another trainable, if one is given."""
+    if trainable is None:
+        return stored
+    whole = pickle.loads(stored)
+    objective = getattr(whole, "func", whole)  # with OptunaSearch, it is wrapped
+    objective.experiment = replace(objective.experiment, trainable=trainable)
+    return dump_bytes(whole)

@@ -1,0 +1,150 @@
+"""A `param_space` as searchers see it, and Tune's grid and random search over it."""
+
+from __future__ import annotations
+
+import warnings
+from collections import deque
+from collections.abc import Callable, Mapping
+from copy import copy
+from math import prod
+from typing import Any
+
+import numpy as np
+from ray.tune.search import Searcher
+from ray.tune.search.sample import Categorical, Domain, Function
+from ray.tune.search.variant_generator import assign_value, generate_variants, parse_spec_vars
+
+LONGEST_LIST = 1000  # a longer constant is data, which is not copied for each trial
+
+Values = dict[tuple[Any, ...], Any]
+"""The values that were chosen for a trial, by their paths in its configuration."""
+
+
+class ParamSpace:
+    """As in Tune, searchers get placeholders for Python objects and `sample_from` functions.
+
+    Attributes:
+        encoded: The space with placeholders.
+        objects: The original of each placeholder.
+    """
+
+    def __init__(self, space: Mapping[str, Any]) -> None:
+        self.objects: dict[str, Any] = {}
+        self.encoded = self._encode(space)
+
+    def replace_objects(self, given: ParamSpace) -> None:
+        """Take the objects of an otherwise equal space."""
+        if given.objects.keys() != self.objects.keys() or _describe(given.encoded) != _describe(self.encoded):
+            warnings.warn("param_space differs from the original one, with which the search continues", stacklevel=5)
+        if given.objects.keys() == self.objects.keys():
+            self.objects = given.objects
+
+    def resolve(self, config: Mapping[str, Any], values: Values) -> tuple[dict[str, Any], Values]:
+        """Replace the placeholders in a configuration and its chosen values, and call its `sample_from` functions."""
+        spec = {"config": self._decode(config)}
+        values = self._decode(values)
+        if any(isinstance(item, Function) for item in self.objects.values()):
+            (drawn, _), *others = generate_variants(spec)
+            if others:
+                raise ValueError("a sample_from function returned a grid_search. Put the grid into param_space itself")
+            for path in sorted(drawn, key=len):
+                assign_value(spec, path, drawn[path])
+                values[path[1:]] = drawn[path]
+        return spec["config"], values
+
+    def _encode(self, value: Any) -> Any:
+        if isinstance(value, dict) and value.keys() == {"grid_search"}:
+            return {"grid_search": [*map(self._encode, value["grid_search"])]}
+        if isinstance(value, Categorical):
+            value = copy(value)
+            value.categories = [*map(self._encode, value.categories)]
+            return value
+        if isinstance(value, Function):
+            value = Function(_pass_config(value))
+        elif value is None or isinstance(value, int | float | str | np.generic | Domain):
+            return value
+        elif isinstance(value, dict) or (type(value) in (list, tuple) and not _is_data(value)):
+            return _map_items(value, self._encode)
+        placeholder = f"<{getattr(value, '__name__', type(value).__name__)} #{len(self.objects)}>"
+        self.objects[placeholder] = value
+        return placeholder
+
+    def _decode(self, value: Any) -> Any:
+        if isinstance(value, dict) or type(value) in (list, tuple):
+            return _map_items(value, self._decode)
+        return self.objects.get(value, value) if isinstance(value, str) else value
+
+
+def _describe(value: Any) -> Any:
+    if isinstance(value, dict) or type(value) in (list, tuple):
+        return _map_items(value, _describe)
+    return value.domain_str if isinstance(value, Domain) else value
+
+
+def _pass_config(function: Any) -> Callable[[Any], Any]:
+    return lambda spec: function.sample(config=spec.config)
+
+
+def _is_data(items: Any) -> bool:
+    return len(items) > LONGEST_LIST and not any(parse_spec_vars({"items": items})[1:])
+
+
+def _map_items(container: Any, convert: Callable[[Any], Any]) -> Any:
+    if not isinstance(container, dict):
+        return type(container)(map(convert, container))
+    converted = copy(container)
+    for key, value in container.items():
+        converted[key] = convert(value)
+    return converted
+
+
+class VariantSearcher(Searcher):  # type: ignore[misc]
+    """The settings of a `BasicVariantGenerator` as a searcher. That class itself needs Tune's controller.
+
+    Attributes:
+        total: The number of trials, unless grids are nested in choices.
+        values: The chosen values of the last suggestion.
+    """
+
+    def __init__(self, generator: Any, space: Mapping[str, Any], samples: int) -> None:
+        super().__init__()
+        self._space = space
+        self._points = deque(generator._points_to_evaluate)
+        self._samples = max(0, samples - len(self._points))
+        self._options = {
+            "constant_grid_search": generator._constant_grid_search,
+            "random_state": generator._random_state._rng,
+        }
+        self._variants: deque[Any] = deque()
+        self.values: Values = {}
+        given = sum(_count_grid(_fix_values(space, point)) for point in self._points)
+        self.total = given + self._samples * _count_grid(space)
+
+    def suggest(self, trial_id: str) -> Any:
+        if not self._variants and (self._points or self._samples):
+            self._samples -= not self._points
+            point = self._points.popleft() if self._points else {}
+            fixed = dict(parse_spec_vars({"config": point})[0])
+            variants = generate_variants({"config": _fix_values(self._space, point)}, **self._options)
+            self._variants.extend((fixed | values, spec["config"]) for values, spec in variants)
+        if not self._variants:
+            return Searcher.FINISHED
+        values, config = self._variants.popleft()
+        is_whole = ("config",) in values  # a grid of whole configurations
+        self.values = dict(parse_spec_vars(config)[0]) if is_whole else {path[1:]: v for path, v in values.items()}
+        return config
+
+    def on_trial_complete(self, trial_id: str, result: Any = None, error: bool = False) -> None:
+        return
+
+
+def _count_grid(space: Mapping[str, Any]) -> int:
+    return prod(len(grid.categories) for _, grid in parse_spec_vars({"config": space})[2])
+
+
+def _fix_values(space: Mapping[str, Any], point: Mapping[str, Any]) -> Mapping[str, Any]:
+    def fix(range_: Any, value: Any) -> Any:
+        is_nested = isinstance(range_, dict) and isinstance(value, dict) and "grid_search" not in range_
+        return _fix_values(range_, value) if is_nested else value
+
+    return {**space, **{key: fix(space.get(key), value) for key, value in point.items()}} if point else space

@@ -1,0 +1,341 @@
+"""The advisor of a Tune experiment. It connects the processes of a run's trials to the `TrialLifecycle`."""
+
+from __future__ import annotations
+
+import io
+import random
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from shutil import rmtree
+from typing import Any
+from zipfile import ZipFile
+
+import numpy as np
+from ray.tune.callback import CallbackList
+from ray.tune.result import SHOULD_CHECKPOINT
+from ray.tune.schedulers import PopulationBasedTraining, PopulationBasedTrainingReplay, TrialScheduler
+from ray.tune.utils import unflattened_lookup
+
+from ripieno.cluster.zip_archives import extract_files
+from ripieno.orchestrator.core.objective_function_trial_requests import TrialDetails
+from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.search_objectives.objective_pickling import dump_text, load_text
+from ripieno.orchestrator.search_objectives.python_values import to_json_value
+from ripieno.orchestrator.searching.advisor_interface import Advice, AdvisedRun, Request
+from ripieno.orchestrator.tune_adapter.messages import CONTINUE, END, SAVE, Raised, Reported, Saved, Start
+from ripieno.orchestrator.tune_adapter.trial_lifecycle import TrialLifecycle
+from ripieno.orchestrator.tune_adapter.tune_trial import StoredCheckpoint, TuneTrial
+from ripieno.orchestrator.tune_adapter.tuner_settings import Experiment
+
+MAX_IDLE_S = 600.0  # as in Tune, for a searcher that has no suggestion
+
+
+@dataclass
+class _Attempt:
+    """A trial's process. While a class saves, its `result` or the scheduler's `decision` waits here."""
+
+    result: dict[str, Any] | None = None
+    decision: str = ""
+    reply: str = ""
+
+
+@dataclass
+class _RunState:
+    numbered: list[TuneTrial] = field(default_factory=list)
+    attempts: dict[int | None, _Attempt] = field(default_factory=dict)
+    held: set[str] = field(default_factory=set)  # references of checkpoints
+
+
+class TuneAdvisor:
+    """An `Advisor`. After a crash, it repeats the calls since its last snapshot with their journaled answers.
+
+    Attributes:
+        random_state: Python's generator as the user's objects see it, because Ray draws from the global one.
+    """
+
+    def __init__(self, experiment: Experiment, lifecycle: TrialLifecycle) -> None:
+        self.experiment = experiment
+        self.lifecycle = lifecycle
+        self.random_state = random.getstate()
+        self._numpy_state = np.random.get_state()
+        self._state = _RunState()
+        self._first_state = ""  # if this run continues another
+        self._run_name = ""
+        self._run: AdvisedRun | None = None
+        self._busy_s = 0.0
+
+    @property
+    def failure(self) -> tuple[str, BaseException] | None:
+        return self.lifecycle.user.failure
+
+    @failure.setter
+    def failure(self, failure: tuple[str, BaseException] | None) -> None:
+        self.lifecycle.user.failure = failure
+
+    def restore(self, folder: str, saved: str, missed: Sequence[tuple[Request, Advice]]) -> None:
+        lifecycle = self.lifecycle
+        lifecycle.root, _, self._run_name = folder.rpartition("/")
+        if saved := saved or self._first_state:
+            state = load_text(saved, lifecycle.space.objects)
+            lifecycle.trials, self._state, self.random_state, self._numpy_state, objects = state
+            lifecycle.user.load(objects, self._list_shared())
+        for trial in lifecycle.trials.all:
+            trial.move(lifecycle.root)
+        numpy_state = np.random.get_state()
+        np.random.set_state(self._numpy_state)
+        for request, advice in missed:
+            lifecycle.user.recorded = load_text(advice.notes, lifecycle.space.objects) if advice.notes else {}
+            self.answer(request)
+            if request.kind == "start":  # a scheduler may have drawn other mutations this time
+                self._state.numbered[request.trial].config = load_text(advice.reply, lifecycle.space.objects).config
+        lifecycle.user.recorded = None
+        self._numpy_state = np.random.get_state()
+        np.random.set_state(numpy_state)
+
+    def open(self, run: AdvisedRun) -> None:
+        user = self.lifecycle.user
+        if user.unsaved and self.lifecycle.trials.all:
+            raise BadInput(f"the search cannot continue, because {user.unsaved}. Read its trials with get_results().")
+        self._run = run
+        self._busy_s = time.monotonic()
+        np.random.set_state(self._numpy_state)
+        total = self.lifecycle.plan.total
+        user.call(CallbackList(user.callbacks).setup, **self.experiment.public_spec, total_num_samples=total)
+        for trial in self.lifecycle.trials.live:
+            if trial.relative_logdir:  # loggers must know a trial before they are told of its end
+                trial.init_local_path()
+                self.lifecycle.notify("on_trial_start", trial=trial)
+
+    def save(self) -> str:
+        lifecycle = self.lifecycle
+        numpy_state = np.random.get_state() if self._run else self._numpy_state
+        objects = lifecycle.user.save(self._list_shared())
+        state = lifecycle.trials, self._state, self.random_state, numpy_state, objects
+        return dump_text(state, lifecycle.space.objects)
+
+    def close(self, *, is_finished: bool) -> None:
+        if is_finished:
+            self.lifecycle.stop_all()
+        self.lifecycle.user.notify("on_experiment_end", trials=self.lifecycle.trials.all)
+        self._run = None
+
+    def repeat_failed(self, successor: TuneAdvisor, *, from_checkpoints: bool) -> None:
+        """Give an unused advisor this one's state for a new run, in which the failed trials run again."""
+        for trial in self.lifecycle.trials.all:
+            trial.number = None
+            if trial.status == trial.RUNNING:
+                self.lifecycle._set_trial_status(trial, trial.PENDING)
+            elif trial.status == trial.ERROR:
+                trial.run_metadata.num_failures = 0
+                if not from_checkpoints:
+                    trial.run_metadata = TuneTrial(stub=True, **self._list_checkpoint_options()).run_metadata
+                    trial.relative_logdir = None
+                self.lifecycle.queue_trial(trial)
+        self._state = _RunState()
+        successor._first_state = self.save()
+
+    def answer(self, request: Request) -> Advice:
+        lifecycle, user = self.lifecycle, self.lifecycle.user
+        user.answers = {}
+        handle = {"ask": self._choose, "start": self._start, "tell": self._receive, "end": self._end}[request.kind]
+        with self._use_own_generator():
+            lifecycle.notify("on_step_begin")
+            advice = handle(request)
+            if user.recall("stop_all", bool(user.call(user.stopper.stop_all))):
+                lifecycle.stop_all()
+            if not request.is_over:
+                lifecycle.add_trials()
+            lifecycle.trials.iteration += 1
+            lifecycle.notify("on_step_end")
+        answers = {kind: values for kind, values in user.answers.items() if any(values)}
+        advice.notes = dump_text(answers, lifecycle.space.objects) if answers else ""
+        advice.released = self._release_checkpoints()
+        advice.demand = self._count_demand()
+        return advice
+
+    def _choose(self, request: Request) -> Advice:
+        lifecycle, state = self.lifecycle, self._state
+        lifecycle.add_trials()
+        ready = (trial.trial_id for trial in lifecycle.list_candidates() if trial.number not in state.attempts)
+        if (trial_id := lifecycle.user.recall("choose", None if self.failure else next(ready, None))) is None:
+            if self._run and not state.attempts and time.monotonic() - self._busy_s > MAX_IDLE_S:
+                self.failure = "waiting for the searcher and scheduler", TimeoutError(f"no trial for {MAX_IDLE_S:g} s")
+            return Advice()
+        trial = lifecycle.trials.all[int(trial_id)]
+        if trial.number is None:
+            trial.number = request.trial
+            state.numbered.append(trial)
+        trial.relative_logdir = trial.relative_logdir or self._name_folder(trial)
+        trial.raised = None
+        state.attempts[trial.number] = _Attempt()
+        lifecycle.start_trial(trial)
+        return Advice(trial=trial.number)
+
+    def _name_folder(self, trial: TuneTrial) -> str:
+        if not (name := trial.custom_dirname):
+            return f"{self._run_name}/trials/{trial.number}"
+        is_taken = self.lifecycle.user.recall("is_taken", Path(trial.root, name).exists())
+        return f"{name}_{self._run_name}_{trial.trial_id}" if is_taken else str(name)
+
+    def _start(self, request: Request) -> Advice:
+        trial = self._state.numbered[request.trial]
+        self._apply_decision(trial, self._state.attempts[request.trial], None)  # of an attempt that was lost
+        is_over = trial.status != trial.RUNNING  # its worker was lost just before its end
+        self._state.attempts[request.trial] = _Attempt(reply=END if is_over else "")
+        checkpoint = trial.checkpoint
+        result = trial.last_result if is_over else trial.latest_checkpoint_result.metrics if checkpoint else {}
+        start = Start(
+            trial_id=trial.trial_id,
+            name=str(trial),
+            config=trial.config,
+            folder=trial.path,
+            checkpoint=checkpoint.path if checkpoint else "",
+            metrics={name: value for name, value in result.items() if name != "config"},
+            checkpoints=trial.saves,
+            awaits_replies=self.experiment.awaits_replies,
+            is_over=is_over,
+        )
+        return Advice(
+            reply=dump_text(start, self.lifecycle.space.objects),
+            checkpoint=self._get_ref(checkpoint),
+            details=TrialDetails(chosen=_label_values(trial)),
+        )
+
+    def _receive(self, request: Request) -> Advice:
+        trial, attempt = self._state.numbered[request.trial], self._state.attempts[request.trial]
+        advice = Advice()
+        for message in map(load_text, request.messages):
+            if isinstance(message, Raised):
+                trial.raised = message
+            elif attempt.reply == END:  # it has caught the exception that should end it
+                return Advice(status="stopped")
+            elif isinstance(message, Saved):
+                advice.reply = attempt.reply = self._handle_checkpoint(trial, attempt, message, request)
+            elif message.awaits_reply:
+                advice.reply = attempt.reply = self._handle_result(trial, attempt, message, request)
+            else:
+                self._handle_result(trial, attempt, message, request._replace(is_over=False))
+        advice.is_ending = attempt.reply in (SAVE, END)
+        advice.checkpoint = request.checkpoint if request.checkpoint in self._state.held else ""
+        if trial.status != trial.RUNNING and not advice.is_ending:
+            advice.status = "stopped"
+        return advice
+
+    def _handle_result(self, trial: TuneTrial, attempt: _Attempt, reported: Reported, request: Request) -> str:
+        result, saved, _ = reported
+        if trial.status != trial.RUNNING:
+            return END
+        can_save = self.experiment.saves_on_request and not saved
+        if can_save and _may_copy_checkpoint(self.lifecycle.user.scheduler, trial, result):
+            attempt.result = result
+            return SAVE
+        checkpoint = self._add_checkpoint(trial, saved, result, request) if saved else None
+        attempt.decision = self.lifecycle.judge_result(trial, result, checkpoint, is_over=request.is_over)
+        if attempt.decision == TrialScheduler.PAUSE:
+            self.lifecycle.pause_trial(trial)
+        if can_save and (trial.status == trial.PAUSED or trial.should_checkpoint() or result.get(SHOULD_CHECKPOINT)):
+            return SAVE
+        return self._apply_decision(trial, attempt, checkpoint)
+
+    def _handle_checkpoint(self, trial: TuneTrial, attempt: _Attempt, saved: Saved, request: Request) -> str:
+        result, attempt.result = attempt.result, None
+        if result is not None:
+            return self._handle_result(trial, attempt, Reported(result, saved, awaits_reply=True), request)
+        return self._apply_decision(trial, attempt, self._add_checkpoint(trial, saved, trial.last_result, request))
+
+    def _apply_decision(self, trial: TuneTrial, attempt: _Attempt, checkpoint: Any) -> str:
+        if checkpoint:
+            self.lifecycle.notify("on_checkpoint", trial=trial, checkpoint=checkpoint)
+            self.lifecycle.notify("on_trial_save", trial=trial)
+        if attempt.decision == TrialScheduler.STOP:
+            self.lifecycle.stop_trial(trial)
+        return CONTINUE if trial.status == trial.RUNNING else END
+
+    def _add_checkpoint(self, trial: TuneTrial, saved: Saved, result: dict[str, Any], request: Request) -> Any:
+        folder = Path(trial.path, saved.name)
+        if self._run and not saved.is_written:
+            rmtree(folder, ignore_errors=True)
+            folder.mkdir(parents=True)
+            extract_files(ZipFile(io.BytesIO(self._run.read(request.checkpoint))), folder)
+        checkpoint = StoredCheckpoint.from_directory(folder)
+        checkpoint.run = self._run_name
+        checkpoint.ref = request.checkpoint
+        self._state.held.add(request.checkpoint)
+        result["checkpoint_dir_name"] = saved.name
+        trial.add_checkpoint(checkpoint, result)
+        return checkpoint
+
+    def _end(self, request: Request) -> Advice:
+        trial = self._state.numbered[request.trial]
+        was_saving = self._state.attempts.pop(request.trial).reply == SAVE and not trial.is_finished()
+        self._busy_s = time.monotonic()
+        if (trial.status == trial.RUNNING or was_saving) and request.status == "failed":
+            trial.raised = trial.raised or Raised(b"", request.cause)
+            trial.init_local_path()
+            trial.handle_error(RuntimeError(trial.raised.traceback))
+            self.lifecycle.fail_trial(trial)
+        elif trial.status == trial.RUNNING:
+            self.lifecycle.complete_trial(trial)
+        trial.last_result.setdefault("config", trial.config)
+        return Advice(status="paused" if not trial.is_finished() else "stopped" if trial.is_stopped_early else "")
+
+    def _count_demand(self) -> int:
+        trials, plan = self.lifecycle.trials, self.lifecycle.plan
+        future = 0 if trials.is_complete else max(1, plan.total - len(trials.all))
+        return len(trials.live) + future
+
+    def _release_checkpoints(self) -> list[str]:
+        """Return the references of the checkpoints from which no trial can start any more."""
+        if not self._state.held:
+            return []
+        started = (trial for trial in self.lifecycle.trials.live if trial.number is not None)
+        needed = {self._get_ref(checkpoint) for trial in started for checkpoint in (trial.checkpoint, trial.lent)}
+        released = sorted(self._state.held - needed)
+        self._state.held &= needed
+        return released
+
+    def _get_ref(self, checkpoint: Any) -> str:
+        return checkpoint.ref if isinstance(checkpoint, StoredCheckpoint) and checkpoint.run == self._run_name else ""
+
+    def _list_shared(self) -> dict[Any, Any]:
+        """Return the objects that a searcher or scheduler may refer to, but that are stored elsewhere."""
+        lifecycle = self.lifecycle
+        return {**lifecycle.space.objects, **dict(enumerate(lifecycle.trials.all)), "controller": lifecycle}
+
+    def _list_checkpoint_options(self) -> dict[str, Any]:
+        return {name: self.lifecycle.plan.options[name] for name in ("trainable_name", "checkpoint_config")}
+
+    @contextmanager
+    def _use_own_generator(self) -> Iterator[None]:
+        outer = random.getstate()
+        random.setstate(self.random_state)
+        try:
+            yield
+        finally:
+            self.random_state = random.getstate()
+            random.setstate(outer)
+
+
+def _label_values(trial: TuneTrial) -> dict[str, Any]:
+    """Return the chosen values for the run's table, with the changes that a scheduler has made."""
+    labels = {}
+    for name, first in trial.evaluated_params.items():
+        try:
+            labels[name] = to_json_value(unflattened_lookup(name, trial.config))
+        except (LookupError, ValueError):
+            labels[name] = to_json_value(first)
+    return labels
+
+
+def _may_copy_checkpoint(scheduler: Any, trial: TuneTrial, result: dict[str, Any]) -> bool:
+    """Return True if the scheduler may need the checkpoint of this result before it answers."""
+    if not isinstance(scheduler, PopulationBasedTraining | PopulationBasedTrainingReplay):
+        return False
+    try:
+        since = result[scheduler._time_attr] - scheduler._trial_state[trial].last_perturbation_time
+        return bool(since >= scheduler._perturbation_interval)
+    except (AttributeError, KeyError):  # the private names only save time
+        return True
