@@ -60,6 +60,7 @@ nav:
   - Search:
       - search.md
       - objectives.md
+      - tune.md
       - command-search.md
       - search-methods.md
       - autohas.md
