@@ -78,6 +78,7 @@ EQUAL: list[dict[str, Any]] = [
     {"workers": 3, "compression": {"top_k": {"fraction": 0.1}}, "learning_rate_rule": "proportional"},
     {"workers": 2, "learning_rate_rule": "knee", "optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.9}},
     {"workers": 2, "gradients_per_round": 3, "learning_rate_schedule": {"name": "StepLR", "step_size": 3}},
+    {"workers": 2, "gradients_per_round": 4, "balance": True},
     {"workers": 3, "elastic_batch": {"max": 30}, "precision": "float16"},
     {"workers": 2, "exchange": "collective", "average": LAWA, "early_stopping": STOPPING},
 ]
