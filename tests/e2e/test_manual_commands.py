@@ -55,6 +55,7 @@ COVERED_BY = {
     "predict.md": "tests/e2e/test_predict_command.py",
     "ray-jobs.md": "tests/e2e/test_ray_jobs.py",
     "scheduling.md": "tests/e2e/test_controller.py",
+    "script-runs.md": "tests/e2e/test_script_runs.py",
 }
 """Pages that need several processes, hosts or another environment, and the test that covers each."""
 
