@@ -47,6 +47,7 @@ def describe_connection() -> dict[str, str]:
     context = ray.get_runtime_context()
     return {
         JOB_VARIABLE: f"{context.gcs_address} {context.get_node_id()} {context.get_job_id()}",
+        **{name: os.environ[name] for name in ("RAY_AUTH_MODE",) if name in os.environ},
         "RAY_ADDRESS": context.gcs_address,
         "RAY_NAMESPACE": context.namespace,
         "RAY_JOB_CONFIG_JSON_ENV_VAR": json.dumps({"runtime_env": dict(context.runtime_env), "metadata": {}}),
@@ -57,6 +58,10 @@ def enter_trial_process() -> None:
     """Let this process connect to Ray when it unpickles one of the script's objects."""
     global _is_trial_process
     _is_trial_process = True
+    if "ray" in sys.modules:  # by the fork server, perhaps before the cluster required a token
+        from ripieno.cluster.launchers.ray_queries import reload_ray_settings
+
+        reload_ray_settings()
 
 
 def redirect_ray_init() -> None:

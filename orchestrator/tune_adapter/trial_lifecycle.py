@@ -112,7 +112,7 @@ class TrialLifecycle:
     def judge_result(self, trial: TuneTrial, result: dict[str, Any], checkpoint: Any, *, is_over: bool) -> str:
         """Pass a result to all objects, and return the scheduler's decision."""
         user = self.user
-        result["config"] = trial.config
+        result["config"] = _overlay(trial.config, result["config"]) if "config" in result else trial.config
         flat = flatten_dict(result)
         self._checkpoint = checkpoint
         is_stopped = user.recall("stop", bool(user.call(user.stopper.__call__, trial.trial_id, result)))
@@ -248,3 +248,10 @@ class TrialLifecycle:
         return bool(
             flat.get(settings.get("_time_attr", ""), 0) >= settings.get("_max_t", settings.get("_max_t_attr", inf))
         )
+
+
+def _overlay(config: Any, changes: Any) -> Any:
+    """Merge nested dicts. Unlike Tune's `merge_dicts`, this does not copy the objects in them."""
+    if not (isinstance(config, dict) and isinstance(changes, dict)):
+        return changes
+    return {**config, **{name: _overlay(config.get(name), value) for name, value in changes.items()}}

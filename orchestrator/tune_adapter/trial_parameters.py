@@ -55,6 +55,9 @@ class _ReceivedParameters:
     def copy(self) -> Mapping[str, Any]:
         return self._unused.pop() if self._unused else self._load()
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return TrialParameters(self._load()).__reduce__()
+
     def _load(self) -> Mapping[str, Any]:
         memory = memoryview(mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_COPY) if self._parts else b"")
         values: Mapping[str, Any] = pickle.loads(self._pickled, buffers=[memory[part] for part in self._parts])

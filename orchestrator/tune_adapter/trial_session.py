@@ -7,6 +7,7 @@ import socket
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from copy import deepcopy
 from datetime import datetime
 from numbers import Real
 from pathlib import Path
@@ -27,6 +28,7 @@ from ripieno.orchestrator.tune_adapter.messages import CONTINUE, END, Reported, 
 if TYPE_CHECKING:
     from ripieno.orchestrator.tune_adapter.trial_objective import TrialSettings
 
+MAX_LIST = 1000
 MAX_METRICS = 100  # of a result, that the search's own table gets beside those that it optimizes
 
 
@@ -62,6 +64,7 @@ class TrialSession(TuneSession):
         self._reported_s = time.monotonic()
         self._last = dict(start.metrics)
         self._queue: Any = None
+        self._first_config = _copy_plain(start.config)
         self._take_numbers({})
 
     @property
@@ -92,6 +95,8 @@ class TrialSession(TuneSession):
             with self._write_checkpoint() as (folder, saved):
                 checkpoint.to_directory(folder)
             result |= {"checkpoint_dir_name": saved.name, SHOULD_CHECKPOINT: True}
+        if (config := _copy_plain(self.start.config)) != self._first_config:
+            result["config"] = config  # as in Tune, a result shows what the function has changed
         reply = CONTINUE
         if self.start.awaits_replies or saved or result["done"]:
             reply = self._link.ask(dump_text(Reported(result, saved, awaits_reply=True)))
@@ -175,6 +180,21 @@ class TrialSession(TuneSession):
         for metrics in iter(self._queue.get, None):
             with suppress(TrialStopped, ValueError):  # a result after the trial's end has its process killed
                 self.send_result(metrics)
+
+
+def _copy_plain(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Copy the numbers, strings and short lists of them in a configuration."""
+
+    def is_plain(value: Any) -> bool:
+        if type(value) in (list, tuple):
+            return len(value) <= MAX_LIST and all(map(is_plain, value))
+        return value is None or isinstance(value, Real | str)
+
+    return {
+        name: _copy_plain(value) if isinstance(value, dict) else deepcopy(value)
+        for name, value in config.items()
+        if isinstance(value, dict) or is_plain(value)
+    }
 
 
 def _unwrap_scalars(value: Any) -> Any:

@@ -239,6 +239,15 @@ def test_a_grid_of_configurations_with_names_logs_and_large_results():
     assert json.loads(Path(best.path, "params.json").read_text())["lr"] == 1.5
 
 
+def test_a_result_shows_the_values_that_the_function_derived():
+    def train(config):
+        config["model"]["depth"] = int(config["model"]["depth"])
+        return {"loss": 0}
+
+    (result,) = make_tuner(train, {"model": {"depth": 2.5, "kind": int}}).fit()
+    assert result.config == {"model": {"depth": 2, "kind": int}}
+
+
 def test_each_call_gets_its_own_parameters():
     def change(config, model, data, other):
         model["weight"] += 1

@@ -43,6 +43,18 @@ def test_a_script_with_one_changed_line_has_the_trials_and_results_of_tune(tmp_p
     assert found["ripieno"] == found["ray"]
 
 
+@pytest.mark.soak
+def test_a_trial_starts_tasks_on_the_private_ray_of_its_search(tmp_path):
+    script = (
+        "import ray; from ripieno import tune\n"
+        "results = tune.Tuner(lambda config: {'value': ray.get(ray.remote(lambda: 5).remote())}).fit()\n"
+        "assert results[0].metrics['value'] == 5"
+    )
+    environment = {**os.environ, **make_ray_home(tmp_path), "RAY_ADDRESS": "local"}
+    environment.pop("RAY_AUTH_MODE", None)
+    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=environment, check=True)
+
+
 def test_pbt_copies_checkpoints_and_the_experiment_is_restored_and_replayed(monkeypatch, tmp_path):
     monkeypatch.setenv("RAY_CHDIR_TO_TRIAL_DIR", "0")  # the trials of a debug run share a process
     mutations = {"lr": lambda: 0.3}
@@ -101,3 +113,29 @@ def test_what_has_no_equivalent_is_refused_by_name_before_the_start(options, nam
     with pytest.raises(BadInput, match=name):
         tune.run(lambda config: 0, metric="loss", mode="min", storage_path=str(tmp_path), **options)
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.soak
+def test_the_mlflow_callback_chooses_the_store_and_its_runs_are_nested(monkeypatch, tmp_path):
+    import mlflow
+    from ray.air.integrations.mlflow import MLflowLoggerCallback
+
+    monkeypatch.setenv("RAY_CHDIR_TO_TRIAL_DIR", "0")
+    monkeypatch.setattr(mlflow.tracking.fluent, "_active_experiment_id", None)
+    uri = f"sqlite:///{tmp_path}/team.db"
+    callback = MLflowLoggerCallback(uri, experiment_name="team", tags={"owner": "vision"})
+    try:
+        tune.run(
+            lambda config: config,
+            config={"x": tune.grid_search([1, 2])},
+            callbacks=[callback],
+            storage_path=str(tmp_path),
+        )
+        runs = mlflow.search_runs(experiment_names=["team"], output_format="list")
+    finally:
+        mlflow.set_tracking_uri(None)
+        os.environ.pop("MLFLOW_EXPERIMENT_ID", None)
+    (parent,) = [run for run in runs if "mlflow.parentRunId" not in run.data.tags]
+    nested = [run for run in runs if run.data.tags.get("mlflow.parentRunId") == parent.info.run_id]
+    assert sorted(run.data.metrics["x"] for run in nested) == [1, 2]
+    assert parent.data.tags["owner"] == "vision"
