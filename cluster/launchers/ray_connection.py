@@ -53,7 +53,9 @@ def get_script_address() -> str | None:
 
 
 @contextmanager
-def connect_to_ray(address: str | None, cpus: int = 0, actors: int = 0) -> Iterator[None]:
+def connect_to_ray(
+    address: str | None, cpus: int = 0, actors: int = 0, *, runs_user_tasks: bool = False
+) -> Iterator[None]:
     """Connect to Ray for the duration of the context. Does nothing if this process is already connected.
 
     Args:
@@ -61,6 +63,7 @@ def connect_to_ray(address: str | None, cpus: int = 0, actors: int = 0) -> Itera
             with this process even if it is killed.
         cpus: Logical CPUs of a private instance.
         actors: Number of actor processes to prestart in a private instance.
+        runs_user_tasks: A private instance needs Ray's usual object store, and its agent for runtime environments.
 
     Raises:
         NoCluster, StartFailed, TokenRefused, ImageUnusable: The connection failed.
@@ -90,7 +93,7 @@ def connect_to_ray(address: str | None, cpus: int = 0, actors: int = 0) -> Itera
             os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
             # it warns that token authentication is on
             logging.getLogger("ray._private.authentication").setLevel(logging.ERROR)
-            stack.enter_context(_start_private_instance(cpus, actors))
+            stack.enter_context(_start_private_instance(cpus, actors, is_bare=not runs_user_tasks))
         else:
             if address != "auto":
                 require_head(address)
@@ -108,7 +111,7 @@ def _defer_job_setup() -> dict[str, Any]:
 
 
 @contextmanager
-def _start_private_instance(cpus: int, actors: int) -> Iterator[None]:
+def _start_private_instance(cpus: int, actors: int, *, is_bare: bool = True) -> Iterator[None]:
     """Start a private instance, retrying on failure. The last attempt uses plain `ray.init`. Raises StartFailed."""
     for left in reversed(range(ATTEMPTS)):
         with ExitStack() as stack:
@@ -118,8 +121,10 @@ def _start_private_instance(cpus: int, actors: int) -> Iterator[None]:
                 "_temp_dir": stack.enter_context(_make_private_folder()),
                 **LOCAL_OPTIONS,
             }
+            if not is_bare:
+                del options["object_store_memory"]
             try:
-                if left:
+                if left and is_bare:
                     _start_bare_node(actors, options)
                 else:
                     _init(NEW_INSTANCE, **options)

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from threading import Event, Thread, active_count, current_thread, main_thread
-from typing import Self
+from typing import Any, Self
 
 import structlog
 
@@ -190,7 +190,7 @@ def build_base_environment(threads: int, hashed_by: str) -> Mapping[str, str]:
     }
 
 
-def _size_local_ray(spec: Spec) -> Mapping[str, int]:
+def _size_local_ray(spec: Spec) -> Mapping[str, Any]:
     """Size a local Ray: CPUs for the largest stage, and actors for the first stage.
 
     Workers that can share an actor count once; see `cluster.launchers.ray_launcher.can_share_actor`.
@@ -211,4 +211,11 @@ def _size_local_ray(spec: Spec) -> Mapping[str, int]:
     return {
         "cpus": task_cpus + max(math.ceil(sum(needs.cpu for needs in stage)) for stage in stages),
         "actors": 1 + (0 if spec.served else own_actors * hosts),
+        **({"runs_user_tasks": True} if _may_run_ray_tasks(spec) else {}),
     }
+
+
+def _may_run_ray_tasks(spec: Spec) -> bool:
+    """Return True for a search from a script that uses Ray's libraries."""
+    search = spec.search
+    return search is not None and search.pickled and (search.advisor == "tune" or "ray.data" in sys.modules)

@@ -44,11 +44,11 @@ def test_a_script_with_one_changed_line_has_the_trials_and_results_of_tune(tmp_p
 
 
 @pytest.mark.soak
-def test_a_trial_starts_tasks_on_the_private_ray_of_its_search(tmp_path):
+def test_a_trial_uses_ray_data_on_the_private_ray_of_its_search(tmp_path):
     script = (
         "import ray; from ripieno import tune\n"
-        "results = tune.Tuner(lambda config: {'value': ray.get(ray.remote(lambda: 5).remote())}).fit()\n"
-        "assert results[0].metrics['value'] == 5"
+        "results = tune.Tuner(lambda config: {'value': ray.data.range(4).sum('id')}).fit()\n"
+        "assert results[0].metrics['value'] == 6"
     )
     environment = {**os.environ, **make_ray_home(tmp_path), "RAY_ADDRESS": "local"}
     environment.pop("RAY_AUTH_MODE", None)
