@@ -29,7 +29,7 @@ from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
 from ripieno.orchestrator.tune_adapter.param_space import ParamSpace
 from ripieno.orchestrator.tune_adapter.result_analysis import TrialAnalysis
 from ripieno.orchestrator.tune_adapter.trial_objective import TuneObjective
-from ripieno.orchestrator.tune_adapter.trial_parameters import TrialParameters
+from ripieno.orchestrator.tune_adapter.trial_parameters import TrialParameters, load_arguments
 from ripieno.orchestrator.tune_adapter.tune_advisor import TuneAdvisor
 from ripieno.orchestrator.tune_adapter.tuner_settings import prepare_experiment, refuse
 
@@ -302,12 +302,12 @@ def with_parameters(trainable: Callable[..., Any], **parameters: Any) -> Callabl
         original: Any = trainable
 
         def setup(self: Any, config: Mapping[str, Any]) -> None:
-            original.setup(self, config, **values.copy())
+            original.setup(self, config, **load_arguments(values))
 
         return type(trainable.__name__, (trainable,), {"setup": setup})
 
     def call(config: Mapping[str, Any]) -> Any:
-        return trainable(config, **values.copy())
+        return trainable(config, **load_arguments(values))
 
     call.__name__ = getattr(trainable, "__name__", "trainable")
     vars(call)["_resources"] = getattr(trainable, "_resources", None)

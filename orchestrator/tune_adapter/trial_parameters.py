@@ -11,6 +11,8 @@ from copy import deepcopy
 from tempfile import TemporaryFile
 from typing import Any
 
+import ray
+
 from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
 from ripieno.orchestrator.search_objectives.ray_in_trials import has_ray_objects
 
@@ -36,6 +38,12 @@ class TrialParameters:
             return False
 
         return _ReceivedParameters, (dump_bytes(self._values, buffer_callback=is_in_band), buffers)
+
+
+def load_arguments(parameters: TrialParameters) -> dict[str, Any]:
+    """Return a trial's copy of the values of `with_parameters`. As in Tune, a reference stands for its value."""
+    values = parameters.copy()
+    return {name: ray.get(value) if isinstance(value, ray.ObjectRef) else value for name, value in values.items()}
 
 
 class _ReceivedParameters:

@@ -128,7 +128,7 @@ def with_hyperopt():
 
 def with_ray():
     def add(config, reference):
-        return {"loss": config["lr"] + ray.get(reference) + ray.get(captured), "step": ray.cluster_resources()["mark"]}
+        return {"loss": config["lr"] + reference + ray.get(captured), "step": ray.cluster_resources()["mark"]}
 
     ray.shutdown()
     ray.init(num_cpus=1, resources={"mark": 7}, include_dashboard=False)
