@@ -140,7 +140,11 @@ class TuneAdvisor:
     def answer(self, request: Request) -> Advice:
         lifecycle, user = self.lifecycle, self.lifecycle.user
         user.answers = {}
-        handle = {"ask": self._choose, "start": self._start, "tell": self._receive, "end": self._end}[request.kind]
+        if request.kind == "start":  # nothing has happened that the user's objects could act on
+            advice = self._start(request)
+            advice.demand = self._count_demand()
+            return advice
+        handle = {"ask": self._choose, "tell": self._receive, "end": self._end}[request.kind]
         with self._use_own_generator():
             lifecycle.notify("on_step_begin")
             advice = handle(request)
