@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections import deque
 from collections.abc import Callable, Mapping
-from copy import copy
+from copy import copy, deepcopy
 from math import prod
 from typing import Any
 
@@ -39,18 +39,20 @@ class ParamSpace:
         if given.objects.keys() == self.objects.keys():
             self.objects = given.objects
 
-    def resolve(self, config: Mapping[str, Any], values: Values) -> tuple[dict[str, Any], Values]:
-        """Replace the placeholders in a configuration and its chosen values, and call its `sample_from` functions."""
-        spec = {"config": self._decode(config)}
-        values = self._decode(values)
-        if any(isinstance(item, Function) for item in self.objects.values()):
-            (drawn, _), *others = generate_variants(spec)
-            if others:
-                raise ValueError("a sample_from function returned a grid_search. Put the grid into param_space itself")
+    def resolve(self, config: Mapping[str, Any], values: Values) -> list[tuple[dict[str, Any], Values]]:
+        """Replace the placeholders in a configuration and its chosen values, and call its `sample_from` functions.
+
+        Returns:
+            One configuration with its values, or several if a function returns a grid.
+        """
+        has_functions = any(isinstance(item, Function) for item in self.objects.values())
+        resolved = []
+        for drawn, _ in generate_variants({"config": self._decode(config)}) if has_functions else [({}, None)]:
+            spec = {"config": self._decode(config)}
             for path in sorted(drawn, key=len):
-                assign_value(spec, path, drawn[path])
-                values[path[1:]] = drawn[path]
-        return spec["config"], values
+                assign_value(spec, path, deepcopy(drawn[path]))
+            resolved.append((spec["config"], self._decode(values) | {path[1:]: v for path, v in drawn.items()}))
+        return resolved
 
     def _encode(self, value: Any) -> Any:
         if isinstance(value, dict) and value.keys() == {"grid_search"}:

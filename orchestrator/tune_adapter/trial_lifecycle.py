@@ -49,7 +49,8 @@ class Trials:
     live: dict[TuneTrial, None] = field(default_factory=dict)
     pending: dict[TuneTrial, None] = field(default_factory=dict)
     is_complete: bool = False  # no more are created
-    suggested: Any = None  # the searcher's last answer, until its trial exists
+    suggested: Any = None  # the searcher's last answer, until it is resolved
+    resolved: list[Any] = field(default_factory=list)  # suggestions that have no trial yet
     iteration: int = 0
 
 
@@ -85,7 +86,7 @@ class TrialLifecycle:
             if own is not suggestion and to_json_value(own) != to_json_value(suggestion):
                 self._tell_searcher(trial, error=True)  # it would learn another configuration's result
                 trial.is_foreign = not isinstance(user.searcher, VariantSearcher)
-            trials.suggested = None
+            del trials.resolved[:1]
             trials.all.append(trial)
             trials.is_complete = len(trials.all) >= plan.most
             self.queue_trial(trial)
@@ -204,16 +205,23 @@ class TrialLifecycle:
 
     def _suggest(self, trial_id: str) -> Any:
         """Return a configuration with its chosen values, `Searcher.FINISHED`, or None."""
-        searcher = self.user.searcher
-        if self.trials.suggested is None:
-            self.trials.suggested = self.user.call(searcher.suggest, trial_id)
-        config = self.trials.suggested
-        if not isinstance(config, dict):
+        trials, searcher = self.trials, self.user.searcher
+        if trials.resolved:
+            return trials.resolved[0]
+        if trials.suggested is None:
+            trials.suggested = self.user.call(searcher.suggest, trial_id)
+        if not isinstance(config := trials.suggested, dict):
             return config
         if isinstance(searcher, VariantSearcher):
-            return self.user.call(self.space.resolve, config, searcher.values)
-        values = {(name,): value for name, value in flatten_dict(config).items()}
-        return self.user.call(self.space.resolve, merge_dicts(self.space.encoded, deepcopy(config)), values)
+            values = searcher.values
+        else:
+            values = {(name,): value for name, value in flatten_dict(config).items()}
+            config = merge_dicts(self.space.encoded, deepcopy(config))
+        trials.resolved = self.user.call(self.space.resolve, config, values) or []
+        if not trials.resolved:
+            return None
+        trials.suggested = None
+        return trials.resolved[0]
 
     def _create_trial(self, trial_id: str, config: dict[str, Any], values: Values) -> TuneTrial:
         chosen = {"/".join(map(str, path)): value for path, value in values.items()}

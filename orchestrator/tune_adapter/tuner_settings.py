@@ -292,7 +292,7 @@ def _draw_examples(param_space: Mapping[str, Any]) -> list[dict[str, Any]]:
     space = ParamSpace(param_space)
     python_state, numpy_state = random.getstate(), np.random.get_state()
     variants = (spec for _ in range(20) for _, spec in generate_variants({"config": space.encoded}))
-    configs = [space.resolve(spec["config"], {})[0] for spec in islice(variants, PENDING_VARIANTS)]
+    configs = [space.resolve(spec["config"], {})[0][0] for spec in islice(variants, PENDING_VARIANTS)]
     random.setstate(python_state)
     np.random.set_state(numpy_state)
     return configs or [{}]

@@ -248,6 +248,12 @@ def test_a_result_shows_the_values_that_the_function_derived():
     assert result.config == {"model": {"depth": 2, "kind": int}}
 
 
+def test_a_function_in_the_space_may_return_a_grid():
+    space = {"n": tune.grid_search([1, 2]), "k": tune.sample_from(lambda c: tune.grid_search([*range(c["n"])]))}
+    results = make_tuner(lambda config: {"loss": config["k"]}, space).fit()
+    assert [(result.config["n"], result.metrics["loss"]) for result in results] == [(1, 0), (2, 0), (2, 1)]
+
+
 def test_each_call_gets_its_own_parameters():
     def change(config, model, data, other):
         model["weight"] += 1
