@@ -20,7 +20,7 @@ from ripieno.orchestrator.workers.resource_reservations import get_worker_resour
 
 
 class Division(NamedTuple):
-    """What a run queues for. The other fields are those of `Attachment`."""
+    """The resource request of a run. The other fields are those of `Attachment`."""
 
     queued: RunResources
     borrowed: int = 0

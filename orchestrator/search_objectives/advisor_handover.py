@@ -16,7 +16,7 @@ ADVISOR = "advisor"
 
 @dataclass
 class Handover:
-    """What a script hands over, and learns in return.
+    """The objects that a script passes to its run, and the flags that the run sets.
 
     Attributes:
         advisor: None in a run without one.

@@ -100,7 +100,9 @@ class RemoteTrial(optuna.Trial):
         labeled = distribution
         if isinstance(distribution, CategoricalDistribution):
             labels = [to_scalar(self._labels.encode_value(name, choice)) for choice in distribution.choices]
-            value, label, labeled = distribution.choices[value], labels[value], CategoricalDistribution(labels)
+            labeled = CategoricalDistribution(labels)
+            label = labels[value]
+            value = distribution.choices[value]
         self._cached_frozen_trial.params[name] = value
         self._cached_frozen_trial.distributions[name] = distribution
         self._link.record({"config": {name: to_plain(label)}, "distributions": {name: distribution_to_json(labeled)}})

@@ -193,7 +193,9 @@ class StudyAdvisor:
         state = TrialState.FAIL if is_invalid else STATES[request.status]
         values = list(request.values) if state is TrialState.COMPLETE else None
         ended = self._progress.trials[request.trial] = deepcopy(self._progress.trials[request.trial])
-        ended.state, ended.values, ended.datetime_complete = state, values, datetime.now()  # in case `tell` fails
+        ended.state = state  # journaled even if `tell` fails
+        ended.values = values
+        ended.datetime_complete = datetime.now()
         self._unfinished.discard(request.trial)
         ended = study.tell(self._running.pop(request.trial, ended.number), values, state, skip_if_finished=True)
         self._progress.trials[request.trial] = ended

@@ -68,7 +68,7 @@ class Advice(Struct, omit_defaults=True):
 
 
 class AdvisedRun(NamedTuple):
-    """What an advisor gets from its run.
+    """The folder, checkpoints and stop signal of a run, for its advisor.
 
     Attributes:
         folder: The run's folder.

@@ -70,7 +70,9 @@ class TrialLifecycle:
 
     def add_trials(self) -> None:
         """Ask the searcher until enough trials are pending."""
-        trials, plan, user = self.trials, self.plan, self.user
+        trials = self.trials
+        plan = self.plan
+        user = self.user
         while len(trials.pending) < plan.max_pending and len(trials.live) < plan.max_live:
             is_known_to_wait = user.recorded is not None and not user.recorded.get("suggest")
             if trials.is_complete or user.failure or is_known_to_wait:

@@ -27,7 +27,7 @@ from ripieno.orchestrator.tune_adapter.trial_session import TrialEnded, TrialSes
 
 @dataclass(frozen=True)
 class TrialSettings:
-    """What all trials of an experiment share.
+    """The settings that all trials of an experiment share.
 
     Attributes:
         name: The experiment's name.

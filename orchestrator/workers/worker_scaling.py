@@ -1,4 +1,4 @@
-"""How many workers a run without a controller asks for, and which of its members make up a number of workers."""
+"""The worker count of a run without a controller, and the selection of members for a count."""
 
 from __future__ import annotations
 
