@@ -10,7 +10,7 @@ this module knows what a version means. Other code asks for a change by name:
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-BEHAVIOR: Final = 4
+BEHAVIOR: Final = 5
 """The version of new runs, and the newest one that this code can read."""
 
 FIRST_BEHAVIOR: Final = 1
@@ -281,3 +281,8 @@ calls_fit_client = _since(4)
 
 follows_optuna_sequence = _since(4)
 """An Optuna objective gets Optuna's own NSGA-II and median pruner, and one sampler for consecutive trials."""
+
+# -- Version 5 ---------------------------------------------------------------------------------------------------------
+
+evaluates_equal_weights = _since(5)
+"""A merge also evaluates its sources with equal weights, as a baseline for its result."""

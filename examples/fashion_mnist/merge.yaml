@@ -17,8 +17,9 @@ merge:
     - ties: {density: [0.2, 0.5], alpha: 1.0}
     - iso_c: {alpha: [0.5, 1.0]}
     - atlas: {steps: 100}
-    - ensemble               # averages predictions, so it is as large as all four models
-  metric: accuracy           # picks the winner on validation data; only it and the best fine-tune see the test data
+    - ensemble:              # averages predictions, so it is as large as all four models
+        weights: auto        # tries equal weights, fitted weights and the best fine-tune alone
+  metric: accuracy           # picks the winner on validation data, never on test data
 
 resources: {per_worker: {cpu: 1}}
 tracking: {experiment: fashion-mnist}

@@ -27,7 +27,7 @@ then:
         - greedy_soup
         - model_stock
         - wise_ft: {alpha: [0.25, 0.5, 0.75, 1.0]}
-        - ensemble
+        - ensemble: {weights: auto}
       registered_as: fashion-mnist@champion # register the winner in MLflow as models:/fashion-mnist@champion
 
 resources: {per_worker: {cpu: 1}}

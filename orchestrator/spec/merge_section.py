@@ -14,8 +14,15 @@ from ripieno.orchestrator.spec.schema_generation import TrainSection
 from ripieno.orchestrator.spec.shared_sections import ByMetric, Optimizer, Section, VerbSection, Workers
 from ripieno.orchestrator.spec.train_section import Schedule
 
-ANY_ARCHITECTURE = frozenset({"ensemble"})
+ANY_ARCHITECTURE = frozenset({"ensemble", "best_source"})
 """Methods whose sources may have different architectures."""
+
+AUTO_ENSEMBLE: tuple[tuple[str, dict[str, JsonValue]], ...] = (
+    ("ensemble", {"weights": "equal"}),
+    ("ensemble", {"weights": "exact"}),
+    ("best_source", {}),
+)
+"""The candidates of an ensemble with `weights: auto`. Equal weights come first, so that they win a tie."""
 
 
 class SourceFile(Section):
@@ -143,18 +150,24 @@ class Merge(ByMetric, VerbSection):
         return sum(
             prod(len(value) for value in options.values() if isinstance(value, list))
             * (self.trials if any(map(is_range, options.values())) else 1)
+            + (len(AUTO_ENSEMBLE) - 1) * _count_auto_weights(name, options)
             for recipe in self.method
-            for options in recipe.values()
+            for name, options in recipe.items()
         )
 
     @property
     def grid(self) -> list[tuple[str, dict[str, JsonValue]]]:
         """Every (method, options) combination in written order. Each option is a single value or a range."""
-        return [
+        written = [
             (name, dict(zip(options, values, strict=True)))
             for recipe in self.method
             for name, options in recipe.items()
             for values in product(*(value if isinstance(value, list) else [value] for value in options.values()))
+        ]
+        return [
+            candidate
+            for name, options in written
+            for candidate in (AUTO_ENSEMBLE if _count_auto_weights(name, options) else [(name, options)])
         ]
 
     @property
@@ -163,6 +176,11 @@ class Merge(ByMetric, VerbSection):
         if self.parents is not None:
             return self.parents.count
         return sum(count_source_models(source) if isinstance(source, str) else 1 for source in self.sources)
+
+
+def _count_auto_weights(method: str, options: dict[str, JsonValue]) -> int:
+    weights = options.get("weights") if method == "ensemble" else None
+    return (weights if isinstance(weights, list) else [weights]).count("auto")
 
 
 def count_source_models(source: str) -> int:

@@ -9,4 +9,4 @@ merge:
     start_epochs: 1                      # epochs of the shared base model
     epochs: 3                            # epochs of each fine-tune
     optimizer: {name: sgd, lr: 0.3}
-  method: [greedy_soup, model_stock, ensemble]
+  method: [greedy_soup, model_stock, {ensemble: {weights: auto}}]

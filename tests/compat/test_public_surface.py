@@ -33,6 +33,7 @@ RESPELLED = {
     (FIRST, "trainers.merging:Kept.put"): ["name", "made"],  # takes both forms by position
     ("5b17cb43", "ripieno:Spec"): ["behavior"],  # still the newest version
     ("5829c4c8", "ripieno:Spec"): ["behavior"],
+    ("583ace83", "ripieno:Spec"): ["behavior"],
 }
 """Signatures that cannot be spelled as both releases had them; `test_a_program_of_the_first_release_runs` has calls."""
 

@@ -71,6 +71,9 @@ def test_an_mlflow_model_can_be_merged_and_lineage_is_recorded(state: Path, pare
         *(f"results/{name}.arrow" for name in ("candidates", "classes", "cosines")),
         *(f"results/{name}" for name in ("candidates.png", "cosines.png", "merge.json")),
     }
+    logged = client.get_run(outcome.mlflow_run_id).data.metrics
+    assert logged["equal_weights_test_accuracy"] == outcome.metrics["test_accuracy"]
+    assert logged["best_source_test_accuracy"] in [parent.metrics["test_accuracy"] for parent in parents]
     assert get_datasets(outcome).keys() == {"validation", "test"}
     assert get_datasets(outcome)["test"] == get_datasets(first)["test"]
     assert list_input_models(outcome) == list_output_models(first) | list_output_models(second)

@@ -101,7 +101,12 @@ RUNS = {
         {**MERGE, "method": [{"regmean": {"data": "all"}}, "regmean_plusplus"]},
         "regmean regmean_plusplus",
     ),
-    "ensemble": (Blobs, "merge", {**MERGE, "method": ["uniform", "ensemble"]}, "predict ensemble"),
+    "ensemble": (
+        Blobs,
+        "merge",
+        {**MERGE, "method": ["uniform", "ensemble", "best_source"]},
+        "predict ensemble best_source",
+    ),
 }
 OFTEN = ("gradients", "default loss of pixels", "fedlaw", "stacked with own loss", "autohas", "soup")
 SINGLE = {"compress_model", "prepare", "describe_model", "record_example", "mean_update", "receive", "block_costs"}

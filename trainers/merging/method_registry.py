@@ -45,9 +45,12 @@ ENSEMBLE = Recipe(
     needs_base=False,
     fewest=2,
     most=None,
-    schema={"weights": Option(Weighting, "exact")},
+    schema={"weights": Option(Literal[Weighting, "auto"], "exact")},
 )
 """A weighted mean of predictions, by default optimal on validation data. As large as all sources together."""
+
+BEST_SOURCE = Recipe("best_source", "", needs_base=False, fewest=1, most=None, schema={})
+"""The source that scores best on validation data, unchanged. It wins if no other listed method beats it."""
 
 ATLAS = Recipe(
     "atlas", "arXiv:2407.02880", needs_base=True, fewest=1, most=None, schema=derive_schema(atlas_options), learns=True
@@ -112,7 +115,7 @@ RECIPES: Mapping[str, Recipe] = Registry(
         **BUILT_IN_METHODS,
         **{
             recipe.name: recipe
-            for recipe in (GREEDY_SOUP, ENSEMBLE, ATLAS, FISHER, REGMEAN, REGMEAN_PLUSPLUS, GIT_RE_BASIN)
+            for recipe in (GREEDY_SOUP, ENSEMBLE, BEST_SOURCE, ATLAS, FISHER, REGMEAN, REGMEAN_PLUSPLUS, GIT_RE_BASIN)
         },
     },
 )

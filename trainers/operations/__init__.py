@@ -33,6 +33,7 @@ from ripieno.trainers.operations.federate.secure_aggregation import (
 from ripieno.trainers.operations.federate.server_aggregation import combine
 from ripieno.trainers.operations.local_sgd_steps import run_local_steps
 from ripieno.trainers.operations.lr_range_test import run_range_test
+from ripieno.trainers.operations.merge.best_source import take_best_source
 from ripieno.trainers.operations.merge.cosine_similarity import compute_cosines
 from ripieno.trainers.operations.merge.data_free_merge import merge_models
 from ripieno.trainers.operations.merge.ensemble import build_ensemble
@@ -63,6 +64,7 @@ _LOCAL_UPDATE = with_compression(
 KINDS: Mapping[str, Kind] = {
     "aggregate": with_decompression(aggregate, "gradient."),
     "atlas": run_atlas,
+    "best_source": take_best_source,
     "block_costs": compute_block_costs,
     "candidate": run_candidate,
     "combine": with_decompression(with_stacked_updates(with_summed_updates(combine)), "update."),

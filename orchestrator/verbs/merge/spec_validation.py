@@ -26,6 +26,9 @@ def validate_merge(spec: Spec) -> Iterator[Violation]:
         yield reject(METHOD, why)
     if not merge.method:
         yield reject(METHOD, "is an empty list. Name a method, such as greedy_soup.")
+    if {name for recipe in merge.method for name in recipe} == {"best_source"}:
+        why = "is only best_source, which merges nothing. List it with another method, such as [uniform, best_source]."
+        yield reject(METHOD, why)
     for number, recipe in enumerate(merge.method):
         keys: Keys = (*METHOD, number) if len(merge.method) > 1 else METHOD
         if len(recipe) != 1:
@@ -39,6 +42,9 @@ def validate_merge(spec: Spec) -> Iterator[Violation]:
             empty = [option for option, value in options.items() if value == []]
             if empty:
                 yield reject((*keys, name, empty[0]), "is an empty list. Give at least one value.", METHOD)
+            if name == "ensemble" and isinstance(weights := options.get("weights"), dict) and "auto" in str(weights):
+                why = "searches over auto, which is itself a choice. Write a list, such as [auto, stacked]."
+                yield reject((*keys, name, "weights"), why, METHOD)
 
 
 def _validate_without_task(spec: Spec, merge: Merge) -> Iterator[Violation]:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import WORKER, Json
 from ripieno.orchestrator.quorum import Full
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
@@ -50,6 +51,7 @@ def _build_strategy(spec: Spec) -> MergeStrategy:
             trials=merge.trials,
             seed=spec.seed,
             negative_flips=merge.negative_flips,
+            with_equal_weights=behaviors.evaluates_equal_weights(spec.behavior),
         )
     )
 

@@ -41,6 +41,10 @@ def _ensemble(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -
     return {"weights": {"w": mean}}, {f"weight.{number}": 1 / len(numbers) for number in numbers}
 
 
+def _best_source(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
+    return {"weights": {"w": inputs[f"source.{params['best']}"]["w"].clone()}}, {}
+
+
 def _atlas(inputs: Mapping[str, Any], params: Any, seed: int, work_id: int) -> Answer:
     outputs, _ = _merge(inputs, {**params, "options": {"alpha": 0.5}}, seed, work_id)
     return outputs, {"better": 1.0}
@@ -58,6 +62,7 @@ KINDS: Kinds = {
     "predict": _predict,
     "ensemble": _ensemble,
     "cosines": _cosines,
+    "best_source": _best_source,
     "atlas": _atlas,
     "evaluate": evaluate,
 }
@@ -66,7 +71,9 @@ KINDS: Kinds = {
 SEARCHED = MethodChoice("task_arithmetic", {"alpha": {"float": [0.0, 1.0]}})
 
 
-def strategy(*recipes: str, count: int = 5, start_epochs: float = 1.0) -> MergeStrategy:
+def strategy(
+    *recipes: str, count: int = 5, start_epochs: float = 1.0, with_equal_weights: bool = False
+) -> MergeStrategy:
     """Return a merge of parents trained in the run, chosen by loss.
 
     Task arithmetic uses a grid of three, or a range if `searched`.
@@ -77,14 +84,26 @@ def strategy(*recipes: str, count: int = 5, start_epochs: float = 1.0) -> MergeS
     if "task_arithmetic" in recipes:
         wanted.extend(MethodChoice("task_arithmetic", {"alpha": alpha}) for alpha in (0.0, 0.5, 1.0))
     parents = Parents(count, start_epochs, 1.0, {"batch_size": 10})
-    return MergeStrategy(MergeSettings(wanted, parents=parents, metric="loss", mode="min", trials=10))
+    return MergeStrategy(
+        MergeSettings(
+            wanted, parents=parents, metric="loss", mode="min", trials=10, with_equal_weights=with_equal_weights
+        )
+    )
 
 
 CASES: Mapping[str, Case] = {
-    name: Case(partial(strategy, *recipes, count=9), partial(make_quorum, "full"), KINDS)
+    name: Case(partial(strategy, *recipes, count=9, with_equal_weights=True), partial(make_quorum, "full"), KINDS)
     for name, recipes in {
         "greedy merge": ("greedy_soup",),
-        "merge of all kinds": ("uniform", "greedy_soup", "task_arithmetic", "ensemble", "atlas", "searched"),
+        "merge of all kinds": (
+            "uniform",
+            "greedy_soup",
+            "task_arithmetic",
+            "ensemble",
+            "atlas",
+            "searched",
+            "best_source",
+        ),
     }.items()
 }
 """Merges of parents trained in the run."""

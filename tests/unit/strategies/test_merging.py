@@ -334,3 +334,17 @@ def test_halving_rungs_have_enough_samples_and_finalists(trials: int, samples: i
     space, _ = build_option_space({"alpha": {"float": [0.0, 1.0]}})
     assert OptionSearch(space, trials, 0).rounds(samples) == rounds
     assert OptionSearch(space, trials, 0, successive_halving=False).rounds(samples) == [samples]
+
+
+@given(
+    recipes=st.lists(st.sampled_from([*ALL, "best_source"]), min_size=1, max_size=3, unique=True),
+    seed=st.integers(0, 2**32),
+    workers=st.integers(1, 9),
+)
+def test_equal_weights_are_reported_without_changing_the_result(recipes: list[str], seed: int, workers: int) -> None:
+    without = MergeDriver(strategy(*recipes)).to_end().rows[-1].metrics
+    uniform = MergeDriver(strategy("uniform")).to_end().rows[-1].metrics
+    metrics = MergeDriver(strategy(*recipes, with_equal_weights=True), seed, workers).to_end().rows[-1].metrics
+    assert without.items() <= metrics.items()
+    for name in ("validation_loss", "test_loss"):
+        assert metrics[f"equal_weights_{name}"] == pytest.approx(uniform[name])

@@ -26,8 +26,10 @@ def chart_candidates(table: pa.Table) -> Iterator[Chart]:
     rows = [row for row in rows if isfinite(row["value"])]
     rows.sort(key=lambda row: (not row["best"], row["value"] if metadata.get("mode") == "min" else -row["value"]))
     candidates, sources = ([row for row in rows if row["kind"] == kind][:MAX_ROWS] for kind in ("candidate", "source"))
-    rows = [*candidates, *sources]
-    colors = ["red" if row["best"] else "blue" for row in candidates] + ["gray"] * len(sources)
+    baselines = [{**row, "label": f"baseline: {row['label']}"} for row in rows if row["kind"] == "baseline"]
+    merged = [*candidates, *baselines]
+    rows = [*merged, *sources]
+    colors = ["red" if row["best"] else "blue" for row in merged] + ["gray"] * len(sources)
     data = [
         *(Series([row["value"]] * 2, [-1, len(rows)], "best source", "gray", "dashed") for row in sources[:1]),
         Series([row["value"] for row in rows], list(range(len(rows))), color=colors, kind="dots"),

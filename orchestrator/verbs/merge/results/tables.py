@@ -66,6 +66,8 @@ def write_results(finished: FinishedRun) -> Results:
             for entry in strategy.candidates
         ),
     ]
+    if (equal := strategy.equal_weights) is not None and equal.is_baseline:
+        rows.append(_build_row("baseline", equal, selection, _compute_barrier(strategy, equal), best=False))
     folder = finished.files.results
     folder.mkdir(exist_ok=True)
     table = build_merge_table(rows).replace_schema_metadata({"metric": selection.metric, "mode": selection.mode})
@@ -116,7 +118,7 @@ def _build_row(
 def _summarize(
     rows: Sequence[MergeRow], strategy: MergeStrategy, selection: SelectionMetric, flips: Flips | None
 ) -> Pairs:
-    """Return summary rows: the best candidates, then the metrics before and after merging."""
+    """Return summary rows: the best candidates, then the best source, equal weights and the result."""
     chosen, source = strategy.chosen, strategy.best_source
     assert chosen is not None
     assert source is not None
@@ -128,21 +130,36 @@ def _summarize(
         for number, row in enumerate(candidates[:shown])
     ]
     overflow = [("", f"and {left_out} more in results/candidates.arrow")] if left_out > 0 else []
-    ends = [
-        ("before", f"{source.label}: {_format_metrics(source)}"),
-        ("after", f"{chosen.label}: {_format_metrics(chosen)}"),
-    ]
-    comparison = "better than" if strategy.is_better else "no better than"
-    split_name = "validation data"
-    if chosen.cross_fitted:  # the verdict uses held-out folds, not the metrics shown above
-        split_name = f"held-out {split_name} ({format_metric(selection.metric, chosen.value(selection.metric))})"
+    compared = {"before": source, "equal weights": strategy.equal_weights, "after": chosen}
+    ends = [(name, f"{entry.label}: {_format_metrics(entry)}") for name, entry in compared.items() if entry is not None]
     return [
         *listed,
         *overflow,
         *ends,
         *_describe_flips(flips, source),
-        ("", f"the merged model is {comparison} the best input model on {split_name}"),
+        *_suggest_equal_weights(strategy, chosen),
+        ("", _format_verdict(strategy, chosen, selection)),
     ]
+
+
+def _format_verdict(strategy: MergeStrategy, chosen: MergeEntry, selection: SelectionMetric) -> str:
+    if chosen.recipe == "best_source":
+        return "no merged model is better on held-out validation data, so the result is the best input model"
+    comparison = "better than" if strategy.is_better else "no better than"
+    split_name = "validation data"
+    if chosen.cross_fitted:  # the verdict uses held-out folds, not the metrics shown above
+        split_name = f"held-out {split_name} ({format_metric(selection.metric, chosen.value(selection.metric))})"
+    return f"the merged model is {comparison} the best input model on {split_name}"
+
+
+def _suggest_equal_weights(strategy: MergeStrategy, chosen: MergeEntry) -> Pairs:
+    """Return a hint if equal weights would have won as a candidate."""
+    equal = strategy.equal_weights
+    score = strategy.settings.score
+    if equal is None or score(equal.selection_metrics) <= score(chosen.selection_metrics):
+        return []
+    fix = "set the ensemble's weights to auto" if equal.recipe == "ensemble" else "add uniform to merge.method"
+    return [("", f"equal weights score better on validation data; to let the run choose them, {fix}")]
 
 
 def _describe_flips(flips: Flips | None, source: MergeEntry) -> Pairs:
@@ -180,6 +197,9 @@ def _build_manifest(finished: FinishedRun, strategy: MergeStrategy, chosen: Merg
         "sources": sources,
         "base": merge.base.path if isinstance(merge.base, SourceFile) else ("trained here" if not files else None),
         "metrics": chosen.metrics,
+        "alternatives": {
+            name: {"label": entry.label, "metrics": entry.metrics} for name, entry in strategy.alternatives.items()
+        },
     }
 
 
@@ -194,7 +214,7 @@ class MergeRow:
     """One source or candidate.
 
     Attributes:
-        kind: "source" or "candidate".
+        kind: "source", "candidate", or "baseline" for equal weights that were not a candidate.
         members: Indices of the sources that it combines.
         best: True for the best row of its kind.
         value: Value of the selection metric.

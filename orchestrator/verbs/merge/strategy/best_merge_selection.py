@@ -25,7 +25,12 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.merge_search_space import build_option_space
 from ripieno.orchestrator.strategies.model_evaluation import EVALUATIONS, Evaluation
-from ripieno.orchestrator.verbs.merge.strategy.candidate_model import MergeEntry, build_merge_request, make_candidate
+from ripieno.orchestrator.verbs.merge.strategy.candidate_model import (
+    MergeEntry,
+    build_merge_request,
+    make_baseline,
+    make_candidate,
+)
 from ripieno.orchestrator.verbs.merge.strategy.greedy_soup import GreedySoup
 from ripieno.orchestrator.verbs.merge.strategy.merge_hyperparameter_search import OptionSearch
 from ripieno.orchestrator.verbs.merge.strategy.merge_settings import MergeSettings
@@ -41,7 +46,7 @@ from ripieno.orchestrator.verbs.merge.strategy.source_models import Sources
 class Phase(StrEnum):
     SOURCES = "sources"  # load or train the sources
     CANDIDATES = "candidates"  # build candidates, and evaluate them and the sources
-    TEST = "test"  # compare the best source and the chosen candidate on test data
+    TEST = "test"  # compare the chosen candidate with the best source and equal weights on test data
     DONE = "done"
 
 
@@ -80,6 +85,7 @@ class State(
     diagnostics: MergeDiagnostics = field(default_factory=MergeDiagnostics)
     chosen: int = -1  # the best candidate so far
     best_source: int = -1
+    equal_weights: int = -1  # index in `candidates`, from the test phase on
 
 
 class MergeStrategy(Strategy):
@@ -98,6 +104,7 @@ class MergeStrategy(Strategy):
         self.state = State()
         recipes = [choice.recipe for choice in settings.methods]
         self._soup_place = recipes.index("greedy_soup") if "greedy_soup" in recipes else None
+        self._best_source_places = [index for index, recipe in enumerate(recipes) if recipe == "best_source"]
         spaces = enumerate(build_option_space(choice.options)[0] for choice in settings.methods)
         self._searches = {
             index: OptionSearch(
@@ -138,6 +145,8 @@ class MergeStrategy(Strategy):
             else:
                 entry = self._get_entry(name)
                 entry.record_merge(completed)
+                if entry.is_baseline:
+                    self._release_models()
                 if not entry.speculative:
                     self.state.pending.append(name)
         return rows
@@ -170,9 +179,8 @@ class MergeStrategy(Strategy):
     @property
     def candidates(self) -> Sequence[MergeEntry]:
         """The non-speculative candidates, in the order in which their methods were listed."""
-        return sorted(
-            (entry for entry in self.state.candidates if not entry.speculative), key=lambda entry_: entry_.place
-        )
+        entries = (entry for entry in self.state.candidates if not entry.speculative and not entry.is_baseline)
+        return sorted(entries, key=lambda entry: entry.place)
 
     @property
     def chosen(self) -> MergeEntry | None:
@@ -181,6 +189,17 @@ class MergeStrategy(Strategy):
     @property
     def best_source(self) -> MergeEntry | None:
         return self.sources[self.state.best_source] if self.state.best_source >= 0 else None
+
+    @property
+    def equal_weights(self) -> MergeEntry | None:
+        """The sources with equal weights: a candidate or a baseline. None before the test phase, or for one source."""
+        return self.state.candidates[self.state.equal_weights] if self.state.equal_weights >= 0 else None
+
+    @property
+    def alternatives(self) -> Mapping[str, MergeEntry]:
+        """The plain alternatives to the chosen candidate, by the prefix of their metrics."""
+        named = {"best_source": self.best_source, "equal_weights": self.equal_weights}
+        return {name: entry for name, entry in named.items() if entry is not None}
 
     @property
     def is_better(self) -> bool:
@@ -210,7 +229,8 @@ class MergeStrategy(Strategy):
         if state.sources.ready:
             state.phase, all_sources = Phase.CANDIDATES, list(range(len(self.sources)))
             indices = range(len(self.settings.methods))
-            fixed = [index for index in indices if index != self._soup_place and index not in self._searches]
+            later = {self._soup_place, *self._best_source_places, *self._searches}
+            fixed = [index for index in indices if index not in later]
             state.candidates = [make_candidate(self.settings, self.sources, index, all_sources) for index in fixed]
             state.num_candidates = len(fixed)
             state.pending = [*map("candidate.{}".format, range(len(fixed))), *map("source.{}".format, all_sources)]
@@ -225,15 +245,17 @@ class MergeStrategy(Strategy):
 
     def _search(self, index: int) -> None:
         """Start all candidates of a searched method that can start now."""
-        state, search = self.state, self._searches[index]
+        search = self._searches[index]
         while True:
             if (options := search.next(self._list_method_candidates(index), self.settings.score)) is None:
                 return
-            state.pending.append(f"candidate.{len(state.candidates)}")
-            state.candidates.append(
-                make_candidate(self.settings, self.sources, index, list(range(len(self.sources))), options)
-            )
-            state.num_candidates += 1
+            self._add_candidate(index, list(range(len(self.sources))), options)
+
+    def _add_candidate(self, index: int, members: list[int], searched: Mapping[str, Any] | None = None) -> None:
+        state = self.state
+        state.pending.append(f"candidate.{len(state.candidates)}")
+        state.candidates.append(make_candidate(self.settings, self.sources, index, members, searched))
+        state.num_candidates += 1
 
     def _list_method_candidates(self, index: int) -> Sequence[MergeEntry]:
         """Return a method's candidates in order of creation."""
@@ -242,7 +264,7 @@ class MergeStrategy(Strategy):
     def _request_entry_work(self, name: str) -> Iterable[Work]:
         """Return an entry's next work: its merge, the predictions that the merge needs, or its evaluation."""
         entry = self._get_entry(name)
-        if self.state.phase is Phase.TEST:
+        if self.state.phase is Phase.TEST and (entry.is_evaluated or not entry.is_baseline):
             return self._request_evaluation(name, entry, "test", all_at_once=True)
         if entry.weights:
             return self._request_evaluation(name, entry, "validation", all_at_once=True)
@@ -288,7 +310,7 @@ class MergeStrategy(Strategy):
                 yield self._make_work(f"source.{number}", "predict", {"weights": source.weights}, params)
 
     def _request_merge(self, name: str, entry: MergeEntry) -> Work:
-        return self._make_work(name, *build_merge_request(entry, self.sources, self.state.sources.base))
+        return self._make_work(name, *build_merge_request(self.settings, entry, self.sources, self.state.sources.base))
 
     def _grow_soup(self) -> None:
         """Advance the greedy soup through the evaluated candidates, and create the next one."""
@@ -375,7 +397,9 @@ class MergeStrategy(Strategy):
             if not entry.speculative:
                 self.state.pending.append(name)
             return ()
-        if evaluation.split == "test":
+        if entry.is_baseline and evaluation.split == "validation":
+            self.state.pending.append(name)
+        if entry.is_baseline or evaluation.split == "test":
             return self._report_test()
         return self._handle_score(name, entry)
 
@@ -405,6 +429,8 @@ class MergeStrategy(Strategy):
                 self._require_metric()
                 scores = [self._score(source) for source in self.sources]
                 state.best_source = scores.index(max(scores))
+                for index in self._best_source_places:
+                    self._add_candidate(index, [state.best_source])
         elif entry.recipe != "greedy_soup":
             self._compare(int(number))
             if entry.searched:
@@ -420,18 +446,40 @@ class MergeStrategy(Strategy):
         return rows
 
     def _begin_test(self) -> Iterable[Row]:
-        """Start the test phase, releasing all models except the chosen candidate and the best source."""
+        """Start the test phase, releasing all models except the chosen candidate and its alternatives."""
         state = self.state
         state.phase, state.pending = Phase.TEST, [f"candidate.{state.chosen}", f"source.{state.best_source}"]
         samples, base = state.sources.samples["test"], state.sources.base
         assert self.best_source is not None
         assert self.chosen is not None
         state.diagnostics = MergeDiagnostics.begin(self.sources, base, self.best_source, self.chosen, samples)
-        for entry in (*self.sources, *state.candidates):
-            entry.predictions = NONE
-            if entry is not self.chosen and entry is not self.best_source:
-                entry.weights = NONE
+        if self.settings.with_equal_weights and len(self.sources) > 1:
+            self._queue_equal_weights(self.chosen)
+        self._release_models()
         return ()
+
+    def _queue_equal_weights(self, chosen: MergeEntry) -> None:
+        """Queue the test of the candidate with equal weights, or a baseline if no candidate has them."""
+        state = self.state
+        baseline = make_baseline(self.settings, self.sources, chosen)
+        matches = [entry.has_equal_weights and entry.recipe == baseline.recipe for entry in state.candidates]
+        if any(matches):
+            state.equal_weights = matches.index(True)
+        else:
+            state.equal_weights = len(state.candidates)
+            state.candidates.append(baseline)
+        if state.equal_weights != state.chosen:
+            state.pending.append(f"candidate.{state.equal_weights}")
+
+    def _release_models(self) -> None:
+        """Release the models that the test phase does not evaluate, once the baseline no longer needs them."""
+        if self.equal_weights is not None and not self.equal_weights.weights:
+            return
+        tested = [self.chosen, *self.alternatives.values()]
+        for entry in (*self.sources, *self.state.candidates):
+            entry.predictions = NONE
+            if not any(entry is other for other in tested):
+                entry.weights = NONE
 
     def _make_row(self, metrics: Mapping[str, float]) -> Row:
         """Return a metrics row whose `progress` counts the models trained and evaluated."""
@@ -439,12 +487,12 @@ class MergeStrategy(Strategy):
         return Row(done, {"progress": float(done), **metrics})
 
     def _compare(self, number: int) -> None:
-        """Compare a candidate with the best so far, and release the loser's weights."""
+        """Compare a candidate with the best so far, and release the loser's weights unless they may be tested."""
         state, chosen = self.state, self.chosen
         entry = state.candidates[number]
         if chosen is None or self._rank(number) > self._rank(state.chosen):
             state.chosen, entry = number, chosen or entry
-        if entry is not self.chosen:
+        if entry is not self.chosen and not (self.settings.with_equal_weights and entry.has_equal_weights):
             entry.weights = NONE
 
     def _rank(self, number: int) -> tuple[float, int, int]:
@@ -453,17 +501,21 @@ class MergeStrategy(Strategy):
         return self._score(entry), -entry.place, -number
 
     def _report_test(self) -> Iterable[Row]:
-        """Return the final row once both test evaluations and the diagnostics are done."""
-        state, chosen, source = self.state, self.chosen, self.best_source
+        """Return the final row once the test evaluations and the diagnostics are done."""
+        state = self.state
+        chosen = self.chosen
         assert chosen is not None
-        assert source is not None
-        if state.diagnostics.left or (
-            state.sources.samples["test"] and not ("test" in chosen.metrics and "test" in source.metrics)
-        ):
+        last_split = "test" if state.sources.samples["test"] else "validation"
+        tested = [chosen, *self.alternatives.values()]
+        if state.diagnostics.left or any(last_split not in entry.metrics for entry in tested):
             return ()
         state.phase = Phase.DONE
-        before = {f"best_source_{name}": value for name, value in source.split_metrics.items()}
-        return [self._make_row({**before, **chosen.split_metrics})]
+        plain = {
+            f"{prefix}_{name}": value
+            for prefix, entry in self.alternatives.items()
+            for name, value in entry.split_metrics.items()
+        }
+        return [self._make_row({**plain, **chosen.split_metrics})]
 
     @property
     def _metric_key(self) -> str:

@@ -11,7 +11,14 @@ from msgspec import Struct
 from ripieno.orchestrator.core.event_and_action_types import NONE, Ref, WorkResult
 from ripieno.orchestrator.searching.merge_search_space import resolve_options
 from ripieno.orchestrator.strategies.model_evaluation import Evaluation
-from ripieno.orchestrator.verbs.merge.strategy.merge_settings import NEGATIVE_FLIPS, MergeSettings, format_method_label
+from ripieno.orchestrator.verbs.merge.strategy.merge_settings import (
+    EQUAL_ENSEMBLE,
+    NEGATIVE_FLIPS,
+    UNIFORM_SOUP,
+    MergeSettings,
+    MethodChoice,
+    format_method_label,
+)
 
 CROSS_FITTED = "cross_fitted."
 
@@ -40,8 +47,9 @@ class MergeEntry(Struct, rename={"requested": "asked"}):
         note: Remark for the results table.
         place: Index of its method in the settings.
         cross_fitted: Out-of-fold metrics, used if its weights were fitted to validation data; see the "ensemble"
-            operation.
+            and "best_source" operations.
         speculative: It is evaluated ahead of time and may never be needed.
+        is_baseline: It is evaluated only for comparison with the chosen candidate.
         predicting: A source's `predictions` have been requested, for an ensemble.
     """
 
@@ -62,6 +70,11 @@ class MergeEntry(Struct, rename={"requested": "asked"}):
     speculative: bool = False
     predicting: bool = False
     predictions: Ref = NONE
+    is_baseline: bool = False
+
+    @property
+    def has_equal_weights(self) -> bool:
+        return not self.searched and MethodChoice(self.recipe, self.options) in (EQUAL_ENSEMBLE, UNIFORM_SOUP)
 
     @property
     def is_evaluated(self) -> bool:
@@ -130,23 +143,46 @@ def make_candidate(
     """Create a candidate for the method at index `index`, with the options that a search chose, if any."""
     choice = settings.methods[index]
     options = resolve_options(choice.options, searched or {})
-    arguments: Mapping[str, Any] = settings.model
-    if choice.recipe == "ensemble":
-        arguments = {MEMBERS: [sources[member].arguments for member in members]}
-    label = format_method_label(choice.recipe, options)
-    if choice.recipe == "greedy_soup":
-        label += f" of {len(members)}"
-    entry = make_entry(label, arguments, recipe=choice.recipe, options=options, members=members)
-    entry.place, entry.searched, entry.speculative = index, dict(searched or {}), speculative
+    entry = _make_merged_entry(settings, sources, MethodChoice(choice.recipe, options), members)
+    entry.place = index
+    entry.searched = dict(searched or {})
+    entry.speculative = speculative
     return entry
 
 
+def make_baseline(settings: MergeSettings, sources: Sequence[MergeEntry], chosen: MergeEntry) -> MergeEntry:
+    """Create the equal-weights counterpart of the chosen candidate: an ensemble for an ensemble, or else a soup."""
+    recipes = [choice.recipe for choice in settings.methods] if chosen.recipe == "best_source" else [chosen.recipe]
+    choice = EQUAL_ENSEMBLE if "ensemble" in recipes else UNIFORM_SOUP
+    entry = _make_merged_entry(settings, sources, choice, list(range(len(sources))))
+    entry.is_baseline = True
+    return entry
+
+
+def _make_merged_entry(
+    settings: MergeSettings, sources: Sequence[MergeEntry], choice: MethodChoice, members: list[int]
+) -> MergeEntry:
+    arguments: Mapping[str, Any] = settings.model
+    if choice.recipe == "ensemble":
+        arguments = {MEMBERS: [sources[member].arguments for member in members]}
+    label = format_method_label(choice.recipe, choice.options)
+    if choice.recipe == "greedy_soup":
+        label += f" of {len(members)}"
+    if choice.recipe == "best_source":
+        arguments = sources[members[0]].arguments
+        label += f" ({sources[members[0]].label})"
+    return make_entry(label, arguments, recipe=choice.recipe, options=choice.options, members=members)
+
+
 def build_merge_request(
-    entry: MergeEntry, sources: Sequence[MergeEntry], base: Ref
+    settings: MergeSettings, entry: MergeEntry, sources: Sequence[MergeEntry], base: Ref
 ) -> tuple[str, Mapping[str, Ref], Mapping[str, Any]]:
     """Return the operation that builds a candidate from the run's sources, with its inputs and parameters."""
-    members = [sources[member] for member in entry.members]
+    members = sources if entry.recipe == "best_source" else [sources[member] for member in entry.members]
     inputs = {f"source.{number}": source.weights for number, source in enumerate(members)}
+    if entry.recipe == "best_source":
+        selection = {"best": entry.members[0], "metric": settings.metric, "mode": settings.mode}
+        return "best_source", inputs, {"members": [source.arguments for source in sources], **selection}
     if entry.recipe == "ensemble":
         inputs |= {f"predictions.{number}": source.predictions for number, source in enumerate(members)}
         return "ensemble", inputs, {"members": entry.arguments[MEMBERS], "options": entry.options, "cross_fit": True}

@@ -37,6 +37,10 @@ class MethodChoice:
     options: Mapping[str, Any] = field(default_factory=dict)
 
 
+EQUAL_ENSEMBLE = MethodChoice("ensemble", {"weights": "equal"})
+UNIFORM_SOUP = MethodChoice("uniform")
+
+
 def format_method_label(recipe: str, options: Mapping[str, Any]) -> str:
     """Format a method for display, e.g. `ties(density=0.2, alpha=0.5…1)`."""
     named = ", ".join(f"{name}={_format_option(value)}" for name, value in options.items())
@@ -67,6 +71,7 @@ class MergeSettings:
         seed: Seed of those searches.
         negative_flips: Maximum fraction of samples that the base gets right and a candidate gets wrong; None for no
             limit.
+        with_equal_weights: Evaluate the sources with equal weights too, even if no method asks for that.
     """
 
     methods: Sequence[MethodChoice]
@@ -79,6 +84,7 @@ class MergeSettings:
     trials: int = 0
     seed: int = 0
     negative_flips: float | None = None
+    with_equal_weights: bool = False
 
     def score(self, metrics: Mapping[str, float]) -> float:
         """Return the score of these metrics; WORST if the metric is missing or not finite.
