@@ -46,6 +46,7 @@ from ripieno.trainers.tasks.huggingface_rows import read_row
 from ripieno.trainers.tasks.losses import compute_raw_loss
 from ripieno.trainers.tasks.metric_accumulation import MetricState
 from ripieno.trainers.tasks.metrics import IGNORE_INDEX
+from ripieno.trainers.tasks.model_outputs import get_class_scores
 from ripieno.trainers.tasks.sample_costs import read_sample_costs
 from ripieno.trainers.tasks.sample_order import has_custom_order
 from ripieno.trainers.tasks.task_base_class import Task
@@ -231,7 +232,7 @@ def require_classes(context: Context, model: FlatModel, split: Split, indices: T
     try:
         inputs, _ = context.batch(split, indices)
         with context.randomness(), torch.no_grad():
-            classes = model.module.eval()(inputs).shape[1]
+            classes = get_class_scores(model.module.eval()(inputs)).shape[1]
     except USER_ERRORS:  # the loss or metrics check reports this error
         return
     invalid = ((labels != IGNORE_INDEX) & ((labels < 0) | (labels >= classes))).nonzero()

@@ -30,6 +30,7 @@ from ripieno.trainers.tasks.metrics import (
     count_tokens,
     make_mean,
 )
+from ripieno.trainers.tasks.model_outputs import get_class_scores
 
 if TYPE_CHECKING:
     from ripieno.trainers.tasks.previous_stage_outputs import Previous
@@ -183,6 +184,8 @@ class Task(ABC):
     def loss(self, model: nn.Module, batch: Any) -> Tensor | Weighted:
         """Compute the training loss. The default is cross entropy, or the pinball loss if `quantiles` is set.
 
+        For the default, the model returns a tensor, or an object or mapping with `logits`, as in transformers.
+
         Args:
             model: The model.
             batch: A batch from `collate`.
@@ -192,7 +195,7 @@ class Task(ABC):
             `Weighted(mean, tokens)` so that batches are weighted correctly.
         """
         inputs, targets = batch
-        outputs = model(inputs)
+        outputs = get_class_scores(model(inputs))
         return (
             compute_pinball_loss(outputs, targets, self.quantiles)
             if self.quantiles
@@ -215,7 +218,7 @@ class Task(ABC):
         """
         if type(self).loss is Task.loss and not self.quantiles:
             inputs, targets = batch
-            outputs = model(inputs)
+            outputs = get_class_scores(model(inputs))
             weight = int(count_cross_entropy_targets(targets, len(targets)))
             loss = make_mean(compute_cross_entropy(outputs, targets), weight, len(targets))
         else:
