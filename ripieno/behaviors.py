@@ -286,3 +286,9 @@ follows_optuna_sequence = _since(4)
 
 evaluates_equal_weights = _since(5)
 """A merge also evaluates its sources with equal weights, as a baseline for its result."""
+
+checks_autohas_against_chance = _since(5)
+"""AutoHAS ends with a test of whether its supernet or its short runs score better than chance."""
+
+counts_subnet_flops_once = _since(5)
+"""A worker counts the FLOPs of a supernet's architecture once, instead of for each reward."""

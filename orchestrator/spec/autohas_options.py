@@ -43,11 +43,18 @@ class Cost(Section):
         description="if true, `parameters`, `flops` and `latency_s` are upper limits. A model below them is not "
         "penalized, and the chosen model never exceeds them",
     )
+    min_share: float = Field(
+        default=0.0,
+        ge=0,
+        lt=1,
+        description="with `limit`, the share of each limit that the chosen model must use, such as 0.8. Smaller models "
+        "are penalized too. Shared weights favor small models, which can leave much of a limit unused",
+    )
 
     @property
     def targets(self) -> Mapping[str, float]:
         """The targets that are set, by name."""
-        targets = self.model_dump(exclude={"weight", "limit"}, exclude_none=True)
+        targets = self.model_dump(exclude={"weight", "limit", "min_share"}, exclude_none=True)
         return {name: float(target) for name, target in targets.items()}
 
 

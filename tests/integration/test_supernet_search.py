@@ -280,6 +280,15 @@ def test_no_finalist_exceeds_a_cost_limit_however_small_the_penalty(variant, tmp
     assert {params["model"]["width"] for params in recorder.list_params("trial")} == {1}
 
 
+@pytest.mark.parametrize(("limit", "widths"), [(120, {16}), pytest.param(100, set(), marks=pytest.mark.soak)])
+def test_no_finalist_is_below_the_minimum_share_of_a_limit(limit, widths, tmp_path):
+    cost = {"parameters": limit, "weight": 1e-6, "limit": True, "min_share": 0.8}
+    spec = make_spec(tmp_path, {"trainings": 12, "cost": cost}, epochs=0.05)
+    outcome = start(spec, open_pool=open_inline_pool, observers=[recorder := Recorder()])
+    assert {params["model"]["width"] for params in recorder.list_params("trial")} == widths
+    assert widths or outcome.reason == Mentions("min_share")
+
+
 def test_an_unsatisfiable_cost_limit_fails_the_search(tmp_path):
     spec = make_spec(tmp_path, {"trainings": 2, "cost": {"parameters": 2, "limit": True}})
     outcome = start(spec, open_pool=open_inline_pool)

@@ -90,7 +90,7 @@ RUNS = {
     ),
     "client evaluation": (OwnLoss, "federate", {**FEDERATE, "evaluate_clients": True}, "evaluate_client"),
     "trials": (Blobs, "search", {**SEARCH, "method": "grid"}, "trial"),
-    "autohas": (Blobs, "search", {**SEARCH, "method": AUTOHAS}, "candidate share"),
+    "autohas": (Blobs, "search", {**SEARCH, "method": AUTOHAS}, "candidate share chance_level"),
     "soup": (Blobs, "merge", {**MERGE, "method": ["ties", "git_re_basin"]}, "merge cosines git_re_basin"),
     "batch norm": (Normalized, "merge", {**MERGE, "method": "uniform"}, "merge"),
     "atlas": (Blobs, "merge", {**MERGE, "method": {"atlas": {"steps": 2}}}, "atlas"),

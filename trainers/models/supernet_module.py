@@ -52,6 +52,7 @@ class Supernet(nn.Module):
         self._selected: list[tuple[nn.Module, list[_Use]]] = []  # in a list, so that it is not a submodule
         self._names: dict[str, str] = {}  # sharing key -> name of the shared parameter
         self._shapes: dict[str, tuple[int, ...]] = {}  # sharing key -> its unpacked shape
+        self.known_costs: dict[str, dict[str, float]] = {}  # parameter and FLOP counts, by architecture
         initial: dict[str, Tensor] = {}
         packings: dict[str, Packing] = {}
         for arguments in reversed(covering):

@@ -47,6 +47,7 @@ from ripieno.trainers.operations.operation_interface import Json, Kind, Outputs
 from ripieno.trainers.operations.optimizer_step import aggregate
 from ripieno.trainers.operations.predict import predict
 from ripieno.trainers.operations.search.autohas_candidate_evaluation import run_candidate
+from ripieno.trainers.operations.search.chance_level import measure_chance_level
 from ripieno.trainers.operations.search.cross_validation import run_trial_with_folds
 from ripieno.trainers.operations.search.shared_weight_training import train_shared_weights
 from ripieno.trainers.operations.tensor_transfer import receive, send
@@ -67,6 +68,7 @@ KINDS: Mapping[str, Kind] = {
     "best_source": take_best_source,
     "block_costs": compute_block_costs,
     "candidate": run_candidate,
+    "chance_level": measure_chance_level,
     "combine": with_decompression(with_stacked_updates(with_summed_updates(combine)), "update."),
     "compress_model": compress_model,
     "cosines": compute_cosines,

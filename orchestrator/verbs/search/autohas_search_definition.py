@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -16,6 +17,8 @@ from ripieno.orchestrator.searching.space_parsing import read_space
 from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.spec.autohas_options import AutohasOptions
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.verbs.search.autohas_cost_estimate import estimate_short_runs
+from ripieno.orchestrator.verbs.search.results.chance_verdict import judge_against_chance
 from ripieno.orchestrator.verbs.search.strategy.autohas import Autohas, AutohasSettings, Weights
 from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection import FinalSelectionSettings
 from ripieno.orchestrator.verbs.search.strategy.supernet_search import SupernetSearch
@@ -79,10 +82,18 @@ def build_settings(spec: Spec) -> AutohasSettings:
     plan = replace(
         build_trial_settings(spec), objectives=dict.fromkeys(options.cost.targets if options.cost else (), "min")
     )
+    cost = options.cost
     return AutohasSettings(
         decisions=_list_decisions(search),
         seed=spec.seed,
-        final=FinalSelectionSettings(plan, confirm.top, confirm.seeds, search.epochs, search.keep),
+        final=FinalSelectionSettings(
+            plan,
+            confirm.top,
+            confirm.seeds,
+            search.epochs,
+            search.keep,
+            behaviors.checks_autohas_against_chance(spec.behavior),
+        ),
         policy=policy,
         candidates=_count_candidates(search),
         updates=options.updates,
@@ -96,7 +107,7 @@ def build_settings(spec: Spec) -> AutohasSettings:
         keeps_warm_up=behaviors.keeps_autohas_warm_up(spec.behavior),
         confident=options.confident,
         late=options.late,
-        costs=ModelCosts(cost.targets, cost.weight, cost.limit) if (cost := options.cost) else ModelCosts(),
+        costs=ModelCosts(cost.targets, cost.weight, cost.limit, cost.min_share) if cost else ModelCosts(),
         widen=behaviors.widens_autohas_validation(spec.behavior),
         on_workers=spec.passes_on_workers,
     )
@@ -113,19 +124,17 @@ def _get_goal(spec: Spec) -> Goal:
     )
 
 
+def describe_short_runs_cost(spec: Spec, train: int, validation: int) -> str:
+    """Describe the cost of a search with short runs, given the sizes of the splits."""
+    estimate = estimate_short_runs(get_search_section(spec), build_settings(spec), train, validation)
+    return f"up to {estimate.describe()}"
+
+
 def _plan(spec: Spec, local: LocalTask) -> Pairs:
-    search, samples = get_search_section(spec), local.samples(Split.TRAIN)
-    options, confirm = get_options(search), search.confirm
-    assert confirm is not None
-    samples_seen = options.updates * _count_candidates(search) * options.steps * search.batch_size / samples
-    runs = confirm.top * confirm.seeds
+    samples = local.samples(Split.TRAIN)
     return [
         ("data", f"{samples:,} samples"),
-        (
-            "cost",
-            f"up to {samples_seen:.3g} epochs for the search, and {runs * search.epochs:g} epochs to retrain the best "
-            "configurations",
-        ),
+        ("cost", describe_short_runs_cost(spec, samples, local.samples(Split.VALIDATION))),
     ]
 
 
@@ -178,6 +187,15 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, upda
                 "samples",
             )
         )
+    caveat = ""
+    if check := autohas.final_selection.chance_check:
+        retrained = plan.to_metric(best.score)
+        verdict = judge_against_chance(check, plan, retrained, is_supernet=isinstance(autohas, SupernetSearch))
+        tags["ripieno.above_chance"] = verdict.above_chance
+        if verdict.above_chance == "false":
+            caveat = "arbitrarily: "
+            logging.getLogger("ripieno").warning("warning: %s.", verdict.text)  # the summary is not always printed
+        compared.append(("warning" if caveat else "chance level", verdict.text))
     costs = autohas.table.trials[autohas.final_selection.chosen].others
     goal = "limit" if autohas.settings.costs.limit else "target"
     target_rows = [
@@ -192,7 +210,7 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, upda
         ),
         (
             "chosen",
-            f"{plan.metric} {plan.to_metric(best.score):.4g}, {trained} from scratch",
+            f"{caveat}{plan.metric} {plan.to_metric(best.score):.4g}, {trained} from scratch",
         ),
         ("", format_config(best.config)),
         *target_rows,

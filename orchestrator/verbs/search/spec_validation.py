@@ -322,6 +322,9 @@ def validate_autohas(search: Search, options: AutohasOptions) -> Iterator[Violat
             yield reject(("search", key), why, ("search", "method"))
     if options.cost is not None and not options.cost.targets:
         yield reject((*AUTOHAS, "cost"), "has no target. Set one of its keys `parameters`, `flops` or `latency_s`.")
+    if options.cost is not None and options.cost.min_share and not options.cost.limit:
+        why = f"is {options.cost.min_share}, but applies only to limits. Set `limit: true`, or remove `min_share`."
+        yield reject((*AUTOHAS, "cost", "min_share"), why)
     if search.has_supernet:
         space, faults = read_space(search.space)
         yield from () if faults else _validate_supernet(search, options, discretize(space, options.values))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from math import prod
 from typing import TYPE_CHECKING, Any
 
 from ripieno import behaviors
@@ -13,18 +12,16 @@ from ripieno.orchestrator.result_files.result_writer_interface import FinishedRu
 from ripieno.orchestrator.searching.architecture_parameters import list_covering_architectures
 from ripieno.orchestrator.spec import Search, Spec, Train
 from ripieno.orchestrator.spec.validation_errors import Violation
-from ripieno.orchestrator.strategies.batch_assignment import Blocks, count_blocks_per_epoch
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.strategies.training.sync_training import SyncTraining
 from ripieno.orchestrator.text_formatting import format_count
 from ripieno.orchestrator.verbs.search import autohas_search_definition
+from ripieno.orchestrator.verbs.search.autohas_cost_estimate import CostEstimate, count_one_training
 from ripieno.orchestrator.verbs.search.strategy.autohas_base_strategy import FORWARD_COST
 from ripieno.orchestrator.verbs.search.strategy.supernet_search import (
-    DEFAULT_STEPS,
     Plan,
     SupernetSearch,
     SupernetSettings,
-    count_training_cost,
     divide_budget,
     split_decisions,
 )
@@ -99,15 +96,15 @@ def _format_budget(search: Search) -> str:
     return " and ".join(f"{value:,g} {unit}" for unit, value in limits.items() if value)
 
 
-def _divide_budget(spec: Spec, train: int, validation: int) -> Plan:
+def _divide_budget(spec: Spec, train: int, validation: int) -> tuple[Plan, CostEstimate]:
     """Divide the budget as the strategy will, before it has timed any step. Raises RunFailed."""
     search = get_search_section(spec)
     settings = _build_strategy(spec).settings
-    blocks = Blocks(count_blocks_per_epoch(train, search.batch_size, search.drop_last))
-    total = count_training_cost(settings.final, blocks, validation, search.batch_size)
+    total = count_one_training(search, settings.final, train, validation)
     limits = [limit for limit in (settings.trainings and settings.trainings * total, settings.steps) if limit]
     scoring = FORWARD_COST * min(settings.validation, validation) / search.batch_size
-    return divide_budget(settings, total, limits, scoring)
+    plan = divide_budget(settings, total, limits, scoring)
+    return plan, CostEstimate(plan.count_search_cost(settings.candidates, scoring), total, plan.top * plan.seeds)
 
 
 def check_supernet_budget(spec: Spec, context: Context) -> Iterator[Violation]:
@@ -118,16 +115,24 @@ def check_supernet_budget(spec: Spec, context: Context) -> Iterator[Violation]:
         yield Violation((("search", "method"),), f"search.method: {error.reason}.")
 
 
+def describe_supernet_cost(spec: Spec, train: int, validation: int) -> str:
+    """Describe the cost of the search, given the sizes of the splits. Raises RunFailed."""
+    search = get_search_section(spec)
+    if search.budget_gpu_s:
+        return f"at most {_format_budget(search)}, including rewards and retraining"
+    _, cost = _divide_budget(spec, train, validation)
+    advice = (
+        "" if search.has_autohas_budget else ". To limit that, set search.method.autohas.trainings, for example to 2"
+    )
+    return f"about {cost.describe()}{advice}"
+
+
 def _plan(spec: Spec, local: LocalTask) -> Pairs:
     search = get_search_section(spec)
-    budget = f"at most {_format_budget(search)}, including rewards and retraining"
-    if not search.has_autohas_budget:
-        budget = (
-            f"1 full training for the search (at least {DEFAULT_STEPS:,} steps), plus {prod(search.retraining)} for "
-            "retraining"
-        )
-    rows = [("data", f"{local.samples(Split.TRAIN):,} samples"), ("cost", budget)]
-    plan = _divide_budget(spec, local.samples(Split.TRAIN), local.samples(Split.VALIDATION))
+    train = local.samples(Split.TRAIN)
+    validation = local.samples(Split.VALIDATION)
+    rows = [("data", f"{train:,} samples"), ("cost", describe_supernet_cost(spec, train, validation))]
+    plan, _ = _divide_budget(spec, train, validation)
     retraining = f"the best {plan.top} on {format_count(plan.seeds, 'seeds')} each"
     supernet = f"{local.parameters(_build_supernet_arguments(spec)):,} parameters"
     if search.budget_gpu_s:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from math import inf, prod
@@ -26,7 +27,7 @@ from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_amount, format_count, format_progress
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
-from ripieno.orchestrator.verbs.search.autohas_search_definition import AUTOHAS
+from ripieno.orchestrator.verbs.search.autohas_search_definition import AUTOHAS, describe_short_runs_cost
 from ripieno.orchestrator.verbs.search.earlier_search import (
     build_scope,
     count_trials,
@@ -43,7 +44,11 @@ from ripieno.orchestrator.verbs.search.results.trial_table_rows import TrialRow,
 from ripieno.orchestrator.verbs.search.spec_validation import uses_supernet, validate_search
 from ripieno.orchestrator.verbs.search.strategy.hyperparameter_search_strategy import SearchSettings, TrialSearch
 from ripieno.orchestrator.verbs.search.strategy.search_limits import BUDGET_USED, warn_of_failed_majority
-from ripieno.orchestrator.verbs.search.supernet_search_definition import SUPERNET, check_supernet_budget
+from ripieno.orchestrator.verbs.search.supernet_search_definition import (
+    SUPERNET,
+    check_supernet_budget,
+    describe_supernet_cost,
+)
 from ripieno.orchestrator.verbs.search.trial_settings_and_results import (
     Method,
     build_live_tables,
@@ -332,8 +337,18 @@ def get_search_method(spec: Spec) -> Method:
 def _check(spec: Spec, context: Context | None) -> Iterator[Violation]:
     violations = list(check_search(spec, context))
     yield from violations
-    if context is not None and not violations and not any(validate_search(spec)) and uses_supernet(spec):
-        yield from check_supernet_budget(spec, context)
+    if context is not None and not violations and not any(validate_search(spec)) and get_search_section(spec).autohas:
+        yield from _check_autohas_cost(spec, context)
+
+
+def _check_autohas_cost(spec: Spec, context: Context) -> Iterator[Violation]:
+    """Reject a budget that is too small, or else state the cost."""
+    violations = list(check_supernet_budget(spec, context)) if uses_supernet(spec) else []
+    yield from violations
+    if not violations and (train := context.samples(Split.TRAIN)):
+        describe = describe_supernet_cost if uses_supernet(spec) else describe_short_runs_cost
+        cost = describe(spec, train, context.samples(Split.VALIDATION))
+        logging.getLogger("ripieno").warning("note: this search will cost %s.", cost)
 
 
 SEARCH = Verb(

@@ -27,6 +27,7 @@ CASES: list[tuple[dict[str, Any], dict[str, Any], str]] = [
     ({"candidates": 1}, {}, "search.method.autohas.candidates: 1 … integer >= 2 … null"),
     ({"floor": 1.0}, {}, "search.method.autohas.floor: 1.0 … number >= 0 … < 1"),
     ({"cost": {}}, {}, "search.method.autohas.cost … flops … latency_s"),
+    ({"cost": {"flops": 9, "min_share": 0.8}}, {}, "search.method.autohas.cost.min_share … 0.8 … limit"),
     ({"group_by": ["width"]}, WIDTHS, "search.method.autohas.group_by.0 … 'width' … search.space"),
     ({"group_by": ["model.width"], "weights": "fresh"}, WIDTHS, "search.method.autohas.group_by … candidates"),
     ({"weights": "warm"}, {}, "search.method.autohas.weights: 'warm'"),
@@ -76,7 +77,7 @@ def test_short_trainings_are_accepted_with_a_warning(caplog, keys, steps):
     search = {"workers": 2, **WIDTHS, "method": "autohas", "batch_size": 5000, "epochs": 999, **keys}  # one batch each
     spec = Spec.model_validate({**GOOD, "search": search})
     assert not list(get_verb(spec).preflight(spec, Context(Digits(), 0)))
-    assert [record.args[0] for record in caplog.records] == steps
+    assert [record.args[0] for record in caplog.records if record.msg.startswith("warning")] == steps
 
 
 def settings_of(method: Any, **search: Any) -> Any:

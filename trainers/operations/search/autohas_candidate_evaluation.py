@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 from math import isfinite
 from typing import Any
@@ -72,15 +72,7 @@ def run_candidate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], con
     Cost: Building the model, the steps, and the validation passes.
     """
     request = msgspec.convert(params, CandidateParams)
-    seed = derive_seed(context.seed, "candidate", request.draw)
-    sequence = BatchSequence(request.epoch, request.block, request.batch_size, request.steps, request.drop_last)
-    model = context.model(request.model)
-    model.load(_make_initial_weights(request, inputs, context.with_seed(seed)))
-    with seed_rngs(seed, context.device):
-        hooks = LoopHooks(model, context, {}, local=False)
-        losses = sequence.train(TrainingStep(model, request, context, model.optimizer(request.optimizer), hooks))
-        batches = (context.batch(Split.TRAIN, indices) for indices in sequence.indices(context))
-        recompute_batch_norm(model.module, context.task, islice(batches, BATCH_NORM_BATCHES))
+    model, losses = train_candidate(request, inputs, context)
     weights = model.weights()
     metrics = {"steps": float(sum(map(isfinite, losses))), "diverged": 1.0}
     if not (isfinite(sum(losses)) and isfinite(squared_norm(weights[PARAMETERS]))):
@@ -91,6 +83,22 @@ def run_candidate(inputs: Mapping[str, Tensors], params: Mapping[str, Json], con
     if not isfinite(values.get(f"validation_{request.metric}", 0.0)):
         return {}, metrics | ({"undefined": 1.0} if request.count < context.samples(Split.VALIDATION) else {})
     return {}, {**values, **metrics, "diverged": 0.0}
+
+
+def train_candidate(
+    request: CandidateParams, inputs: Mapping[str, Tensors], context: Context
+) -> tuple[FlatModel, Sequence[float]]:
+    """Return the candidate's model after its steps, and their losses."""
+    seed = derive_seed(context.seed, "candidate", request.draw)
+    sequence = BatchSequence(request.epoch, request.block, request.batch_size, request.steps, request.drop_last)
+    model = context.model(request.model)
+    model.load(_make_initial_weights(request, inputs, context.with_seed(seed)))
+    with seed_rngs(seed, context.device):
+        hooks = LoopHooks(model, context, {}, local=False)
+        losses = sequence.train(TrainingStep(model, request, context, model.optimizer(request.optimizer), hooks))
+        batches = (context.batch(Split.TRAIN, indices) for indices in sequence.indices(context))
+        recompute_batch_norm(model.module, context.task, islice(batches, BATCH_NORM_BATCHES))
+    return model, losses
 
 
 def _make_initial_weights(request: CandidateParams, inputs: Mapping[str, Tensors], seeded: Context) -> Tensors:

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import json
 from math import isfinite
 from typing import Any
 
 import msgspec
 
+from ripieno import behaviors
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.models.supernet_module import Supernet
 from ripieno.trainers.operations.evaluate import collect_metrics, compute_validation_metrics
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.batch_sequence import BatchSequence
-from ripieno.trainers.training.flops_and_latency import measure_costs
+from ripieno.trainers.training.flops_and_latency import LATENCY, measure_costs
 from ripieno.trainers.training.training_loop_options import TrainOptions
 from ripieno.trainers.training.training_step import TrainingStep
 from ripieno.trainers.training.worker_context import Context
+
+MAX_KNOWN_COSTS = 10_000  # architectures; counting a small model's FLOPs takes longer than its training step
 
 
 class Scoring(msgspec.Struct, frozen=True):
@@ -57,7 +61,7 @@ def select_subnet(subnet: Subnet | None, model: FlatModel, context: Context) -> 
     assert isinstance(supernet, Supernet)
     supernet.select(scoring.model if scoring and scoring.model else subnet.model)
     if scoring is not None:
-        metrics = _score(supernet, scoring, context.for_work(scoring.draw))
+        metrics = _score(supernet, scoring.model or subnet.model, scoring, context.for_work(scoring.draw))
         if scoring.model:
             supernet.select(subnet.model)
     return {name: value for name, value in metrics.items() if isfinite(value)}
@@ -67,7 +71,7 @@ class _Bound(msgspec.Struct):
     module: Any
 
 
-def _score(supernet: Supernet, scoring: Scoring, context: Context) -> dict[str, float]:
+def _score(supernet: Supernet, arguments: dict[str, Any], scoring: Scoring, context: Context) -> dict[str, float]:
     model: Any = _Bound(supernet.bind(copy=scoring.optimizer is not None))
     if scoring.optimizer is not None and scoring.batches is not None:
         model = FlatModel(model.module, context.device)
@@ -77,5 +81,11 @@ def _score(supernet: Supernet, scoring: Scoring, context: Context) -> dict[str, 
                 return {}
     samples = context.span(Split.VALIDATION, scoring.start, scoring.count)
     collected = collect_metrics(model, Split.VALIDATION, samples, context)
-    costs = measure_costs(scoring.costs, model.module, context) if scoring.costs else {}
+    key = json.dumps([arguments, scoring.costs], sort_keys=True)
+    costs = supernet.known_costs.get(key, {})
+    if scoring.costs and not costs:
+        costs = measure_costs(scoring.costs, model.module, context)
+        is_constant = LATENCY not in costs and behaviors.counts_subnet_flops_once(context.task._compute.behavior)
+        if is_constant and len(supernet.known_costs) < MAX_KNOWN_COSTS:
+            supernet.known_costs[key] = costs
     return {**compute_validation_metrics(collected, context, scoring.metric), **costs}

@@ -43,6 +43,7 @@ from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection imp
     FinalSelection,
     FinalSelectionSettings,
 )
+from ripieno.orchestrator.verbs.search.strategy.chance_check import ChanceCheck
 
 ATTEMPTS = 3  # the run fails after all candidates of one update have failed this often
 
@@ -295,22 +296,28 @@ class Autohas(PolicySearch):
         items = []
         for _ in range(settings.candidates):
             cell = self._draw(draws)
-            params: Mapping[str, Json] = {
-                **self._build_params(self._build_config(cell)),
-                "metric": settings.final.plan.metric,
-                "draw": state.round,
-                "epoch": state.round,
-                "block": 0,
-                "steps": settings.steps,
-                "start": start,
-                "count": count,
-                **({"costs": list(settings.costs.targets)} if settings.costs.targets else {}),
-                **({"group": self._group(cell)} if settings.group_by else {}),
-            }
+            params = self._describe_candidate(cell, start)
             items.append(self._work("candidate", inputs, params, WORKER, Counts.QUORUM))
             state.in_flight[items[-1].id] = RunningCandidate(cell, self.policy.log_probability(cell))
         state.waiting = [work.id for work in items]
         return items
+
+    def _describe_candidate(self, cell: Cell, start: int) -> Mapping[str, Json]:
+        state = self._state
+        settings = self.settings
+        config = self._build_config(cell)
+        return {
+            **self._build_params(config),
+            "metric": settings.final.plan.metric,
+            "draw": state.round,
+            "epoch": state.round,
+            "block": 0,
+            "steps": settings.steps,
+            "start": start,
+            "count": self.validation_samples,
+            **({"costs": list(settings.costs.targets)} if settings.costs.targets else {}),
+            **({"group": self._group(cell)} if settings.group_by else {}),
+        }
 
     def _share(self) -> Work:
         """Request training of the shared weights, initializing them if needed, on the batches after the candidates'."""
@@ -473,5 +480,13 @@ class Autohas(PolicySearch):
         finalists = settings.costs.list_finalists(state.feasible, self.policy, settings.final.top)
         cells = finalists if settings.weights == "kept" else add_conservative_candidate(settings.decisions, finalists)
         configs = recall(POLICY, lambda: [build_config(settings.decisions, cell) for cell in cells])
+        check = self._make_chance_check(cells[0]) if settings.final.checks_chance else None
         state.shared, state.late, state.phase = NONE, [], Phase.FINAL
         state.final_selection = FinalSelection.start(configs, state.samples, settings.final, state.now_s)
+        state.final_selection.chance_check = check
+
+    def _make_chance_check(self, favorite: Cell) -> ChanceCheck:
+        inputs = {"shared": self._state.shared} if self._state.shared else {}
+        candidate = self._describe_candidate(favorite, start=0)
+        params = {"model": candidate["model"], "candidate": candidate}
+        return ChanceCheck.create(inputs, params, self.settings.final.plan, self.validation_samples)

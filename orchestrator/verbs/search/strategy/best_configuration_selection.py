@@ -14,6 +14,7 @@ from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.searching.trial_score import WORST, rank_trials
 from ripieno.orchestrator.strategies.model_evaluation import FinalEvaluation
+from ripieno.orchestrator.verbs.search.strategy.chance_check import CHANCE_LEVEL, ChanceCheck
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import (
     NON_FINITE_DATA_HINT,
     SegmentQueue,
@@ -125,6 +126,7 @@ class FinalSelectionSettings:
         seeds: Runs per configuration, >= 1.
         epochs: Length of each run.
         keep: Number of best runs whose weights are kept.
+        checks_chance: The strategy adds a `ChanceCheck`.
     """
 
     plan: TrialPlan
@@ -132,6 +134,7 @@ class FinalSelectionSettings:
     seeds: int = 2
     epochs: float = 1.0
     keep: int = 8
+    checks_chance: bool = False
 
 
 class FinalSelection(Struct, rename={"metric_error": "lacks"}):
@@ -150,6 +153,7 @@ class FinalSelection(Struct, rename={"metric_error": "lacks"}):
     chosen: int = -1  # the run whose weights are the model
     arguments: dict[str, Json] = {}  # its model arguments
     final: FinalEvaluation | None = None
+    chance_check: ChanceCheck | None = None
 
     @classmethod
     def start(
@@ -163,7 +167,7 @@ class FinalSelection(Struct, rename={"metric_error": "lacks"}):
 
     def ask(self, first_id: int, round_: int, settings: FinalSelectionSettings) -> list[Work]:
         """Return all work that is ready, with ids from `first_id` on."""
-        items: list[Work] = []
+        items = self.chance_check.ask(first_id, round_) if self.chance_check else []
         while (work := self.confirmation.ask(first_id + len(items), settings.plan)) is not None:
             items.append(work._replace(round=round_, counts=Counts.ASIDE))
         if self.final is not None:
@@ -173,6 +177,9 @@ class FinalSelection(Struct, rename={"metric_error": "lacks"}):
 
     def tell(self, completed: WorkResult, settings: FinalSelectionSettings) -> Sequence[Row]:
         """Record a result and return metrics, by result count. Raise RunFailed if no configuration is usable."""
+        if self.chance_check and completed.work.kind == CHANCE_LEVEL:
+            self.chance_check.tell(completed)
+            return ()
         if self.final is not None:
             return self.final.record_result(completed)
         self.steps += 1
@@ -194,6 +201,8 @@ class FinalSelection(Struct, rename={"metric_error": "lacks"}):
     def list_live_refs(self) -> Iterator[Ref]:
         yield from self.confirmation.list_live_refs()
         yield from self.table.list_live_refs()
+        if self.chance_check:
+            yield from self.chance_check.inputs.values()
         if self.final is not None:
             yield from self.final.refs()
 
@@ -209,7 +218,8 @@ class FinalSelection(Struct, rename={"metric_error": "lacks"}):
 
     @property
     def done(self) -> bool:
-        return self.final is not None and self.final.done
+        is_checking = self.chance_check is not None and self.chance_check.metrics is None
+        return self.final is not None and self.final.done and not is_checking
 
     def _handle_end(self, chain: TrainingSegment, completed: WorkResult, settings: FinalSelectionSettings) -> None:
         score = settings.plan.score(settings.plan.value(completed))

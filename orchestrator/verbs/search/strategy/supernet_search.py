@@ -38,6 +38,7 @@ from ripieno.orchestrator.verbs.search.strategy.best_configuration_selection imp
     FinalSelection,
     FinalSelectionSettings,
 )
+from ripieno.orchestrator.verbs.search.strategy.chance_check import ChanceCheck
 
 WARM_UP = 0.15  # share of the shared training before the architecture policy starts to learn
 TIED = 0.55  # share during which the two best options of each decision stay equally probable
@@ -89,6 +90,11 @@ class Plan(Struct):
     horizon: int
     top: int
     seeds: int
+
+    def count_search_cost(self, candidates: int, scoring: float) -> float:
+        """Return the cost of the shared training and all rewards, given that of one reward."""
+        tuning = self.tuning_updates * candidates * (self.horizon + scoring)
+        return tuning + self.gradients * (1 + (1 - WARM_UP) * scoring)
 
 
 def count_training_cost(final: FinalSelectionSettings, blocks: Blocks, validation: int, batch_size: int) -> float:
@@ -452,6 +458,18 @@ class SupernetSearch(PolicySearch):
         state.final_selection = FinalSelection.start(
             recall(POLICY, lambda: configs), training.samples, final, state.now_s
         )
+        if final.checks_chance:
+            state.final_selection.chance_check = self._make_chance_check(state.final_selection.confirmation.configs[0])
+
+    def _make_chance_check(self, favorite: Config) -> ChanceCheck:
+        plan = self.settings.final.plan
+        trained = self._training.state.final
+        assert trained is not None
+        params: dict[str, Json] = {
+            "model": self._base.model,
+            "architecture": plan.training.build_model_arguments(favorite),
+        }
+        return ChanceCheck.create({"weights": trained.weights}, params, plan, self.validation_samples)
 
 
 def make_architecture_policy(decisions: Sequence[Category], settings: PolicySettings) -> Policy:
