@@ -20,7 +20,7 @@ BENCHMARKS = {
     "gallery": "scores of the tasks in examples/gallery against plain loops, and plots of their models; --part NAME",
     "gangs": "a two-process worker against torchrun and Ray Train; --part ddp, fsdp, deepspeed, quorums or memory",
     "scalability": "cost per item of every loop whose size users control, at 100 to 10,000 items; --part NAME",
-    "search_quality": "architecture search at equal cost, with real training; --part 'MNIST-1D long'",
+    "search_quality": "architecture search at equal cost, with real training; --part 'MNIST-1D long' or transformers",
     "search_tables": "searchers on published training results, against Optuna and Syne Tune; --part METHOD",
     "search_throughput": "trials/s with no-op trials, against Ray Tune and Optuna; --part function, tune or NAME",
     "merge_quality": "accuracy of each merge method on models fine-tuned for different Fashion-MNIST tasks",

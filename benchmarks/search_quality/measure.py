@@ -9,6 +9,7 @@ A call uses one core; run several parts at once to use more.
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from math import comb, log, nan, sqrt
@@ -21,8 +22,9 @@ from scipy import stats
 
 from benchmarks.baseline_environments import FOLDER
 from benchmarks.harness import Report, Target
+from benchmarks.search_quality.library_spaces import LIBRARY_PROBLEMS
 from benchmarks.search_quality.nas_bench_macro import QUERIES, search_randomly, search_with_policy
-from benchmarks.search_quality.search import ASHAS, SHORT_RUNS, SUPERNET, Row, search, train
+from benchmarks.search_quality.search import ASHAS, SHORT_RUNS, SUPERNET, Row, count_flops, search, train
 from benchmarks.search_quality.spaces import PROBLEMS
 from ripieno.orchestrator.journal.code_version import hash_sources
 from ripieno.orchestrator.searching.space_parsing import read_space
@@ -33,6 +35,10 @@ EPOCHS = {"long": 9.0, "short": 1.0}
 MACRO_SEEDS = range(20_000, 20_500)  # its settings were chosen on seeds below 3,000
 MANY, FIFTH = 20, 4  # random search's larger budget, and a fifth of it
 RANDOM, BY_HAND, MACRO = "random", "by hand", "NAS-Bench-Macro"
+LIBRARY = "transformers"
+LIBRARY_SEEDS = range(5)
+LIBRARY_EPOCHS = {"once": 4.0, "whole budget": BUDGET * 4.0}
+UNIFORM = {"uniformly scaled": "once", "uniformly scaled, trained twice as long": "whole budget"}
 MEASURED = (
     *("orchestrator/searching/**/*.py", "orchestrator/verbs/search/strategy/**/*.py", "trainers/**/*.py"),
     "benchmarks/search_quality/*.py",
@@ -69,7 +75,39 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
         report.rows += [_summarize(f"{problem} {length}", method, rows, trained) for method, rows in results.items()]
         report.rows += random
         report.targets += _list_targets(problem, results, goal) if length == "long" else ()
+    for problem in () if quick else LIBRARY_PROBLEMS:
+        if part in f"{LIBRARY} {problem}":
+            report.settings = {**report.settings, LIBRARY: {"seeds": len(LIBRARY_SEEDS), "epochs": LIBRARY_EPOCHS}}
+            _measure_library_model(problem, report)
     return report
+
+
+def _measure_library_model(problem: str, report: Report) -> None:
+    """Compare the searches with the largest uniformly scaled model within the limit, which needs no search."""
+    limit = LIBRARY_PROBLEMS[problem].limit
+    assert limit is not None
+    means = {}
+    for name, length in (dict.fromkeys((SUPERNET, ASHAS[-1]), "once") | UNIFORM).items():
+        rows = [_run_job(Job(problem, length, BY_HAND if name in UNIFORM else name, seed)) for seed in LIBRARY_SEEDS]
+        shares = [count_flops(LIBRARY_PROBLEMS[problem], row["config"]) / limit.flops for row in rows]
+        assert max(shares) <= 1, f"{name} chose a model above the limit"
+        accuracies = [row["test"] for row in rows]
+        means[name] = fmean(accuracies)
+        report.rows.append(
+            {
+                "model": problem,
+                "method": name,
+                "accuracy %": means[name],
+                "±": _compute_half_interval(accuracies),
+                "% of the limit": 100 * fmean(shares),
+                "trainings": fmean(row["cost"] for row in rows) * LIBRARY_EPOCHS[length] / LIBRARY_EPOCHS["once"],
+                "cpu, s": fmean(row["cpu_s"] for row in rows),
+                "by seed": [round(accuracy, 2) for accuracy in accuracies],
+            }
+        )
+    ours = means.pop(SUPERNET)
+    for name, accuracy in means.items():
+        report.targets.append(Target(f"{problem}: points above {name}", ours - accuracy, 0.0, "higher"))
 
 
 def _summarize_random(setting: str, trained: Sequence[Row], trials: int) -> Row:
@@ -139,14 +177,17 @@ def _run_job(job: Job) -> Row:
     """Return the cached result of a job, or else compute and cache it."""
     file = _locate_cache() / f"{' '.join(map(str, job))}.json"
     if not file.exists():
-        problem, epochs = PROBLEMS[job.problem], EPOCHS[job.length]
+        problem = (PROBLEMS | LIBRARY_PROBLEMS)[job.problem]
+        epochs = (EPOCHS | LIBRARY_EPOCHS)[job.length]
+        started_s = time.process_time()
         if job.method == RANDOM:
             found: Row = {"config": read_space(problem.space)[0].sample(Random(job.seed))}
         elif job.method == BY_HAND:
             found = {"config": problem.by_hand, "cost": 1.0}
         else:
-            found = search(job.problem, epochs, job.method, job.trainings, job.seed)
-        found |= train(job.problem, epochs, found["config"], JUDGE_SEED + job.seed)
+            found = search(problem, epochs, job.method, job.trainings, job.seed)
+        found |= train(problem, epochs, found["config"], JUDGE_SEED + job.seed)
+        found["cpu_s"] = time.process_time() - started_s
         file.with_suffix(".partial").write_text(json.dumps(found), encoding="utf-8")
         file.with_suffix(".partial").replace(file)
         print(f"{file.stem}: {found['test']:.1f}%", flush=True)

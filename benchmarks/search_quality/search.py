@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 
 import torch
 
-from benchmarks.search_quality.spaces import BATCH, OPTIMIZER, PROBLEMS, SAMPLES
+from benchmarks.search_quality.spaces import BATCH, OPTIMIZER, SAMPLES, Problem
 from ripieno.orchestrator.core.event_and_action_types import Ref, Work
 from ripieno.orchestrator.searching.search_space import Config
 from ripieno.orchestrator.spec import Spec
@@ -18,6 +18,7 @@ from ripieno.orchestrator.worker_pools.event_loop import run_event_loop
 from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
 from ripieno.orchestrator.workers.work_item_execution import make_executor
 from ripieno.trainers import Context, Split, load_task, run_kind
+from ripieno.trainers.training.flops_and_latency import measure_costs
 
 Row: TypeAlias = dict[str, Any]
 
@@ -25,6 +26,7 @@ FORWARD = 1 / (3 * BATCH)  # a validation sample's cost in steps
 VALIDATION = SAMPLES[Split.VALIDATION] * FORWARD
 SHORT_RUN_STEPS, SHORT_RUN_SAMPLES, CANDIDATES = 20, 256, 4  # the defaults of AutoHAS with short runs
 SUPERNET, SHORT_RUNS, ASHAS = "autohas, supernet", "autohas, short runs", ("asha", "asha, tuned, with tpe")
+MIN_SHARE = 0.8  # of a limit on FLOPs, which the models of all searches must use
 TUNED = {"first": 1 / 27, "eta": 3, "startup": 5, "validation_samples": 256}  # `first` is a share of one training
 
 
@@ -33,7 +35,7 @@ def count_training_steps(epochs: float) -> float:
     return epochs * SAMPLES[Split.TRAIN] / BATCH + VALIDATION
 
 
-def search(problem: str, epochs: float, method: str, trainings: float, seed: int) -> Row:
+def search(problem: Problem, epochs: float, method: str, trainings: float, seed: int) -> Row:
     """Run a search, and return its choice as `config` and its `cost` in trainings.
 
     Every method pays for one full training of its choice. ASHA continues its leader from the checkpoint, so it searches
@@ -42,11 +44,13 @@ def search(problem: str, epochs: float, method: str, trainings: float, seed: int
     total = count_training_steps(epochs)
     if method in ASHAS:
         return _search_with_asha(problem, epochs, method, trainings, seed)
-    options = {"trainings": trainings}
+    options: Row = {"trainings": trainings}
     if method == SHORT_RUNS:
-        sharing = 0 if "optimizer.lr" in PROBLEMS[problem].space else 1.25  # one step each, and the warm-up
+        sharing = 0 if "optimizer.lr" in problem.space else 1.25  # one step each, and the warm-up
         update = CANDIDATES * (SHORT_RUN_STEPS + SHORT_RUN_SAMPLES * FORWARD + sharing)
         options = {"updates": max(1, int((trainings - 1) * total / update))}
+    if problem.limit:
+        options["cost"] = {"flops": problem.limit.flops, "limit": True, "min_share": MIN_SHARE}
     spec = _make_spec(problem, epochs, seed, method={"autohas": options}, confirm={"top": 1})
     strategy, steps = next((run, steps) for run, steps in _run(spec) if run.final_selection.table.trials)
     policy = strategy.policy
@@ -57,12 +61,17 @@ def search(problem: str, epochs: float, method: str, trainings: float, seed: int
     return {"config": strategy.final_selection.confirmation.configs[0], "cost": steps / total + 1, "policy": probs}
 
 
-def _search_with_asha(problem: str, epochs: float, method: str, trainings: float, seed: int) -> Row:
+def _search_with_asha(problem: Problem, epochs: float, method: str, trainings: float, seed: int) -> Row:
     total, found = count_training_steps(epochs), Row()
     keys: Row = {"method": "asha"}
     if method != "asha":
         options = {"propose": "tpe", "first": epochs * TUNED["first"], "eta": TUNED["eta"], "startup": TUNED["startup"]}
         keys = {"method": {"asha": options}, "validation_samples": TUNED["validation_samples"]}
+    if problem.limit:
+        keys["constraints"] = [
+            f"{problem.limit.formula} <= {problem.limit.flops}",
+            f"{problem.limit.formula} >= {MIN_SHARE * problem.limit.flops}",
+        ]
     for strategy, steps in _run(_make_spec(problem, epochs, seed, trials=1000, confirm=None, **keys)):
         if steps > trainings * total:
             break
@@ -73,7 +82,7 @@ def _search_with_asha(problem: str, epochs: float, method: str, trainings: float
     return found
 
 
-def train(problem: str, epochs: float, config: Config, seed: int) -> Row:
+def train(problem: Problem, epochs: float, config: Config, seed: int) -> Row:
     """Train a configuration from scratch, and return its `validation` and `test` accuracy in percent."""
     spec = _make_spec(problem, epochs, seed)
     assert spec.search is not None
@@ -88,10 +97,17 @@ def train(problem: str, epochs: float, config: Config, seed: int) -> Row:
     return {"validation": 100 * metrics["validation_accuracy"], "test": 100 * accuracy}
 
 
-def _make_spec(problem: str, epochs: float, seed: int, **keys: Any) -> Spec:
+def count_flops(problem: Problem, config: Config) -> float:
+    """Return the FLOPs per sample of a configuration's model, as AutoHAS counts them."""
+    context = _make_context(_make_spec(problem, 1.0, 0))
+    model = context.task.model(**{name.removeprefix("model."): value for name, value in config.items()})
+    return measure_costs(["flops"], model, context)["flops"]
+
+
+def _make_spec(problem: Problem, epochs: float, seed: int, **keys: Any) -> Spec:
     section = {
         "workers": 1,
-        "space": PROBLEMS[problem].space,
+        "space": problem.space,
         "epochs": epochs,
         "validate_every": epochs,
         "batch_size": BATCH,
@@ -99,7 +115,7 @@ def _make_spec(problem: str, epochs: float, seed: int, **keys: Any) -> Spec:
         "learning_rate_schedule": {"name": "CosineAnnealingLR", "T_max": "100%"},
         "metric": "accuracy",
     }
-    return Spec.model_validate({"task": PROBLEMS[problem].task, "seed": seed, "search": section | keys})
+    return Spec.model_validate({"task": problem.task, "seed": seed, "search": section | keys})
 
 
 def _make_context(spec: Spec) -> Context:

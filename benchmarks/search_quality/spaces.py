@@ -105,12 +105,21 @@ def _load_first(split: Split, *, images: bool) -> TensorDataset:
 
 
 @dataclass(frozen=True, slots=True)
+class FlopsLimit:
+    """The most FLOPs per sample. AutoHAS measures a model's FLOPs; ASHA needs their `formula` for a constraint."""
+
+    flops: int
+    formula: str
+
+
+@dataclass(frozen=True, slots=True)
 class Problem:
     """A task with its search space, and a network as a person would design it."""
 
     task: str
     space: Mapping[str, Any]
     by_hand: Mapping[str, Any]
+    limit: FlopsLimit | None = None
 
 
 def _for_each_block(**options: Any) -> dict[str, Any]:
