@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import signal
 import sys
 import time
 from pathlib import Path
@@ -25,6 +26,7 @@ def main() -> None:
     if os.fork():
         os._exit(0)
     os.setsid()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # so that Ray is stopped and its folder removed
     import ray  # starts threads, so it must be imported after the fork
 
     from ripieno.cluster.launchers import connect_to_ray

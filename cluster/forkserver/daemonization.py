@@ -7,10 +7,12 @@ import gc
 import importlib
 import os
 import shutil
+import signal
 import socket
 import sys
 import traceback
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 from ripieno.cluster.forkserver.protocol import STREAMS
@@ -25,6 +27,7 @@ def run_daemon(listener: int, folder: str, modules: Sequence[str]) -> None:
     if os.fork():
         os._exit(0)
     os.setsid()
+    signal.signal(signal.SIGTERM, partial(_terminate, os.getpid(), folder))
     gc.disable()  # collections take a fifth of the import time, and free almost nothing
     for module in modules:
         try:
@@ -39,6 +42,12 @@ def run_daemon(listener: int, folder: str, modules: Sequence[str]) -> None:
     with socket.socket(fileno=listener) as server:
         serve(server)
     shutil.rmtree(folder, ignore_errors=True)
+
+
+def _terminate(daemon: int, folder: str, *_: object) -> None:
+    if os.getpid() == daemon:  # a new child has this handler for a moment
+        shutil.rmtree(folder, ignore_errors=True)
+    os._exit(128 + signal.SIGTERM)
 
 
 def fork_daemon(name: str, listener: int, folder: Path, modules: Sequence[str], reset: Callable[[], None]) -> None:

@@ -113,6 +113,7 @@ def _fork(requester: socket.socket, sockets: Sequence[socket.socket]) -> Forked 
     if pid == 0:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
         for inherited in sockets:
             if inherited is not requester:
                 inherited.close()
