@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.orchestrator.replay.run_status import find_engine, is_held_elsewhere
 from ripieno.orchestrator.spec import SECTIONS
+from ripieno.orchestrator.spec.run_references import list_references
 from ripieno.orchestrator.storage.mlflow_uris import (
     DATABRICKS,
     REGISTRY_VARIABLE,
@@ -225,6 +226,8 @@ class RunGraph:
 
     def _find_references(self, name: str, run: KnownRun) -> Iterator[str]:
         """Yield every run that a string in the spec may refer to, by name or by a path into its folder."""
+        for reference in list_references(run.spec) if run.live else ():
+            yield from self._resolve(reference.run, name)
         for key, text in _walk_strings(run.spec):
             for target in [text] if key == "continues" else REFERENCE.findall(text):
                 yield from self._resolve(target, name)

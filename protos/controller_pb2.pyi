@@ -75,6 +75,12 @@ class SubmitRequest(_message.Message):
     secrets: _containers.ScalarMap[str, str]
     def __init__(self, run: _Optional[str] = ..., spec: _Optional[bytes] = ..., folder: _Optional[str] = ..., spec_folder: _Optional[str] = ..., package: _Optional[str] = ..., commit: _Optional[str] = ..., secrets: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
+class SubmitAllRequest(_message.Message):
+    __slots__ = ("runs",)
+    RUNS_FIELD_NUMBER: _ClassVar[int]
+    runs: _containers.RepeatedCompositeFieldContainer[SubmitRequest]
+    def __init__(self, runs: _Optional[_Iterable[_Union[SubmitRequest, _Mapping]]] = ...) -> None: ...
+
 class ExecuteRequest(_message.Message):
     __slots__ = ("command", "runs", "options", "target")
     COMMAND_FIELD_NUMBER: _ClassVar[int]
@@ -287,7 +293,7 @@ class ListRunsResponse(_message.Message):
     def __init__(self, runs: _Optional[_Iterable[_Union[RunInfo, _Mapping]]] = ...) -> None: ...
 
 class RunInfo(_message.Message):
-    __slots__ = ("run", "status", "why", "user", "priority", "submitted_s", "since_s", "progress", "task", "waited_s", "evictions", "deaths", "parent", "spec", "outcome")
+    __slots__ = ("run", "status", "why", "user", "priority", "submitted_s", "since_s", "progress", "task", "waited_s", "evictions", "deaths", "parent", "after", "is_blocked", "spec", "outcome")
     RUN_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     WHY_FIELD_NUMBER: _ClassVar[int]
@@ -301,6 +307,8 @@ class RunInfo(_message.Message):
     EVICTIONS_FIELD_NUMBER: _ClassVar[int]
     DEATHS_FIELD_NUMBER: _ClassVar[int]
     PARENT_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    IS_BLOCKED_FIELD_NUMBER: _ClassVar[int]
     SPEC_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     run: str
@@ -316,9 +324,11 @@ class RunInfo(_message.Message):
     evictions: int
     deaths: int
     parent: str
+    after: _containers.RepeatedScalarFieldContainer[str]
+    is_blocked: bool
     spec: bytes
     outcome: bytes
-    def __init__(self, run: _Optional[str] = ..., status: _Optional[str] = ..., why: _Optional[str] = ..., user: _Optional[str] = ..., priority: _Optional[int] = ..., submitted_s: _Optional[float] = ..., since_s: _Optional[float] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., task: _Optional[str] = ..., waited_s: _Optional[float] = ..., evictions: _Optional[int] = ..., deaths: _Optional[int] = ..., parent: _Optional[str] = ..., spec: _Optional[bytes] = ..., outcome: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, run: _Optional[str] = ..., status: _Optional[str] = ..., why: _Optional[str] = ..., user: _Optional[str] = ..., priority: _Optional[int] = ..., submitted_s: _Optional[float] = ..., since_s: _Optional[float] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., task: _Optional[str] = ..., waited_s: _Optional[float] = ..., evictions: _Optional[int] = ..., deaths: _Optional[int] = ..., parent: _Optional[str] = ..., after: _Optional[_Iterable[str]] = ..., is_blocked: _Optional[bool] = ..., spec: _Optional[bytes] = ..., outcome: _Optional[bytes] = ...) -> None: ...
 
 class ChangeRunRequest(_message.Message):
     __slots__ = ("run", "wish", "priority")
@@ -536,16 +546,18 @@ class OverviewRequest(_message.Message):
     def __init__(self, run: _Optional[str] = ...) -> None: ...
 
 class Overview(_message.Message):
-    __slots__ = ("pools", "nodes", "dashboard", "hold")
+    __slots__ = ("pools", "nodes", "dashboard", "hold", "blocked")
     POOLS_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
     DASHBOARD_FIELD_NUMBER: _ClassVar[int]
     HOLD_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_FIELD_NUMBER: _ClassVar[int]
     pools: _containers.RepeatedCompositeFieldContainer[Pool]
     nodes: _containers.RepeatedCompositeFieldContainer[Node]
     dashboard: str
     hold: str
-    def __init__(self, pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., dashboard: _Optional[str] = ..., hold: _Optional[str] = ...) -> None: ...
+    blocked: Pool
+    def __init__(self, pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., dashboard: _Optional[str] = ..., hold: _Optional[str] = ..., blocked: _Optional[_Union[Pool, _Mapping]] = ...) -> None: ...
 
 class Pool(_message.Message):
     __slots__ = ("name", "size", "allocated", "taken", "holders", "waiting", "waiting_count", "position", "shares", "unusable")

@@ -21,6 +21,11 @@ class ControllerStub:
                 request_serializer=ripieno_dot_protos_dot_controller__pb2.SubmitRequest.SerializeToString,
                 response_deserializer=ripieno_dot_protos_dot_controller__pb2.RunInfo.FromString,
                 _registered_method=True)
+        self.SubmitAll = channel.unary_unary(
+                '/ripieno.v1.Controller/SubmitAll',
+                request_serializer=ripieno_dot_protos_dot_controller__pb2.SubmitAllRequest.SerializeToString,
+                response_deserializer=ripieno_dot_protos_dot_controller__pb2.ListRunsResponse.FromString,
+                _registered_method=True)
         self.List = channel.unary_unary(
                 '/ripieno.v1.Controller/List',
                 request_serializer=ripieno_dot_protos_dot_controller__pb2.ListRunsRequest.SerializeToString,
@@ -132,6 +137,12 @@ class ControllerServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Submit(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SubmitAll(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -271,6 +282,11 @@ def add_ControllerServicer_to_server(servicer, server):
                     request_deserializer=ripieno_dot_protos_dot_controller__pb2.SubmitRequest.FromString,
                     response_serializer=ripieno_dot_protos_dot_controller__pb2.RunInfo.SerializeToString,
             ),
+            'SubmitAll': grpc.unary_unary_rpc_method_handler(
+                    servicer.SubmitAll,
+                    request_deserializer=ripieno_dot_protos_dot_controller__pb2.SubmitAllRequest.FromString,
+                    response_serializer=ripieno_dot_protos_dot_controller__pb2.ListRunsResponse.SerializeToString,
+            ),
             'List': grpc.unary_unary_rpc_method_handler(
                     servicer.List,
                     request_deserializer=ripieno_dot_protos_dot_controller__pb2.ListRunsRequest.FromString,
@@ -404,6 +420,33 @@ class Controller:
             '/ripieno.v1.Controller/Submit',
             ripieno_dot_protos_dot_controller__pb2.SubmitRequest.SerializeToString,
             ripieno_dot_protos_dot_controller__pb2.RunInfo.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SubmitAll(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ripieno.v1.Controller/SubmitAll',
+            ripieno_dot_protos_dot_controller__pb2.SubmitAllRequest.SerializeToString,
+            ripieno_dot_protos_dot_controller__pb2.ListRunsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -62,7 +62,7 @@ def delete(
 
     MLflow's records and backups in `storage` are kept.
     """
-    from ripieno.orchestrator.client.credentials_file import FOLDER, find_access_file, is_remote
+    from ripieno.orchestrator.client.credentials_file import FOLDER, TEMPORARY_LOCK, find_access_file, is_remote
     from ripieno.orchestrator.storage.run_lookup import list_run_folders
 
     names = [*dict.fromkeys(runs)]
@@ -75,6 +75,10 @@ def delete(
             )
     if (access := find_access_file(state)).exists() or not access.is_relative_to(state.resolve()):
         kept = connect(state).delete(*names, check_registry=not without_mlflow)
+    elif (state / FOLDER / TEMPORARY_LOCK).exists():
+        from ripieno.orchestrator.cli.temporary_controller import delete_without_controller
+
+        kept = delete_without_controller(state, names, check_registry=not without_mlflow)
     else:
         from ripieno.orchestrator.run_deletion import delete_local_runs
 

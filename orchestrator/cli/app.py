@@ -57,6 +57,7 @@ from ripieno.orchestrator.cli.shared_options import (
 )
 from ripieno.orchestrator.cli.simulate_command import simulate
 from ripieno.orchestrator.cli.stacks_command import stacks
+from ripieno.orchestrator.cli.submit_command import submit
 from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError
 from ripieno.orchestrator.supported_platforms import CLIENT_ADVICE, CLUSTER_PACKAGES, is_linux, require_linux
 from ripieno.orchestrator.user_code.import_path import add_import_paths
@@ -484,7 +485,7 @@ def doctor(
 app.command(context_settings={"help_option_names": ["-h", "--help"]})(merge)
 app.command("range-test")(range_test)
 app.command()(simulate)
-app.command(cls=TrailingCommand, rich_help_panel=QUEUE_PANEL)(queue_commands.submit)
+app.command(cls=TrailingCommand, rich_help_panel=QUEUE_PANEL)(submit)
 for command in (
     queue_commands.watch,
     queue_commands.pause,

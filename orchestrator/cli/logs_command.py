@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -21,15 +22,39 @@ def logs(
     state: State = RUNS,
 ) -> None:
     """Print what a run's workers printed and, for a submitted run, its progress."""
+    if log := _find_engine_log(run, state):
+        from ripieno.orchestrator.cli.watch_command import write_log
+
+        with log.open("rb") as lines:
+            for line in lines:
+                write_log(line)
+        return
     if (folder := _find_local_run(run, state)) is not None:
         _print_local_output(folder, follow=follow)
         return
-    from ripieno.orchestrator.cli.watch_command import print_log, watch_run
+    from ripieno.orchestrator.cli.watch_command import print_log, watch_runs
     from ripieno.orchestrator.client.controller_client import Client
 
     if follow:
-        watch_run(Client(state), run, state, live=False)
+        watch_runs(Client(state), [run], state, live=False)
     print_log(partial(Client(state).read, run))
+
+
+def _find_engine_log(run: str, state: Path) -> Path | None:
+    """Return the log of a run whose temporary controller has ended, unless the run has continued without one."""
+    from ripieno.orchestrator.client.credentials_file import FOLDER, get_local_access_file, is_remote
+    from ripieno.orchestrator.storage.run_folder import RunFolder
+    from ripieno.orchestrator.storage.run_lookup import NoSuchRun, find_run
+
+    if is_remote(state) or get_local_access_file(state).exists():
+        return None
+    with suppress(NoSuchRun):  # a run that was rejected at its start has no folder
+        run = find_run(state, run).name
+    log = state / FOLDER / f"{run}.log"
+    if not log.is_file():
+        return None
+    segments = RunFolder(state / run).journal.glob("segment-*")
+    return None if any(segment.stat().st_mtime > log.stat().st_mtime for segment in segments) else log
 
 
 def _find_local_run(run: str, state: Path) -> Path | None:

@@ -1,4 +1,4 @@
-"""Commands that talk to the controller: submit, watch, pause, cancel, priority and access."""
+"""Commands that talk to the controller: watch, pause, cancel, priority and access."""
 
 from __future__ import annotations
 
@@ -9,18 +9,8 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from ripieno.orchestrator.cli.external_program_arguments import (
-    Cpus,
-    Gpus,
-    Nodes,
-    NoRankVariables,
-    Processes,
-    Retries,
-    make_command_overrides,
-)
 from ripieno.orchestrator.cli.remote_commands import may_use_local_runs, should_ask_controller
-from ripieno.orchestrator.cli.shared_options import RUNS, Name, Overrides, SpecOrCommand, State
-from ripieno.orchestrator.user_code.import_path import add_import_paths
+from ripieno.orchestrator.cli.shared_options import RUNS, State
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.client.controller_client import Client
@@ -32,68 +22,15 @@ MAX_FINISHED_SHOWN, MAX_FINISHED_SEARCHED = 20, 100
 MAX_QUEUED_SHOWN = 100
 
 
-def submit(
-    context: typer.Context,
-    spec: SpecOrCommand = None,
-    overrides: Overrides = None,
-    name: Name = None,
-    detach: Annotated[bool, typer.Option("--detach", help="Print the run's name and return without waiting.")] = False,
-    priority: Annotated[
-        int | None,
-        typer.Option(
-            "--priority",
-            metavar="NUMBER",
-            help="Priority in the queue; a run with a higher priority starts first. Overrides schedule.priority.",
-        ),
-    ] = None,
-    no_requeue: Annotated[
-        bool,
-        typer.Option(
-            "--no-requeue", help="After a preemption, fail instead of starting again. Sets schedule.requeue to false."
-        ),
-    ] = False,
-    nodes: Nodes = None,
-    gpus: Gpus = None,
-    cpus: Cpus = None,
-    processes: Processes = None,
-    retries: Retries = None,
-    no_rank_variables: NoRankVariables = False,
-    no_local_checks: Annotated[
-        bool,
-        typer.Option(
-            "--no-local-checks",
-            help="Skip checking the task and its data on this machine. They are still checked on the cluster.",
-        ),
-    ] = False,
+def watch(
+    run: Annotated[list[str], typer.Argument(metavar="RUN…", help="Full names of submitted runs.")],
+    state: State = RUNS,
 ) -> None:
-    """Queue a spec or a command with the controller and watch it."""
-    overrides = [
-        *make_command_overrides(context, spec, nodes, gpus, cpus, processes, retries, no_rank_variables),
-        *([] if priority is None else [f"schedule.priority={priority}"]),
-        *(["schedule.requeue=false"] if no_requeue else []),
-        *(overrides or ()),
-    ]
-    from ripieno.orchestrator.client.controller_client import Client
-    from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides, read_file
-
-    add_import_paths(Path.cwd(), *([spec.absolute().parent] if spec else []))
-    state = Path(str(apply_overrides(read_file(spec) if spec else Source({}), overrides).data.get("state", RUNS)))
-    client = Client(state)
-    run = client.submit(spec or {}, name=name, overrides=overrides, local_checks=not no_local_checks)
-    if detach:
-        print(run)
-        return
-    from ripieno.orchestrator.cli.watch_command import watch_run
-
-    watch_run(client, run, state)
-
-
-def watch(run: Run, state: State = RUNS) -> None:
-    """Show a submitted run's progress until it ends."""
-    from ripieno.orchestrator.cli.watch_command import watch_run
+    """Show the progress of submitted runs until they end."""
+    from ripieno.orchestrator.cli.watch_command import watch_runs
     from ripieno.orchestrator.client.controller_client import Client
 
-    watch_run(Client(state), run, state)
+    watch_runs(Client(state), run, state)
 
 
 def cancel(run: Run, state: State = RUNS) -> None:

@@ -111,6 +111,8 @@ def list_queue_facts(run: SubmittedRun, now_s: float) -> Iterator[tuple[str, str
     yield "submitted", f"{datetime.fromtimestamp(run.submitted_s):%Y-%m-%d %H:%M:%S} by {run.user}"
     if run.parent:
         yield "started by", run.parent
+    if run.after:
+        yield "after", ", ".join(run.after)
     yield "priority", str(run.priority)
     if run.waited_s:
         yield "waited", format_duration(run.waited_s)

@@ -287,6 +287,13 @@ def build_commands(folder: Path, verbs: Iterable[tuple[str, str]]) -> list[tuple
     return [(f"ripieno {verb.format(folder.name)}{state_option}", purpose) for verb, purpose in verbs]
 
 
+def format_mlflow_command(outcome: Outcome) -> str:
+    """Return the command that serves a run's MLflow database, or the address of its server."""
+    if outcome.tracking_uri.startswith(("sqlite", "postgresql", "mysql", "mssql")):
+        return f"mlflow ui --backend-store-uri {shlex.quote(outcome.tracking_uri)}"
+    return outcome.tracking_uri
+
+
 def _format_extent(outcome: Outcome) -> str:
     """Format the run's progress. The last round may overshoot the total, which is not shown.
 
@@ -378,11 +385,7 @@ def _render_workers(workers: Sequence[WorkerStats]) -> RenderableType:
 
 def _suggest_commands(outcome: Outcome) -> Sequence[tuple[str, str]]:
     """Return the (command, label) pairs to suggest after a run."""
-    commands = []
-    if outcome.mlflow_run_id and outcome.tracking_uri.startswith(("sqlite", "postgresql", "mysql", "mssql")):
-        commands.append((f"mlflow ui --backend-store-uri {shlex.quote(outcome.tracking_uri)}", "curves"))
-    elif outcome.mlflow_run_id:
-        commands.append((outcome.tracking_uri, "curves"))
+    commands = [(format_mlflow_command(outcome), "curves")] if outcome.mlflow_run_id else []
     if outcome.unregistered:
         return [*commands, *build_commands(outcome.folder, [("track sync {}", "register")])]
     verbs = [("show {} --why", "decisions")]

@@ -43,12 +43,6 @@ def _complete_run_name(incomplete: str) -> list[str]:
 
 
 SpecFile = Annotated[Path, typer.Argument(metavar="SPEC", help="Spec file, YAML or JSON.")]
-SpecOrCommand = Annotated[
-    Path | None,
-    typer.Argument(
-        metavar="SPEC", help="Spec file, YAML or JSON. To run a program instead, write -- followed by its command line."
-    ),
-]
 SpecOrTask = Annotated[
     Path | None,
     typer.Argument(

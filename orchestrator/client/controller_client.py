@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import secrets
 import shutil
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -59,6 +58,7 @@ class Client(AdminCalls):
         name: str | None = None,
         overrides: Sequence[str] = (),
         local_checks: bool = True,
+        after: Sequence[str] = (),
     ) -> str:
         """Validate a spec and queue the run.
 
@@ -71,6 +71,7 @@ class Client(AdminCalls):
             overrides: Assignments such as `"train.workers=8"`.
             local_checks: For a controller on this machine, also check the task and its data now. These checks always
                 run on the cluster when the run starts.
+            after: Runs that must be done before this one starts. It also waits for any queued run whose model it names.
 
         Returns:
             The run's name.
@@ -78,15 +79,55 @@ class Client(AdminCalls):
         Raises:
             SpecInvalid: The spec is invalid. The error lists every problem, and nothing is queued.
         """
-        from ripieno.orchestrator.client.submission import prepare_submission
+        return self.submit_all({"": spec}, name=name, overrides=overrides, local_checks=local_checks, after=after)[0]
+
+    def submit_all(
+        self,
+        specs: Sequence[Path | str] | Mapping[str, Mapping[str, Any] | Path | str],
+        *,
+        name: str | None = None,
+        overrides: Sequence[str] = (),
+        local_checks: bool = True,
+        after: Sequence[str] = (),
+    ) -> list[str]:
+        """Validate several specs, then queue all of them or none.
+
+        A spec refers to another one's run by its label, as in `run:train`, and then waits for it.
+
+        Args:
+            specs: Files, whose labels are their names without the suffix, or specs by label.
+            name: The runs are named `NAME-LABEL`, and a single run `NAME`. Default: a random name.
+            overrides: Assignments for every spec.
+            local_checks: As for `submit`.
+            after: Runs that must be done before any of these starts.
+
+        Returns:
+            The runs' names, in the order of the specs.
+
+        Raises:
+            SpecInvalid: A spec is invalid. The error lists the problems of all specs.
+        """
+        from ripieno.orchestrator.client import submission
 
         Access.read(self._file)  # fail early, since validation takes seconds
-        request, package = prepare_submission(spec, overrides, upload=self._is_remote, local_checks=local_checks)
-        request.run = name or f"r-{secrets.token_hex(3)}"
-        if package is not None:
-            request.package = self._upload_package(package)
-        self._call_with_failover("Submit", request)
-        return request.run
+        specs = [specs] if isinstance(specs, str | Path) else specs
+        after = [after] if isinstance(after, str) else after
+        labeled = specs if isinstance(specs, Mapping) else submission.label_files(specs)
+        drafts = submission.draft_runs(labeled, name or submission.make_run_name(), overrides, after)
+        if local_checks and not self._is_remote:
+            queued = self.describe(submission.list_named_runs(drafts), skip_unknown=True)
+            drafts = submission.check_locally(drafts, {run.run: run for run in queued})
+        requests = []
+        for draft in drafts:
+            request, package = submission.prepare_submission(draft, upload=self._is_remote)
+            if package is not None:
+                request.package = self._upload_package(package)
+            requests.append(request)
+        if len(requests) == 1:  # older controllers have only this call
+            self._call_with_failover("Submit", requests[0])
+        else:
+            self._call_with_failover("SubmitAll", pb.SubmitAllRequest(runs=requests))
+        return [draft.run for draft in drafts]
 
     def runs(self, over: int = 0, *, limit: int = 0) -> Sequence[SubmittedRun]:
         """List runs.
@@ -114,17 +155,19 @@ class Client(AdminCalls):
         """
         return self.describe([name])[0]
 
-    def describe(self, names: Sequence[str]) -> Sequence[SubmittedRun]:
+    def describe(self, names: Sequence[str], *, skip_unknown: bool = False) -> Sequence[SubmittedRun]:
         """Get the states of several runs, with few requests.
 
         Args:
             names: The runs' names.
+            skip_unknown: Leave out unknown names, instead of raising `Refused`.
 
         Returns:
             The states, including the specs and the outcomes.
         """
         requests = (
-            pb.ListRunsRequest(runs=names[n : n + NAMES_PER_CALL]) for n in range(0, len(names), NAMES_PER_CALL)
+            pb.ListRunsRequest(runs=names[n : n + NAMES_PER_CALL], skip_unknown=skip_unknown)
+            for n in range(0, len(names), NAMES_PER_CALL)
         )
         return [parse_run_info(run) for request in requests for run in self._call_with_failover("List", request).runs]
 

@@ -18,6 +18,9 @@ from ripieno.trainers.yaml_reader import MAX_BYTES
 FOLDER = "controller"
 """The controller's subfolder of a state folder. It exists once a controller has run there."""
 
+TEMPORARY_LOCK = "temporary.lock"
+"""The file in that subfolder that `ripieno submit --local` locks."""
+
 FILE = "access.json"
 VARIABLE = "RIPIENO_ACCESS"
 """Environment variable with the access file of a remote controller."""

@@ -21,8 +21,16 @@ from ripieno.protos.controller_pb2_grpc import ControllerStub
 SERVER_NAME = "ripieno-controller"
 """The name in a controller's certificate, regardless of its address."""
 
+LOOPBACK = ("127.", "localhost:", "[::1]:")
 PATIENCE_S = 35.0
-SPECIAL_PATIENCE_S = {"Beat": 2.0, "BeatAttached": 5.0, "Delete": 600.0, "Execute": None, "GetPage": 150.0}
+SPECIAL_PATIENCE_S = {
+    "Beat": 2.0,
+    "BeatAttached": 5.0,
+    "Delete": 600.0,
+    "Execute": None,
+    "GetPage": 150.0,
+    "SubmitAll": 600.0,
+}
 """Timeouts of a call (the database may be locked for 30 s), and of the calls that are quicker or slower."""
 
 USER = "ripieno-user"
@@ -111,7 +119,8 @@ def _open_channel(access: Access) -> grpc.Channel:
     anchor = access.certificate
     with suppress(ValueError):  # gRPC rejects a malformed certificate
         anchor = remove_expiry(anchor)
-    return grpc.secure_channel(access.address, grpc.ssl_channel_credentials(anchor.encode()), CHANNEL_OPTIONS)
+    options = (*CHANNEL_OPTIONS, ("grpc.enable_http_proxy", int(not access.address.startswith(LOOPBACK))))
+    return grpc.secure_channel(access.address, grpc.ssl_channel_credentials(anchor.encode()), options)
 
 
 def _get_user_name() -> str:

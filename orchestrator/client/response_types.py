@@ -41,6 +41,8 @@ class SubmittedRun(msgspec.Struct, frozen=True, kw_only=True):
         frame: The live view's data, or None before the first heartbeat.
         outcome: The result, or None if the run is unfinished or its engine wrote none.
         parent: The submitted script that started this run, or "".
+        after: The runs that must be done before this one starts.
+        is_blocked: The run still waits for them.
     """
 
     run: str
@@ -62,6 +64,8 @@ class SubmittedRun(msgspec.Struct, frozen=True, kw_only=True):
     frame: Frame | None
     outcome: Outcome | None
     parent: str = ""
+    after: tuple[str, ...] = ()
+    is_blocked: bool = False
 
 
 Submitted = SubmittedRun  # the earlier name
@@ -123,6 +127,8 @@ def parse_run_info(run: pb.RunInfo) -> SubmittedRun:
         frame=_decode_optional(progress.frame, Frame),
         outcome=_decode_optional(run.outcome, Outcome),
         parent=run.parent,
+        after=tuple(run.after),
+        is_blocked=run.is_blocked,
     )
 
 

@@ -13,7 +13,7 @@ import msgspec
 
 from ripieno.cluster.runtime_environment import ENGINE_VARIABLE, PRIVATE_RAY_ENV, SCRIPT_VARIABLE, SUBMITTED_VARIABLE
 from ripieno.orchestrator.client.credentials_file import Access, ControllerUnreachable
-from ripieno.orchestrator.client.grpc_connection import Connection
+from ripieno.orchestrator.client.grpc_connection import LOOPBACK, Connection
 from ripieno.protos import controller_pb2 as pb
 
 TOKEN_PREFIX = "script:"
@@ -36,7 +36,7 @@ class ScriptAccess(msgspec.Struct, frozen=True):
     @property
     def is_reachable(self) -> bool:
         """False if the controller listens only on the loopback interface of another host."""
-        return self.host == gethostname() or not self.access.address.startswith(("127.", "localhost:", "[::1]:"))
+        return self.host == gethostname() or not self.access.address.startswith(LOOPBACK)
 
 
 def make_script_token(state_token: str, run: str, submitted_s: float) -> str:

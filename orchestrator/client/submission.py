@@ -3,23 +3,38 @@
 from __future__ import annotations
 
 import json
+import re
+import secrets
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
+from ripieno.orchestrator.client.response_types import SubmittedRun
+from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.environment.package_installation import list_local_files
 from ripieno.orchestrator.environment.secrets import read_secrets
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.preflight.validate_spec import check, check_statically, read_source
+from ripieno.orchestrator.preflight.validate_spec import check, check_statically, check_waiting, read_source
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.environment_section import Environment
+from ripieno.orchestrator.spec.run_references import RunReference, list_references, rename_runs
+from ripieno.orchestrator.spec.validation_errors import Problem, SpecInvalid
+from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
+from ripieno.orchestrator.storage.run_folder import RUN_NAME_PATTERN
+from ripieno.orchestrator.storage.run_lookup import LAST
 from ripieno.orchestrator.storage.user_code_archive import has_untracked_files, pack_folder
 from ripieno.orchestrator.supported_platforms import is_linux
 from ripieno.orchestrator.tracking.git_commit import get_git_commit
 from ripieno.orchestrator.tracking.mlflow_variables import adopt_registry, list_ignored_variables
+from ripieno.orchestrator.user_code.import_path import import_temporarily
 from ripieno.protos import controller_pb2 as pb
+
+SpecInput: TypeAlias = Mapping[str, Any] | Path | str
+T = TypeVar("T")
 
 
 class PackageOutsideUpload(BadInput):
@@ -32,21 +47,128 @@ class PackageOutsideUpload(BadInput):
         )
 
 
-def prepare_submission(
-    spec_input: Mapping[str, Any] | Path | str, overrides: Sequence[str], *, upload: bool, local_checks: bool
-) -> tuple[pb.SubmitRequest, bytes | None]:
-    """Validate a spec. Return the request without the run's name and package, and the package if `upload` is set."""
-    source = read_source(spec_input)
-    spec = check_statically(source, overrides)
-    if local_checks and not upload and _can_check_here(spec):
-        spec = check(source, overrides)
-    spec = adopt_registry(spec, is_remote=upload)
+class Draft(NamedTuple):
+    """A run that has passed static validation. `source` includes the overrides, and `folder` is the spec's."""
+
+    run: str
+    source: Source
+    spec: Spec
+    folder: Path
+
+
+def make_run_name() -> str:
+    return f"r-{secrets.token_hex(3)}"
+
+
+def label_files(files: Sequence[Path | str]) -> dict[str, SpecInput]:
+    """Name spec files by their stems, with as many of their folders' names as tell them apart. Raises BadInput."""
+    paths = [(*Path(file).absolute().parent.parts[1:], Path(file).stem) for file in files]
+    labeled: dict[str, SpecInput] = {}
+    for file, path in zip(files, paths, strict=True):
+        endings = (path[-length:] for length in range(1, len(path) + 1))
+        unique = (ending for ending in endings if sum(other[-len(ending) :] == ending for other in paths) == 1)
+        label = re.sub(r"[^A-Za-z0-9._]", "-", "-".join(next(unique, path)))
+        if label in labeled:
+            raise BadInput(
+                f"{labeled[label]} and {file} would give their runs the same name, {label}; "
+                "rename one with ASCII letters, or omit it"
+            )
+        labeled[label] = file
+    return labeled
+
+
+def draft_runs(
+    specs: Mapping[str, SpecInput], name: str, overrides: Sequence[str] = (), after: Sequence[str] = ()
+) -> list[Draft]:
+    """Name the runs of one submission, and validate their specs statically.
+
+    Args:
+        specs: The specs by label. Among several, one refers to another's run by its label.
+        name: The name of a single run. Several are named `NAME-LABEL`.
+        after: Additions to each `schedule.after`.
+
+    Raises:
+        SpecInvalid: With the problems of all specs.
+    """
+    names = {label: f"{name}-{label}" for label in specs} if len(specs) > 1 else {}
+    for run in (*names.values(), *after):
+        if not RUN_NAME_PATTERN.fullmatch(run):
+            raise BadInput(f"{run[:200]!r} is not a run name; use up to 100 letters, digits, '.', '_' and '-'")
+
+    def rename(reference: RunReference) -> str:
+        label = reference.run if reference.run in names else reference.chain
+        return names.get(label, label) + reference.run.removeprefix(label)
+
+    def draft(label: str) -> Draft:
+        given = specs[label]
+        source = apply_overrides(read_source(given), overrides)
+        spec = check_statically(source)
+        is_parent = label in names and label in after
+        if added := [parent for parent in after if not (is_parent and parent in names)]:
+            parents = [*dict.fromkeys([*spec.schedule.after, *added])]
+            source = apply_overrides(source, [f"schedule.after={json.dumps(parents)}"])
+        if added or names:
+            source = replace(source, data=rename_runs(source.data, rename))
+            spec = check_statically(source)
+        if names:
+            _reject_last(source)
+        folder = Path.cwd() if isinstance(given, Mapping) else Path(given).absolute().parent
+        return Draft(names.get(label, name), source, spec, folder)
+
+    return _validate_each(draft, specs)
+
+
+def list_named_runs(drafts: Iterable[Draft]) -> list[str]:
+    """Return the names of these runs and of all that they may wait for."""
+    names = []
+    for draft in drafts:
+        names.append(draft.run)
+        for reference in list_references(draft.source.data):
+            names += [reference.run, reference.chain]
+    return [*dict.fromkeys(names)]
+
+
+def check_locally(drafts: Sequence[Draft], queued: Mapping[str, SubmittedRun]) -> list[Draft]:
+    """Check the tasks and data on this machine, and return the drafts with the defaults that their tasks imply.
+
+    Args:
+        queued: The controller's records of `list_named_runs`.
+
+    Raises:
+        SpecInvalid: With the problems of all specs.
+    """
+    known = {*queued, *(draft.run for draft in drafts)}
+    unfinished = {name for name in known if name not in queued or queued[name].status is not Status.DONE}
+    has_several_folders = len({draft.folder for draft in drafts}) > 1
+
+    def check_draft(draft: Draft) -> Draft:
+        if not _can_check_here(draft.spec):
+            return draft
+        earlier = queued.get(draft.run)
+        named = list_references(draft.source.data)
+        waits = any(reference.run in unfinished or reference.chain in unfinished for reference in named)
+        with import_temporarily(draft.folder) if has_several_folders else nullcontext():
+            if waits or not known.issuperset(draft.spec.schedule.after):
+                check_waiting(draft.source, draft.spec, known)
+                return draft
+            checked = check(draft.source)
+        sections = draft.spec.model_dump(mode="json", exclude_unset=True, include={draft.spec.verb, "then"})
+        if earlier and sections.items() <= earlier.spec.items():  # it was first submitted without those defaults
+            return draft
+        return draft._replace(spec=checked)
+
+    return _validate_each(check_draft, drafts)
+
+
+def prepare_submission(draft: Draft, *, upload: bool) -> tuple[pb.SubmitRequest, bytes | None]:
+    """Return the request without its package, and the package if `upload` is set."""
+    spec = adopt_registry(draft.spec, is_remote=upload)
     for message in list_ignored_variables(spec, spec.tracking.uri or ""):
         print(f"warning: {message}", file=sys.stderr)
     text = json.dumps(spec.model_dump(mode="json", exclude_unset=True))
-    request = pb.SubmitRequest(spec=text.encode(), secrets=read_secrets(spec.environment.secrets, text))
+    request = pb.SubmitRequest(run=draft.run, spec=text.encode(), secrets=read_secrets(spec.environment.secrets, text))
     folder = Path.cwd()
-    spec_folder = folder if isinstance(spec_input, Mapping) else Path(spec_input).absolute().parent
+    spec_folder = draft.folder
     if not upload:
         request.folder, request.spec_folder = str(folder), str(spec_folder)
         return request, None
@@ -58,6 +180,28 @@ def prepare_submission(
     if request.commit and not request.commit.endswith("-dirty") and has_untracked_files(folder, package):
         request.commit += "-dirty"
     return request, package
+
+
+def _validate_each(validate: Callable[[T], Draft], items: Iterable[T]) -> list[Draft]:
+    drafts = []
+    problems: list[Problem] = []
+    for item in items:
+        try:
+            drafts.append(validate(item))
+        except SpecInvalid as error:
+            problems += error.problems
+    if problems:
+        raise SpecInvalid(tuple(dict.fromkeys(problems)))
+    return drafts
+
+
+def _reject_last(source: Source) -> None:
+    for reference in list_references(source.data):
+        if reference.run == LAST:
+            why = (
+                f"{reference} is ambiguous among several specs. Write a spec's file name without its suffix, or a run."
+            )
+            raise SpecInvalid((Problem(source.place(reference.keys), reference.keys, why),))
 
 
 def _can_check_here(spec: Spec) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from ripieno.orchestrator.client.controller_client import POLL_S, Client
-from ripieno.orchestrator.client.response_types import SubmittedRun, parse_run_info
+from ripieno.orchestrator.client.response_types import SubmittedRun
 from ripieno.protos import controller_pb2 as pb
 
 
@@ -13,8 +13,7 @@ class UiClient(Client):
     """A client with the web UI's calls, which raise like the others. protos/controller.proto describes the results."""
 
     def find_run(self, name: str) -> SubmittedRun | None:
-        response = self._call_with_failover("List", pb.ListRunsRequest(runs=[name], skip_unknown=True))
-        return next(map(parse_run_info, response.runs), None)
+        return next(iter(self.describe([name], skip_unknown=True)), None)
 
     def list_changes(self, since_s: float, offset: int) -> pb.ListChangesResponse:
         request = pb.ListChangesRequest(since_s=since_s, offset=offset)

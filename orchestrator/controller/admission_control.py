@@ -1,23 +1,19 @@
 """Admission control: a submitted run is rejected, with a fix, if it could never start or would disturb other runs.
 
-Its files must not collide with theirs or with the controller's, and a reference to a run in a remote user's spec must
-not silently mean a colleague's run.
+Its files must not collide with theirs or with the controller's.
 """
 
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from math import inf
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from ripieno.behaviors import BEHAVIOR
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.client.errors import Refused
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
 from ripieno.orchestrator.controller.autoscaling import add_future_pools, get_max_capacity
 from ripieno.orchestrator.controller.node_pools import (
     describe_pool,
@@ -34,19 +30,11 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
 from ripieno.orchestrator.spec.shared_sections import Schedule
 from ripieno.orchestrator.storage.run_folder import RESERVED_NAMES, RUN_NAME_PATTERN, STAGE_NAME_PATTERN, RunFolder
-from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run
 
 SPEC_BYTES = 1 << 20
 SQLITE = "sqlite:///"
 MLFLOW_FILES = ("mlflow.db", "mlartifacts")
 """MLflow's files, which may be in the state folder, as with the Helm chart."""
-
-REFERENCE = re.compile(rf"(?P<kind>(run|search|start):)?(?P<run>{RUN_NAME_PATTERN.pattern})(?P<top>/top:\d+)?")
-MODEL_KEYS = ("start", "sources", "base", "previous")
-RUN_KEYS = {"continues": "train", "start_from": "search", "extends": "search"}
-"""Keys whose value is a run's name, with the verb of that run."""
-
-FREE_FORM_KEYS = ("model", "space", "enqueue", "environment", "command")
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,59 +208,3 @@ def resolve_tracking_uri(uri: str) -> str:
     """Make a SQLite URI's path absolute, so that it means the same file in every working directory."""
     path = uri.removeprefix(SQLITE)
     return f"{SQLITE}{Path.cwd()}/{path}" if uri.startswith(SQLITE) and not path.startswith(("/", "file:/")) else uri
-
-
-def resolve_references(value: Any, queue: Queue, user: str, run: str, key: str = "") -> Any:
-    """Return the spec of `run`, or its value at `key`, with `last` replaced by the user's previous submission.
-
-    Raises:
-        Refused: There is no such submission, or a name would match another run as a prefix.
-    """
-    if isinstance(value, dict) and key not in FREE_FORM_KEYS:
-        return {name: resolve_references(inner, queue, user, run, name) for name, inner in value.items()}
-    if isinstance(value, list):
-        return [resolve_references(inner, queue, user, run, key) for inner in value]
-    found = REFERENCE.fullmatch(value) if isinstance(value, str) else None
-    if found is None or key not in (MODEL_KEYS if found["kind"] else RUN_KEYS):
-        return value
-    if found["run"] != LAST:
-        _require_unambiguous(queue, user, found["run"], f"{key}: {value}")
-        return value
-    verb = "search" if found["kind"] == "search:" else RUN_KEYS.get(key, "")
-    if not (previous := _find_previous(queue, user, run, verb)):
-        raise Refused(
-            f"{key}: {value} cannot be used, because {user} has no earlier run that `{LAST}` could refer to; give a "
-            "run's name instead"
-        )
-    return f"{found['kind'] or ''}{previous}{found['top'] or ''}"
-
-
-def _find_previous(queue: Queue, user: str, run: str, verb: str) -> str:
-    """Return the user's latest run before `run` that has started or still may, preferably of this verb, or ""."""
-    before_s = known.submitted_s if (known := queue.find(run)) else inf  # so that submitting again changes nothing
-    earlier = [
-        entry
-        for entry in queue.list_by_user(user)
-        if entry.submitted_s < before_s
-        and (entry.status not in FINISHED_STATUSES or (queue.state / entry.run).exists())
-    ]
-    preferred = [entry for entry in earlier if entry.spec.get(verb) is not None and not entry.spec.get("then")]
-    return (preferred or earlier)[-1].run if earlier else ""
-
-
-def _require_unambiguous(queue: Queue, user: str, name: str, subject: str) -> None:
-    if (queue.state / name).exists():
-        return
-    try:
-        match = find_run(queue.state, name).name
-    except NoSuchRun:  # the run may exist by the time this one starts
-        return
-    if queue.find(name) is not None:
-        raise Refused(f"{subject} names a run that has not started; submit this run when {name} is done")
-    stage = STAGE_NAME_PATTERN.fullmatch(match)
-    entry = queue.find(match) or (queue.find(stage["chain"]) if stage else None)
-    if entry is not None and entry.user != user:
-        raise Refused(
-            f"{subject} matches the run {match}, which belongs to another user ({entry.user}); "
-            "to use that run, give its full name"
-        )

@@ -6,7 +6,6 @@ from __future__ import annotations
 import json
 import re
 import time
-from abc import abstractmethod
 from hashlib import sha256
 
 from msgspec import structs
@@ -16,36 +15,27 @@ from ripieno.cluster.launchers.node_grant import Grant, encode_grant
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState, Status
-from ripieno.orchestrator.controller.admission_control import AdmissionRules, parse_submitted_spec
+from ripieno.orchestrator.controller.admission_control import parse_submitted_spec
 from ripieno.orchestrator.controller.attached_runs import SILENT
 from ripieno.orchestrator.controller.auth import Caller, Role
 from ripieno.orchestrator.controller.engine_processes import name_owner
 from ripieno.orchestrator.controller.node_table import load_nodes
 from ripieno.orchestrator.controller.resource_request import RunResources
-from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, GuardedService, require_role
+from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_role
 from ripieno.orchestrator.controller.run_queue import Attachment, Entry
 from ripieno.orchestrator.controller.run_submission import lock_name
 from ripieno.orchestrator.controller.script_loans import Division, divide_run
+from ripieno.orchestrator.controller.submission_service import SubmissionService
 from ripieno.orchestrator.spec import Spec
 from ripieno.protos import controller_pb2 as pb
 
 NO_NODES = Grant(0, ResourceRequest(), ())
 
 
-class AttachmentService(GuardedService):
+class AttachmentService(SubmissionService):
     """The handlers. They are the only ones that accept a script's token."""
 
-    _tracking: str | None
     _is_local: bool
-
-    @abstractmethod
-    def _load_rules(self) -> AdmissionRules: ...
-
-    @abstractmethod
-    def _admit_spec(self, spec: Spec, caller: Caller) -> tuple[str, RunResources]: ...
-
-    @abstractmethod
-    def _require_queue_space(self, rules: AdmissionRules, account: str) -> None: ...
 
     @require_role(Role.SUBMIT, for_scripts=True)
     def Attach(self, request: pb.AttachRequest, caller: Caller) -> pb.AttachResponse:

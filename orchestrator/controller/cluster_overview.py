@@ -55,6 +55,12 @@ def describe_pool_usage(
     )
 
 
+def describe_blocked(blocked: Sequence[Entry]) -> pb.Pool:
+    """Describe the runs that wait for their parents."""
+    listed = [_describe_run(entry, entry.amount(entry.least)) for entry in blocked[:MAX_WAITING]]
+    return pb.Pool(waiting=listed, waiting_count=len(blocked))
+
+
 def _describe_run(entry: Entry, amount: float) -> pb.PoolRun:
     user, why = sanitize_text(entry.user), sanitize_text(entry.why)
     return pb.PoolRun(

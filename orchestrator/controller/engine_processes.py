@@ -188,10 +188,13 @@ class LocalEngines:
         """Write the spec file and the working directory, and return the engine's arguments and extra environment."""
         folders = prepare_code(self._folder, entry)
         spec, refusal = get_spec_path(self._folder, entry.run), get_refusal_path(self._folder, entry.run)
+        data = dict(upgrade(entry.spec))
+        if entry.after:
+            data["schedule"] = {**data.get("schedule", {}), "after": entry.after}
         with private_files():
             spec.parent.mkdir(exist_ok=True)
             refusal.unlink(missing_ok=True)
-            write_durably(spec, [json.dumps(upgrade(entry.spec)).encode()])
+            write_durably(spec, [json.dumps(data).encode()])
         return ["--refusal-file", str(refusal), "run", str(spec), "--name", entry.run, "--resume"], {
             "PYTHONPATH": f"{make_pythonpath_env()['PYTHONPATH']}{os.pathsep}{folders.spec_folder}",
             ENGINE_VARIABLE: str(self._folder / FILE),

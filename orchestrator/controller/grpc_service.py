@@ -8,10 +8,9 @@ import os
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from dataclasses import replace
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import grpc
 import msgspec
@@ -23,40 +22,34 @@ from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.client.credentials_file import Access
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.client.grpc_connection import SERVER_NAME
-from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, DesiredState, Status
+from ripieno.orchestrator.client.run_status import DesiredState, Status
 from ripieno.orchestrator.controller.admin_service import AdminService
-from ripieno.orchestrator.controller.admin_settings import TeamPolicy, load_setting
 from ripieno.orchestrator.controller.admission_control import (
     AdmissionRules,
-    parse_submitted_spec,
-    require_free_name,
-    require_shared_storage,
-    resolve_references,
     resolve_tracking_uri,
 )
-from ripieno.orchestrator.controller.attached_runs import is_self_sufficient
 from ripieno.orchestrator.controller.attachment_service import AttachmentService
 from ripieno.orchestrator.controller.auth import Caller, Role, UserStore
 from ripieno.orchestrator.controller.cluster_capacity import build_local_node, count_taken
-from ripieno.orchestrator.controller.cluster_overview import count_unusable, describe_node, describe_pool_usage
+from ripieno.orchestrator.controller.cluster_overview import (
+    count_unusable,
+    describe_blocked,
+    describe_node,
+    describe_pool_usage,
+)
 from ripieno.orchestrator.controller.engine_processes import get_log_path
 from ripieno.orchestrator.controller.heartbeats import Heartbeats, HeartbeatState
 from ripieno.orchestrator.controller.node_table import load_ordered_nodes
 from ripieno.orchestrator.controller.page_process import PageProcess
 from ripieno.orchestrator.controller.remote_command_service import CommandService
-from ripieno.orchestrator.controller.resource_request import RunResources, compute_run_resources
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_role
+from ripieno.orchestrator.controller.run_descriptions import RunDescriber
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
-from ripieno.orchestrator.controller.run_submission import Submission, lock_name, submit
 from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation, list_worker_counts
+from ripieno.orchestrator.controller.submission_service import require_own_engine
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES, Packages
-from ripieno.orchestrator.environment.secrets import read_secrets
 from ripieno.orchestrator.progress import Frame
 from ripieno.orchestrator.scheduling.speedup_model import predict_speeds
-from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.uris import redact_spec
-from ripieno.orchestrator.summary.run_outcome_file import load_outcome
-from ripieno.orchestrator.text_formatting import format_task
 from ripieno.protos import controller_pb2 as pb
 from ripieno.protos.controller_pb2_grpc import add_ControllerServicer_to_server
 
@@ -77,8 +70,6 @@ SERVER_OPTIONS = (
     ("grpc.http2.ping_timeout_ms", 30_000),
     ("grpc.http2.max_pings_without_data", 0),
 )
-
-MAX_CACHED = 2000
 
 
 class ServiceSettings(NamedTuple):
@@ -145,59 +136,6 @@ class _Service(AdminService, AttachmentService, CommandService):
         self._is_local = settings.is_local
         self.pages = PageProcess(queue.state)
 
-    @require_role(Role.SUBMIT)
-    def Submit(self, request: pb.SubmitRequest, caller: Caller) -> pb.RunInfo:
-        is_remote = bool(request.package) or not caller.local
-        tracking = self._tracking if is_remote else self._local_tracking
-        data, spec = parse_submitted_spec(request.spec, self._queue.state, tracking)
-        require_free_name(request.run, spec, self._queue)
-        if is_remote:
-            require_shared_storage(spec)
-            data = resolve_references(data, self._queue, caller.user, request.run)
-        with lock_name(request.run):
-            if (known := self._queue.find(request.run)) is not None:
-                self._require_owner(known, caller)
-                _require_own_engine(known)
-            entry = self._admit(request, spec, data, known, caller)
-            secrets = read_secrets(spec.environment.secrets, request.spec, request.secrets)
-            submit(self._queue, known, entry, Submission(sanitize_text(request.commit, MAX_SHOWN_CHARS), secrets))
-        self._heartbeats.reconcile_requested.set()
-        return self._describer.describe(entry if known is None else self._get_entry(request.run))
-
-    def _admit_spec(self, spec: Spec, caller: Caller) -> tuple[str, RunResources]:
-        """Return the account to charge and the request as it is counted. Raises Refused."""
-        account = _get_account(spec.schedule.project, caller)
-        rules = self._load_rules()
-        demand = rules.admit_run(spec.import_path, compute_run_resources(spec), account)
-        for callback in spec.callbacks:  # the engine imports these too
-            rules.admit_run(callback, demand, account)
-        rules.admit_schedule(spec.schedule, demand, caller.user, account)
-        return account, demand
-
-    def _admit(
-        self, request: pb.SubmitRequest, spec: Spec, data: Mapping[str, Any], known: Entry | None, caller: Caller
-    ) -> Entry:
-        """Return a submission's entry. Raises Refused if the rules or the team's policy do not allow it."""
-        account, demand = self._admit_spec(spec, caller)
-        if known is None or known.status in FINISHED_STATUSES:
-            self._require_queue_space(self._load_rules(), account)
-        folder, spec_folder = self._resolve_folders(request, caller)
-        now_s = time.time()
-        return Entry(
-            run=request.run,
-            spec=data,
-            cwd=str(folder),
-            folder=str(spec_folder),
-            submitted_s=now_s,
-            since_s=now_s,
-            user=caller.user,
-            account=account,
-            priority=spec.schedule.priority,
-            preemptible=spec.schedule.preemptible,
-            retries=spec.schedule.retries,
-            **demand._asdict(),
-        )
-
     @require_role(Role.VIEW, audited=False)
     def List(self, request: pb.ListRunsRequest, caller: Caller) -> pb.ListRunsResponse:
         if request.runs:
@@ -222,7 +160,7 @@ class _Service(AdminService, AttachmentService, CommandService):
         if request.priority > entry.priority and request.HasField("priority") and caller.role < Role.OPERATE:
             self._load_rules().admit_priority(request.priority, caller.user)
         if request.wish == DesiredState.RUN and entry.status in (Status.FAILED, Status.CANCELLED):
-            _require_own_engine(entry)
+            require_own_engine(entry)
             self._require_queue_space(self._load_rules(), entry.account)
         if request.HasField("wish"):
             self._queue.set_desired_state(request.run, DesiredState(request.wish), time.time())
@@ -275,6 +213,7 @@ class _Service(AdminService, AttachmentService, CommandService):
             self._load_rules(),
         )
         overview, by_name = pb.Overview(dashboard=self._dashboard, hold=hold), {entry.run: entry for entry in allocated}
+        overview.blocked.CopyFrom(describe_blocked(self._heartbeats.blocked))
         nodes = load_ordered_nodes(self._queue)
         taken_by_pool = count_taken(record.seen for record in nodes.values() if record.absent_s is None)
         unusable = count_unusable(nodes.values())
@@ -293,46 +232,6 @@ class _Service(AdminService, AttachmentService, CommandService):
     @require_role(Role.VIEW, audited=False)
     def GetPage(self, request: pb.PageRequest, _: Caller) -> pb.PageResponse:
         return pb.PageResponse(json=self.pages.render(request.url, request.with_charts))
-
-    def _load_rules(self) -> AdmissionRules:
-        """Return the admission rules under the team's current policy."""
-        return replace(self._rules, limits=replace(self._rules.limits, policy=load_setting(self._queue, TeamPolicy)))
-
-    def _require_queue_space(self, rules: AdmissionRules, account: str) -> None:
-        if (limit := rules.limits.get(account).max_queued) is not None and self._queue.count_unfinished(
-            account
-        ) >= limit:
-            raise Refused(
-                f"{account} has reached its limit of {limit:,} unfinished runs; wait until a run finishes, or cancel "
-                "one with `ripieno cancel RUN`"
-            )
-
-    def _resolve_folders(self, request: pb.SubmitRequest, caller: Caller) -> tuple[Path, Path]:
-        """Return the two folders that the run's tasks are imported from."""
-        if caller.local and not request.package:
-            return Path(request.folder), Path(request.spec_folder)
-        folder = self._packages.claim(request.package)
-        if folder is None or not (folder / request.spec_folder).resolve().is_relative_to(folder):
-            raise Refused("the folder with the task's code must be uploaded with the spec; use `ripieno submit`")
-        return folder, folder / request.spec_folder
-
-
-def _require_own_engine(entry: Entry) -> None:
-    """Raise Refused if the controller cannot start a run again, because a script is its engine."""
-    if entry.attachment is not None:
-        fix = f"use `ripieno resume {entry.parent}`" if entry.parent else "submit its Ray job again"
-        raise Refused(f"run {entry.run} executes in the process of its script, so it cannot start by itself; {fix}")
-
-
-def _get_account(project: str | None, caller: Caller) -> str:
-    """Return the project or user to charge. Raises Refused."""
-    if project is None or caller.local or project in caller.projects:
-        return project or caller.user
-    projects = ", ".join(caller.projects) or "none"
-    raise Refused(
-        f"{caller.user} may not submit for project {sanitize_text(project, MAX_SHOWN_CHARS)!r}; "
-        f"allowed projects: {projects}"
-    )
 
 
 def describe_usage(
@@ -373,63 +272,3 @@ def _count_workers_by_host(heartbeat: HeartbeatState) -> Mapping[str, int]:
         return msgspec.msgpack.decode(heartbeat.latest.frame, type=Frame).hosts
     except msgspec.DecodeError:  # an engine of another version
         return {}
-
-
-class RunDescriber:
-    """Builds `RunInfo` messages. Thread-safe."""
-
-    def __init__(self, state: Path, heartbeats: Heartbeats) -> None:
-        self._state, self._heartbeats = state, heartbeats
-        self._listed: dict[str, tuple[Entry, pb.RunInfo]] = {}
-
-    def describe(self, entry: Entry, *, full: bool = False) -> pb.RunInfo:
-        """Describe a run. `full` adds the spec, the live view's data and the outcome."""
-        info = pb.RunInfo(
-            run=entry.run,
-            status=entry.status,
-            why=sanitize_text(entry.why),
-            user=sanitize_text(entry.user),
-            priority=entry.priority,
-            submitted_s=entry.submitted_s,
-            since_s=entry.since_s,
-            progress=self._heartbeats.latest(entry.run),
-            task=_describe_task(entry),
-            waited_s=entry.waited_s,
-            evictions=entry.evictions,
-            deaths=entry.deaths,
-            parent=entry.parent,
-        )
-        if entry.status is Status.WAITING and is_self_sufficient(entry):  # it waits only for further workers
-            info.status = Status.RUNNING
-            info.why = ""
-        if not full:
-            info.progress.ClearField("frame")
-            return info
-        with suppress(UnicodeError, OverflowError):  # stored by an earlier release
-            info.spec = msgspec.msgpack.encode(redact_spec(entry.spec))
-        if entry.status in FINISHED_STATUSES:
-            with suppress(Exception):  # one run's damaged files must not hide the other runs
-                outcome = load_outcome(self._state / entry.run)
-                info.outcome = b"" if outcome is None else msgspec.msgpack.encode(outcome, enc_hook=str)
-        return info
-
-    def list_runs(self, entries: Iterable[Entry]) -> pb.ListRunsResponse:
-        """Describe runs, the finished ones in full. The message of a run without heartbeats lasts until it changes."""
-        infos, live = [], self._heartbeats.get_latest()
-        for entry in entries:
-            cached, info = self._listed.get(entry.run, (None, None))
-            if info is None or cached != entry or entry.run in live:
-                info = self.describe(entry, full=entry.status in FINISHED_STATUSES)
-                if len(self._listed) >= MAX_CACHED:
-                    self._listed.clear()
-                if not info.progress.run:
-                    self._listed[entry.run] = entry, info
-            infos.append(info)
-        return pb.ListRunsResponse(runs=infos)
-
-
-def _describe_task(entry: Entry) -> str:
-    try:
-        return sanitize_text(format_task({"task": "", **entry.spec})[:MAX_SHOWN_CHARS])
-    except (AttributeError, KeyError, TypeError, ValueError):  # a damaged spec must not hide the other runs
-        return "?"

@@ -60,11 +60,13 @@ class Heartbeats:
         reconcile_requested: Set when the controller should reconcile immediately, after a user request or when an
             engine has resized.
         queue_order: The result of the last scheduling pass, for the web UI.
+        blocked: The runs that waited for their parents in that pass.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock, self._lock, self.reconcile_requested = clock, Lock(), Event()
         self.queue_order = QueueOrder()
+        self.blocked: Sequence[Entry] = ()
         self._latest: dict[str, pb.Progress] = {}
         self._meters: dict[str, ThroughputMeter] = {}
         self._orders: dict[str, EngineOrder] = {}

@@ -115,5 +115,6 @@ def update_gauges(entries: Iterable[Entry], capacity: Mapping[str, int], now_s: 
     for part, total in capacity.items():
         CAPACITY.labels(part).set(total)
         USED.labels(part).set(sum(count_allocated(entry) for entry in listed if entry.part == part))
-    waiting = (now_s - entry.submitted_s for entry in listed if entry.status is Status.WAITING and not entry.changed_s)
+    unstarted = (entry for entry in listed if entry.status is Status.WAITING and not entry.changed_s)
+    waiting = (now_s - entry.eligible_s for entry in unstarted if not entry.is_blocked)
     OLDEST_WAIT.set(max(waiting, default=0.0))

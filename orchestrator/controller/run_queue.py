@@ -136,6 +136,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         evictions: Number of preemptions.
         ran_s: Time with an allocation until `changed_s`, since the run was submitted or resumed after it ended.
         attachment: None if the controller starts the run's engine.
+        after: The runs that must be done before this one starts.
+        is_blocked: The controller has not yet seen all of those done.
         damage: What is wrong with the stored record, whose unreadable fields then have defaults. Not stored.
     """
 
@@ -175,11 +177,24 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     evictions: Count = 0
     ran_s: float = 0.0
     attachment: Attachment | None = None
+    after: tuple[str, ...] = ()
+    is_blocked: bool = False
     damage: str = ""
 
     @property
     def parent(self) -> str:
         return self.attachment.parent if self.attachment else ""
+
+    @property
+    def is_idle(self) -> bool:
+        """True if the run is not done, and continues only when a user resumes it."""
+        is_paused = self.status is Status.PAUSED and self.wish is DesiredState.PAUSE
+        return is_paused or self.status in (Status.FAILED, Status.CANCELLED)
+
+    @property
+    def eligible_s(self) -> float:
+        """The time of the submission or, until its first start, the time at which a run's parents were done."""
+        return self.since_s if self.after and not self.changed_s else self.submitted_s
 
     @property
     def resources(self) -> RunResources:
@@ -244,7 +259,10 @@ _TABLE = Table(
     Column("hosts", Integer, nullable=False),
     Column("placement", Text, nullable=False),
     Column("attachment", Text, nullable=False),
+    Column("after", Text, nullable=False),
+    Column("is_blocked", Boolean, nullable=False),
 )
+_JSON_FIELDS = ("spec", "attachment", "after")
 _FIELDS = tuple(str(column.name) for column in _TABLE.columns if column.name != "number")
 
 
@@ -267,6 +285,9 @@ _OLDEST, _NEWEST = _SELECT.order_by(_TABLE.c.number), _SELECT.order_by(_TABLE.c.
 _BY_NAME = _SELECT.where(_TABLE.c.run == bindparam("run"))
 _LAST_FINISHED = _NEWEST.where(_has_status(FINISHED_STATUSES))
 _COUNT = select(func.count()).where(_UNFINISHED, _TABLE.c.account == bindparam("account"))
+_STATUSES = select(_TABLE.c.run, _TABLE.c.status).where(
+    _TABLE.c.run.in_(bindparam("runs", expanding=True)), _has_status(Status)
+)
 _OPEN, _WITH_ALLOCATION = _OLDEST.where(_UNFINISHED), _OLDEST.where(_ALLOCATED)
 
 
@@ -292,6 +313,7 @@ _VERSIONS = {
     for query in (_OPEN, _WITH_ALLOCATION, _FIRST, _LAST_FINISHED)
 }
 _BY_NAMES = _SELECT.add_columns(_VERSION).where(_TABLE.c.run == any_(bindparam("runs", type_=ARRAY(Text))))
+NAMES_PER_QUERY = 500
 MAX_SPARE_CACHED = 2000  # cached entries kept in addition to those of the latest query
 
 
@@ -375,6 +397,15 @@ class Queue:
             row[0]: row[-1] for row in self.execute(select(_TABLE.c.status, func.count()).group_by(_TABLE.c.status))
         }
 
+    def read_statuses(self, runs: Iterable[str]) -> dict[str, Status]:
+        """Return the statuses of those of these runs that the queue has."""
+        names = [*runs]
+        statuses = {}
+        for start in range(0, len(names), NAMES_PER_QUERY):
+            rows = self.execute(_STATUSES, {"runs": names[start : start + NAMES_PER_QUERY]})
+            statuses.update({row.run: Status(row.status) for row in rows})
+        return statuses
+
     def list_failed(self, reason: str) -> Sequence[Entry]:
         """Return the failed runs whose reason starts with this text."""
         return self._select(_OLDEST.where(_TABLE.c.status == Status.FAILED, _TABLE.c.why.startswith(reason)))
@@ -386,6 +417,7 @@ class Queue:
             if desired is DesiredState.RUN:
                 ended = _TABLE.c.status.in_((Status.FAILED, Status.CANCELLED))
                 requeue = change(_TABLE).where(_TABLE.c.run == run, ended)
+                requeue = requeue.values(is_blocked=_TABLE.c.after != "[]")  # a parent may have been deleted since
                 connection.execute(requeue.values(status=Status.WAITING, why="", deaths=0, ran_s=0, since_s=now_s))
 
     def change(self, run: str, *extra: Executable, **values: Any) -> None:
@@ -474,7 +506,7 @@ class Queue:
 
 
 def _encode_values(values: Mapping[str, Any]) -> Mapping[str, Any]:
-    structured = values.keys() & {"placement", "attachment"}
+    structured = values.keys() & {"placement", "attachment", "after"}
     return {**values, **{name: msgspec.json.encode(values[name]).decode() for name in structured}}
 
 
@@ -486,14 +518,14 @@ def _parse_row(row: Sequence[Any]) -> Entry:
     except (msgspec.DecodeError, TypeError):  # the next pass derives it from Ray's reservations
         fields["placement"] = NO_PLACEMENT
     try:
-        attachment = msgspec.json.decode(fields["attachment"])
-        return msgspec.convert({**fields, "spec": msgspec.json.decode(fields["spec"]), "attachment": attachment}, Entry)
+        decoded = {name: msgspec.json.decode(fields[name]) for name in _JSON_FIELDS}
+        return msgspec.convert(fields | decoded, Entry)
     except (msgspec.MsgspecError, TypeError, RecursionError):  # json reads more than msgspec, such as NaN
         readable = {"run": fields["run"], "spec": {}, "cwd": "", "folder": "", "kind": "CPU", "submitted_s": 0.0}
     damaged = []
     for name, value in fields.items():
         try:
-            field = {name: json.loads(value) if name in ("spec", "attachment") else value}
+            field = {name: json.loads(value) if name in _JSON_FIELDS else value}
             msgspec.convert(readable | field, Entry)
             readable |= field
         except (ValueError, TypeError, RecursionError):

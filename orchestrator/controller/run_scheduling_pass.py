@@ -18,6 +18,7 @@ from ripieno.orchestrator.controller.autoscaling import (
     get_max_capacity,
     list_bundles,
 )
+from ripieno.orchestrator.controller.blocked_runs import review_blocked_runs
 from ripieno.orchestrator.controller.cluster_capacity import build_local_node, count_taken
 from ripieno.orchestrator.controller.engine_processes import Engines
 from ripieno.orchestrator.controller.heartbeats import Heartbeats, QueueOrder
@@ -103,11 +104,13 @@ class Controller:
             self._planner.forget()
         runs.finish_registered(now_s)
         entries = self._refresh(self._queue.open(), now_s)
+        entries = review_blocked_runs(entries, self._queue, runs, now_s)
+        self._heartbeats.blocked = [entry for entry in entries if entry.is_blocked and entry.status is Status.WAITING]
         usable = dict.fromkeys(self._capacity, 0) if runs.unavailable else self._capacity
         prometheus_metrics.update_gauges(entries, usable, now_s)
         self._heartbeats.keep({entry.run for entry in entries if has_allocation(entry) or entry.attachment})
         prometheus_metrics.ENGINES.latest = self._heartbeats.get_latest()
-        active = [entry for entry in entries if entry.status not in INACTIVE_STATUSES]
+        active = [entry for entry in entries if entry.status not in INACTIVE_STATUSES and not entry.is_blocked]
         active = [entry for entry in active if needs_slots(entry, self._heartbeats) or has_allocation(entry)]
         maintenance = load_setting(self._queue, Maintenance)
         if maintenance.mode or runs.unavailable:
@@ -239,7 +242,7 @@ class Controller:
 
     def _explain_unschedulable(self, entry: Entry, now_s: float) -> str:
         """Return why a run can never start, regardless of other runs, or ""."""
-        if is_self_sufficient(entry):
+        if entry.is_blocked or is_self_sufficient(entry):
             return ""
         if now_s > _get_start_deadline_s(entry):
             return f"the run waited longer than schedule.max_wait_h: {entry.why}. Raise max_wait_h and resubmit"

@@ -6,8 +6,8 @@ The submitter's commit and secrets are kept in a private file rather than in the
 from __future__ import annotations
 
 import filecmp
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from threading import Lock
 from typing import Any, NamedTuple
@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ripieno.orchestrator.client.errors import Refused
-from ripieno.orchestrator.client.run_status import DesiredState, Status
+from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.resource_request import RunResources
 from ripieno.orchestrator.controller.run_queue import Entry, NameTaken, Queue, is_same_spec
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES
@@ -84,6 +84,15 @@ def lock_name(run: str) -> AbstractContextManager[object]:
     return _name_locks[hash(run) % len(_name_locks)]
 
 
+@contextmanager
+def lock_names(runs: Iterable[str]) -> Iterator[None]:
+    """Hold the locks of several names. They are taken in one order, so that two callers cannot deadlock."""
+    with ExitStack() as stack:
+        for lock in sorted({*map(lock_name, runs)}, key=id):
+            stack.enter_context(lock)
+        yield
+
+
 def submit(queue: Queue, known: Entry | None, entry: Entry, submission: Submission) -> None:
     """Queue a new run, or resume the known one with the code and environment of `entry`. Hold `lock_name`.
 
@@ -91,7 +100,7 @@ def submit(queue: Queue, known: Entry | None, entry: Entry, submission: Submissi
         NameTaken: The name belongs to a run that started with another spec.
         Refused: The code or environment differs, and the run is active or done.
     """
-    changes = {} if known is None else _plan_changes(queue, known, entry)
+    changes = {} if known is None else plan_changes(queue, known, entry)
     file = get_submission_path(queue.folder, entry.run)
     if submission == Submission():
         file.unlink(missing_ok=True)
@@ -113,13 +122,12 @@ def submit(queue: Queue, known: Entry | None, entry: Entry, submission: Submissi
     queue.add(entry)
 
 
-def _plan_changes(queue: Queue, known: Entry, new: Entry) -> dict[str, Any]:
+def plan_changes(queue: Queue, known: Entry, new: Entry) -> dict[str, Any]:
     """Return the fields that a resubmission changes. Raises as `submit`."""
-    is_idle = known.status in (Status.FAILED, Status.CANCELLED) or (
-        known.status is Status.PAUSED and known.wish is DesiredState.PAUSE
-    )
-    code = {"spec": new.spec, "cwd": new.cwd, "folder": new.folder}
+    is_idle = known.is_idle
+    code: dict[str, Any] = {"spec": new.spec, "cwd": new.cwd, "folder": new.folder}
     if is_idle and not RunFolder(queue.state / known.run).journal.exists():  # e.g. it failed preflight
+        code |= {"after": new.after, "is_blocked": new.is_blocked}
         unchanged = is_same_spec(known.spec, new.spec)
         return code | ({"spec": known.spec} if unchanged else {name: getattr(new, name) for name in FROM_SPEC})
     if Path(new.cwd) == Path(f"{known.cwd}{UNPACKED}"):  # release 0.2.0 ran it in this upload, which has its outputs

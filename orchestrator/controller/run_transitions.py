@@ -108,6 +108,10 @@ class RunTransitions:
         self._unchecked_s.pop(entry.run, None)
         return refreshed
 
+    def fail(self, entry: Entry, now_s: float, why: str) -> Entry:
+        """Fail a run that has no engine."""
+        return self._set_status(entry, now_s, Status.FAILED, why=why)
+
     def _fail_on_error(self, entry: Entry, now_s: float, error: Exception) -> Entry:
         prometheus_metrics.PASS_ERRORS.inc()
         _log.exception("run_error", run=entry.run)
@@ -212,7 +216,7 @@ class RunTransitions:
     def start(self, entry: Entry, part: str, placement: Placement, now_s: float) -> Entry:
         """Record the allocation, then start the engine, so that a crash in between does not lose the run."""
         if not entry.changed_s:
-            prometheus_metrics.WAIT.observe(now_s - entry.submitted_s)
+            prometheus_metrics.WAIT.observe(now_s - entry.eligible_s)
         entry = self._set_status(
             entry,
             now_s,

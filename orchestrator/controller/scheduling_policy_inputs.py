@@ -83,7 +83,7 @@ def make_run(entry: Entry, shape: Shape, pools: Mapping[str, int], now_s: float,
     return Run(
         entry.run,
         user=entry.account,
-        arrived_s=entry.submitted_s,
+        arrived_s=entry.eligible_s,
         shape=shape,
         counts=counts,
         speeds=speeds,

@@ -54,7 +54,7 @@ class CommandSettings(msgspec.Struct, frozen=True):
         checkpoint_uri: The object store's folder, if `checkpoints` is a local copy of it.
         rank_variables: Set the variables by which scripts recognize a distributed launch.
         config, parameters, argument_style: For a trial; see `build_arguments`.
-        variables: A trial's own variables, or a submitted command's credential.
+        variables: A trial's own variables, or a command's credential and its parents' folders.
         is_elastic: Fewer than `nodes` may run. MASTER_ADDR is then unset, so that PyTorch fails instead of waiting.
     """
 

@@ -6,8 +6,9 @@ import io
 import os
 import tempfile
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import nullcontext, redirect_stdout
+from contextlib import nullcontext, redirect_stdout, suppress
 from hashlib import sha256
+from importlib.util import find_spec
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,10 +16,12 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 from pydantic import ValidationError
 
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE
 from ripieno.orchestrator.errors import BadInput, StorageInvalid, StorageUnavailable
 from ripieno.orchestrator.preflight.exception_conversion import run_guarded
 from ripieno.orchestrator.preflight.fallback_values import apply_fallback
 from ripieno.orchestrator.spec.multi_stage_specs import UNFINISHED, extract_stage, preview_stage, resolve_stage
+from ripieno.orchestrator.spec.run_references import AFTER
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.orchestrator.storage.run_folder import MAX_SHARED_ROOT_BYTES, SHARED_ROOT_VARIABLE
@@ -54,6 +57,41 @@ def check_environment(
         yield from run_guarded(("task",), check_task or check_user_code, spec)
     elif len(spec.given) == 1 and spec.of_files:
         yield from run_guarded(("merge",), get_verb(spec).preflight, spec, None)
+    yield from run_guarded(AFTER, _check_parents, spec)
+    yield from _check_locations(spec)
+
+
+def check_before_parents(spec: Spec) -> Iterator[Violation]:
+    """Run the preflight checks that need no output of another run, for a spec that passes static validation."""
+    if spec.task and spec.command is None and not spec.searches_objective:
+        yield from _check_task_module(spec)
+    yield from _check_locations(spec)
+
+
+def _check_task_module(spec: Spec) -> Iterator[Violation]:
+    """Check that the task loads and takes its model arguments."""
+    from ripieno.orchestrator.user_code.working_directory import isolate_user_code
+
+    with suppress(ImportError, ValueError):  # loading the task reports these
+        if spec.schedule.after and find_spec(spec.task.partition(":")[0]):
+            return  # its code may read files that a parent has yet to write
+    with isolate_user_code():
+        if context := (yield from _load_context(spec, ("task",))):
+            yield from _check_model_arguments(context.task, spec)
+
+
+def _check_parents(spec: Spec) -> Iterator[Violation]:
+    if not spec.schedule.after or ENGINE_VARIABLE in os.environ:  # a controller has waited for them
+        return
+    from ripieno.orchestrator.replay.parent_runs import explain_unfinished
+
+    for name in spec.schedule.after:
+        if why := explain_unfinished(Path(spec.state, name)):
+            yield reject(AFTER, f"names run {name}, which {why}. Name a run that is done, or submit both runs.")
+
+
+def _check_locations(spec: Spec) -> Iterator[Violation]:
+    """Check the addresses, folders and callbacks."""
     yield from run_guarded(("serve",), check_serve, spec)
     yield from run_guarded(("state",), check_job_state, spec)
     if why := _find_folder_error(Path(spec.state)):

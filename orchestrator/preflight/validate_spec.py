@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -10,16 +10,23 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.environment.environment_activation import activate_environment
-from ripieno.orchestrator.preflight.check_environment import check_environment, check_user_code, move_job_state
+from ripieno.orchestrator.preflight.check_environment import (
+    check_before_parents,
+    check_environment,
+    check_user_code,
+    move_job_state,
+)
 from ripieno.orchestrator.preflight.exception_conversion import run_guarded
 from ripieno.orchestrator.preflight.fallback_values import apply_fallback
 from ripieno.orchestrator.preflight.option_conflicts import validate_spec
 from ripieno.orchestrator.preflight.user_code_checks import check_in_child, check_on_worker
 from ripieno.orchestrator.spec.field_validation import validate_fields
+from ripieno.orchestrator.spec.run_references import AFTER, list_references
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation.path_rules import validate_paths
 from ripieno.orchestrator.spec.validation_errors import Keys, Problem, SpecInvalid, Violation, collapse_lines
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides, read_file
+from ripieno.orchestrator.storage.run_lookup import NoSuchRun, find_run
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.workers.ray_prestart import Prestart
@@ -85,6 +92,19 @@ def check_statically(spec_input: SpecInput, overrides: Sequence[str] = ()) -> Sp
     spec, broken = validate_fields(source)
     spec = move_job_state(spec)
     return _report(source, spec, broken, [*run_guarded(spec.given[:1], validate_spec, spec), *validate_paths(spec)])
+
+
+def check_waiting(source: Source, spec: Spec, queued: Collection[str]) -> None:
+    """Check a statically valid spec that waits for some of the `queued` runs. Raises SpecInvalid."""
+    violations = [*run_guarded(("task",), check_before_parents, spec)]
+    for reference in list_references(source.data):
+        if reference.keys == AFTER or reference.run in queued or reference.chain in queued:
+            continue
+        try:
+            find_run(Path(spec.state), reference.run)
+        except NoSuchRun as error:
+            violations.append(Violation((reference.keys,), f"{reference} cannot be found: {error}"))
+    _report(source, spec, (), violations)
 
 
 def _report(source: Source, spec: Spec, broken: Sequence[Problem], violations: Iterable[Violation]) -> Spec:

@@ -122,6 +122,7 @@ def find_existing_run(spec: Spec, name: str) -> Path | None:
 def _dump_for_comparison(spec: Spec) -> dict[str, Any]:
     """Dump a spec, with `together: auto` as 1. That was the default before, and it gives the same weights."""
     data = spec.model_dump(mode="json")
+    del data["schedule"]["after"]  # a controller adds the runs whose models the spec names
     for stage in (data, *data["then"]):
         if stage["federate"] and stage["federate"]["together"] == "auto":
             stage["federate"]["together"] = 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -20,6 +21,7 @@ from ripieno.orchestrator.external_programs.environment import (
     locate_checkpoints,
 )
 from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.replay.parent_runs import make_parent_variables
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.mlflow_uris import REGISTRY_VARIABLE, make_absolute
 from ripieno.orchestrator.storage.run_folder import RunFolder
@@ -41,11 +43,13 @@ def describe_command_members(
 ) -> Iterable[Member]:
     """Describe the workers of a command, once its MLflow run exists or `stopped` is set."""
     command, files = spec.command, RunFolder(Path(spec.state).resolve() / started.run)
+    parents = make_parent_variables(files.state, spec.schedule.after)
     if command is None:  # a search, whose command may have been pointed to another MLflow server or experiment
         uri, *others = map(os.environ.get, MLFLOW_VARIABLES)
         logs_elsewhere = uri not in (None, spec.tracking.uri) or any(others)
         tracking = {} if logs_elsewhere else _make_tracking_variables(spec, files, stopped)
-        return describe_members(started, spec, endpoint, tracking)
+        members = describe_members(started, spec, endpoint, tracking)
+        return [replace(member, environment={**member.environment, **parents}) for member in members]
     checkpoints = locate_checkpoints(spec.storage, files)
     if "://" not in checkpoints:
         with suppress(OSError):  # the workers report this error
@@ -65,7 +69,7 @@ def describe_command_members(
         checkpoints=checkpoints,
         tracking=_make_tracking_variables(spec, files, stopped),
         rank_variables=command.rank_variables,
-        variables=make_script_variables(started.parent or started.run),
+        variables={**parents, **make_script_variables(started.parent or started.run)},
     )
     nodes = [msgspec.structs.replace(settings, name=f"{WORKER}-{number}") for number in range(settings.nodes)]
     return [

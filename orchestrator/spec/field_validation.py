@@ -218,6 +218,8 @@ def _describe_error(keys: Keys, error: ErrorDetails, data: Any) -> tuple[Keys, s
         expected = "a list" if kind == "list_type" else "a string"
         example = "[python, train.py, --out, '{checkpoint_dir}']"
         return keys, f"{format_keys(keys)}: {value} is not {expected}. No shell reads a command; write {example}."
+    if keys[:2] == ("schedule", "after") and kind == "string_pattern_mismatch":
+        return keys, f"schedule.after: {value} is not a run's name. List the names alone, such as [train, search]."
     if keys == ("behavior",):
         return keys, (
             f"behavior: {value} is not supported; this Ripieno release supports behavior versions 1 to {BEHAVIOR}. "

@@ -19,6 +19,7 @@ from pydantic import (
 from pydantic_core import CoreSchema
 
 from ripieno.orchestrator.searching.trial_score import Mode, infer_direction
+from ripieno.orchestrator.storage.run_folder import RUN_NAME_PATTERN
 from ripieno.trainers.models.reserved_kwarg_names import FROZEN
 
 
@@ -297,6 +298,11 @@ class Schedule(Section):
         max_length=20,
         description="names of the webhooks to notify when the run ends. The cluster's administrator defines them with "
         "`ripieno controller policy`",
+    )
+    after: list[Annotated[str, Field(pattern=f"^{RUN_NAME_PATTERN.pattern}$")]] = Field(
+        default=[],
+        description="names of the runs that must be done before this one starts. A submitted run waits for them, and "
+        "for any queued run whose model it names. `ripieno run` is rejected unless they are done",
     )
 
 

@@ -42,6 +42,8 @@ TRAINING = {"mlflow.experimentKind": "custom_model_development"}
 RESULTS = "results"  # folder of the uploaded files
 _STATUS = {"done": "FINISHED", "failed": "FAILED"}  # any other outcome: KILLED
 
+MAX_PARENT_TAGS = 50
+
 
 def _allow_slow_upload(method: Callable[..., None]) -> Callable[..., None]:
     @wraps(method)
@@ -142,6 +144,8 @@ def _create_run(client: MlflowClient, experiment_id: str, started: Started, hell
         tags.setdefault(MLFLOW_PARENT_RUN_ID, parent_id)
         with contextlib.suppress(MlflowException, KeyError):  # after `track sync --to`, the parent is elsewhere
             tags["mlflow.user"] = client.get_run(parent_id).data.tags["mlflow.user"]
+    for name in get_section(started.spec, "schedule").get("after", ())[:MAX_PARENT_TAGS]:
+        tags[sanitize_name(f"ripieno.after.{name}")] = load_identity(hello.folder.with_name(name), hello.uri)
     tags |= read_queue_tags()
     with extend_timeout(LONGEST_TIMEOUT_S):  # a request that is repeated after a timeout creates a second run
         run = client.create_run(experiment_id, get_start_ms(started), tags, run_name=started.run)

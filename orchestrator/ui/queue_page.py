@@ -26,7 +26,9 @@ def collect_queue(source: Source, _: PageUrl) -> PageContent:
     for number, pool in enumerate(pools := [pool for pool in overview.pools if pool.waiting]):
         sections[f"waiting-{number}"] = _build_waiting(f"Waiting for {pool.name}", pool, pool.waiting_count)
         sections[f"holders-{number}"] = _build_holders(pool)
-    if not pools:
+    if count := overview.blocked.waiting_count:
+        sections["blocked"] = _build_waiting("Waiting for other runs", overview.blocked, count)
+    elif not pools:
         text = "A submitted run waits here until its resources are free. To submit one:"
         sections["nothing"] = Notice(text, "No run is waiting", "empty", command="ripieno submit SPEC")
     return PageContent(sections)

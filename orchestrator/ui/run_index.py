@@ -17,6 +17,7 @@ from ripieno.orchestrator.client.web_ui_calls import UiClient
 from ripieno.orchestrator.replay.metric_direction import Direction, find_direction
 from ripieno.orchestrator.replay.run_status import Run, read_status_or_damage
 from ripieno.orchestrator.text_formatting import format_task
+from ripieno.orchestrator.tracking.params_and_tags import get_section
 
 SETTLED_S = 2.0
 """Time after a state folder's last change during which it is listed again, since file times may be coarse."""
@@ -40,6 +41,14 @@ class RunRecord(NamedTuple):
     metrics: Mapping[str, float]
     stored: Run | None
     queued: SubmittedRun | None
+
+    @property
+    def after(self) -> Sequence[str]:
+        """The runs that had to be done before this one could start."""
+        if self.queued is not None:
+            return self.queued.after
+        names: Sequence[str] = get_section(self.stored.spec, "schedule").get("after", ()) if self.stored else ()
+        return names
 
 
 def combine_records(name: str, stored: Run | None, queued: SubmittedRun | None) -> RunRecord:

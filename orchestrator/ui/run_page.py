@@ -101,7 +101,7 @@ class _RunPage:
             Link(name.capitalize(), link_run(run.name, tab="" if name == "overview" else name), name == tab)
             for name in tabs
         ]
-        status = self._explain_status() if tab == "overview" else {}
+        status = {**self._explain_status(), "parents": self._build_parents()} if tab == "overview" else {}
         sections = {
             "heading": self._build_heading(),
             "tabs": Tabs("Run", links),
@@ -194,6 +194,20 @@ class _RunPage:
                 )
             }
         return {"why": Notice(run.why) if run.why else None}
+
+    def _build_parents(self) -> Table | None:
+        if not self._run.after:
+            return None
+        records, is_complete, _ = self._source.list_runs()
+        statuses = {record.name: Cell(badge=record.status) for record in records}
+        results = {record.name: record.why or format_headline(record.metrics) for record in records}
+        unknown = Cell("deleted" if is_complete else "")
+        columns: list[Column[str]] = [
+            Column("run", str, lambda name: Cell(name, link_run(name))),
+            Column("status", str, lambda name: statuses.get(name, unknown)),
+            Column("result", lambda name: results.get(name, ""), style="prose"),
+        ]
+        return build_table("Parent runs", columns, self._run.after)
 
     def _build_stages(self) -> Table | None:
         columns: list[Column[Run]] = [

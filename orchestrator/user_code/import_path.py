@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import sys
 import sysconfig
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import ripieno
@@ -30,6 +32,24 @@ def add_import_paths(*folders: Path | str) -> None:
     users = [folder for folder in paths if folder not in copies]
     last = [str(ROOT), *copies] if copies else []
     sys.path[:] = dict.fromkeys([*others[:index], *users, *others[index:], *last])
+
+
+@contextmanager
+def import_temporarily(folder: Path) -> Iterator[None]:
+    """Import from a spec's folder, and forget its modules afterwards. The next spec may have another `task.py`."""
+    path = [*sys.path]
+    imported = {*sys.modules}
+    add_import_paths(Path.cwd(), folder)
+    try:
+        yield
+    finally:
+        sys.path[:] = path
+        for name in sys.modules.keys() - imported:
+            package = name.partition(".")[0]
+            if package not in imported and ((folder / package).is_dir() or (folder / f"{package}.py").exists()):
+                file = getattr(sys.modules[name], "__file__", None)
+                if file and Path(file).is_relative_to(folder) and not _is_installed(file):
+                    del sys.modules[name]
 
 
 def add_package_path(packages: str) -> None:

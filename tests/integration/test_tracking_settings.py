@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
-from ripieno.orchestrator.client.submission import prepare_submission
+from ripieno.orchestrator.client.submission import draft_runs, prepare_submission
 from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.mlflow_uris import choose_registry
@@ -187,7 +187,7 @@ def test_an_ignored_variable_is_named(variable, value, tracking, is_ignored, mon
 @pytest.mark.parametrize(("registry", "is_sent"), [("http://127.0.0.1:1", True), ("sqlite:///laptop.db", False)])
 def test_a_submission_takes_the_registry_along_if_the_cluster_can_have_it(registry, is_sent, monkeypatch, capsys):
     monkeypatch.setenv(REGISTRY, registry)
-    request, _ = prepare_submission(describe("digits"), (), upload=True, local_checks=False)
+    request, _ = prepare_submission(*draft_runs({"": describe("digits")}, "run"), upload=True)
     assert json.loads(request.spec)["tracking"] == ({"registry_uri": registry} if is_sent else {})
     assert (REGISTRY in capsys.readouterr().err) is not is_sent
 

@@ -111,8 +111,8 @@ def test_a_run_prefix_never_resolves_to_another_users_run(controlled, users):
     with pytest.raises(Refused, match="base-2"):
         users["ann"].submit(SPEC, overrides=["train.start=run:base"])
     users["ben"].submit(SPEC, name="base")
-    with pytest.raises(Refused, match="not started"):
-        users["ben"].submit(SPEC, overrides=["train.start=run:base"])
+    child = users["ben"].submit(SPEC, overrides=["train.start=run:base"])
+    assert users["ben"].run(child).after == ("base",)
 
 
 def test_mlflows_database_is_never_among_uploaded_code(controlled, users):

@@ -93,6 +93,13 @@ def test_runs_start_in_the_order_of_the_queue_page(team):
     assert team.engines.started[1:] == shown == ["c", "b", "a"]
 
 
+def test_a_run_that_waits_for_another_is_listed_apart_and_links_to_it(team):
+    team.submit("parent", "ann", 1)
+    team.submit("child", "ann", 1, after=("parent",), is_blocked=True)
+    assert team.read("/queue", "blocked", "run") == ["child"]
+    assert team.read("/runs/child", "parents", "run", "status") == ["parent | running"]
+
+
 def test_maintenance_and_lost_nodes_are_explained(team):
     team.submit("a", "ann", 2)
     team.capacity["CPU"] = 0
