@@ -25,7 +25,7 @@ BRIEFLY := awk '/^Collecting / && ++found % 40 == 0 { print "  " found " package
 install = $(PIP) --quiet uv && $(UV) --editable '$(1)' 2>&1 | { grep -v '^ ' || true; } \
 	|| { echo "uv failed; falling back to pip"; $(PIP) --editable '$(1)' | $(BRIEFLY); }
 
-.PHONY: help run test test-all soak check docs format protos install clean
+.PHONY: help run train test test-all soak check docs format protos install clean
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 15
 
@@ -47,7 +47,10 @@ $(STAMP): $(RUNS)
 
 install: $(STAMP)  ## create .venv with all dependencies, as pinned in constraints.txt
 
-run: $(RUNS)     ## train on Fashion-MNIST (or MNIST-1D) with 4 Ray workers, one of them slow
+run: $(RUNS)     ## train, federate and search at once under a controller, then register an ensemble
+	@$(BIN)/ripieno submit --local examples/parallel_runs/{train,federate,search,ensemble}.yaml
+
+train: $(RUNS)   ## train on Fashion-MNIST (or MNIST-1D) with 4 Ray workers, one of them slow
 	@$(BIN)/ripieno run examples/fashion_mnist/train.yaml
 
 # One process more than there are cores, because tests spend a third of their time waiting for other processes.

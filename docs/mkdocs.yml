@@ -76,6 +76,7 @@ nav:
   - Clusters:
       - multi-node.md
       - controller.md
+      - parallel-runs.md
       - script-runs.md
       - remote.md
       - environment.md

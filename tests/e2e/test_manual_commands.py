@@ -52,6 +52,7 @@ COVERED_BY = {
     "extending.md": "tests/unit/spec/test_plugins.py",
     "mlflow.md": "tests/integration/test_tracking_settings.py",
     "multi-node.md": "tests/e2e/test_remote_workers.py",
+    "parallel-runs.md": "tests/e2e/test_parallel_runs.py",
     "predict.md": "tests/e2e/test_predict_command.py",
     "ray-jobs.md": "tests/e2e/test_ray_jobs.py",
     "scheduling.md": "tests/e2e/test_controller.py",
@@ -66,7 +67,7 @@ LONG = re.compile(r"^(ripieno run examples/fashion_mnist/train.yaml[^#]*)")
 SHORT = r"\1 --set train.epochs=0.05 "
 """Minutes of training are the same in seconds."""
 
-NEEDS_OUTSIDE_RESOURCES = re.compile(r"bert-base|r-7f3a2c|RAY_ADDRESS=auto|^ray start")
+NEEDS_OUTSIDE_RESOURCES = re.compile(r"bert-base|r-7f3a2c|RAY_ADDRESS=auto|^ray start|^ray job submit .*/shared/")
 """References that are unavailable here: Hub models, placeholder runs and a cluster."""
 
 
