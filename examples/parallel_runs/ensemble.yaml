@@ -4,7 +4,7 @@ task: examples.parallel_runs.task:Signals
 merge:
   workers: 1
   sources: [run:train, run:federate, run:search]
-  method: ensemble
+  method: {ensemble: {weights: auto}}  # fitted weights, equal weights or the best member, by held-out data
   registered_as: signals               # add a model version to MLflow's registry
 
 tracking: {experiment: signals}
