@@ -292,3 +292,9 @@ checks_autohas_against_chance = _since(5)
 
 counts_subnet_flops_once = _since(5)
 """A worker counts the FLOPs of a supernet's architecture once, instead of for each reward."""
+
+escapes_predicted_formulas = _since(5)
+"""In a prediction's CSV file, text that a spreadsheet would evaluate gets a leading apostrophe."""
+
+keeps_leading_spaces = _since(5)
+"""The CSV cells that a prediction copies keep their leading spaces, also without quotes."""

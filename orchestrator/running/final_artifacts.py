@@ -6,12 +6,14 @@ import traceback
 from collections import deque
 from collections.abc import Sequence
 
+from ripieno import behaviors
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import Row
 from ripieno.orchestrator.errors import RipienoError, RunFailed
 from ripieno.orchestrator.journal.snapshots import RUN_START
 from ripieno.orchestrator.replay.journal_replay import register_checksums, replay_metric_rows
+from ripieno.orchestrator.result_files.csv_formatting import describe_escaped_cells
 from ripieno.orchestrator.result_files.timing_charts import write_timing
 from ripieno.orchestrator.running.checkpoint_writing import ModelWriter, iter_tensor_pieces
 from ripieno.orchestrator.running.final_status_reporting import RunEnd
@@ -60,7 +62,7 @@ def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelW
         writer.save_example(model.arguments, run.files.example)
 
 
-def write_table(run: OpenRun, strategy: Strategy) -> None:
+def write_table(run: OpenRun, ending: RunEnd, strategy: Strategy) -> None:
     """Write predictions or personal models, whose failure ends the run. Raises as `write_predictions`."""
     if isinstance(strategy, Federation) and strategy.state.personal:
         from ripieno.orchestrator.verbs.federate.results.personal_models import write_personal_values
@@ -73,7 +75,10 @@ def write_table(run: OpenRun, strategy: Strategy) -> None:
         write_predictions(strategy.parts, run.values, run.files.predictions)
         assert run.spec.predict is not None
         if (file_format := run.spec.predict.format) != "parquet":
-            write_as_text(run.files.predictions, file_format, run.files.locate_predictions(file_format))
+            escapes = run.spec.predict.escape_formulas and behaviors.escapes_predicted_formulas(run.spec.behavior)
+            file = run.files.locate_predictions(file_format)
+            escaped = write_as_text(run.files.predictions, file_format, file, escape_formulas=escapes)
+            ending.missing += describe_escaped_cells(escaped, "set predict.escape_formulas=false, or write JSON Lines")
 
 
 def write_results(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelWriter) -> None:

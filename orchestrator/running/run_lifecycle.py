@@ -275,7 +275,7 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 if run.spec.search is None:  # the results of a search include more models
                     workers.close()
                 preloader.wait()
-                write_table(run, core.strategy)
+                write_table(run, ending, core.strategy)
                 write_results(run, ending, core.strategy, writer)
                 end_journal(run.journal, _build_end_record(run, ending, core))
                 run.backup.is_ending = True

@@ -45,6 +45,11 @@ class Predict(VerbSection):
         description="format of the predictions. With csv or jsonl, the run writes results/predictions.csv or "
         "results/predictions.jsonl next to the Parquet file",
     )
+    escape_formulas: bool = Field(
+        default=True,
+        description="with `format: csv`, put an apostrophe before text that a spreadsheet would evaluate, such as "
+        "=1+1. Numbers are never changed",
+    )
     part_size: int = Field(
         default=1000,
         ge=1,

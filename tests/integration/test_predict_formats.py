@@ -17,6 +17,7 @@ from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.verbs.predict.text_output import write_as_text
+from ripieno.trainers.tabular_files.csv_reader import Verbatim, read_delimited
 from tests.support.digits_runs import StopAfter, open_inline_pool
 from tests.support.model_routes import STILL, predict, run
 from tests.support.predict_tasks import write_table
@@ -60,6 +61,30 @@ def test_csv_cells_are_copied_as_written_also_after_a_resume(trained):
     probabilities = torch.tensor([json.loads(row["probabilities"]) for row in found])
     torch.testing.assert_close(probabilities, torch.tensor([list(row) for row in expected.probabilities]))
     assert replay(cut.folder).same
+
+
+@pytest.mark.parametrize("escapes", [True, pytest.param(False, marks=pytest.mark.soak)])
+def test_formulas_are_escaped_and_counted_but_numbers_and_spaces_are_kept(trained, escapes):
+    formulas = ["=1+1", "+A1", "-1+2", "@SUM(A1)", " =1", "\t=1"]
+    others = ["-5", "+1.5e-3", "-1.234,5", "-inf", "-", "a=b", "'=1", "  indented"]
+    with Path("new.csv").open("w", newline="", encoding="utf-8") as file:
+        csv.writer(file).writerows([("a", "=note", "b"), *((1, cell, 2) for cell in formulas + others)])
+    section = {"workers": 1, "start": f"run:{trained.run}", "files": "new.csv", "format": "csv"}
+    outcome = run(TASK, predict=section | {"escape_formulas": escapes})
+    mark = "'" * escapes
+    found = [row[f"{mark}=note"] for row in read_csv(outcome.folder / "results/predictions.csv")]
+    assert found == [mark + cell for cell in formulas] + others
+    assert int(dict(outcome.rows).get("escaped", "0").split()[0]) == (len(formulas) + 1) * escapes
+    assert pq.read_table(outcome.folder / "results/predictions.parquet")["=note"].to_pylist() == formulas + others
+
+
+@pytest.mark.parametrize(
+    ("header", "leading_spaces", "expected"), [("a,b,c", True, "  z "), ("a, b, c", True, "z "), ("a,b,c", False, "z ")]
+)
+def test_leading_spaces_are_kept_unless_they_belong_to_the_separator(tmp_path, header, leading_spaces, expected):
+    (tmp_path / "new.csv").write_text(f'{header}\n\nx, "y,""\r\n",  z \n')
+    table = read_delimited(tmp_path / "new.csv", Verbatim("abc", leading_spaces)).table
+    assert table.to_pylist() == [{"a": "x", "b": 'y,"\r\n', "c": expected}]
 
 
 def test_json_cells_are_copied_as_written(trained):

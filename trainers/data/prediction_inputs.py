@@ -65,9 +65,12 @@ def load_new_files(
     names = unread if keep is None else keep
     if not behaviors.copies_kept_columns_verbatim(task._compute.behavior) and names:
         return dataset, _map_columns(files, names, strings)
+    verbatim = Verbatim(names, behaviors.keeps_leading_spaces(task._compute.behavior))
     if output_format != "parquet":
-        return dataset, pa.table({name: _copy_for_text(files, name, strings, names, output_format) for name in names})
-    return dataset, pa.table({name: _copy_cells(files, name, strings, Verbatim(names)) for name in names})
+        return dataset, pa.table(
+            {name: _copy_for_text(files, name, strings, verbatim, output_format) for name in names}
+        )
+    return dataset, pa.table({name: _copy_cells(files, name, strings, verbatim) for name in names})
 
 
 def _read_like_test_data(task: Task, files: Sequence[str]) -> ArrowData:
@@ -169,13 +172,13 @@ def _copy_cells(files: Sequence[str], name: str, strings: Collection[str], verba
 
 
 def _copy_for_text(
-    files: Sequence[str], name: str, strings: Collection[str], names: Sequence[str], output_format: str
+    files: Sequence[str], name: str, strings: Collection[str], verbatim: Verbatim, output_format: str
 ) -> Any:
     """Return a column for CSV or JSON Lines, in which each cell can have a type of its own."""
     formats = {detect_format(file.path) for file in resolve_data_files(files)}
     if "JSON" in formats or ("CSV" in formats and output_format == "csv"):
-        return _map_columns(files, [name], JsonCells(names), simplify=False)[name]
-    return _copy_cells(files, name, strings, Verbatim(names))
+        return _map_columns(files, [name], JsonCells(verbatim, verbatim.leading_spaces), simplify=False)[name]
+    return _copy_cells(files, name, strings, verbatim)
 
 
 def _prints_as(values: Any, cells: Any) -> bool:

@@ -6,12 +6,12 @@ import csv
 import re
 import sys
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import chain, islice, tee
 from math import isclose
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, Self
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -35,7 +35,17 @@ OTHER_MARK = {".": ",", ",": "."}
 
 
 class Verbatim(tuple[str, ...]):
-    """Columns to read as strings that also keep the spaces within their quotes and at their ends."""
+    """Columns to read as strings that also keep the spaces within their quotes and at their ends.
+
+    With `leading_spaces`, unquoted cells keep those too, unless the header has a space after each separator.
+    """
+
+    leading_spaces: bool
+
+    def __new__(cls, names: Iterable[str], leading_spaces: bool = False) -> Self:
+        columns = super().__new__(cls, names)
+        columns.leading_spaces = leading_spaces
+        return columns
 
 
 class Row(NamedTuple):
@@ -45,6 +55,7 @@ class Row(NamedTuple):
     last_line: int
     cells: list[str]
     written: list[str]
+    text: str
 
 
 class Delimited(NamedTuple):
@@ -66,7 +77,10 @@ def read_delimited(file: Path, strings: Collection[str] = ()) -> Delimited:
     limit = csv.field_size_limit(sys.maxsize)
     try:
         separator = _detect_separator(text, file)
-        rows = _iterate_rows(text, file, separator, _detect_quoting(text, file, separator))
+        quoted = _detect_quoting(text, file, separator)
+        rows = _iterate_rows(text, file, separator, quoted)
+        if isinstance(strings, Verbatim) and strings.leading_spaces:
+            rows = _restore_leading_spaces(rows, separator, quoted)
         cells, lines = _read_cells(rows, file, strings if isinstance(strings, Verbatim) else ())
     finally:
         csv.field_size_limit(limit)
@@ -80,15 +94,39 @@ def _iterate_rows(text: IO[str], file: Path, separator: str, quoted: bool = True
     """Yield the rows that are not empty, from the start of the file."""
     text.seek(0)
     quoting: Any = csv.QUOTE_MINIMAL if quoted else csv.QUOTE_NONE
-    reader, line = csv.reader(text, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=strict), 1
+    parsed, raw = tee(text)
+    reader = csv.reader(parsed, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=strict)
+    line = 1
     try:
         for cells in reader:
+            spanned = "".join(islice(raw, reader.line_num - line + 1))
             if any(stripped := [cell.strip() for cell in cells]):
-                yield Row(line, reader.line_num, stripped, cells)
+                yield Row(line, reader.line_num, stripped, cells, spanned)
             line = reader.line_num + 1
     except csv.Error as error:
         fix = 'Enclose the whole cell in quotes, and write a quote inside it as ""'
         raise DataInvalid(str(file), f"line {line} has an unbalanced quote ({error}). {fix}") from None
+
+
+def _restore_leading_spaces(rows: Iterator[Row], separator: str, quoted: bool) -> Iterator[Row]:
+    """Add the spaces before unquoted cells to `written`, unless the header shows that they belong to the separator."""
+    sample = list(islice(rows, SAMPLED_ROWS))
+    header = sample[_find_header(sample)].text if sample else ""
+    is_padded = 0 < header.count(separator) == header.count(f"{separator} ")
+    for row in chain(sample, rows):
+        yield row if is_padded else row._replace(written=list(_iterate_spaced_cells(row, quoted)))
+
+
+def _iterate_spaced_cells(row: Row, quoted: bool) -> Iterator[str]:
+    start = 0
+    for cell in row.written:
+        content = start
+        while row.text.startswith(" ", content):
+            content += 1
+        has_quotes = quoted and row.text.startswith('"', content)
+        end = content + len(cell) + (cell.count('"') + 2 if has_quotes else 0)
+        yield cell if has_quotes else row.text[start:end]
+        start = end + 1
 
 
 def _detect_separator(text: IO[str], file: Path) -> str:

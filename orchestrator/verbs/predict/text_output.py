@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import base64
-import csv
 import json
 from collections.abc import Iterable, Iterator, Sequence
-from io import StringIO
 from math import isfinite
 from pathlib import Path
 from typing import Any
@@ -15,24 +13,27 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from ripieno.orchestrator.result_files.csv_formatting import CsvFormatter
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.trainers.tabular_files.json_column import JSON
 
 BATCH_ROWS = 256
 
 
-def write_as_text(parquet: Path, file_format: str, file: Path) -> None:
-    """Write a table as "csv" or "jsonl", atomically and in UTF-8.
+def write_as_text(parquet: Path, file_format: str, file: Path, *, escape_formulas: bool = True) -> int:
+    """Write a table as "csv" or "jsonl", atomically and in UTF-8. Return the number of escaped CSV cells.
 
     Raises:
         OSError: A file cannot be read or written.
     Memory: One row group.
     """
+    formatter = CsvFormatter(escape_formulas)
     with pq.ParquetFile(parquet) as table:
         names = table.schema_arrow.names
         batches = map(_list_rows, table.iter_batches(BATCH_ROWS))
-        texts = _format_csv(names, batches) if file_format == "csv" else _format_jsonl(names, batches)
+        texts = _format_csv(names, batches, formatter) if file_format == "csv" else _format_jsonl(names, batches)
         write_durably(file, (text.encode(errors="backslashreplace") for text in texts))
+    return formatter.escaped
 
 
 def _list_rows(batch: Any) -> list[Sequence[Any]]:
@@ -60,16 +61,10 @@ def _to_plain(value: Any, kind: Any) -> Any:
     return value.isoformat() if hasattr(value, "isoformat") else str(value)
 
 
-def _format_csv(names: Sequence[str], batches: Iterable[list[Sequence[Any]]]) -> Iterator[str]:
-    yield _join_csv([names])
+def _format_csv(names: Sequence[str], batches: Iterable[list[Sequence[Any]]], formatter: CsvFormatter) -> Iterator[str]:
+    yield formatter.format_rows([names])
     for rows in batches:
-        yield _join_csv([_format_cell(value) for value in row] for row in rows)
-
-
-def _join_csv(rows: Iterable[Sequence[Any]]) -> str:
-    text = StringIO()
-    csv.writer(text).writerows(rows)
-    return text.getvalue()
+        yield formatter.format_rows([_format_cell(value) for value in row] for row in rows)
 
 
 def _format_cell(value: Any) -> Any:

@@ -79,6 +79,9 @@ def _validate(spec: Spec) -> Iterator[Violation]:
             "the task's data. Remove one of them."
         )
         yield reject(("predict", "split"), why, ("predict", "files"))
+    if not predict.escape_formulas and predict.format != "csv":
+        why = f"is false, but only CSV cells are escaped, and predict.format is {predict.format}. Remove the key."
+        yield reject(("predict", "escape_formulas"), why, ("predict", "format"))
     if predict.keep and not predict.files:
         why = (
             "lists input columns to copy from predict.files, but predict.files is not set. Remove predict.keep. To add "

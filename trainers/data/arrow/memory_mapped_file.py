@@ -58,6 +58,7 @@ def map_data_file(file: DataFile, cache: Path, strings: Collection[str] = ()) ->
     recipe = repr((file.partition, sorted(strings)))
     if isinstance(strings, Verbatim):
         recipe += f" {type(strings).__name__.lower()}"
+        recipe += " with leading spaces" if strings.leading_spaces else ""
     return map_converted(file.path, cache, recipe, lambda: read_batches(file, strings))
 
 

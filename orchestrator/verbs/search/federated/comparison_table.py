@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,6 +15,7 @@ import pyarrow as pa
 
 from ripieno.orchestrator.result_files.arrow_tables import read_metadata, write_arrow
 from ripieno.orchestrator.result_files.chart_types import PALETTE, Chart, Series, build_band
+from ripieno.orchestrator.result_files.csv_formatting import CsvFormatter, describe_escaped_cells
 from ripieno.orchestrator.result_files.png_charts import draw_charts
 from ripieno.orchestrator.result_files.result_writer_interface import Pairs
 from ripieno.orchestrator.searching.search_space import Choice
@@ -86,14 +86,16 @@ def write_comparison(search: Search, trials: Sequence[Trial], folder: Path, uses
     seeds = len(read_space({SEED: listed})[0].parameters[0].domain.options) if listed else 1  # type: ignore[union-attr]
     samples = [_collect_samples(search, cell, target) for cell in cells]
     columns = [*dict.fromkeys(name for found in samples for name in found)]
-    with (folder / "table.csv").open("w", newline="", encoding="utf-8") as file:
-        writer = csv.writer(file)
-        statistics = [f"{name}_{part}" for name in columns for part in ("mean", "sd")]
-        writer.writerow([*names, "seeds", "finished", "target", "reached_target", *statistics, "problems"])
-        for cell, found in zip(cells, samples, strict=True):
-            counts = [seeds, len(cell.finished), target, len(found[ROUNDS])]
-            numbers = [number for name in columns for number in _compute_statistics(found.get(name, []))]
-            writer.writerow([*cell.labels, *counts, *numbers, cell.describe_problems()])
+    statistics = [f"{name}_{part}" for name in columns for part in ("mean", "sd")]
+    records: list[Sequence[object]] = [
+        [*names, "seeds", "finished", "target", "reached_target", *statistics, "problems"]
+    ]
+    for cell, found in zip(cells, samples, strict=True):
+        counts = [seeds, len(cell.finished), target, len(found[ROUNDS])]
+        numbers = [number for name in columns for number in _compute_statistics(found.get(name, []))]
+        records.append([*cell.labels, *counts, *numbers, cell.describe_problems()])
+    formatter = CsvFormatter()
+    (folder / "table.csv").write_text(formatter.format_rows(records), encoding="utf-8", newline="")
     metric = search.metric
     # the clients choose the worst end by the name, which may contradict `search.mode`
     worst = [f"personal_{metric}{WORST}"] if infer_direction(metric) == search.direction else []
@@ -123,6 +125,7 @@ def write_comparison(search: Search, trials: Sequence[Trial], folder: Path, uses
     where = "mean ± standard deviation over the seeds; see results/table.{csv,md,tex} and curves.png"
     best = [("", "the metrics and the model above are those of the best single trial")] if seeds > 1 else []
     lines = [("", line) for line in (*printed, *notes[:MAX_PRINTED])]
+    lines += describe_escaped_cells(formatter.escaped, "read results/trials.arrow")
     return [*best, ("target", reached), *describe_worst_clients(_list_worst_metrics(columns)), ("table", where), *lines]
 
 
