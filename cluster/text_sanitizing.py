@@ -30,6 +30,7 @@ MAX_REASON_CHARS = 1 << 10
 """Maximum length of a reason that comes from an untrusted peer or quotes its input."""
 
 _UNSAFE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
+_LINE_BREAKS_AND_TABS = re.compile("[\t\n\u2028\u2029]")
 
 
 def redact(text: str) -> str:
@@ -68,4 +69,13 @@ def sanitize_text(text: str, max_chars: int = MAX_MESSAGE_CHARS) -> str:
     """Hide secrets, truncate to `max_chars` characters, and escape surrogates, terminal controls and bidi overrides."""
     text = hide_secrets(text)
     cut = text if len(text) <= max_chars else f"{text[:max_chars]}… ({len(text):,} characters)"
-    return _UNSAFE.sub(lambda found: found[0].encode("unicode_escape").decode(), cut)
+    return _UNSAFE.sub(_escape_match, cut)
+
+
+def sanitize_cell(text: str) -> str:
+    """Sanitize a name for one row of a table: line breaks and tabs are escaped too."""
+    return _LINE_BREAKS_AND_TABS.sub(_escape_match, sanitize_text(text))
+
+
+def _escape_match(found: re.Match[str]) -> str:
+    return found[0].encode("unicode_escape").decode()

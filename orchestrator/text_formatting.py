@@ -41,8 +41,8 @@ def format_count(number: float, noun: str) -> str:
 
 
 def format_progress(done: float, total: float, noun: str) -> str:
-    """Format progress: 0.29 of 5 epochs, or 40% predicted."""
-    if noun.startswith("%"):
+    """Format progress: 0.29 of 5 epochs, 40% predicted or, with the total 0, 12 steps."""
+    if noun.startswith("%") or not total:
         return format_count(done, noun)
     return f"{format_amount(done)} of {format_count(total, noun)}"
 

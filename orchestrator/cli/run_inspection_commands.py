@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from ripieno.cluster.text_sanitizing import sanitize_cell
 from ripieno.orchestrator.cli import queue_commands
 from ripieno.orchestrator.cli.json_output import encode_json, print_text_or_json
 from ripieno.orchestrator.cli.remote_commands import forward, forward_if_remote, should_ask_controller
@@ -93,7 +94,7 @@ def export(
 
     if checkpoint := export_newest(run, state, folder):
         print(f"{run} has not finished, so the export contains {checkpoint}")
-    print(f"exported to {folder}: {', '.join(sorted(file.name for file in folder.iterdir()))}")
+    print(f"exported to {folder}: {', '.join(sorted(sanitize_cell(file.name) for file in folder.iterdir()))}")
 
 
 def download(
@@ -110,20 +111,19 @@ def download(
     from ripieno.orchestrator.replay.artifact_download import download as copy
 
     copy(source, state, folder, link=link)
-    print(f"downloaded to {folder}: {', '.join(sorted(file.name for file in folder.iterdir()))}")
+    print(f"downloaded to {folder}: {', '.join(sorted(sanitize_cell(file.name) for file in folder.iterdir()))}")
 
 
 def files(run: RunName, state: State = RUNS, json: Json = False) -> None:
     """List the files that `download` would copy, with their sizes."""
     forward_if_remote("files", [run], state, json=json)
-    from ripieno.cluster.text_sanitizing import sanitize_text
     from ripieno.orchestrator.replay.artifact_download import list_run_files
 
     sizes = {str(name): file.stat().st_size for name, file in sorted(list_run_files(run, state).items())}
     if json:
         print(encode_json([{"path": name, "size_bytes": size} for name, size in sizes.items()]))
     elif sizes:
-        print("\n".join(f"{size:>15,}  {sanitize_text(name)}" for name, size in sizes.items()))
+        print("\n".join(f"{size:>15,}  {sanitize_cell(name)}" for name, size in sizes.items()))
     else:
         print(f"{run} has no files to download", file=sys.stderr)
 

@@ -14,10 +14,12 @@ from rich.console import Console, Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from ripieno.cluster.text_sanitizing import sanitize_cell
 from ripieno.orchestrator.core.event_and_action_types import Cause
 from ripieno.orchestrator.replay.run_status import Run, find_metric_name
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import DEFAULT_STATE
+from ripieno.orchestrator.strategies.progress_bar_goal import NODES_FINISHED
 from ripieno.orchestrator.summary.late_worker_results import compute_quantiles
 from ripieno.orchestrator.summary.run_outcome_types import (
     EXIT_CODE,
@@ -170,7 +172,9 @@ def render_diff(first: str, other: str, differences: Sequence[Difference]) -> Re
     for name in ("", first, other):
         table.add_column(name, overflow="fold")
     for name, *values in differences:
-        table.add_row(Text(name, style="dim"), *(Text(_format_value(value)) for value in values))
+        table.add_row(
+            Text(sanitize_cell(name), style="dim"), *(Text(sanitize_cell(_format_value(value))) for value in values)
+        )
     return table
 
 
@@ -192,7 +196,7 @@ def render_runs(runs: Iterable[Run], metric_: str = "") -> RenderableType:
         table.add_row(
             run.name,
             render_status(run.status),
-            (format_task(run.spec) or "files").rpartition(":")[2],
+            sanitize_cell(format_task(run.spec) or "files").rpartition(":")[2],
             Text(result, no_wrap=True, overflow="ellipsis"),
             format_duration(outcome.elapsed_s) if outcome else "",
             datetime.fromtimestamp(run.started_s).strftime("%b %d %H:%M"),
@@ -208,7 +212,9 @@ def render_sites(sites: Iterable[SiteStatus]) -> RenderableType:
     for site in sites:
         since, last = ("" if time_s is None else format_duration(time_s) for time_s in (site.since_s, site.last_s))
         status = f"{site.status}: {site.why}" if site.why else site.status
-        table.add_row(site.name, status, since, f"{site.updates:,}" if site.updates else "", last)
+        table.add_row(
+            sanitize_cell(site.name), sanitize_cell(status), since, f"{site.updates:,}" if site.updates else "", last
+        )
     return table
 
 
@@ -299,6 +305,8 @@ def _format_extent(outcome: Outcome) -> str:
 
     Rounds are added for training only. In a search or merge they are internal.
     """
+    if outcome.unit == NODES_FINISHED and outcome.rounds:
+        return f"{format_count(outcome.rounds, 'steps')} · "
     done, total, unit = outcome.done, outcome.total, outcome.unit
     extent = format_progress(done, total, unit) if done < total else format_count(total or done, unit) if done else ""
     rounds = format_count(outcome.rounds, "rounds") if outcome.rounds and unit == "epochs" else ""

@@ -32,6 +32,7 @@ from ripieno.orchestrator.own_loop.ray_train import unwrap_prepared_model
 from ripieno.orchestrator.own_loop.shared_loader import SharedLoader
 from ripieno.orchestrator.own_loop.uneven_inputs import wait_for_longer_inputs
 from ripieno.orchestrator.quorum import Dynamic, Full, Static
+from ripieno.orchestrator.strategies.progress_bar_goal import SCRIPT_EPOCHS, SCRIPT_TOTAL_EPOCHS
 
 MAX_LAG = 16
 ACCELERATE_ADAPTER = "ripieno.orchestrator.own_loop.accelerate_accelerator"
@@ -157,8 +158,18 @@ class BackupWorkers(nn.Module):
         if self._replica is not None and self._replica.state.is_joining and hooks.epoch is not None:
             epochs = range(hooks.epoch, epochs.stop, epochs.step)
         for hooks.epoch in epochs:
+            self._report_epochs(hooks.epoch, range(*bounds))
             yield hooks.epoch
         hooks.epoch = None
+        self._report_epochs(epochs.stop, range(*bounds))
+
+    def _report_epochs(self, current: int, planned: range) -> None:
+        if self._replica is not None:
+            finished = range(planned.start, current, planned.step)
+            self._replica.state.epoch_progress = {
+                SCRIPT_EPOCHS: float(len(finished)),
+                SCRIPT_TOTAL_EPOCHS: float(len(planned)),
+            }
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:

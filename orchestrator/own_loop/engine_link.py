@@ -210,6 +210,9 @@ class EngineLink:
             report.rows.append(Row(step, average_logged(metrics) | totals | {"step": float(step)}))
             reporter.add(record)
         reporter.flush()
+        if report.rows:
+            last = report.rows[-1]
+            report.rows[-1] = Row(last.step, {**last.metrics, **self._rank.state.epoch_progress})
         return encode_message(report) if report.rows else b""
 
     # -- other threads ----------------------------------------------------------------------------------------------

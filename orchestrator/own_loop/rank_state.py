@@ -30,6 +30,7 @@ class RankState:
         obstacle: Why this rank cannot be skipped, if its position says so.
         collective_line: The line of the script's latest collective.
         ranks_on_host: The members that share this host's memory. The exchange thread writes it.
+        epoch_progress: The metrics of `BackupWorkers.epochs`. Each epoch replaces the dict.
     """
 
     def __init__(self, rank: int, world_size: int, timeout_s: float) -> None:
@@ -44,6 +45,7 @@ class RankState:
         self.obstacle = ""
         self.collective_line = "the script"
         self.ranks_on_host = 1
+        self.epoch_progress: dict[str, float] = {}
         self.threads: list[Thread] = []
         self._warned: set[str] = set()
 

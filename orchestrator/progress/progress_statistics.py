@@ -18,7 +18,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Left,
     Row,
 )
-from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import NODES_FINISHED, SCRIPT_EPOCHS, SCRIPT_TOTAL_EPOCHS, Goal
 from ripieno.orchestrator.summary.late_worker_results import Answer, ResultClassifier, Verdict, compute_quantiles
 from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN
 
@@ -90,6 +90,7 @@ class Frame:
         lines: Status of each worker. Empty if there are more than 12.
         hosts: Number of workers on each known host.
         ended: True if the run has failed or requests no more work, as after early stopping.
+        script_epochs: The finished and the planned epochs of a script that reports them.
     """
 
     elapsed_s: float
@@ -117,6 +118,28 @@ class Frame:
     lines: tuple[WorkerStatus, ...]
     hosts: Mapping[str, int] = field(default_factory=dict)
     ended: bool = False
+    script_epochs: tuple[float, float] | None = None
+
+    @property
+    def extent(self) -> tuple[float, float, str]:
+        """The done amount, total and unit that views show. A script's steps have the total 0, for unknown."""
+        if self.script_epochs is not None:
+            return (*self.script_epochs, "epochs")
+        if self.unit == NODES_FINISHED and "step" in self.evaluations:
+            return self.evaluations["step"], 0.0, "steps"
+        return self.done, self.total, self.unit
+
+    @property
+    def shown_metrics(self) -> dict[str, float]:
+        """The smoothed loss and the evaluations, without a step that `extent` already gives."""
+        _, total, _ = self.extent
+        return self.smoothed_loss | {name: value for name, value in self.evaluations.items() if total or name != "step"}
+
+    @property
+    def share_done(self) -> float:
+        """The filled share of a progress bar."""
+        done, total, _ = self.extent
+        return min(done / total if total else self.done / (self.total or 1), 1.0)
 
     @property
     def smoothed_loss(self) -> dict[str, float]:
@@ -214,6 +237,8 @@ class ProgressTracker:
         ended = self._failed or (decided is not None and not self._waiting and not self._classifier.awaited)
         connected = [worker for worker in workers.values() if worker.gone_s is None]
         evaluations = dict(self._evaluations)
+        finished_epochs = evaluations.pop(SCRIPT_EPOCHS, 0.0)
+        total_epochs = evaluations.pop(SCRIPT_TOTAL_EPOCHS, 0.0)
         if not self.goal.rounds:
             decided = None  # the quorum is always one result, so do not show it
             if running := sum(1 for worker in connected if any(work_id >= 0 for work_id in worker.busy)):
@@ -244,6 +269,7 @@ class ProgressTracker:
             lines=self.list_workers(now_s) if len(workers) <= MAX_WORKERS_SHOWN else (),
             hosts=Counter(worker.host for worker in connected if worker.host),
             ended=ended,
+            script_epochs=(finished_epochs, total_epochs) if total_epochs else None,
         )
         return self.frame() if frame.is_saving and now_s != self._last_s else frame  # saving must not lower the rates
 

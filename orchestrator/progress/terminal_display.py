@@ -18,8 +18,9 @@ def render_frame(title: str, frame: Frame) -> RenderableType:
     """Render a frame below the run's title."""
     quorum = _render_quorum(frame)
     has_quorum = frame.present and not frame.waiting and not frame.is_saving
+    _, _, unit = frame.extent
     rows = [
-        (frame.unit, _render_progress(frame)),
+        (unit, _render_progress(frame)),
         ("metrics", _render_metrics(frame)),
         *([("quorum" if has_quorum else "status", quorum)] if quorum else []),
         ("speed", _render_speed(frame)),
@@ -39,7 +40,10 @@ def render_titled(title: str, rows: Iterable[tuple[str, RenderableType]]) -> Ren
 
 
 def _render_progress(frame: Frame) -> RenderableType:
-    share = min(frame.done / frame.total, 1.0)
+    done, total, _ = frame.extent
+    if not total:
+        return Text(f"{format_amount(done)} · {format_duration(frame.elapsed_s)}")
+    share = frame.share_done
     row = Table.grid(padding=(0, 2))
     row.add_column(width=24)
     row.add_column(no_wrap=True)
@@ -47,7 +51,7 @@ def _render_progress(frame: Frame) -> RenderableType:
         ProgressBar(total=1.0, completed=share, width=24),
         " · ".join(
             [
-                f"{format_amount(frame.done)} of {format_amount(frame.total)}",
+                f"{format_amount(done)} of {format_amount(total)}",
                 f"{share:.0%}",
                 format_duration(frame.elapsed_s),
                 *format_remaining(frame),
@@ -58,10 +62,7 @@ def _render_progress(frame: Frame) -> RenderableType:
 
 
 def _render_metrics(frame: Frame) -> Text:
-    return Text(
-        " · ".join(format_metric(*item) for item in (frame.smoothed_loss | dict(frame.evaluations)).items())
-        or "none yet"
-    )
+    return Text(" · ".join(format_metric(*item) for item in frame.shown_metrics.items()) or "none yet")
 
 
 def _render_quorum(frame: Frame) -> Text:

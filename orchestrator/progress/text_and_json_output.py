@@ -26,8 +26,8 @@ def format_state(frame: Frame) -> str:
     if not frame.has_started:
         return f"starting, {format_connected(frame)}" if frame.present else "workers are starting"
     parts = [
-        format_progress(frame.done, frame.total, frame.unit),
-        *(format_metric(*item) for item in (frame.smoothed_loss | dict(frame.evaluations)).items()),
+        format_progress(*frame.extent),
+        *(format_metric(*item) for item in frame.shown_metrics.items()),
         *([SAVING] if frame.is_saving else _format_speed(frame)),
     ]
     return " · ".join(parts)

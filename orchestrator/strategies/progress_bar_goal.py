@@ -4,6 +4,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+NODES_FINISHED = "nodes finished"
+"""The unit of a command's goal. Views show the script's epochs or steps instead, if it reports them."""
+
+SCRIPT_EPOCHS = "command/finished_epochs"
+SCRIPT_TOTAL_EPOCHS = "command/total_epochs"
+
 
 class Goal(NamedTuple):
     """Progress target of a run.

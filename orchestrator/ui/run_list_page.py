@@ -167,11 +167,11 @@ def _describe_result(run: RunRecord, why: str, frame: Frame | None) -> Cell:
         return Cell("just submitted" if run.status == "waiting" else format_headline(run.metrics))
     if frame is None or not frame.has_started:
         return Cell(STARTING if run.queued or frame else "")
-    if run.stored and run.stored.spec.get("command"):  # it reports no progress
+    if run.stored and run.stored.spec.get("command") and frame.script_epochs is None:
         steps = frame.evaluations.get("step")
         return Cell(frame.waiting or (f"step {steps:,.0f}" if steps else f"on {format_count(frame.present, 'nodes')}"))
     texts = (
-        format_progress(frame.done, frame.total, frame.unit),
+        format_progress(*frame.extent),
         frame.waiting or format_headline(frame.evaluations or frame.smoothed_loss),
     )
-    return Cell(" · ".join(filter(None, texts)), bar=frame.done / (frame.total or 1))
+    return Cell(" · ".join(filter(None, texts)), bar=frame.share_done)

@@ -318,8 +318,8 @@ def _list_actions(run: SubmittedRun | None) -> Iterator[RunAction]:
 
 def _build_progress(frame: Frame) -> Figures:
     left = f", {format_duration(frame.left_s)} left" if frame.left_s is not None and not frame.is_saving else ""
-    extent = f"{format_progress(frame.done, frame.total, frame.unit)} after {format_duration(frame.elapsed_s)}{left}"
-    return Figures(_select_metrics(frame), frame.done / (frame.total or 1), extent, _describe_phase(frame))
+    extent = f"{format_progress(*frame.extent)} after {format_duration(frame.elapsed_s)}{left}"
+    return Figures(_select_metrics(frame), frame.share_done, extent, _describe_phase(frame))
 
 
 def _select_metrics(frame: Frame) -> Mapping[str, str]:

@@ -40,7 +40,7 @@ def list_worker_rows(spec: Spec, seen: RunObserver) -> list[WorkerRow]:
     """Return the workers, slowest first. Trials and simulated clients differ in size, so their workers are not slow.
 
     A round waits for every result that it uses, so each used result of a slow worker delays the run by the difference
-    to the median worker. That does not hold where fast workers take over the work of slow ones.
+    to the median worker. That does not hold where fast workers take over the work of slow ones, as a script's may.
     """
     statuses = {status.worker: status for status in seen.list_workers()}
     workers = [worker for worker in seen.summary.workers if worker.worker in statuses]
@@ -48,7 +48,7 @@ def list_worker_rows(spec: Spec, seen: RunObserver) -> list[WorkerRow]:
         [(worker.p50_s, worker.answered) for worker in workers if worker.p50_s] or [(0.0, 0)]
     )
     is_comparable = bool(spec.train or spec.served or spec.command) and results >= MIN_RESULTS
-    waits = spec.command is not None or (
+    waits = (
         spec.train is not None
         and not spec.train.fixed_gradients
         and not spec.train.overlap
@@ -75,13 +75,16 @@ def describe_stragglers(spec: Spec, seen: RunObserver) -> Notice | None:
         if ratio
         else f"{name} has not returned its first result."
     ]
-    if wait_s:
+    is_measured = spec.command is not None or explain_waiting(spec, seen.summary.waiting) is not None
+    if wait_s and is_measured:  # `describe_waiting` has the share of the time
+        sentences.append(f"Compared with a median worker in its place, that cost about {format_duration(wait_s)}.")
+    elif wait_s:
         share = wait_s / seen.summary.speed.open_s
         sentences.append(f"Waiting for it cost about {format_duration(wait_s)}, {share:.0%} of the training time.")
-    elif ratio:
+    elif ratio and not is_measured:
         sentences.append(f"That costs {1 - 1 / ratio:.0%} of one worker's throughput.")
     if stats.late and stats.answered:
-        sentences.append(f"{stats.late_share:.0%} of its results came too late to be used.")
+        sentences.append(f"{stats.late:,} of its {stats.answered:,} results came too late to be used.")
     if spec.train and wait_s and spec.train.quorum.name == "full":
         sentences.append("Set train.quorum=dynamic to stop waiting for it when that is faster.")
     elif (
@@ -127,6 +130,9 @@ def build_worker_sections(url: PageUrl, spec: Spec, seen: RunObserver, *, is_run
     def show_name(row: WorkerRow) -> Cell:
         return Cell(row.stats.worker, PageUrl(url.path).link(tab="logs", worker=row.stats.worker), "slow" * row.is_slow)
 
+    def show_wait(row: WorkerRow) -> str:
+        return format_duration(row.wait_s) if row.wait_s else "–"
+
     columns: list[Column[WorkerRow]] = [
         Column("worker", lambda row: row.stats.worker, show_name),
         Column("host", lambda row: row.status.host, style="wide"),
@@ -150,24 +156,19 @@ def build_worker_sections(url: PageUrl, spec: Spec, seen: RunObserver, *, is_run
         Column("results", lambda row: float(row.stats.answered), None, "number wide", True),
         Column("late", lambda row: float(row.stats.late), None, "number", True),
         Column("failed", lambda row: float(row.stats.failed), None, "number wide", True),
-        Column(
-            "waited for",
-            lambda row: row.wait_s,
-            lambda row: format_duration(row.wait_s) if row.wait_s else "–",
-            "number wide",
-            True,
-        ),
     ]
+    if spec.command is None:
+        columns.append(Column("waited for", lambda row: row.wait_s, show_wait, "number wide", True))
     note = "Times run from sending a work item to receiving its result."
     return {
         "slow": describe_stragglers(spec, seen),
         "waiting-time": describe_waiting(spec, seen),
-        "hosts": _build_hosts(rows),
+        "hosts": _build_hosts(spec, rows),
         "workers": build_sorted_table(url, "Workers", columns, rows, "", note),
     }
 
 
-def _build_hosts(rows: Sequence[WorkerRow]) -> Table | None:
+def _build_hosts(spec: Spec, rows: Sequence[WorkerRow]) -> Table | None:
     """Build the table of hosts, if there are several. A host is slow if all its workers are."""
     hosts = defaultdict[str, list[WorkerRow]](list)
     for row in rows:
@@ -176,6 +177,9 @@ def _build_hosts(rows: Sequence[WorkerRow]) -> Table | None:
     def format_median(host: str) -> str:
         times_s = [row.stats.p50_s for row in hosts[host] if row.stats.p50_s]
         return format_seconds(median_low(times_s)) if times_s else ""
+
+    def format_wait(host: str) -> str:
+        return format_duration(max(row.wait_s for row in hosts[host]))
 
     columns: list[Column[str]] = [
         Column("host", str, lambda host: Cell(host, badge="slow" * all(row.is_slow for row in hosts[host]))),
@@ -186,8 +190,9 @@ def _build_hosts(rows: Sequence[WorkerRow]) -> Table | None:
         ),
         Column("median time", format_median, style="number"),
         Column("late", lambda host: float(sum(row.stats.late for row in hosts[host])), style="number wide"),
-        Column("waited for", lambda host: format_duration(max(row.wait_s for row in hosts[host])), style="number wide"),
     ]
+    if spec.command is None:
+        columns.append(Column("waited for", format_wait, style="number wide"))
     return build_table("Hosts", columns, list(hosts)) if len(hosts) > 1 else None
 
 

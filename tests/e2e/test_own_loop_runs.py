@@ -80,7 +80,8 @@ def test_a_lost_rank_is_replaced_while_the_others_keep_running(tmp_path, options
 )
 def test_a_balanced_loop_keeps_its_global_batch_through_a_lost_rank(tmp_path, options):
     options = {"epochs": 6} | options
-    run(tmp_path, 3, *UNTRACKED, *script("backups:train", **options))
+    output = run(tmp_path, 3, *UNTRACKED, *script("backups:train", **options))
+    assert "of 6 epochs" in output
     assert count_starts(tmp_path) == Counter([0, 1, 2, options["faults"]["kill"]])
     assert_matches_ddp(results := load_results(tmp_path, 3), **options)
     assert any(results[options["faults"]["kill"]]["own"].values())

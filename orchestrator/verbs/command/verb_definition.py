@@ -14,7 +14,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.external_program_section import Command
 from ripieno.orchestrator.storage.run_folder import locate_command_checkpoints
 from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.strategies.progress_bar_goal import NODES_FINISHED, SCRIPT_EPOCHS, SCRIPT_TOTAL_EPOCHS, Goal
 from ripieno.orchestrator.summary.run_outcome_types import EXIT_CODE
 from ripieno.orchestrator.verbs.command.gang_launch_and_restart import FINISHED, GangRestarts
 from ripieno.orchestrator.verbs.command.spec_validation import validate_command
@@ -30,6 +30,11 @@ def _get_section(spec: Spec) -> Command:
 
 def _build_strategy(spec: Spec) -> GangRestarts:
     return GangRestarts(_get_section(spec), spec.times.patience_s)
+
+
+def _build_goal(spec: Spec) -> Goal:
+    shown = ("step", SCRIPT_EPOCHS, SCRIPT_TOTAL_EPOCHS)
+    return Goal(FINISHED, _get_section(spec).max_worker_count, NODES_FINISHED, "", shown, rounds=False)
 
 
 def _describe(spec: Spec) -> Pairs:
@@ -64,7 +69,7 @@ def _plan_dry_run(spec: Spec) -> NoReturn:
 COMMAND = Verb(
     _build_strategy,
     lambda spec: Full(),
-    lambda spec: Goal(FINISHED, _get_section(spec).max_worker_count, "nodes finished", "", ("step",), rounds=False),
+    _build_goal,
     lambda spec, local: (),
     _describe,
     detects_stragglers=True,

@@ -14,8 +14,10 @@ import pytest
 from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
+from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.run_outcome_file import save_outcome
-from tests.unit.cli.test_run_listing import make, make_outcome
+from tests.unit.cli.test_run_listing import append, make, make_outcome
 
 TASK = """
 import torch
@@ -246,3 +248,14 @@ def test_resuming_requires_a_run_name(project_folder: Path) -> None:
     code, _, errors = ripieno("run", "train.yaml", "--resume")
     assert code == 2
     assert "--name" in errors
+
+
+def test_each_file_has_one_row_whatever_its_name(tmp_path: Path) -> None:
+    files = RunFolder(tmp_path / "a")
+    files.results.mkdir(parents=True)
+    files.spec.write_text("{}")
+    append(files, Started("a", {"command": {"args": ["true"]}}, "", "", {}, 0, ""))
+    for name in ("a\nb", "c\rd", "e\u2028f"):
+        (files.results / name).touch()
+    _, out, _ = ripieno("files", "a", "--state", str(tmp_path))
+    assert [line.split()[1] for line in out.splitlines()] == [r"results/a\nb", r"results/c\rd", r"results/e\u2028f"]

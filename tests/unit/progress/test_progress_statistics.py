@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from ripieno.orchestrator.cli.run_output_formatting import render_text
 from ripieno.orchestrator.core.event_and_action_types import (
     NO_ACTIONS,
     Actions,
@@ -20,10 +21,13 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.progress.progress_statistics import Frame, ProgressTracker
+from ripieno.orchestrator.progress.terminal_display import render_frame
 from ripieno.orchestrator.progress.text_and_json_output import format_state
+from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN
 from ripieno.orchestrator.summary.run_statistics import Summary
+from ripieno.orchestrator.verbs.command.verb_definition import COMMAND
 from tests.support.recorded_events import SAMPLES, make_spec, record_event_batches
 
 MIDWAY = 20
@@ -225,3 +229,20 @@ def test_progress_and_summary_use_one_clock() -> None:
         summary.observe(batch, actions)
         assert tracker.frame().elapsed_s == summary.elapsed_s
     assert tracker.frame(summary.elapsed_s + 60).elapsed_s == summary.elapsed_s, "saving the results does not count"
+
+
+@pytest.mark.parametrize(
+    ("metrics", "extent"),
+    [
+        ({}, (0, 1, "nodes finished")),
+        ({"step": 7}, (7, 0, "steps")),
+        ({"step": 7, "command/finished_epochs": 2, "command/total_epochs": 8}, (2, 8, "epochs")),
+    ],
+)
+def test_a_scripts_progress_is_in_epochs_or_else_in_steps(metrics, extent) -> None:
+    tracker = ProgressTracker(COMMAND.goal(Spec.model_validate({"command": {"args": ["python", "train.py"]}})))
+    tracker.add(EventBatch(1.0, ()), Actions(rows=[Row(7, metrics)]))
+    frame = tracker.frame()
+    assert frame.extent == extent
+    assert extent[2] in render_text(render_frame("script", frame), 100)
+    assert not frame.is_saving

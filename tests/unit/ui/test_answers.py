@@ -63,6 +63,8 @@ def test_a_slow_worker_costs_the_difference_to_a_run_without_it(tmp_path, factor
 def test_the_workers_tab_recommends_balance_only_with_a_slow_worker(tmp_path):
     _, even = train(tmp_path, {}, quorum="full", batch_size=16)
     _, slow = train(tmp_path, {3: 2.0}, quorum="full", batch_size=16)
+    assert slow.sections["slow"]
+    assert "%" not in slow.sections["slow"], "only the measured waiting time has a share"
     assert "train.balance" not in even.sections["waiting-time"]
     assert "train.gradients_per_round=32 train.batch_size=2" in slow.sections["waiting-time"]
 
