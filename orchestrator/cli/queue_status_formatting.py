@@ -9,6 +9,7 @@ from pathlib import Path
 from rich.console import Group, RenderableType
 from rich.table import Table
 
+from ripieno.cluster.text_sanitizing import sanitize_cell
 from ripieno.orchestrator.cli.run_output_formatting import (
     build_commands,
     render_commands,
@@ -49,7 +50,7 @@ def render_queue(runs: Iterable[SubmittedRun], now_s: float) -> RenderableType:
     table.add_column("")
     for run in runs:
         headline = format_headline(run.outcome.metrics) if run.outcome is not None else format_queued_progress(run)
-        task = f"from {run.parent}" if run.parent else run.task.rpartition(":")[2]
+        task = f"from {run.parent}" if run.parent else sanitize_cell(run.task).rpartition(":")[2]
         table.add_row(run.run, render_status(run.status), run.user, task, _format_age(run, now_s), run.why or headline)
     return table
 
@@ -61,7 +62,7 @@ def format_queued_progress(run: SubmittedRun) -> str:
     if not (run.done or run.workers):
         return text_and_json_output.STARTING
     workers = f", {format_count(run.workers, 'workers')}" if run.workers else ""
-    return f"{format_progress(run.done, run.total, run.unit)}{workers}"
+    return f"{run.extent or format_progress(run.done, run.total, run.unit)}{workers}"
 
 
 def render_submitted(run: SubmittedRun, folder: Path, now_s: float) -> RenderableType:

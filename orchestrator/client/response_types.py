@@ -43,6 +43,7 @@ class SubmittedRun(msgspec.Struct, frozen=True, kw_only=True):
         parent: The submitted script that started this run, or "".
         after: The runs that must be done before this one starts.
         is_blocked: The run still waits for them.
+        extent: The progress as text. For a script, it has the epochs or steps, whereas `done` counts nodes.
     """
 
     run: str
@@ -66,6 +67,7 @@ class SubmittedRun(msgspec.Struct, frozen=True, kw_only=True):
     parent: str = ""
     after: tuple[str, ...] = ()
     is_blocked: bool = False
+    extent: str = ""
 
 
 Submitted = SubmittedRun  # the earlier name
@@ -129,6 +131,7 @@ def parse_run_info(run: pb.RunInfo) -> SubmittedRun:
         parent=run.parent,
         after=tuple(run.after),
         is_blocked=run.is_blocked,
+        extent=progress.extent,
     )
 
 

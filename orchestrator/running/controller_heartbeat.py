@@ -27,6 +27,7 @@ from ripieno.orchestrator.progress.live_view import ProgressUpdate
 from ripieno.orchestrator.running.controller_attachment import ControllerLink, active_link
 from ripieno.orchestrator.running.stop_signal import Stop
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.text_formatting import format_progress
 from ripieno.orchestrator.tracking.run_id_file import load_recorded_s
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
@@ -187,6 +188,7 @@ class _Heartbeat:
             done=frame.done,
             total=frame.total,
             unit=frame.unit,
+            extent=format_progress(*frame.extent),
             present=frame.ready,
             workers=self._workers,
             frame=msgspec.msgpack.encode(frame),

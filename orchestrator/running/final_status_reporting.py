@@ -149,7 +149,7 @@ class RunEnd:
     Attributes:
         weights_sha256: Hash of the model, once it is saved.
         final_metrics: Metrics of the saved model.
-        missing: Summary rows (label, reason) for outputs that could not be produced.
+        missing: Summary rows (label, reason) for outputs that could not be produced, or only with changes.
     """
 
     outcome: Literal["done", "failed", "interrupted"]

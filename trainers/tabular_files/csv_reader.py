@@ -49,7 +49,7 @@ class Verbatim(tuple[str, ...]):
 
 
 class Row(NamedTuple):
-    """The cells of a row, stripped of surrounding spaces, and the lines of the file that it spans."""
+    """The cells of a row, stripped of surrounding spaces, and the lines of the file that it spans, with their text."""
 
     line: int
     last_line: int

@@ -82,6 +82,7 @@ def test_the_list_shows_progress_once_a_run_has_started() -> None:
     assert "engine starting" in printed(render_queue([structs.replace(RUNNING, unit="epochs", total=5.0)], 104.0))
     running = structs.replace(RUNNING, unit="epochs", total=5.0, done=1.25, workers=1)
     assert "1.25 of 5 epochs, 1 worker" in printed(render_queue([running], 104.0))
+    assert "7 steps" in printed(render_queue([structs.replace(running, extent="7 steps")], 104.0))
 
 
 def test_a_run_without_local_files_is_shown_from_the_controllers_status(tmp_path: Path) -> None:

@@ -336,6 +336,7 @@ def test_an_engine_follows_directives_despite_controller_failures(
     frame = controlled.client.run("a").frame
     assert frame is not None
     assert (frame.unit, controlled.client.runs()[0].frame) == ("epochs", None), "listings omit the curves"
+    assert "epoch" in controlled.client.runs()[0].extent
     prometheus_metrics.ENGINES.latest = {
         **controlled.beats.get_latest(),
         "of another version": pb.Progress(frame=b"\x80"),
