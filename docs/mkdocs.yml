@@ -68,6 +68,7 @@ nav:
       - merge.md
       - merge-methods.md
       - ensembles.md
+      - merge-searches.md
       - merge-large-models.md
       - compress.md
       - chains.md

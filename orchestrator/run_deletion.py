@@ -29,7 +29,13 @@ from ripieno.orchestrator.storage.mlflow_uris import (
     is_unity_catalog,
     make_absolute,
 )
-from ripieno.orchestrator.storage.run_folder import RESERVED_NAMES, RUN_NAME_PATTERN, STAGE_NAME_PATTERN, RunFolder
+from ripieno.orchestrator.storage.run_folder import (
+    RESERVED_NAMES,
+    RUN_NAME_PATTERN,
+    SCRIPT_TASKS,
+    STAGE_NAME_PATTERN,
+    RunFolder,
+)
 from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run, get_start_time_s, list_run_folders
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.mlflow_variables import TRACKING_VARIABLE
@@ -61,10 +67,20 @@ def find_obstacles(
 
 def move_to_trash(graph: RunGraph, name: str) -> None:
     """Take a run's folders out of the state folder, each atomically. Raises OSError."""
-    for folder in graph.folders[name]:  # stages first, as they are newer
+    for folder in (*graph.folders[name], *_list_script_tasks(graph, name)):  # stages first, as they are newer
         if folder.name not in RESERVED_NAMES:
             (graph.state / TRASH).mkdir(0o700, exist_ok=True)
             folder.rename(graph.state / TRASH / secrets.token_hex(8))
+
+
+def _list_script_tasks(graph: RunGraph, name: str) -> list[Path]:
+    """Return the folder of the task that `ripieno.merge` generated for a run, unless another run uses it too."""
+    if not (graph.state / SCRIPT_TASKS).is_dir():
+        return []
+    modules = {run: str(found.spec.get("task")).partition(":")[0] for run, found in graph.runs.items()}
+    others = {module for run, module in modules.items() if graph.get_owner(run) != name}
+    folders = (graph.state / SCRIPT_TASKS).glob("*")
+    return [folder for folder in folders if folder.name == modules.get(name) and folder.name not in others]
 
 
 def empty_trash(state: Path) -> None:

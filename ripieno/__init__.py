@@ -12,6 +12,7 @@ from ripieno.aliases import AliasFinder
 from ripieno.lazy_exports import import_export
 
 if TYPE_CHECKING:
+    from ripieno.merge_function import merge
     from ripieno.orchestrator.client.controller_client import Client
     from ripieno.orchestrator.search_objectives.trial_api import Trial, TrialStopped, get_checkpoint, get_trial, report
     from ripieno.orchestrator.searching import Choice, Float, Int, Option
@@ -39,6 +40,7 @@ if not Path(__path__[0], "orchestrator").is_dir():
 sys.meta_path.insert(0, AliasFinder)
 
 _EXPORTS = {
+    "merge": "ripieno.merge_function",
     "Client": "ripieno.orchestrator.client.controller_client",
     "Trial": "ripieno.orchestrator.search_objectives.trial_api",
     "TrialStopped": "ripieno.orchestrator.search_objectives.trial_api",
@@ -103,6 +105,7 @@ __all__ = [
     "log_metrics",
     "log_params",
     "log_text",
+    "merge",
     "replay",
     "report",
     "resume",

@@ -26,6 +26,7 @@ from ripieno.orchestrator.running.script_cluster import choose_workers, find_ray
 from ripieno.orchestrator.running.tune_tracking import choose_tracking, nest_logged_trials
 from ripieno.orchestrator.search_objectives.advisor_handover import Handover
 from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
+from ripieno.orchestrator.storage.run_lookup import LAST, find_run
 from ripieno.orchestrator.tune_adapter.param_space import ParamSpace
 from ripieno.orchestrator.tune_adapter.result_analysis import TrialAnalysis
 from ripieno.orchestrator.tune_adapter.trial_objective import TuneObjective
@@ -144,7 +145,8 @@ class Tuner:
             advisor = TuneAdvisor(*prepared)
             self._folder = _create_folder(advisor.experiment.options["state"])
             return self._execute(advisor, partial(self._start, advisor))
-        resume = partial(run_functions.resume, "last", state=self._folder, ray_address=find_ray_address(None))
+        latest = find_run(self._folder, LAST, "search").name
+        resume = partial(run_functions.resume, latest, state=self._folder, ray_address=find_ray_address(None))
         if (folder := _find_run(self._folder)) is None:
             if self._repeats:
                 refuse(f"{self._repeats} for an experiment of release 0.3.0")
@@ -335,8 +337,9 @@ def _create_folder(path: str) -> Path:
 
 
 def _find_run(experiment: Path) -> Path | None:
-    """Return the folder of an experiment's latest run, unless it has none or release 0.3.0 started that."""
-    for latest in run_functions.runs(state=experiment)[:1] if experiment.is_dir() else ():
+    """Return the folder of an experiment's latest search, unless it has none or release 0.3.0 started that."""
+    runs = run_functions.runs(state=experiment) if experiment.is_dir() else []
+    for latest in [found for found in runs if found.verb == "search"][:1]:
         section = read_run(latest.folder).spec.search
         if section and section.advisor == "tune":
             return latest.folder

@@ -69,7 +69,7 @@ def unpack_code(path: Sequence[str], code: Mapping[str, Any]) -> Iterator[Sequen
 
 
 def _relocate(path: str, copies: Mapping[str, str]) -> str:
-    for folder, copy in copies.items():
+    for folder, copy in sorted(copies.items(), reverse=True):  # a subfolder that was packed by itself comes first
         if Path(path).is_relative_to(folder):
             return str(copy / Path(path).relative_to(folder))
     return path

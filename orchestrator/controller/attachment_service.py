@@ -6,6 +6,7 @@ from __future__ import annotations
 import json
 import re
 import time
+from contextlib import suppress
 from hashlib import sha256
 
 from msgspec import structs
@@ -27,6 +28,8 @@ from ripieno.orchestrator.controller.run_submission import lock_name
 from ripieno.orchestrator.controller.script_loans import Division, divide_run
 from ripieno.orchestrator.controller.submission_service import SubmissionService
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.protos import controller_pb2 as pb
 
 NO_NODES = Grant(0, ResourceRequest(), ())
@@ -49,6 +52,8 @@ class AttachmentService(SubmissionService):
                 raise Refused(f"run {known.run} was cancelled; `ripieno resume {script.run}` continues it")
             if request.folder:
                 self._store_entry(entry, known)
+                if script is not None:
+                    _record_script_run(RunFolder(self._queue.state / script.run), entry.run, request.folder)
         return pb.AttachResponse(
             run=entry.run,
             user=entry.user,
@@ -149,6 +154,13 @@ class AttachmentService(SubmissionService):
         else:
             self._queue.change(entry.run, attachment=entry.attachment)
         self._heartbeats.reconcile_requested.set()
+
+
+def _record_script_run(script: RunFolder, run: str, folder: str) -> None:
+    """Note where a script's run is, so that `search:NAME` finds it outside the controller's state folder."""
+    with suppress(OSError):  # the run can still be named by its folder
+        script.script_runs.mkdir(exist_ok=True)
+        write_durably(script.script_runs / run, [folder.encode()])
 
 
 def _name_run(request: pb.AttachRequest, spec: Spec, caller: Caller, script: Entry | None) -> str:

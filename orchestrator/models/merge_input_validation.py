@@ -13,6 +13,7 @@ import structlog
 from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.models.model_reference_resolution import FoundModel, SourceMissing, find_models
+from ripieno.orchestrator.models.trial_arguments import select_arguments
 from ripieno.orchestrator.searching.merge_search_space import build_option_space, get_fixed_parts
 from ripieno.orchestrator.searching.search_space import Choice, Domain
 from ripieno.orchestrator.searching.space_parsing import walk_parameters
@@ -42,12 +43,15 @@ from ripieno.trainers.merging.errors import (
     SourceInvalid,
     SourcesFactored,
 )
+from ripieno.trainers.merging.io.checkpoint_layouts import is_pickle, list_weights
 from ripieno.trainers.merging.io.checkpoint_patterns import expand_pattern
+from ripieno.trainers.merging.io.torch_checkpoint_reader import STATE_DICT_KEYS
 from ripieno.trainers.merging.model_compatibility_checks import find_base_duplicates
 from ripieno.trainers.merging.per_tensor_options import require_matching_patterns
 from ripieno.trainers.merging.source_alignment import align_names, find_interface_conflicts
 from ripieno.trainers.merging.source_model_interface import Header
 from ripieno.trainers.models.sharded_model_metadata import build_without_values
+from ripieno.trainers.tasks.class_import_by_name import ImportPathError, import_object
 from ripieno.trainers.training.checkpoint_alignment import convert_checkpoint
 from ripieno.trainers.weights.flat_parameter_layout import Layout
 
@@ -102,6 +106,9 @@ def find_merge_inputs(spec: Spec) -> MergeInputs:
     if merge.base is not None:
         for named in _find_source(spec, BASE, merge.base, models.problems):
             models.base = named
+    if merge.weights_in and not models.problems and not any(named.found.is_extracted for named in models.all):
+        why = "has no effect, because each source is a single model. Remove it."
+        models.problems.append(reject(("merge", "weights_in"), why, SOURCES))
     return models
 
 
@@ -144,19 +151,21 @@ def resolve_merge_sources(spec: Spec) -> Spec:
     if problems:
         raise ModelsNotMergeable(tuple(problem.message for problem in problems))
     _warn_about_order(merge)
+    _warn_about_other_weights(models)
     arguments = get_common_arguments(merge, models.all)
     defaults = _get_default_arguments(merge, models)
     base = None if models.base is None else _to_source_file(models.base.found, defaults)
     sources = [_to_source_file(named.found, defaults) for named in models.sources]
-    return spec.model_copy(
-        update={"merge": merge.model_copy(update={"sources": sources, "base": base, "model": arguments})}
-    )
+    resolved = {"sources": sources, "base": base, "model": arguments, "weights_in": None}
+    return spec.model_copy(update={"merge": merge.model_copy(update=resolved)})
 
 
 def get_common_arguments(merge: Merge, models: Iterable[SpecModel]) -> Mapping[str, Any]:
     """Return the arguments of Task.model: merge.model, or else those of the first model that has any."""
-    text = (named.found.arguments for named in models if named.found.arguments is not None)
-    return merge.model or next(text, {})
+    first = next((named.found for named in models if named.found.arguments is not None), None)
+    if first is None or (merge.model and first.config is None):  # a trial's arguments include merge.model
+        return merge.model
+    return first.arguments or {}
 
 
 def _get_default_arguments(merge: Merge, models: MergeInputs) -> Mapping[str, Any]:
@@ -198,11 +207,24 @@ def _warn_about_order(merge: Merge) -> None:
         _log.warning("sources_not_in_step_order", message=message)
 
 
+def _warn_about_other_weights(models: MergeInputs) -> None:
+    """Warn if a file's weights were taken from a usual key, such as `model`, although it has others too."""
+    for _, found in models.all:
+        if is_pickle(found.path) and len(stored := list_weights(found.path)) > 1:
+            message = (
+                f"{found.name} has the state dicts {', '.join(weights.key for weights in stored)}. The merge takes the "
+                f"first of {', '.join(STATE_DICT_KEYS)}; set merge.weights_in to choose"
+            )
+            _log.warning("several_state_dicts", message=message)
+            return
+
+
 def _find_source(spec: Spec, keys: Keys, declared: str | SourceFile, problems: list[Violation]) -> Sequence[SpecModel]:
     source = declared if isinstance(declared, str) else declared.path
     state = Path(spec.state).resolve()
     try:
-        models = find_models(source, state, spec.tracking_uri(state), spec.tracking.registry_uri)
+        uris = spec.tracking_uri(state), spec.tracking.registry_uri
+        models = find_models(source, state, *uris, weights_in=_get_section(spec).weights_in)
     except SourceMissing as error:
         problems.append(reject(keys, f"{str(error).rstrip('.')}."))
         return ()
@@ -215,7 +237,21 @@ def _find_source(spec: Spec, keys: Keys, declared: str | SourceFile, problems: l
             )
             for model in models
         ]
-    return [SpecModel(keys, model) for model in models]
+    try:
+        return [SpecModel(keys, _add_trial_arguments(spec, model)) for model in models]
+    except (BadInput, ImportPathError) as error:
+        problems.append(reject(keys, f"{source!r} cannot be used: {error}.", ("task",)))
+        return ()
+
+
+def _add_trial_arguments(spec: Spec, found: FoundModel) -> FoundModel:
+    """Give a trial's model the entries of its configuration that `Task.model` takes. Cost: imports the task."""
+    if found.config is None or found.arguments is not None or not spec.task:
+        return found
+    factory = getattr(import_object(spec.task), "model", None)
+    if not callable(factory):
+        return found
+    return found._replace(arguments=select_arguments(factory, found.config, _get_section(spec).model))
 
 
 def _to_source_file(found: FoundModel, arguments: Mapping[str, Any]) -> SourceFile:
@@ -444,7 +480,15 @@ def _check_against_task(
     for named, source in zip(models.all, opened, strict=True):
         arguments = defaults if merges or named.found.arguments is None else named.found.arguments
         if why := describe_model_mismatch(task, arguments, source):
-            yield reject(named.keys, f"{why}. {REMEDY}", ("merge", "model"))
+            yield reject(named.keys, f"{why}. {_suggest_remedy(named.found, task)}", ("merge", "model"))
+
+
+def _suggest_remedy(found: FoundModel, task: Task) -> str:
+    if found.is_extracted and found.arguments is not None:
+        return f"Build the model as {found.name} did; an argument named config gets a trial's whole configuration."
+    if found.task and found.task.rpartition(":")[2] != type(task).__name__:
+        return f"It was trained with the task {found.task}, and one Task.model must build all sources. {REMEDY}"
+    return REMEDY
 
 
 def describe_model_mismatch(task: Task, arguments: Mapping[str, Any], source: Source) -> str:

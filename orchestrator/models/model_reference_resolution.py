@@ -8,13 +8,14 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
-from tempfile import gettempdir
 from typing import Any, NamedTuple
 
 import msgspec
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.models.model_cache import extract_weights, open_cache
+from ripieno.orchestrator.models.trial_checkpoints import find_search, list_best_trials
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.orchestrator.storage.mlflow_uris import REGISTRY_VARIABLE, SQLITE, choose_registry, is_missing_database
 from ripieno.orchestrator.storage.run_folder import RunFolder
@@ -25,6 +26,7 @@ from ripieno.trainers import Tensors, TrainersError
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.merging import Source, open_source
 from ripieno.trainers.merging.errors import SourceInvalid
+from ripieno.trainers.merging.io.checkpoint_layouts import is_pickle, is_pretrained
 from ripieno.trainers.merging.io.checkpoint_reader import needs_base
 from ripieno.trainers.merging.io.huggingface_hub_download import resolve_model_path
 from ripieno.trainers.merging.io.peft_base_checkpoint import write_with_base
@@ -44,7 +46,7 @@ FORMS = (
 REGISTERED = re.compile(r"models:/[^/@]+(@[^/@]+|/[0-9]+|/latest)")
 MLFLOW_QUERIES = "ripieno.orchestrator.tracking.mlflow_queries"
 FETCH_TIMEOUT_S = 600.0
-SEARCH_REFERENCE = re.compile(r"(?P<run>[^/]+)(/top:(?P<top>[1-9][0-9]*))?")
+SEARCH_REFERENCE = re.compile(r"(?P<run>((?!/[a-z]+:).)+)(/top:(?P<top>[1-9][0-9]*))?")
 
 
 class SourceMissing(BadInput):
@@ -63,7 +65,9 @@ class FoundModel(NamedTuple):
 
     Attributes:
         arguments: Arguments of Task.model, or None if the file does not record them.
-        run: ID of the run that produced the model, or "".
+        run: ID of the run that produced the model, its absolute folder if it is in another state folder, or "".
+        config: The configuration of the function's or command's trial that saved it.
+        is_extracted: Its weights were looked for in a checkpoint; see `extract_checkpoint`.
     """
 
     name: str
@@ -72,6 +76,8 @@ class FoundModel(NamedTuple):
     task: str
     run: str
     description: ModelDescription = ModelDescription()
+    config: Mapping[str, Any] | None = None
+    is_extracted: bool = False
 
     def open(self, base: Source | None = None) -> Source:
         """Open the model, applying an adapter or signature to `base`. Raises SourceInvalid."""
@@ -79,7 +85,13 @@ class FoundModel(NamedTuple):
 
 
 def find_models(
-    source: str, state: Path, tracking_uri: str = "", registry_uri: str | None = None, *, with_base: bool = True
+    source: str,
+    state: Path,
+    tracking_uri: str = "",
+    registry_uri: str | None = None,
+    *,
+    with_base: bool = True,
+    weights_in: str | None = None,
 ) -> Sequence[FoundModel]:
     """Resolve a reference to one model, or to a search's best kept models.
 
@@ -88,6 +100,7 @@ def find_models(
         tracking_uri: The MLflow tracking URI.
         registry_uri: The model registry's URI. By default MLflow's rules choose it.
         with_base: False returns a run's adapter file as it is, instead of a copy that includes its base model.
+        weights_in: See `merge.weights_in`.
     Raises:
         SourceMissing: The reference is invalid, or its model does not exist yet.
     """
@@ -107,7 +120,7 @@ def find_models(
         _require_unmodified(source, files, files.model)
         return [_read_metadata(source, files.model, files.run, with_base)]
     if kind == "search":
-        return _find_trial_models(source, state, rest)
+        return _find_trial_models(source, state, rest, weights_in)
     if kind == "start":
         return find_models(
             _read_start(source, _find_run_folder(source, state, rest)), state, tracking_uri, registry_uri
@@ -122,7 +135,34 @@ def find_models(
         raise SourceMissing(source, error.problem) from error
     if not os.path.lexists(path):
         raise SourceMissing(source, f"does not exist; specify a model as {FORMS}")
-    return [_read_metadata(source, _convert_deepspeed(source, path) or path, "")]
+    path = _convert_deepspeed(source, path) or path
+    if not source.startswith("hf:") and _needs_extraction(path, weights_in):
+        return [extract_checkpoint(source, path, weights_in)]
+    return [_read_metadata(source, path, "")]
+
+
+def _needs_extraction(path: Path, weights_in: str | None) -> bool:
+    """Return whether a path is a checkpoint that `open_source` cannot read, or in which `weights_in` has a choice."""
+    try:
+        if needs_base(path) or (path / RESIDUAL).is_file() or not (path.is_dir() or is_pickle(path)):
+            return False
+        open_source(str(path), path)
+    except SourceInvalid:
+        return True
+    except OSError:  # reported when the model is opened
+        return False
+    return weights_in is not None and not is_pretrained(path)
+
+
+def extract_checkpoint(name: str, checkpoint: Path, weights_in: str | None) -> FoundModel:
+    """Find the weights in a file or folder that other code has saved. Raises SourceMissing."""
+    try:
+        path = _convert_deepspeed(name, checkpoint) or extract_weights(name, checkpoint, weights_in)
+    except SourceInvalid as error:
+        raise SourceMissing(name, f"cannot be used: {error.problem}") from error
+    except OSError as error:
+        raise SourceMissing(name, f"cannot be read: {error}") from error
+    return _read_metadata(name, path, "")._replace(is_extracted=True)
 
 
 def find_model_file(source: str, state: Path, tracking_uri: str = "", registry_uri: str | None = None) -> Path:
@@ -143,9 +183,9 @@ def download_search(source: str, tracking_uri: str) -> RunFolder:
     return RunFolder(_create_cached(source, f"{run_id}-search", "downloaded from MLflow", *query))
 
 
-def _find_run_folder(source: str, state: Path, name: str, verb: str = "") -> RunFolder:
+def _find_run_folder(source: str, state: Path, name: str) -> RunFolder:
     try:
-        return RunFolder(find_run(state, name, verb))
+        return RunFolder(find_run(state, name))
     except NoSuchRun as error:
         raise SourceMissing(source, f"cannot be found: {error}") from error
 
@@ -162,19 +202,33 @@ def _read_start(source: str, files: RunFolder) -> str:
     return start
 
 
-def _find_trial_models(source: str, state: Path, rest: str) -> Sequence[FoundModel]:
+def _find_trial_models(source: str, state: Path, rest: str, weights_in: str | None) -> Sequence[FoundModel]:
     match = SEARCH_REFERENCE.fullmatch(rest)
     if match is None:
         raise SourceMissing(source, "is not of the form search:RUN/top:N, with N >= 1")
-    files = _find_run_folder(source, state, match["run"], "search")
+    try:
+        files = find_search(state, match["run"])
+    except BadInput as error:
+        raise SourceMissing(source, f"cannot be found: {error}") from error
+    run = files.run if files.state.resolve() == state.resolve() else str(files.path)
+    top = int(match["top"]) if match["top"] else None
+    if not files.models.is_dir() and read_stored(files.spec).searches_objective:
+        try:
+            trials = list_best_trials(files, top)
+        except (BadInput, OSError) as error:
+            raise SourceMissing(source, f"cannot be used: {error}") from error
+        return [
+            extract_checkpoint(trial.name, trial.folder, weights_in)._replace(run=run, config=trial.config)
+            for trial in trials
+        ]
     models = sorted(files.models.glob("*-trial-*"), key=lambda model: (model.name.index("-"), model.name))
     if not models:
         raise SourceMissing(source, "has no saved trial models; use a search that has finished")
-    best = models[: int(match["top"] or len(models))]
+    best = models[:top]
     for model in best:
         for file in (model / RESIDUAL, model / CHANGES) if model.is_dir() else (model,):
             _require_unmodified(source, files, file)
-    return [_read_metadata(f"{files.run}/{model.stem}", model, files.run) for model in best]
+    return [_read_metadata(f"{files.run}/{model.stem}", model, run) for model in best]
 
 
 def _require_unmodified(source: str, files: RunFolder, file: Path) -> None:
@@ -271,11 +325,10 @@ def _create_cached(source: str, name: str, action: str, program: str, *arguments
 
 
 def _open_cache(source: str, action: str) -> Path:
-    folder = Path(gettempdir()) / f"ripieno-fetched-{os.getuid()}"
-    folder.mkdir(mode=0o700, exist_ok=True)
-    if folder.stat().st_uid != os.getuid():
-        raise SourceMissing(source, f"cannot be {action}: {folder} belongs to another user")
-    return folder
+    try:
+        return open_cache()
+    except PermissionError as error:
+        raise SourceMissing(source, f"cannot be {action}: {error}") from error
 
 
 def _run_module(source: str, action: str, program: str, *arguments: str) -> str:

@@ -219,7 +219,8 @@ def _check_model_arguments(task: Task, spec: Spec) -> Iterator[Violation]:
             return require_model_arguments(task, names)
         except ArgumentInvalid as error:
             keys: Keys = (spec.verb, *locations.get(error.argument, ("model",)))
-            yield Violation((keys, ("task",)), f"{format_keys(keys)}: {str(error).rstrip('.')}.")
+            if error.argument in names or not (spec.merge and spec.merge.sources):  # sources may supply the others
+                yield Violation((keys, ("task",)), f"{format_keys(keys)}: {str(error).rstrip('.')}.")
             names ^= {error.argument}
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from ripieno.orchestrator.models.model_reference_resolution import MLFLOW
@@ -38,14 +39,18 @@ def build_lineage(finished: LocatedRun, local_runs: Iterable[tuple[str, str]], e
     """Build a run's lineage.
 
     Args:
-        local_runs: (run, model name) pairs from the same state folder. Their MLflow IDs are added if known.
+        local_runs: (run, model name) pairs. A run in another state folder is given by its absolute path. Their
+            MLflow IDs are added if known.
         external: MLflow run IDs of other parents.
     """
     state, models = finished.files.state, list(local_runs)
     names = list(dict.fromkeys(run for run, _ in models))
     ids = {name: load_identity(state / name, finished.spec.tracking_uri(state)) for name in names}
     others = list(external)
-    tags = {"ripieno.parents": names, "ripieno.parents.mlflow": [*others, *filter(None, ids.values())]}
+    tags = {
+        "ripieno.parents": [Path(name).name for name in names],
+        "ripieno.parents.mlflow": [*others, *filter(None, ids.values())],
+    }
     parents = [
         *map(ParentRun, others),
         *(ParentRun(ids[run], _parse_trial_key(name)) for run, name in models if ids[run]),

@@ -72,10 +72,15 @@ def attach_advisor(
 
 def load_advisor(folder: Path) -> Any:
     """Return a stored run's advisor as it was before its first call."""
+    return pickle.loads(read_given_bytes(folder, ADVISOR))
+
+
+def read_given_bytes(folder: Path, name: str) -> bytes:
+    """Return the input that a stored run was given under this name."""
     run = read_replayable(folder)
     values = PersistedValues(Storage(locate_part("kept", run.spec.storage, run.files)))
     values.register_checksums(run.started.given)
-    return pickle.loads(load(bytes(values.read(_ADVISOR_REF)))[ADVISOR].tobytes())
+    return load(bytes(values.read(Ref(GIVEN + name))))[name].tobytes()
 
 
 def restore_advisor(advisor: Advisor, folder: Path) -> None:

@@ -30,7 +30,7 @@ class SourceFile(Section):
 
     path: str = Field(
         min_length=1,
-        description="path of a .safetensors file, or of a folder with safetensors shards and their index file",
+        description="path of a .safetensors file, of a folder of shards, or of a checkpoint file or folder",
     )
     name: str = Field(
         default="", description="name under which this model is shown in the results. Default: the model's path"
@@ -42,7 +42,8 @@ class SourceFile(Section):
     )
     run: str = Field(
         default="",
-        description="name of the run that produced this model. It is used only to record where the model came from",
+        description="name or absolute folder of the run that produced this model. It is used only to record where the "
+        "model came from",
     )
 
 
@@ -107,6 +108,12 @@ class Merge(ByMetric, VerbSection):
         default=None,
         description="model that the models in merge.sources were fine-tuned from. It takes the same forms as "
         "merge.sources, and also start:RUN for the initial weights of a run",
+    )
+    weights_in: str | None = Field(
+        default=None,
+        min_length=1,
+        description="place of the weights in checkpoints that hold several state dicts: a file such as best.pt, a key "
+        "such as ema, or both as best.pt:ema. Wildcards are allowed. Default: the only state dict",
     )
     parents: Parents | None = Field(
         default=None,

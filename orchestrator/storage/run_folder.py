@@ -24,6 +24,9 @@ RESERVED_NAMES = ("last", "controller")
 PARTS = ("values", "kept", "checkpoints")
 """The subfolders that may be in the run's storage only; see `locate_part`."""
 
+SCRIPT_TASKS = "_tasks"
+"""The subfolder, in the state folder, of the tasks that `ripieno.merge` generates. No run can have this name."""
+
 LEASES = "leases"
 """The subfolder, in the storage, of the engines' claims to the run."""
 
@@ -124,6 +127,11 @@ class RunFolder:
     def queue_status(self) -> Path:
         """The status and reason with which a controller ended or paused the run."""
         return self.path / "queue_status.txt"
+
+    @property
+    def script_runs(self) -> Path:
+        """For each run that a submitted script has started, a file of its name with the path of its folder."""
+        return self.path / "script_runs"
 
     @property
     def stacks(self) -> Path:

@@ -26,6 +26,7 @@ from ripieno.orchestrator.search_objectives.objective_pickling import dump_text,
 from ripieno.orchestrator.search_objectives.python_values import to_json_value
 from ripieno.orchestrator.searching.advisor_interface import Advice, AdvisedRun, Request
 from ripieno.orchestrator.tune_adapter.messages import CONTINUE, END, SAVE, Raised, Reported, Saved, Start
+from ripieno.orchestrator.tune_adapter.trial_index_writing import write_trial_index
 from ripieno.orchestrator.tune_adapter.trial_lifecycle import TrialLifecycle
 from ripieno.orchestrator.tune_adapter.tune_trial import StoredCheckpoint, TuneTrial
 from ripieno.orchestrator.tune_adapter.tuner_settings import Experiment
@@ -119,6 +120,8 @@ class TuneAdvisor:
     def close(self, *, is_finished: bool) -> None:
         if is_finished:
             self.lifecycle.stop_all()
+            folder = Path(self.lifecycle.root, self._run_name)
+            write_trial_index(folder, self.lifecycle.trials.all, self.experiment.trial_settings.metrics)
         self.lifecycle.user.notify("on_experiment_end", trials=self.lifecycle.trials.all)
         self._run = None
 

@@ -34,6 +34,7 @@ from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.distributed_backend_options import count_ranks
 from ripieno.orchestrator.storage.private_working_directory import ARCHIVE, PrivateDirectory
+from ripieno.orchestrator.storage.run_folder import SCRIPT_TASKS
 from ripieno.orchestrator.storage.user_code_archive import FolderTooLarge, pack_folder
 from ripieno.orchestrator.worker_pools.federated_result_checks import Inspect
 from ripieno.orchestrator.worker_pools.latency_models import Pareto
@@ -163,15 +164,17 @@ def _make_site_validator(spec: Spec, values: SharedFolder) -> Inspect:
 def pack_code(working_folder: str, paths: Sequence[str]) -> Mapping[str, bytes | str]:
     """Pack the run's top-level code folders for nodes that cannot access them. A failure is stored as its message."""
     folders = sorted({folder for folder in (working_folder, *paths) if Path(folder).is_dir()})
+    tasks = [folder for folder in folders if Path(folder).parent.name == SCRIPT_TASKS]  # packages omit state folders
     separate = [
         folder
         for folder in folders
-        if not any(Path(folder).is_relative_to(other) for other in folders if other != folder)
+        if folder not in tasks and not any(Path(folder).is_relative_to(other) for other in folders if other != folder)
     ]
     found: dict[str, bytes | str] = {}
-    for folder in separate:
+    for folder in (*separate, *tasks):
         try:
-            if private := PrivateDirectory.find(folder):  # the upload itself, whatever the run has written since
+            private = None if folder in tasks else PrivateDirectory.find(folder)
+            if private:  # the upload itself, whatever the run has written since
                 found[folder] = private.upload.with_suffix(ARCHIVE).read_bytes()
             else:
                 found[folder] = pack_folder(Path(folder), ZIP_STORED)  # uncompressed, since every cluster run does this

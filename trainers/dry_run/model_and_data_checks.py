@@ -34,6 +34,8 @@ from ripieno.trainers.merging.errors import PredictionsInvalid
 from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.model_interface import find_differences
 from ripieno.trainers.models.flat_parameters import FlatModel
+from ripieno.trainers.models.reserved_kwarg_names import MEMBERS, VALUES
+from ripieno.trainers.operations.evaluate import collect_metrics
 from ripieno.trainers.operations.operation_interface import Json
 from ripieno.trainers.operations.predict import compute_predictions, predict
 from ripieno.trainers.optimizing.optimizer_construction import export_optimizer_state, step_once
@@ -270,6 +272,10 @@ def check_ensemble_predictions(context: Context, part: DryRunPlan, count: int) -
         (predicted,) = (value for name, value in predictions.items() if name != "targets")
         MemberPredictions.from_predictions([predicted] * 2, predictions["targets"], context.task.quantiles)
         require_calibration_samples(count, context.task.quantiles)
+        ensemble = context.new_model({MEMBERS: [part.model], VALUES: "values" in predictions})
+        # The task must accept the ensemble's plain tensor, also where a member returns an object with logits.
+        samples = range(min(count, context.evaluation_batch))
+        collect_metrics(ensemble, Split.VALIDATION, samples, context)
 
 
 def check_classification(context: Context, part: DryRunPlan) -> None:

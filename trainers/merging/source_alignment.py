@@ -116,11 +116,11 @@ def _rename_as_loaded(folder: Path, models: Sequence[Source]) -> Sequence[Source
         def rename(name: str) -> str:
             return name if name in known else reduce(lambda key, rule: rule.rename_source_key(key)[0], rules, name)
 
-        return [_select(model, {rename(name): name for name in model.headers}) for model in models]
+        return [rename_tensors(model, {rename(name): name for name in model.headers}) for model in models]
     return models
 
 
-def _select(model: Source, names: Mapping[str, str]) -> MergeInput:
+def rename_tensors(model: Source, names: Mapping[str, str]) -> MergeInput:
     """Return a model's tensors under new names. `names` maps those to the stored ones."""
     headers = {name: model.headers[stored] for name, stored in names.items()}
     loaders = {name: partial(model.tensor, stored) for name, stored in names.items()}
@@ -137,7 +137,7 @@ def _order_classes(model: Source, classes: Difference, peer: str) -> Source:
     def load(name: str) -> Tensor:
         return model.tensor(name)[order] if name in head else model.tensor(name)
 
-    same = _select(model, {name: name for name in model.headers})
+    same = rename_tensors(model, {name: name for name in model.headers})
     return replace(same, loaders={name: partial(load, name) for name in model.headers})
 
 
@@ -164,5 +164,5 @@ def unify_names(models: Mapping[str, Source], folders: Mapping[str, Path]) -> di
         for name in [name for name in names if STALE_BUFFER.fullmatch(name)]:
             if not all(name in other.headers for other in models.values()):
                 del names[name]
-        unified[key] = _select(model, names)
+        unified[key] = rename_tensors(model, names)
     return unified

@@ -14,6 +14,7 @@ from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.example_model_inputs import record_prediction_call
+from ripieno.trainers.tasks.model_outputs import get_logits
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
 
@@ -70,6 +71,7 @@ def compute_predictions(
                 )
             call = record_prediction_call(context.task, model.module, batch)
             outputs = model.module(*call.args, **call.kwargs)
+            outputs = outputs if classes else get_logits(outputs)  # stored runs have no diagnostics of such models
             if not isinstance(outputs, Tensor):
                 raise PredictionsInvalid(f"the model returns {type(outputs).__name__} instead of a tensor")
             if targets.is_floating_point():

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from ripieno.trainers.errors import DataInvalid
-from ripieno.trainers.merging.source_alignment import STALE_BUFFER
+from ripieno.trainers.merging.source_alignment import STALE_BUFFER, rename_tensors
 from ripieno.trainers.merging.source_model_interface import InMemory, Source
 from ripieno.trainers.model_interface import Difference, ModelInterface, find_differences, find_head, find_order
 from ripieno.trainers.tasks.example_model_inputs import record_call
@@ -25,6 +25,7 @@ from ripieno.trainers.training.pretrained_weight_loading import has_custom_start
 from ripieno.trainers.training.task_interface import describe_interface, find_split
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import Layout
+from ripieno.trainers.weights.wrapper_prefixes import match_wrapped_names
 
 ORIGIN = "ripieno.origin"
 """The tensor of a run's input that holds its `Origin`."""
@@ -95,8 +96,10 @@ def _refuse(origin: Origin, difference: Difference, context: Context, cause: str
 
 
 def convert_checkpoint(module: nn.Module, layout: Layout, source: Source) -> Source:
-    """Let transformers load tensors that its model names differently. Return `source` if that gives no whole model."""
+    """Rename tensors that a wrapper or transformers names differently. Return `source` if that gives no whole model."""
     dtypes, first = {name: dtype for name, _, dtype in layout.forms}, dict(layout.names)
+    if source.headers.keys() != first.keys() and (names := match_wrapped_names(source.headers, first)):
+        source = rename_tensors(source, names)
     fits = all(
         name in first and header.dtype == dtypes.get(first[name], header.dtype)
         for name, header in source.headers.items()

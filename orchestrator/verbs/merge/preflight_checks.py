@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from math import ceil
 from typing import TYPE_CHECKING
 
@@ -17,6 +17,7 @@ from ripieno.orchestrator.verbs.merge.strategy.candidate_model import DATA_DEPEN
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
+    from ripieno.orchestrator.models.merge_input_validation import SpecModel
     from ripieno.trainers import Context
 
 
@@ -39,7 +40,32 @@ def check_merge(spec: Spec, context: Context | None) -> Iterator[Violation]:
             origin = describe_origin(spec, "source", model.open())
             if why := find_interface_error(origin, model.arguments or merge.model, context):
                 yield reject(keys, why, ("task",))
+        if any("ensemble" in recipe for recipe in merge.method):
+            yield from _check_member_outputs(context, merge, sources)
         yield from _check_source_data(context, merge, len(sources) or merge.max_sources)
+
+
+def _check_member_outputs(context: Context, merge: Merge, sources: Sequence[SpecModel]) -> Iterator[Violation]:
+    """Check that an ensemble's members predict equally many classes or values. Cost: one sample per architecture."""
+    import torch
+
+    from ripieno.trainers.operations.predict import compute_predictions
+
+    architectures: dict[str, SpecModel] = {}
+    for named in sources:
+        architectures.setdefault(repr(named.found.arguments), named)
+    by_width: dict[int, SpecModel] = {}
+    for named in architectures.values() if len(architectures) > 1 else ():
+        try:
+            model = context.new_model(merge.model if named.found.arguments is None else named.found.arguments)
+            predictions = compute_predictions(model, Split.VALIDATION, torch.arange(1), context)
+        except (Exception, SystemExit):  # the dry run or the run reports errors of the user's code
+            continue
+        by_width.setdefault(predictions["values" if "values" in predictions else "probabilities"].shape[1], named)
+    if len(by_width) > 1:
+        widths = ", ".join(f"{named.found.name} has {width}" for width, named in by_width.items())
+        why = f"differ in their numbers of classes or outputs: {widths}. An ensemble needs the same classes in all."
+        yield reject(("merge", "sources"), why)
 
 
 def _check_source_data(context: Context, merge: Merge, sources: int) -> Iterator[Violation]:

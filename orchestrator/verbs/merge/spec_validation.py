@@ -77,7 +77,7 @@ def _validate_sources(merge: Merge) -> Iterator[Violation]:
         )
         yield reject(("merge", "negative_flips"), why, BASE)
     if merge.parents is not None:
-        for keys, value in ((SOURCES, merge.sources), (BASE, merge.base)):
+        for keys, value in ((SOURCES, merge.sources), (BASE, merge.base), (("merge", "weights_in"), merge.weights_in)):
             if value:
                 why = (
                     f"is set, but {format_keys(PARENTS)} already trains the models to merge and their base model. "

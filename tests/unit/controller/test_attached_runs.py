@@ -17,6 +17,7 @@ from ripieno.orchestrator.controller.autoscaling import Autoscaling, count_missi
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
+from ripieno.orchestrator.models.trial_checkpoints import find_search
 from ripieno.orchestrator.running import script_call_identity
 from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
 from ripieno.orchestrator.spec import Spec
@@ -51,8 +52,8 @@ class Script:
         self.token = make_script_token(access.token, name, cluster.queue.get(name).submitted_s)
         self._connection = ScriptConnection(cluster.file, structs.replace(access, token=self.token))
 
-    def attach(self, spec):
-        return self._connection.attach(pb.AttachRequest(spec=json.dumps(spec).encode(), folder="/runs/a"))
+    def attach(self, spec, folder="/runs/a"):
+        return self._connection.attach(pb.AttachRequest(spec=json.dumps(spec).encode(), folder=folder))
 
     def beat(self, run):
         return self._connection.beat(pb.AttachedProgress(run=run))
@@ -98,6 +99,17 @@ def test_the_token_of_a_script_serves_only_its_own_runs_while_it_runs(cluster):
     assert (cluster.queue.get(run).status, cluster.queue.get(run).placement.slots) == ("failed", ())
     with pytest.raises(Refused, match="token"):
         script.beat(run)
+
+
+def test_a_scripts_search_is_found_outside_the_state_folder_by_either_name(cluster, tmp_path):
+    script = Script(cluster)
+    search = tmp_path / "results" / "sweep" / "search"
+    for folder, spec in ((search, make_search()), (tmp_path / "script", COMMAND)):
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / "spec.json").write_text(json.dumps(spec))
+    run = script.attach(make_search(), str(search)).run
+    (tmp_path / "script" / "script_runs" / "refused").write_text("/runs/refused")
+    assert [find_search(tmp_path, name).path for name in ("script", run)] == [search, search]
 
 
 def test_a_silent_script_loses_its_slots_until_it_responds(cluster):

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from ripieno.trainers.merging.ensembles.predictions import MIN_PROBABILITY
+from ripieno.trainers.tasks.model_outputs import get_logits
 
 
 class Ensemble(nn.Module):
@@ -32,7 +33,7 @@ class Ensemble(nn.Module):
 
     def forward(self, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
         """Call every member with these arguments and combine the outputs."""
-        parts = [member(inputs, *args, **kwargs) for member in self.members]
+        parts = [get_logits(member(inputs, *args, **kwargs)) for member in self.members]
         if self.is_regression:
             return torch.stack(parts, dim=-1) @ self.weights
         parts = [part.log_softmax(dim=1) for part in parts]
@@ -62,7 +63,7 @@ class Stacked(nn.Module):
 
     def forward(self, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
         """Call every member with these arguments and combine the outputs."""
-        parts = [member(inputs, *args, **kwargs) for member in self.members]
+        parts = [get_logits(member(inputs, *args, **kwargs)) for member in self.members]
         shape = parts[0].shape
         if not self.is_regression:
             parts = [part.log_softmax(dim=1).clamp_min(log(MIN_PROBABILITY)) for part in parts]

@@ -52,7 +52,7 @@ def finalize_merge(
     """Convert merged tensors to a weights value, with the sources' masks and re-estimated BatchNorm statistics."""
     states = [source.tensors for source in sources]
     weights = mask_merge(model.layout, model.layout.flatten_state(merged), states, context.task)
-    if not find_batch_norms(model.module):
+    if not find_batch_norms(model.module) or not context.samples(Split.TRAIN):
         return weights
     model.load(weights)
     # skip a shorter last batch, which would get the same weight

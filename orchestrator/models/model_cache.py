@@ -1,0 +1,76 @@
+"""The user's folder of downloaded and converted models."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from hashlib import sha256
+from itertools import islice
+from pathlib import Path
+from tempfile import NamedTemporaryFile, gettempdir
+
+import torch
+from safetensors.torch import save_file
+
+from ripieno.orchestrator.storage.file_store import Storage
+from ripieno.trainers.merging.errors import SourceInvalid
+from ripieno.trainers.merging.io.checkpoint_layouts import find_weights
+from ripieno.trainers.weights.wrapper_prefixes import strip_wrappers
+
+PIECE_BYTES = 16 << 20
+MAX_FILES = 10_000
+
+
+def open_cache() -> Path:
+    """Return the folder, creating it if needed. Raises PermissionError if it is another user's."""
+    folder = Path(gettempdir()) / f"ripieno-fetched-{os.getuid()}"
+    folder.mkdir(mode=0o700, exist_ok=True)
+    if folder.stat().st_uid != os.getuid():
+        raise PermissionError(f"{folder} belongs to another user")
+    return folder
+
+
+def extract_weights(name: str, checkpoint: Path, pattern: str | None) -> Path:
+    """Return a path from which `open_source` reads the result of `find_weights`. Raises SourceInvalid or OSError."""
+    checkpoint = checkpoint.resolve()
+    contents = sorted(islice(checkpoint.rglob("*"), MAX_FILES + 1))
+    if len(contents) > MAX_FILES:
+        raise SourceInvalid(name, f"{checkpoint} has more than {MAX_FILES:,} files; name the checkpoint inside it")
+    files = [path for path in (checkpoint, *contents) if path.is_file()]
+    versions = [(str(file), file.stat().st_size, file.stat().st_ctime_ns) for file in files]
+    cached = open_cache() / f"{_hash_values([pattern, *versions])}.safetensors"
+    if cached.exists():
+        return cached
+    weights = find_weights(name, checkpoint, pattern)
+    if weights.tensors is None:
+        return weights.path
+    tensors = {
+        plain: weights.tensors[stored].detach().clone(memory_format=torch.contiguous_format)  # tied ones are separated
+        for stored, plain in strip_wrappers(weights.tensors).items()
+    }
+    part = cached.with_suffix(f".{os.getpid()}")
+    try:
+        save_file(tensors, part)
+        part.replace(cached)
+    finally:
+        part.unlink(missing_ok=True)
+    return cached
+
+
+def download_folder(uri: str, version: int) -> Path:
+    """Return a copy of a folder in an object store. A new `version` downloads it again."""
+    storage = Storage(uri)
+    folder = open_cache() / _hash_values([uri, version])
+    for name in storage.list_sizes():
+        file = folder / name
+        if file.exists():
+            continue
+        file.parent.mkdir(parents=True, exist_ok=True)
+        with NamedTemporaryFile(dir=folder.parent, delete=False) as part:
+            part.writelines(storage.read_pieces(name, PIECE_BYTES))
+        Path(part.name).replace(file)
+    return folder
+
+
+def _hash_values(values: Iterable[object]) -> str:
+    return sha256(repr([*values]).encode()).hexdigest()

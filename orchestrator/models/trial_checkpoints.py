@@ -1,0 +1,184 @@
+"""The best trials of a search over a function, Tune trainable or command, with their checkpoints."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.models.model_cache import download_folder
+from ripieno.orchestrator.search_objectives.tune_session import format_trial_id
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.search_section import Search
+from ripieno.orchestrator.spec.stored_spec_loading import read_stored
+from ripieno.orchestrator.storage.run_folder import RunFolder, locate_command_checkpoints
+from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run
+from ripieno.orchestrator.storage.tune_trial_index import INDEX_FILE, TrialIndex
+from ripieno.orchestrator.storage.uris import is_object_store, join_uri
+
+
+class TrialCheckpoint(NamedTuple):
+    """A trial.
+
+    Attributes:
+        name: RUN/RANK-trial-NUMBER, like the models of a task's search.
+        folder: Its last checkpoint, or its own folder if it saved none.
+        config: Its configuration, with labels in place of Python objects.
+        trial_id: Its ID, if the search is a Tune experiment.
+    """
+
+    name: str
+    folder: Path
+    config: Mapping[str, Any]
+    trial_id: str = ""
+
+
+def find_search(state: Path, name: str) -> RunFolder:
+    """Find a search by its name or folder, its Tune experiment's folder, or the submitted script that started it.
+
+    Raises:
+        BadInput: There is no such search, or the script started several.
+    """
+    if "/" in name:
+        folder = Path(name).expanduser().resolve()
+        return RunFolder(folder if RunFolder(folder).spec.is_file() else find_run(folder, LAST, "search"))
+    try:
+        files = RunFolder(find_run(state, name, "search"))
+    except NoSuchRun:
+        links = (RunFolder(script).script_runs / name for script in state.glob("*"))
+        if link := next(filter(os.path.isfile, links), None):
+            return _follow_link(link)
+        raise
+    return _find_script_search(files) or files
+
+
+def _find_script_search(script: RunFolder) -> RunFolder | None:
+    searches = []
+    missing = None
+    for link in sorted(script.script_runs.glob("[!.]*")):
+        try:
+            started = _follow_link(link)
+        except BadInput as error:  # a run that failed validation has no folder either
+            missing = error
+            continue
+        if read_stored(started.spec).search:
+            searches.append(started)
+    if missing and not searches:
+        raise missing
+    if len(searches) > 1:
+        names = ", ".join(search.run for search in searches)
+        raise BadInput(f"the script {script.run} started several searches; name one of them: {names}")
+    return searches[0] if searches else None
+
+
+def _follow_link(link: Path) -> RunFolder:
+    files = RunFolder(Path(link.read_text(encoding="utf-8")))
+    if not files.spec.is_file():
+        raise BadInput(f"the run {link.name} was in {files.path}, which this host lacks; use a shared folder for it")
+    return files
+
+
+def list_best_trials(files: RunFolder, top: int | None) -> list[TrialCheckpoint]:
+    """Return the `top` trials, best first. The default is `search.keep`, or all if the search has no metric.
+
+    Raises:
+        BadInput: The search has not finished, or cannot tell that many best trials.
+    """
+    spec = read_stored(files.spec)
+    assert spec.search is not None
+    is_tune = spec.search.advisor == "tune"
+    listing = files.path / INDEX_FILE if is_tune else files.results / "trials.arrow"
+    if not listing.is_file():
+        raise BadInput(f"the search {files.run} has not finished; wait for it, or resume it")
+    trials = _read_index(files, listing, spec.search, top) if is_tune else _read_table(files, listing, spec, top)
+    if not trials:
+        raise BadInput(f"no trial of the search {files.run} has a result; see `ripieno show {files.run}`")
+    return trials
+
+
+def _read_index(files: RunFolder, file: Path, search: Search, top: int | None) -> list[TrialCheckpoint]:
+    """Rank Tune trials by their last results, as `get_best_result` does."""
+    index = msgspec.convert(json.loads(file.read_bytes()), TrialIndex)
+    trials = index.trials
+    if index.has_metric:
+        trials = [trial for trial in trials if trial.value is not None]
+        trials.sort(key=lambda trial: trial.value or 0.0, reverse=search.direction == "max")
+        trials = trials[: top or search.keep]
+    elif top is not None and top < len(trials):
+        raise _refuse_unranked(files, top)
+    found = []
+    for rank, trial in enumerate(trials, start=1):
+        label = f"earlier-{trial.trial_id}" if trial.number is None else f"trial-{trial.number}"
+        folder = files.state / trial.checkpoint
+        if not folder.is_dir() and trial.number is not None:
+            folder = files.locate_trial_checkpoint(trial.number)
+        found.append(TrialCheckpoint(f"{files.run}/{rank}-{label}", folder, trial.config, trial.trial_id))
+    return found
+
+
+def _read_table(files: RunFolder, file: Path, spec: Spec, top: int | None) -> list[TrialCheckpoint]:
+    import pyarrow as pa
+
+    assert spec.search is not None
+    with pa.OSFile(str(file)) as stream:
+        rows = pa.ipc.open_file(stream).read_all().to_pylist()
+    usable = [row for row in rows if row["value"] is not None and row.get("feasible", True)]
+    kept = sorted((row for row in rows if row["rank"]), key=lambda row: row["rank"])
+    if not spec.search.has_metric or (spec.search.metric == "training_iteration" and kept and _is_from_tune(kept[0])):
+        kept = [row for row in rows if row["status"] == "done"]
+        if top is not None and top < len(kept):
+            raise _refuse_unranked(files, top)
+    elif top is not None and spec.search.keep < min(top, len(usable)):
+        raise BadInput(
+            f"the search {files.run} kept its best {len(kept)} trials, not {top}; ask for fewer, or search with a "
+            "larger search.keep"
+        )
+    return [
+        TrialCheckpoint(
+            f"{files.run}/{rank}-trial-{row['trial']}",
+            _locate_checkpoint(files, spec, row["trial"], file.stat().st_mtime_ns),
+            _read_config(files, row),
+            format_trial_id(row["trial"]),
+        )
+        for rank, row in enumerate(kept[:top], start=1)
+    ]
+
+
+def _is_from_tune(row: Mapping[str, Any]) -> bool:
+    """Return whether a row is a Tune trial of release 0.3.0, which wrote no index."""
+    return "tune_result" in json.loads(row.get("user_attrs") or "{}")
+
+
+def _read_config(files: RunFolder, row: Mapping[str, Any]) -> Any:
+    """Return a trial's configuration. A Tune trial's row lacks the constants, which its results have."""
+    if _is_from_tune(row):
+        results = files.locate_trial_checkpoint(row["trial"]).with_name("result.json")
+        with suppress(OSError, ValueError, LookupError):
+            return json.loads(results.read_bytes().splitlines()[-1])["config"]
+    return json.loads(row["params"])
+
+
+def _refuse_unranked(files: RunFolder, top: int) -> BadInput:
+    return BadInput(
+        f"the search {files.run} has no metric that tells its best {top} trials; merge all of them by leaving out top, "
+        "or give the search a metric and a mode"
+    )
+
+
+def _locate_checkpoint(files: RunFolder, spec: Spec, trial: int, version: int) -> Path:
+    """Return a trial's reported checkpoint, or else a command's `{checkpoint_dir}`, or else the trial's folder."""
+    reported = files.locate_trial_checkpoint(trial)
+    if reported.is_dir():
+        return reported
+    if spec.search is not None and spec.search.command:
+        uri = join_uri(locate_command_checkpoints(spec.storage, files), f"trial-{trial}")
+        folder = download_folder(uri, version) if is_object_store(uri) else Path(uri.removeprefix("file://"))
+        if any(folder.glob("[!.]*")):
+            return folder
+    return reported.parent

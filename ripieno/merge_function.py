@@ -1,0 +1,102 @@
+"""`ripieno.merge`: an ensemble or soup of a search's models in one call."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from ripieno.run_functions import STATE, run
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+    from ripieno.orchestrator.storage.run_folder import RunFolder
+    from ripieno.orchestrator.summary.run_outcome_types import Outcome
+
+
+def merge(
+    sources: Any,
+    model: Callable[..., nn.Module],
+    validation: Any,
+    *,
+    top: int | None = None,
+    test: Any = None,
+    train: Any = None,
+    loss: Callable[[Any, Any], Tensor] | None = None,
+    metrics: Mapping[str, Callable[[Any, Any], Any]] | None = None,
+    ray_address: str | None = None,
+    **options: Any,
+) -> Outcome:
+    """Merge trained models in a `merge` run, without a Task class. The functions and the data are pickled for it.
+
+    Args:
+        sources: The result of `Tuner.fit`, `tune.run` or `ripieno.search`, one Tune trial's result, or an entry of
+            `merge.sources`; or a list of those.
+        model: A class or function that builds a model. It gets the entries of a trial's configuration that it has
+            parameters for. A parameter named `config` gets the whole configuration.
+        validation: A `Dataset` or `DataLoader` of (inputs, target), or a tuple of tensors. It decides the result.
+        top: The number of best trials to take from each search. Default: its `search.keep`, which is 8.
+        test: Data on which the result and its plain alternatives are reported.
+        train: Data for a soup's BatchNorm statistics, and for methods such as `fisher`.
+        loss: A function of a batch's outputs and targets. Default: cross entropy, or for float targets the mean
+            squared error.
+        metrics: More such functions by name. Each returns its mean over the batch.
+        ray_address: As for `ripieno.run`.
+        **options: Other keys of the `merge` section, such as `registered_as`, `weights_in`, `workers` (default: 1) and
+            `method` (default: an ensemble with `weights: auto`), and top-level keys of a spec. `tracking.uri` defaults
+            to that of the first search.
+
+    Returns:
+        The run's outcome. `ripieno.load(outcome.run)` returns its model.
+
+    Raises:
+        BadInput: A source or a dataset is unusable. Nothing was started.
+        SpecInvalid: An option is invalid, or a checkpoint does not fit its model. Nothing was started.
+        RunFailed: The run ended without a model, or could not register it.
+    """
+    from torch import nn
+
+    from ripieno.orchestrator.errors import BadInput, RunFailed
+    from ripieno.orchestrator.running.script_merge_sources import ScriptSources
+    from ripieno.orchestrator.running.script_task import find_collate, store_task
+    from ripieno.orchestrator.spec import Spec
+    from ripieno.orchestrator.storage.uris import require_path
+    from ripieno.trainers.tasks.factory_task import TaskFunctions
+
+    if isinstance(model, nn.Module) or not callable(model):
+        raise BadInput(f"model is an instance of {type(model).__name__}. Pass a class or function that builds a model.")
+    if top is not None and (type(top) is not int or top < 1):
+        raise BadInput(f"top is {top!r}, but must be a positive integer.")
+    shared = {key: options.pop(key) for key in Spec.model_fields if key in options and key not in ("task", "merge")}
+    state = require_path("state", shared.get("state", STATE))
+    found = ScriptSources(model, state, options.get("weights_in"))
+    for source in sources if isinstance(sources, list | tuple) else [sources]:
+        found.add(source, top)
+    if top is not None and not found.searches:
+        raise BadInput(f"top is {top}, but no source is a search. Remove top, and list only the models to merge.")
+    if found.searches and isinstance(tracking := shared.get("tracking", {}), Mapping):
+        shared["tracking"] = {**_inherit_tracking(found.searches[0]), **tracking}
+    if batch_size := getattr(validation, "batch_size", None):
+        shared.setdefault("evaluation_batch_size", batch_size)
+    optional = {"test": test, "train": train}
+    data = {"validation": validation} | {split: given for split, given in optional.items() if given is not None}
+    functions = TaskFunctions(model, found.originals, find_collate(data), loss, dict(metrics or {}))
+    section = {"workers": 1, "method": {"ensemble": {"weights": "auto"}}, **options, "sources": found.entries}
+    if found.entries and all(isinstance(entry, Mapping) and "model" in entry for entry in found.entries):
+        section["model"] = found.entries[0]["model"]  # for a dry run on a node that cannot read the sources
+    with store_task(state, functions, data) as task:
+        outcome = run({**shared, "state": str(state), "task": task, "merge": section}, ray_address=ray_address)
+    if outcome.outcome != "done":
+        raise RunFailed(f"the merge {outcome.run} is {outcome.outcome}: {outcome.reason}")
+    return outcome
+
+
+def _inherit_tracking(search: RunFolder) -> dict[str, Any]:
+    """Return the setting that logs a merge to its search's MLflow, in which the two can be linked."""
+    from ripieno.orchestrator.spec.stored_spec_loading import read_stored
+
+    spec = read_stored(search.spec)
+    if not spec.tracking.enabled or os.environ.get("MLFLOW_TRACKING_URI"):
+        return {}
+    return {"uri": spec.tracking_uri(search.state)}

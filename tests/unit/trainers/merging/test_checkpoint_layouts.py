@@ -1,0 +1,102 @@
+"""Finding the weights in checkpoints that other code has saved."""
+
+import pickle
+from argparse import Namespace
+from collections import defaultdict
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import save_file
+from torch import nn
+
+from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models
+from ripieno.trainers.weights.wrapper_prefixes import match_wrapped_names
+
+STATE = {"a.weight": torch.arange(12.0).view(3, 4)[1:].T, "b": torch.ones(2).bfloat16(), "count": torch.tensor(3)}
+OTHER = {name: tensor + 1 for name, tensor in STATE.items()}
+OPTIMIZER = {"state": {0: {"momentum_buffer": torch.ones(3)}}, "param_groups": [{"lr": 0.1}]}
+EXTRAS = {"args": Namespace(out=Path("x")), "loss": np.float32(1), "mean": np.ones(2), "log": defaultdict(list, a=[1])}
+
+
+def dump(value, file):
+    file.write_bytes(pickle.dumps(value))
+
+
+def add_prefix(prefix, state=STATE):
+    return {prefix + name: tensor for name, tensor in state.items()}
+
+
+def assert_reads(path, expected=STATE, weights_in=None):
+    source = find_models(str(path), path, weights_in=weights_in)[0].open()
+    torch.testing.assert_close({name: source.tensor(name) for name in source.headers}, expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("save", [torch.save, dump])
+@pytest.mark.parametrize(
+    "content",
+    [
+        STATE,
+        (STATE, OPTIMIZER),
+        {"epoch": 1, "net_state_dict": STATE, "optimizer_state_dict": OPTIMIZER},
+        {"model": STATE, "rng": {"cpu": torch.get_rng_state()}, **EXTRAS},
+        {"state_dict": STATE, "optimizer_states": [OPTIMIZER], "callbacks": {"best": {"a.ckpt": torch.tensor(0.1)}}},
+        add_prefix("module._orig_mod."),
+    ],
+)
+def test_the_only_state_dict_is_found(tmp_path, save, content):
+    save(content, tmp_path / "checkpoint")
+    save(OPTIMIZER, tmp_path / "optimizer.pt")
+    (tmp_path / "notes.txt").write_text("text")
+    assert_reads(tmp_path)
+
+
+def test_the_format_of_old_torch_versions_is_read(tmp_path):
+    torch.save(STATE, tmp_path / "old.pt", _use_new_zipfile_serialization=False)
+    assert_reads(tmp_path / "old.pt")
+
+
+def test_several_state_dicts_are_listed_and_chosen_by_name(tmp_path):
+    torch.save({"model": STATE, "ema": OTHER}, tmp_path / "last.pt")
+    torch.save({"state_dict": add_prefix("student.") | add_prefix("teacher.", OTHER)}, tmp_path / "both.ckpt")
+    save_file({"b": OTHER["b"]}, tmp_path / "best.safetensors")
+    for pattern in (None, "last.pt", "typo"):
+        with pytest.raises(SourceMissing, match=r"weights_in.*last\.pt:model, last\.pt:ema"):
+            assert_reads(tmp_path, weights_in=pattern)
+    assert_reads(tmp_path, OTHER, "ema")
+    assert_reads(tmp_path, STATE, "last.pt:model")
+    assert_reads(tmp_path, OTHER, "state_dict.teacher")
+    assert_reads(tmp_path, {"b": OTHER["b"]}, "best.*")
+    assert_reads(tmp_path / "last.pt", STATE)
+    assert_reads(tmp_path / "last.pt", OTHER, "ema")
+
+
+def test_a_damaged_file_is_not_passed_over(tmp_path):
+    torch.save(STATE, tmp_path / "first.pt")
+    assert_reads(tmp_path)
+    (tmp_path / "last.pt").write_bytes((tmp_path / "first.pt").read_bytes()[:100])
+    for pattern in (None, "last.pt"):
+        with pytest.raises(SourceMissing, match=r"last\.pt"):
+            assert_reads(tmp_path, weights_in=pattern)
+
+
+@pytest.mark.parametrize("save", [torch.save, dump])
+def test_no_code_of_a_checkpoint_runs(tmp_path, save):
+    class Marker:
+        def __reduce__(self):
+            return Path.touch, (tmp_path / "marker",)
+
+    save({"net": STATE, "marker": Marker()}, tmp_path / "checkpoint.pt")
+    assert_reads(tmp_path)
+    assert not (tmp_path / "marker").exists()
+    save(nn.Linear(2, 2), tmp_path / "checkpoint.pt")
+    with pytest.raises(SourceMissing, match="state_dict"):
+        assert_reads(tmp_path)
+
+
+def test_names_match_only_if_one_model_wraps_the_other():
+    assert match_wrapped_names(["net.a", "net.b"], ["a", "b"]) == {"a": "net.a", "b": "net.b"}
+    assert match_wrapped_names(["module.a"], ["net._orig_mod.a"]) == {"net._orig_mod.a": "module.a"}
+    assert not match_wrapped_names(["net.a", "ema.a"], ["a"])
+    assert not match_wrapped_names(["encoder.a"], ["decoder.a"])

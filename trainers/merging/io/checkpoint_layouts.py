@@ -1,0 +1,136 @@
+"""The search for a model's weights in a checkpoint of any layout."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterator, Mapping
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from ripieno.trainers.merging.errors import SourceInvalid
+from ripieno.trainers.merging.io.checkpoint_reader import CONFIG_FILE, INDEX, PICKLED, SINGLE
+from ripieno.trainers.merging.io.safe_unpickling import load_tensors_only
+from ripieno.trainers.merging.io.torch_checkpoint_reader import ZIP_MAGIC
+
+MAX_DEPTH = 4
+MAX_LISTED = 8
+TORCH_SUFFIXES = (".pt", ".pth", ".ckpt")
+"""Suffixes of the files that are reported, instead of skipped, if they cannot be read."""
+
+
+class StoredWeights(NamedTuple):
+    """A state dict in a checkpoint.
+
+    Attributes:
+        file: `path` relative to the checkpoint.
+        key: The keys and indices that lead to it in a pickle, joined by dots.
+        tensors: None if `open_source` reads `path` as it is.
+        problem: The reason why the file cannot be read, or "".
+    """
+
+    path: Path
+    file: str
+    key: str = ""
+    tensors: Mapping[str, Tensor] | None = None
+    problem: str = ""
+
+    @property
+    def label(self) -> str:
+        return f"{self.file}:{self.key}" if self.key else self.file
+
+    def matches(self, pattern: str) -> bool:
+        return any(text == pattern or fnmatchcase(text, pattern) for text in (self.label, self.file, self.key))
+
+
+def find_weights(name: str, checkpoint: Path, pattern: str | None = None) -> StoredWeights:
+    """Return the only state dict in a file or folder, or the only one that matches `merge.weights_in`.
+
+    Raises:
+        SourceInvalid: There are none or several.
+    """
+    found = list_weights(checkpoint)
+    if not found:
+        raise SourceInvalid(
+            name,
+            f"{checkpoint} has no state dict; save model.state_dict() there, or report it as the trial's checkpoint. "
+            "A pickled module is not loaded, because that would run code from the file",
+        )
+    chosen = found
+    if pattern is not None:
+        submodules = (part for weights in found for part in _split_submodules(weights))
+        chosen = [weights for weights in found if weights.matches(pattern)]
+        chosen = chosen or [part for part in submodules if part.matches(pattern)]
+    if len(chosen) != 1:
+        labels = [weights.label for weights in chosen or found]
+        listed = ", ".join(labels[:MAX_LISTED]) + (", …" if len(labels) > MAX_LISTED else "")
+        problem = "has several state dicts" if chosen else f"has no state dict that matches {pattern!r}"
+        raise SourceInvalid(name, f"{checkpoint} {problem}; set merge.weights_in to one of: {listed}")
+    if chosen[0].problem:
+        raise SourceInvalid(name, f"{chosen[0].path} {chosen[0].problem}")
+    return chosen[0]
+
+
+def list_weights(checkpoint: Path) -> list[StoredWeights]:
+    """List the state dicts in a file, or in a folder and its subfolders. Cost: loads every pickle."""
+    return [*_walk_files(checkpoint, checkpoint if checkpoint.is_dir() else checkpoint.parent, MAX_DEPTH)]
+
+
+def is_pickle(path: Path) -> bool:
+    """Return whether a path is a file that starts like those of `torch.save` and `pickle.dump`."""
+    if not path.is_file() or path.suffix == ".safetensors":
+        return False
+    with path.open("rb") as stream:
+        return stream.read(len(ZIP_MAGIC)).startswith((ZIP_MAGIC, pickle.PROTO))
+
+
+def _walk_files(path: Path, root: Path, depth: int) -> Iterator[StoredWeights]:
+    whole = StoredWeights(path, str(path.relative_to(root)))
+    if path.suffix == ".safetensors" or is_pretrained(path):
+        yield whole
+    elif path.is_dir():
+        for child in sorted(path.iterdir()) if depth else ():
+            yield from _walk_files(child, root, depth - 1)
+    elif path.is_file() and (path.suffix in TORCH_SUFFIXES or is_pickle(path)):
+        try:
+            loaded = load_tensors_only(path)
+        except Exception as error:  # torch and pickle raise many kinds
+            if path.suffix in TORCH_SUFFIXES:
+                cause = f"is damaged, or cannot be read without running its code ({type(error).__name__})"
+                yield whole._replace(problem=f"{cause}; save model.state_dict() with torch.save")
+            return
+        for keys, tensors in _walk_values(loaded, ()):
+            yield whole._replace(key=".".join(keys), tensors=tensors)
+
+
+def is_pretrained(folder: Path) -> bool:
+    """Return whether a folder is one model, as `save_pretrained` writes it."""
+    has_index = any((folder / name).is_file() for name in (INDEX, f"{PICKLED}.index.json"))
+    has_weights = any((folder / name).is_file() for name in (SINGLE, PICKLED))
+    return has_index or (has_weights and (folder / CONFIG_FILE).is_file())
+
+
+def _walk_values(value: Any, keys: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Mapping[str, Tensor]]]:
+    if isinstance(value, list | tuple):
+        value = dict(enumerate(value))
+    if not isinstance(value, dict) or "param_groups" in value:  # the latter is an optimizer's state
+        return
+    if all(isinstance(name, str) and isinstance(item, Tensor) for name, item in value.items()):
+        if any(tensor.is_floating_point() and tensor.dim() for tensor in value.values()):  # not scores or RNG states
+            yield keys, value
+    elif len(keys) < MAX_DEPTH:
+        for key, item in value.items():
+            yield from _walk_values(item, (*keys, str(key)))
+
+
+def _split_submodules(weights: StoredWeights) -> Iterator[StoredWeights]:
+    """Yield the state dict of each direct submodule, such as the networks in a LightningModule."""
+    parts: dict[str, dict[str, Tensor]] = {}
+    for name, tensor in (weights.tensors or {}).items():
+        submodule, _, rest = name.partition(".")
+        if rest:
+            parts.setdefault(submodule, {})[rest] = tensor
+    for submodule, tensors in parts.items():
+        yield weights._replace(key=f"{weights.key}.{submodule}".removeprefix("."), tensors=tensors)
