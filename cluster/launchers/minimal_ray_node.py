@@ -13,7 +13,7 @@ from typing import Any
 from unittest.mock import patch
 
 import ray
-from ray._private import node, services, utils
+from ray._private import node, ray_constants, services, utils
 from ray._private.grpc_utils import init_grpc_channel
 from ray.core.generated import common_pb2, node_manager_pb2, node_manager_pb2_grpc
 
@@ -79,6 +79,7 @@ def prestart_actors(count: int) -> None:
         job_id=bytes.fromhex(driver.get_job_id()),
         keep_alive_duration_secs=IDLE_WORKER_S,
     )
-    with init_grpc_channel(f"{node.node_ip_address}:{node.node_manager_port}") as channel:
+    address = f"{node.node_ip_address}:{node.node_manager_port}"
+    with init_grpc_channel(address, ray_constants.GLOBAL_GRPC_OPTIONS) as channel:
         node_manager_pb2_grpc.NodeManagerServiceStub(channel).PrestartWorkers(request, timeout=REQUEST_TIMEOUT_S)
     ray.put(None)  # the first put imports the serializers

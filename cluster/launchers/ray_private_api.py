@@ -70,7 +70,7 @@ def open_head_channel(address: str) -> Iterator[grpc.Channel]:
     if address == "auto":
         address = _find_local_address()
     require_listener(address)
-    with init_grpc_channel(address) as channel:
+    with init_grpc_channel(address, ray_constants.GLOBAL_GRPC_OPTIONS) as channel:
         try:
             yield channel
         except AuthenticationError as error:

@@ -186,7 +186,7 @@ def _submit_locally(
         print("interrupted; the same command continues the runs" if names else "interrupted", file=sys.stderr)
         return INTERRUPTED
     print("\nthe same command continues the unfinished runs")
-    if len(runs) > 1 and any(run.status == "failed" and run.outcome is None for run in runs):
+    if len(runs) > 1 and any(run.status == "failed" and not (state / run.run).exists() for run in runs):
         print(f"to keep the other runs after correcting a rejected spec, add --name {controller.name}")
     return get_exit_code(runs)
 

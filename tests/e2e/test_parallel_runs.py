@@ -19,6 +19,7 @@ from ripieno import Client
 from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.subprocess_supervision import SupervisedCommand
 from ripieno.orchestrator.controller.run_queue import Queue
+from tests.support.ports import free_port
 from tests.support.ray_head import ROOT, ray_head, submit
 from tests.support.remote_worker import wait_until
 
@@ -133,7 +134,9 @@ def test_the_same_specs_run_as_a_ray_job(tmp_path):
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGKILL, marks=pytest.mark.soak)])
-def test_the_same_command_continues_after_a_signal(project, number):
+def test_the_same_command_continues_after_a_signal(project, number, monkeypatch):
+    monkeypatch.setenv("grpc_proxy", f"http://127.0.0.1:{free_port()}")  # no local connection may use a proxy
+    monkeypatch.setenv("no_grpc_proxy", "")
     Path("hold").touch()
     with start(LOCAL) as process:
         wait_until(lambda: Path("log").exists() or process.poll() is not None, PATIENCE_S)
