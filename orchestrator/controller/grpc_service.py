@@ -105,8 +105,11 @@ def serve_rpcs(queue: Queue, heartbeats: Heartbeats, settings: ServiceSettings, 
     credentials = grpc.ssl_server_credentials([(issued.key_pem, issued.certificate_pem)])
     try:
         port = server.add_secure_port(settings.address, credentials)
-    except RuntimeError as error:
-        raise OSError(f"cannot listen at {settings.address}: {error}") from None
+    except RuntimeError:
+        raise OSError(
+            f"cannot listen at {settings.address}: the port is in use or not permitted, or the host is not this "
+            "machine. Choose another address with --listen"
+        ) from None
     server.start()
     try:
         host = settings.address.rpartition(":")[0]
