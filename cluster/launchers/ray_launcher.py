@@ -47,7 +47,7 @@ from ripieno.cluster.launchers.ray_reservations_and_actors import (
     Unreserved,
 )
 from ripieno.cluster.launchers.usage_sampling import UsageSampler
-from ripieno.cluster.runtime_environment import RunEnvironment
+from ripieno.cluster.runtime_environment import ENGINE_VARIABLE, PRIVATE_RAY_ENV, RunEnvironment
 
 READY_S = 60.0
 """Default timeout for the resources of all required members to become free."""
@@ -283,7 +283,7 @@ class RayLauncher:
         if hides_unreserved_gpus() and not member.needs.gpu and not member.borrows:
             member = replace(member, environment={**member.environment, **NO_GPUS})
             self._unreported.add(id_)
-        shared = self._address is None and can_share_actor(allocation)
+        shared = (self._address is None or _uses_local_controller()) and can_share_actor(allocation)
         actors = (
             [self._get_shared_actor()]
             if shared
@@ -619,6 +619,11 @@ class RayLauncher:
         self._release_reservation(allocation)
         if reservation is not None:
             allocation.reservation, allocation.bundle = reservation, 0
+
+
+def _uses_local_controller() -> bool:
+    """Return whether this is an engine on a controller's private Ray instance, with that controller's environment."""
+    return ENGINE_VARIABLE in os.environ and PRIVATE_RAY_ENV in os.environ and not RunEnvironment.get_active().key
 
 
 def can_share_actor(allocation: Allocation) -> bool:
