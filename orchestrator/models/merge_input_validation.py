@@ -224,7 +224,7 @@ def _find_source(spec: Spec, keys: Keys, declared: str | SourceFile, problems: l
     state = Path(spec.state).resolve()
     try:
         uris = spec.tracking_uri(state), spec.tracking.registry_uri
-        models = find_models(source, state, *uris, weights_in=_get_section(spec).weights_in)
+        models = find_models(source, state, *uris, for_merge=True, weights_in=_get_section(spec).weights_in)
     except SourceMissing as error:
         problems.append(reject(keys, f"{str(error).rstrip('.')}."))
         return ()

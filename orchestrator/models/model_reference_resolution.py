@@ -91,6 +91,7 @@ def find_models(
     registry_uri: str | None = None,
     *,
     with_base: bool = True,
+    for_merge: bool = False,
     weights_in: str | None = None,
 ) -> Sequence[FoundModel]:
     """Resolve a reference to one model, or to a search's best kept models.
@@ -100,6 +101,7 @@ def find_models(
         tracking_uri: The MLflow tracking URI.
         registry_uri: The model registry's URI. By default MLflow's rules choose it.
         with_base: False returns a run's adapter file as it is, instead of a copy that includes its base model.
+        for_merge: The caller applies `FoundModel.config` and offers `weights_in`. Others are refused such trials.
         weights_in: See `merge.weights_in`.
     Raises:
         SourceMissing: The reference is invalid, or its model does not exist yet.
@@ -120,7 +122,7 @@ def find_models(
         _require_unmodified(source, files, files.model)
         return [_read_metadata(source, files.model, files.run, with_base)]
     if kind == "search":
-        return _find_trial_models(source, state, rest, weights_in)
+        return _find_trial_models(source, state, rest, weights_in, for_merge=for_merge)
     if kind == "start":
         return find_models(
             _read_start(source, _find_run_folder(source, state, rest)), state, tracking_uri, registry_uri
@@ -202,7 +204,9 @@ def _read_start(source: str, files: RunFolder) -> str:
     return start
 
 
-def _find_trial_models(source: str, state: Path, rest: str, weights_in: str | None) -> Sequence[FoundModel]:
+def _find_trial_models(
+    source: str, state: Path, rest: str, weights_in: str | None, *, for_merge: bool
+) -> Sequence[FoundModel]:
     match = SEARCH_REFERENCE.fullmatch(rest)
     if match is None:
         raise SourceMissing(source, "is not of the form search:RUN/top:N, with N >= 1")
@@ -217,6 +221,13 @@ def _find_trial_models(source: str, state: Path, rest: str, weights_in: str | No
             trials = list_best_trials(files, top)
         except (BadInput, OSError) as error:
             raise SourceMissing(source, f"cannot be used: {error}") from error
+        if not for_merge:
+            raise SourceMissing(
+                source,
+                "is a search over a function, Tune trainable or command, whose trials only a merge can build. Name "
+                f"the checkpoint {trials[0].folder} instead, and set the key `model` to the model's arguments in that "
+                f"trial's configuration: {dict(trials[0].config)}",
+            )
         return [
             extract_checkpoint(trial.name, trial.folder, weights_in)._replace(run=run, config=trial.config)
             for trial in trials

@@ -147,6 +147,10 @@ def test_a_commands_trials_are_merged(tmp_path, target):
     command = ["sh", "-c", f"sh train.sh {{width}} {target}"]
     ripieno.search(command, {"width": {"choice": [5, 2, 7]}}, metric="loss", method="grid", **UNTRACKED)
     assert_is_mean(merge_by_spec("search:last/top:2"), [2, 5])
+    for verb, options in {"predict": {}, "train": {}, "compress": {"method": "rtn"}}.items():
+        section = {"start": "search:last", "model": {"width": 2, "classes": 3}, **options}
+        with pytest.raises(SpecInvalid, match=rf"{verb}\.start.*'width': 2"):
+            check({"task": f"{__name__}:Points", verb: section, **UNTRACKED})
 
 
 @pytest.mark.soak
