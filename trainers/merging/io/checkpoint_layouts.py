@@ -6,17 +6,19 @@ import pickle
 from collections.abc import Iterator, Mapping
 from fnmatch import fnmatchcase
 from pathlib import Path
+from textwrap import shorten
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from ripieno.trainers.merging.errors import SourceInvalid
 from ripieno.trainers.merging.io.checkpoint_reader import CONFIG_FILE, INDEX, PICKLED, SINGLE
-from ripieno.trainers.merging.io.safe_unpickling import load_tensors_only
-from ripieno.trainers.merging.io.torch_checkpoint_reader import ZIP_MAGIC
+from ripieno.trainers.merging.io.safe_unpickling import Placeholder, load_tensors_only
+from ripieno.trainers.merging.io.torch_checkpoint_reader import STATE_DICT_KEYS, ZIP_MAGIC
 
 MAX_DEPTH = 4
 MAX_LISTED = 8
+MAX_ERROR_CHARS = 160
 TORCH_SUFFIXES = (".pt", ".pth", ".ckpt")
 """Suffixes of the files that are reported, instead of skipped, if they cannot be read."""
 
@@ -28,7 +30,7 @@ class StoredWeights(NamedTuple):
         file: `path` relative to the checkpoint.
         key: The keys and indices that lead to it in a pickle, joined by dots.
         tensors: None if `open_source` reads `path` as it is.
-        problem: The reason why the file cannot be read, or "".
+        problem: The reason why it cannot be read, or "".
     """
 
     path: Path
@@ -55,21 +57,23 @@ def find_weights(name: str, checkpoint: Path, pattern: str | None = None) -> Sto
     if not found:
         raise SourceInvalid(
             name,
-            f"{checkpoint} has no state dict; save model.state_dict() there, or report it as the trial's checkpoint. "
-            "A pickled module is not loaded, because that would run code from the file",
+            f"{checkpoint} has no state dict; save model.state_dict() there, or report it as the trial's checkpoint",
         )
     chosen = found
     if pattern is not None:
         submodules = (part for weights in found for part in _split_submodules(weights))
-        chosen = [weights for weights in found if weights.matches(pattern)]
+        chosen = [weights for weights in found if weights.label == pattern]
+        chosen = chosen or [weights for weights in found if weights.matches(pattern)]
         chosen = chosen or [part for part in submodules if part.matches(pattern)]
     if len(chosen) != 1:
-        labels = [weights.label for weights in chosen or found]
+        labels = [weights.label + (" (unreadable)" if weights.problem else "") for weights in chosen or found]
         listed = ", ".join(labels[:MAX_LISTED]) + (", …" if len(labels) > MAX_LISTED else "")
         problem = "has several state dicts" if chosen else f"has no state dict that matches {pattern!r}"
         raise SourceInvalid(name, f"{checkpoint} {problem}; set merge.weights_in to one of: {listed}")
     if chosen[0].problem:
-        raise SourceInvalid(name, f"{chosen[0].path} {chosen[0].problem}")
+        raise SourceInvalid(
+            name, f"{chosen[0].label} in {checkpoint if checkpoint.is_dir() else checkpoint.parent} {chosen[0].problem}"
+        )
     return chosen[0]
 
 
@@ -97,12 +101,11 @@ def _walk_files(path: Path, root: Path, depth: int) -> Iterator[StoredWeights]:
         try:
             loaded = load_tensors_only(path)
         except Exception as error:  # torch and pickle raise many kinds
-            if path.suffix in TORCH_SUFFIXES:
-                cause = f"is damaged, or cannot be read without running its code ({type(error).__name__})"
-                yield whole._replace(problem=f"{cause}; save model.state_dict() with torch.save")
+            if path.suffix in (*TORCH_SUFFIXES, ".bin", ".tar"):
+                detail = shorten(f"{type(error).__name__}: {error}", MAX_ERROR_CHARS)
+                yield whole._replace(problem=f"cannot be read ({detail}); save model.state_dict() with torch.save")
             return
-        for keys, tensors in _walk_values(loaded, ()):
-            yield whole._replace(key=".".join(keys), tensors=tensors)
+        yield from _walk_values(loaded, whole, ())
 
 
 def is_pretrained(folder: Path) -> bool:
@@ -112,17 +115,59 @@ def is_pretrained(folder: Path) -> bool:
     return has_index or (has_weights and (folder / CONFIG_FILE).is_file())
 
 
-def _walk_values(value: Any, keys: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Mapping[str, Tensor]]]:
-    if isinstance(value, list | tuple):
-        value = dict(enumerate(value))
-    if not isinstance(value, dict) or "param_groups" in value:  # the latter is an optimizer's state
+def _walk_values(value: Any, file: StoredWeights, keys: tuple[str, ...]) -> Iterator[StoredWeights]:
+    """Yield the models in a loaded value. Unreadable ones count, so that no other is taken in their place."""
+    here = file._replace(key=".".join(keys))
+    if isinstance(value, Placeholder) and not value.entries and _holds_module(value):
+        yield here._replace(problem="is a pickled module, and loading it would run its code; save model.state_dict()")
         return
-    if all(isinstance(name, str) and isinstance(item, Tensor) for name, item in value.items()):
-        if any(tensor.is_floating_point() and tensor.dim() for tensor in value.values()):  # not scores or RNG states
-            yield keys, value
-    elif len(keys) < MAX_DEPTH:
-        for key, item in value.items():
-            yield from _walk_values(item, (*keys, str(key)))
+    entries = _get_entries(value)
+    if "param_groups" in entries:  # an optimizer's state
+        return
+    tensors = {name: item for name, item in entries.items() if isinstance(name, str) and isinstance(item, Tensor)}
+    others = {str(name): item for name, item in entries.items() if name not in tensors}
+    has_weights = any(tensor.is_floating_point() and tensor.dim() for tensor in tensors.values())  # not scores or RNGs
+    if unreadable := [name for name, item in others.items() if _is_unreadable_state(name, item)]:
+        yield here._replace(problem=f"has the entry {unreadable[0]}, which is no plain tensor; save it as one")
+    elif has_weights and (not others or here.key in STATE_DICT_KEYS or any(map(_is_state_name, tensors))):
+        yield here._replace(tensors=tensors)
+    for key, item in others.items() if len(keys) < MAX_DEPTH else ():
+        yield from _walk_values(item, file, (*keys, key))
+
+
+def _get_entries(value: Any) -> Mapping[Any, Any]:
+    if isinstance(value, Placeholder):
+        return value.entries
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    return value if isinstance(value, dict) else {}
+
+
+def _is_state_name(name: str) -> bool:
+    """Return whether a key looks like one of `Module.state_dict`, unlike `epoch`."""
+    return "." in name or name in ("weight", "bias")
+
+
+def _is_unreadable_state(name: str, value: Any) -> bool:
+    """Return whether a value that is no tensor belongs to a model: its extra state, or a tensor of an unknown kind."""
+    is_tensor = isinstance(value, Placeholder) and "._rebuild_" in value.name
+    return name.rpartition(".")[2] == "_extra_state" or (is_tensor and _is_state_name(name))
+
+
+def _holds_module(value: Placeholder) -> bool:
+    """Return whether an object is or contains a module with parameters, unlike an optimizer or a loss."""
+    pending: list[Any] = [value]
+    seen: set[int] = set()
+    while pending:
+        item = pending.pop()
+        if id(item) in seen:
+            continue
+        seen.add(id(item))
+        entries = _get_entries(item.state if isinstance(item, Placeholder) else item)
+        if _get_entries(entries.get("_parameters")):
+            return True
+        pending.extend(entries.values())
+    return False
 
 
 def _split_submodules(weights: StoredWeights) -> Iterator[StoredWeights]:

@@ -6,55 +6,92 @@ import io
 import pickle
 from collections import OrderedDict
 from pathlib import Path
-from typing import Any
+from types import ModuleType
+from typing import IO, Any
 
 import torch
 from torch import Tensor
 
 from ripieno.trainers.merging.io.torch_checkpoint_reader import ZIP_MAGIC
 
+CLASS_BUILDERS = ("getattr", "_make_skeleton_class", "_builtin_type")
+"""Functions of Python and cloudpickle that return a class, which the pickle may go on to instantiate."""
+
+
+class Placeholder:
+    """An inert stand-in for a pickled object.
+
+    Attributes:
+        name: The import path of its class, or of the function that would have built it.
+        state: Its pickled state, usually its attributes.
+        entries: Its items, if it was a mapping.
+    """
+
+    name = ""
+    state: Any = None
+    entries: dict[Any, Any]
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+        if cls.name.rpartition(".")[2] in CLASS_BUILDERS:
+            return _make_placeholder("")
+        placeholder = super().__new__(cls)
+        placeholder.entries = {}
+        return placeholder
+
+    def __setstate__(self, state: Any) -> None:
+        self.state = state
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self.entries[key] = value
+
+    def __call__(self, *args: Any) -> Placeholder:
+        return self
+
+    def extend(self, values: Any) -> None:
+        for value in values:
+            self.entries[len(self.entries)] = value
+
 
 def load_tensors_only(file: Path) -> Any:
-    """Load a file of `torch.save` or `pickle.dump` onto the CPU. Other objects become empty placeholders.
+    """Load a file of `torch.save` or `pickle.dump` onto the CPU. Other objects become placeholders.
 
     Raises:
         Exception: Any error of torch or pickle, if the file is damaged or of another format.
     """
     with file.open("rb") as stream:
         if stream.read(len(ZIP_MAGIC)) == ZIP_MAGIC:
-            names = torch.serialization.get_unsafe_globals_in_checkpoint(file)
-            with torch.serialization.safe_globals([(_make_placeholder(name), name) for name in names]):
-                return torch.load(file, map_location="cpu", weights_only=True, mmap=True)
+            return _load_archive(file)
         stream.seek(0)
-        loaded = _TensorUnpickler(stream).load()
+        loaded = load_with_placeholders(stream)
     if isinstance(loaded, int):  # the magic number of torch.save's format before torch 1.6
         return torch.load(file, map_location="cpu", weights_only=True)
     return loaded
 
 
+def load_with_placeholders(stream: IO[bytes]) -> Any:
+    """Load the output of `pickle.dump`, as `load_tensors_only` does."""
+    return _TensorUnpickler(stream).load()
+
+
+def _load_archive(file: Path) -> Any:
+    """Try torch's restricted unpickler, which knows more kinds of tensors, then ours, which knows all of pickle."""
+    try:
+        # This raises ValueError for TorchScript, which the fallback must never see: torch.load would compile it.
+        names = torch.serialization.get_unsafe_globals_in_checkpoint(file)
+        with torch.serialization.safe_globals([(_make_placeholder(name), name) for name in names]):
+            return torch.load(file, map_location="cpu", weights_only=True, mmap=True)
+    except pickle.UnpicklingError:
+        restricted = ModuleType("restricted_pickle")
+        vars(restricted)["Unpickler"] = _TensorUnpickler
+        return torch.load(file, map_location="cpu", pickle_module=restricted, weights_only=False, mmap=True)
+
+
 def _make_placeholder(name: str) -> type:
-    """Return a class that accepts and discards the state of the class or function with this name."""
-
-    class Placeholder:
-        def __new__(cls, *args: Any, **kwargs: Any) -> Any:
-            if name == "builtins.getattr":  # a method or nested class, which the pickle may go on to call
-                return cls
-            is_mapping = name.lower().endswith("dict")  # torch sets items only on plain dicts
-            return OrderedDict() if is_mapping else super().__new__(cls)
-
-        def _discard(self, *args: Any) -> None:
-            return
-
-        __setstate__ = _discard
-        __setitem__ = _discard
-        __call__ = _discard
-        extend = _discard
-
-    return Placeholder
+    return type("Placeholder", (Placeholder,), {"name": name})
 
 
 class _TensorUnpickler(pickle.Unpickler):
-    """An unpickler for `pickle.dump`, whose files `torch.load` does not read."""
+    """An unpickler that builds only tensors, plain containers and placeholders."""
 
     def find_class(self, module: str, name: str) -> Any:
         path = f"{module}.{name}"

@@ -2,7 +2,8 @@
 
 import pickle
 from argparse import Namespace
-from collections import defaultdict
+from collections import defaultdict, deque
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -20,8 +21,15 @@ OPTIMIZER = {"state": {0: {"momentum_buffer": torch.ones(3)}}, "param_groups": [
 EXTRAS = {"args": Namespace(out=Path("x")), "loss": np.float32(1), "mean": np.ones(2), "log": defaultdict(list, a=[1])}
 
 
+class Settings(dict):
+    pass
+
+
 def dump(value, file):
     file.write_bytes(pickle.dumps(value))
+
+
+SAVERS = [torch.save, partial(torch.save, pickle_protocol=4), dump]
 
 
 def add_prefix(prefix, state=STATE):
@@ -33,12 +41,15 @@ def assert_reads(path, expected=STATE, weights_in=None):
     torch.testing.assert_close({name: source.tensor(name) for name in source.headers}, expected, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("save", [torch.save, dump])
+@pytest.mark.parametrize("save", SAVERS)
 @pytest.mark.parametrize(
     "content",
     [
         STATE,
         (STATE, OPTIMIZER),
+        {**STATE, "epoch": 3, "val.loss": 0.1},
+        Settings(net=STATE, recent=deque([1.0, 2.0]), options=Settings(a=1)),
+        {"net": STATE, "class_weights": torch.ones(2), "criterion": nn.CrossEntropyLoss(torch.ones(2))},
         {"epoch": 1, "net_state_dict": STATE, "optimizer_state_dict": OPTIMIZER},
         {"model": STATE, "rng": {"cpu": torch.get_rng_state()}, **EXTRAS},
         {"state_dict": STATE, "optimizer_states": [OPTIMIZER], "callbacks": {"best": {"a.ckpt": torch.tensor(0.1)}}},
@@ -81,7 +92,7 @@ def test_a_damaged_file_is_not_passed_over(tmp_path):
             assert_reads(tmp_path, weights_in=pattern)
 
 
-@pytest.mark.parametrize("save", [torch.save, dump])
+@pytest.mark.parametrize("save", SAVERS)
 def test_no_code_of_a_checkpoint_runs(tmp_path, save):
     class Marker:
         def __reduce__(self):
@@ -100,3 +111,20 @@ def test_names_match_only_if_one_model_wraps_the_other():
     assert match_wrapped_names(["module.a"], ["net._orig_mod.a"]) == {"net._orig_mod.a": "module.a"}
     assert not match_wrapped_names(["net.a", "ema.a"], ["a"])
     assert not match_wrapped_names(["encoder.a"], ["decoder.a"])
+
+
+@pytest.mark.parametrize("save", SAVERS)
+@pytest.mark.parametrize("model", [nn.ModuleDict({"a": nn.Linear(2, 2)}), {**STATE, "_extra_state": {"a": 1}}])
+def test_an_unreadable_model_is_not_passed_over(tmp_path, save, model):
+    save({"model": model, "teacher": STATE}, tmp_path / "last.pt")
+    for path in (tmp_path, tmp_path / "last.pt"):
+        with pytest.raises(SourceMissing, match=r"last\.pt:model"):
+            assert_reads(path)
+        assert_reads(path, STATE, "teacher")
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_torchscript_is_refused_by_name(tmp_path):
+    torch.jit.script(nn.Linear(2, 2)).save(tmp_path / "last.pt")
+    with pytest.raises(SourceMissing, match=r"(?i)cannot be read.*torchscript"):
+        assert_reads(tmp_path)
