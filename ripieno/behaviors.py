@@ -287,6 +287,9 @@ follows_optuna_sequence = _since(4)
 evaluates_equal_weights = _since(5)
 """A merge also evaluates its sources with equal weights, as a baseline for its result."""
 
+builds_soup_like_best_source = _since(5)
+"""A greedy soup gets the model arguments of the best source, with which it starts, instead of the first source's."""
+
 checks_autohas_against_chance = _since(5)
 """AutoHAS ends with a test of whether its supernet or its short runs score better than chance."""
 

@@ -156,6 +156,8 @@ def resolve_merge_sources(spec: Spec) -> Spec:
     defaults = _get_default_arguments(merge, models)
     base = None if models.base is None else _to_source_file(models.base.found, defaults)
     sources = [_to_source_file(named.found, defaults) for named in models.sources]
+    if _merges_weights(merge):
+        _warn_about_arguments(sources, arguments)
     resolved = {"sources": sources, "base": base, "model": arguments, "weights_in": None}
     return spec.model_copy(update={"merge": merge.model_copy(update=resolved)})
 
@@ -205,6 +207,19 @@ def _warn_about_order(merge: Merge) -> None:
             "steps. List them in training order, or write a pattern such as checkpoint-*"
         )
         _log.warning("sources_not_in_step_order", message=message)
+
+
+def _warn_about_arguments(sources: Sequence[SourceFile], common: Mapping[str, Any]) -> None:
+    """Warn if weights are merged into a model with other arguments than they were trained with."""
+    models = [common, *(source.model or {} for source in sources)]
+    names = sorted({name for model in models for name in model})
+    differing = [name for name in names if any(model.get(name) != common.get(name) for model in models)]
+    if differing:
+        message = (
+            f"the models differ in the arguments {', '.join(differing)}. Merged weights get {dict(common)}, but a "
+            "greedy soup starts from the best source's arguments. If they change the model's outputs, use an ensemble"
+        )
+        _log.warning("source_arguments_differ", message=message)
 
 
 def _warn_about_other_weights(models: MergeInputs) -> None:

@@ -52,6 +52,7 @@ def _build_strategy(spec: Spec) -> MergeStrategy:
             seed=spec.seed,
             negative_flips=merge.negative_flips,
             with_equal_weights=behaviors.evaluates_equal_weights(spec.behavior),
+            soup_like_best_source=behaviors.builds_soup_like_best_source(spec.behavior),
         )
     )
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 from safetensors.torch import save_file
+from structlog.testing import capture_logs
 from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 from torch.utils.data import TensorDataset
@@ -43,12 +44,12 @@ class Zero(Task):
         return mse_loss(model(batch[0]), batch[1])
 
 
-def merge(state: Path, members: Tensor, method: Any) -> Outcome:
+def merge(state: Path, members: Tensor, method: Any, task: str = "Zero", **options: Any) -> Outcome:
     sources = [str(state / f"{number}.safetensors") for number in range(len(members))]
     for weight, file in zip(members, sources, strict=True):
         save_file({"weight": weight[None].clone()}, file)
-    section = {"sources": sources, "method": method, "metric": "loss", "allow_unrelated": True}
-    spec = {"task": f"{__name__}:Zero", "merge": section, "state": str(state), "tracking": {"enabled": False}}
+    section = {"sources": sources, "method": method, "metric": "loss", "allow_unrelated": True, **options}
+    spec = {"task": f"{__name__}:{task}", "merge": section, "state": str(state), "tracking": {"enabled": False}}
     outcome = start(check(spec), open_pool=open_inline_pool)
     assert outcome.outcome == "done", outcome.reason
     return outcome
@@ -100,3 +101,21 @@ def test_equal_weights_are_shown_but_not_chosen_unless_listed(tmp_path: Path, me
 def test_a_meaningless_choice_is_rejected(tmp_path: Path, method: Any) -> None:
     with pytest.raises(SpecInvalid, match=r"merge\.method"):
         merge(tmp_path, SIMILAR, method)
+
+
+class Shifted(Zero):
+    def model(self, shift: float = 0.0) -> nn.Module:
+        model = super().model()
+        model.register_forward_hook(lambda module, inputs, outputs: outputs + shift)
+        return model
+
+
+@pytest.mark.parametrize("third", [10, -1])
+def test_a_greedy_soup_has_the_arguments_of_its_best_source(tmp_path: Path, third: int) -> None:
+    sources = [{"path": f"{tmp_path}/{n}.safetensors", "model": {"shift": shift}} for n, shift in enumerate([9, 0, 0])]
+    members = torch.stack([10 * SIMILAR[1], SIMILAR[0], third * SIMILAR[0]])
+    with capture_logs() as logs:
+        outcome = merge(tmp_path, members, "greedy_soup", "Shifted", sources=sources)
+    assert read_manifest(outcome)["model"] == {"shift": 0}
+    assert len(read_manifest(outcome)["members"]) == (2 if third < 0 else 1)
+    assert "source_arguments_differ" in [log["event"] for log in logs]

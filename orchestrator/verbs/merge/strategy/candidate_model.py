@@ -168,10 +168,23 @@ def _make_merged_entry(
     label = format_method_label(choice.recipe, choice.options)
     if choice.recipe == "greedy_soup":
         label += f" of {len(members)}"
+        if settings.soup_like_best_source:
+            arguments = _choose_soup_arguments(settings, sources, members)
     if choice.recipe == "best_source":
         arguments = sources[members[0]].arguments
         label += f" ({sources[members[0]].label})"
     return make_entry(label, arguments, recipe=choice.recipe, options=choice.options, members=members)
+
+
+def _choose_soup_arguments(
+    settings: MergeSettings, sources: Sequence[MergeEntry], members: list[int]
+) -> Mapping[str, Any]:
+    """Return the best source's arguments, with the merge's own unless the soup is that source and shares its score."""
+    best = sources[members[0]].arguments
+    if len(members) == 1:
+        return best
+    inherited = sources[0].arguments.items()
+    return best | {name: value for name, value in settings.model.items() if (name, value) not in inherited}
 
 
 def build_merge_request(

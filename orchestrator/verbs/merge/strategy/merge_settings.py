@@ -72,6 +72,7 @@ class MergeSettings:
         negative_flips: Maximum fraction of samples that the base gets right and a candidate gets wrong; None for no
             limit.
         with_equal_weights: Evaluate the sources with equal weights too, even if no method asks for that.
+        soup_like_best_source: A greedy soup gets the best source's model arguments.
     """
 
     methods: Sequence[MethodChoice]
@@ -85,6 +86,7 @@ class MergeSettings:
     seed: int = 0
     negative_flips: float | None = None
     with_equal_weights: bool = False
+    soup_like_best_source: bool = False
 
     def score(self, metrics: Mapping[str, float]) -> float:
         """Return the score of these metrics; WORST if the metric is missing or not finite.
