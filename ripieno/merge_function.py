@@ -58,6 +58,7 @@ def merge(
     from torch import nn
 
     from ripieno.orchestrator.errors import BadInput, RunFailed
+    from ripieno.orchestrator.models.trial_arguments import report_selections
     from ripieno.orchestrator.running.script_merge_sources import ScriptSources
     from ripieno.orchestrator.running.script_task import find_collate, store_task
     from ripieno.orchestrator.spec import Spec
@@ -75,6 +76,7 @@ def merge(
         found.add(source, top)
     if top is not None and not found.searches:
         raise BadInput(f"top is {top}, but no source is a search. Remove top, and list only the models to merge.")
+    report_selections(found.selections)
     if found.searches and isinstance(tracking := shared.get("tracking", {}), Mapping):
         shared["tracking"] = {**_inherit_tracking(found.searches[0]), **tracking}
     if batch_size := getattr(validation, "batch_size", None):

@@ -13,7 +13,7 @@ import structlog
 from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.models.model_reference_resolution import FoundModel, SourceMissing, find_models
-from ripieno.orchestrator.models.trial_arguments import select_arguments
+from ripieno.orchestrator.models.trial_arguments import report_selections, select_arguments
 from ripieno.orchestrator.searching.merge_search_space import build_option_space, get_fixed_parts
 from ripieno.orchestrator.searching.search_space import Choice, Domain
 from ripieno.orchestrator.searching.space_parsing import walk_parameters
@@ -150,6 +150,7 @@ def resolve_merge_sources(spec: Spec) -> Spec:
     problems = models.problems or list(_check_models(spec, models, None))
     if problems:
         raise ModelsNotMergeable(tuple(problem.message for problem in problems))
+    report_selections(named.found.selection for named in models.all if named.found.selection)
     _warn_about_order(merge)
     _warn_about_other_weights(models)
     arguments = get_common_arguments(merge, models.all)
@@ -266,7 +267,8 @@ def _add_trial_arguments(spec: Spec, found: FoundModel) -> FoundModel:
     factory = getattr(import_object(spec.task), "model", None)
     if not callable(factory):
         return found
-    return found._replace(arguments=select_arguments(factory, found.config, _get_section(spec).model))
+    selection = select_arguments(factory, found.config, _get_section(spec).model)
+    return found._replace(arguments=selection.arguments, selection=selection)
 
 
 def _to_source_file(found: FoundModel, arguments: Mapping[str, Any]) -> SourceFile:

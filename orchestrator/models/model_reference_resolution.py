@@ -15,7 +15,9 @@ import msgspec
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.models.model_cache import extract_weights, open_cache
+from ripieno.orchestrator.models.trial_arguments import Selection
 from ripieno.orchestrator.models.trial_checkpoints import find_search, list_best_trials
+from ripieno.orchestrator.models.trial_labels import mark_labels, read_options
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
 from ripieno.orchestrator.storage.mlflow_uris import REGISTRY_VARIABLE, SQLITE, choose_registry, is_missing_database
 from ripieno.orchestrator.storage.run_folder import RunFolder
@@ -67,6 +69,7 @@ class FoundModel(NamedTuple):
         arguments: Arguments of Task.model, or None if the file does not record them.
         run: ID of the run that produced the model, its absolute folder if it is in another state folder, or "".
         config: The configuration of the function's or command's trial that saved it.
+        selection: The way in which a merge took `arguments` from `config`.
         is_extracted: Its weights were looked for in a checkpoint; see `extract_checkpoint`.
     """
 
@@ -77,6 +80,7 @@ class FoundModel(NamedTuple):
     run: str
     description: ModelDescription = ModelDescription()
     config: Mapping[str, Any] | None = None
+    selection: Selection | None = None
     is_extracted: bool = False
 
     def open(self, base: Source | None = None) -> Source:
@@ -219,6 +223,7 @@ def _find_trial_models(
     if not files.models.is_dir() and read_stored(files.spec).searches_objective:
         try:
             trials = list_best_trials(files, top)
+            options = read_options(files)
         except (BadInput, OSError) as error:
             raise SourceMissing(source, f"cannot be used: {error}") from error
         if not for_merge:
@@ -229,7 +234,9 @@ def _find_trial_models(
                 f"trial's configuration: {dict(trials[0].config)}",
             )
         return [
-            extract_checkpoint(trial.name, trial.folder, weights_in)._replace(run=run, config=trial.config)
+            extract_checkpoint(trial.name, trial.folder, weights_in)._replace(
+                run=run, config=mark_labels(trial.config, options)
+            )
             for trial in trials
         ]
     models = sorted(files.models.glob("*-trial-*"), key=lambda model: (model.name.index("-"), model.name))

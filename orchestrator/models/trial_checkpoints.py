@@ -17,6 +17,7 @@ from ripieno.orchestrator.search_objectives.tune_session import format_trial_id
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.search_section import Search
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
+from ripieno.orchestrator.storage.object_labels import decode_label
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_command_checkpoints
 from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run
 from ripieno.orchestrator.storage.tune_trial_index import INDEX_FILE, TrialIndex
@@ -104,7 +105,7 @@ def list_best_trials(files: RunFolder, top: int | None) -> list[TrialCheckpoint]
 
 def _read_index(files: RunFolder, file: Path, search: Search, top: int | None) -> list[TrialCheckpoint]:
     """Rank Tune trials by their last results, as `get_best_result` does."""
-    index = msgspec.convert(json.loads(file.read_bytes()), TrialIndex)
+    index = msgspec.convert(json.loads(file.read_bytes(), object_hook=decode_label), TrialIndex)
     trials = index.trials
     if index.has_metric:
         trials = [trial for trial in trials if trial.value is not None]

@@ -12,8 +12,9 @@ from typing import Any
 from ripieno.orchestrator.core.objective_function_trial_requests import PICKLE
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.models.model_reference_resolution import SEARCH_REFERENCE, extract_checkpoint
-from ripieno.orchestrator.models.trial_arguments import select_arguments
+from ripieno.orchestrator.models.trial_arguments import Selection, select_arguments
 from ripieno.orchestrator.models.trial_checkpoints import TrialCheckpoint, find_search, list_best_trials
+from ripieno.orchestrator.models.trial_labels import mark_labels, read_options
 from ripieno.orchestrator.running.advisor_attachment import read_given_bytes
 from ripieno.orchestrator.search_objectives.python_values import DecodingObjective, PythonValues
 from ripieno.orchestrator.spec.stored_spec_loading import read_stored
@@ -28,6 +29,7 @@ class ScriptSources:
     Attributes:
         entries: The value of `merge.sources`.
         searches: The searches that they come from.
+        selections: The arguments of each trial's model.
         originals: See `TaskFunctions`.
     """
 
@@ -36,6 +38,7 @@ class ScriptSources:
     weights_in: str | None
     entries: list[Any] = field(default_factory=list)
     searches: list[RunFolder] = field(default_factory=list)
+    selections: list[Selection] = field(default_factory=list)
     originals: dict[str, Any] = field(default_factory=dict)
     _labels: PythonValues = field(default_factory=PythonValues)
 
@@ -69,7 +72,9 @@ class ScriptSources:
         if match is None or (match["top"] and top):
             raise BadInput(f"{source!r} must be search:RUN/top:N with N >= 1, or search:RUN if top is given.")
         count = int(match["top"]) if match["top"] else top
-        self._add_search(find_search(self.state, match["run"]), count, lambda trial: trial.config)
+        files = find_search(self.state, match["run"])
+        options = read_options(files)
+        self._add_search(files, count, lambda trial: mark_labels(trial.config, options))
 
     def _add_experiment(self, results: Any, top: int | None) -> None:
         """Add trials of a `ResultGrid` or `ExperimentAnalysis`, which has their configurations' Python objects."""
@@ -96,7 +101,9 @@ class ScriptSources:
             self._add_trial(trial._replace(config=get_config(trial)), str(files.path.resolve()))
 
     def _add_trial(self, trial: TrialCheckpoint, run: str) -> None:
-        arguments = self._encode(select_arguments(self.factory, trial.config, {}))
+        selection = select_arguments(self.factory, trial.config, {})
+        self.selections.append(selection)
+        arguments = self._encode(selection.arguments)
         extract_checkpoint(trial.name, trial.folder, self.weights_in)  # fails before any data is pickled
         self.entries.append({"path": str(trial.folder), "name": trial.name, "model": arguments, "run": run})
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterable, Sequence
+from enum import Enum
 from math import isfinite
 from numbers import Real
 from pathlib import Path
@@ -14,6 +15,7 @@ import msgspec
 import numpy as np
 from ray.tune.utils import flatten_dict
 
+from ripieno.orchestrator.storage.object_labels import LABEL_KEY
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.storage.tune_trial_index import INDEX_FILE, IndexedTrial, TrialIndex
 from ripieno.orchestrator.tune_adapter.param_space import LONGEST_LIST
@@ -32,7 +34,7 @@ def _describe_trial(trial: TuneTrial, metrics: Sequence[str]) -> IndexedTrial:
     return IndexedTrial(
         trial.trial_id,
         trial.number,
-        _label_objects(trial.last_result.get("config", trial.config)),
+        {str(key): _label_objects(item) for key, item in trial.last_result.get("config", trial.config).items()},
         os.path.relpath(trial.checkpoint.path if trial.checkpoint else trial.path, trial.root),
         float(value) if isinstance(value, Real) and isfinite(value) else None,
     )
@@ -44,8 +46,15 @@ def _label_objects(value: Any) -> Any:
         value = value.item()
     if value is None or type(value) in (bool, int, float, str):
         return value
-    if isinstance(value, dict) and len(value) <= LONGEST_LIST:
+    if isinstance(value, os.PathLike):
+        return os.fsdecode(value)
+    if isinstance(value, np.ndarray) and value.size <= LONGEST_LIST:
+        return _label_objects(value.tolist())
+    if isinstance(value, dict) and len(value) <= LONGEST_LIST and all(isinstance(key, str) for key in value):
         return {str(key): _label_objects(item) for key, item in value.items()}
     if isinstance(value, list | tuple) and len(value) <= LONGEST_LIST:
         return [*map(_label_objects, value)]
-    return str(getattr(value, "__name__", type(value).__name__))
+    if isinstance(value, Enum):
+        return {LABEL_KEY: f"{type(value).__name__}.{value.name}"}
+    kind = type(value).__name__
+    return {LABEL_KEY: str(value if kind in ("dtype", "device") else getattr(value, "__name__", kind))}

@@ -6,6 +6,7 @@ import pickle
 import subprocess
 import sys
 import threading
+from enum import Enum
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -92,6 +93,8 @@ def test_tune_trials_become_a_registered_ensemble(tmp_path):
     (tmp_path / "results").mkdir()
     uri = sqlite_uri(tmp_path / "results")
     results = run_tune({"activation": nn.Tanh}, metric="loss", mode="min")
+    with pytest.raises(BadInput, match=r"activation.*Tanh"):
+        ripieno.merge("search:results/sweep", build, DATA)
     outcome = ripieno.merge(
         results, lambda config: build(**config["net"]), DATA, top=2, method=EQUAL, registered_as="best"
     )
@@ -131,6 +134,8 @@ def test_a_functions_trials_are_merged_and_loaded_in_another_process():
         merge()
     with pytest.raises(BadInput, match=r"search\.keep"):
         merge(top=3)
+    with pytest.raises(BadInput, match=r"activation.*Tanh"):
+        ripieno.merge("search:last", build, DATA, weights_in="ema")
     outcome = merge(weights_in="ema")
     assert ripieno.replay(outcome.run).same
     script = "import ripieno, torch; torch.save(ripieno.load('last'), 'loaded.pt')"
@@ -212,3 +217,31 @@ def test_members_may_return_their_logits_in_a_mapping():
         torch.save(build_trained(width).state_dict(), f"{width}.pt")
     sources = [{"path": f"{width}.pt", "model": {"width": width}} for width in (2, 5)]
     assert_is_mean(ripieno.load(ripieno.merge(sources, Wrapper, DATA, method=EQUAL, **UNTRACKED).run), [2, 5])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("with_tune", [False, True])
+def test_a_reference_passes_paths_but_no_labels(with_tune):
+    class Kind(Enum):
+        WIDE = 1
+
+    constants = {"kind": Kind.WIDE, "dtype": torch.float16, "vocabulary": Path("words.txt")}
+
+    def train(config):
+        train_with_tune({"net": {"width": config["net"]["width"]}})
+
+    def build_with_path(width, vocabulary):
+        assert vocabulary == "words.txt"
+        return build(width)
+
+    if with_tune:
+        space = {"net": {"width": tune.grid_search([2, 5])}, **constants}
+        folder = tune.run(train, config=space, storage_path=str(Path.cwd()), max_concurrent_trials=1).experiment_path
+    else:
+        space = {"net": {"width": {"choice": [2, 5]}}, **constants}
+        folder = ripieno.search(train, space, metric="loss", method="grid", **UNTRACKED).outcome.folder
+    merge = partial(ripieno.merge, f"search:{folder}", validation=DATA, method=EQUAL, **UNTRACKED)
+    for label, factory in {"WIDE": lambda kind: None, "float16": lambda dtype: None}.items():
+        with pytest.raises(BadInput, match=f"label.*{label}"):
+            merge(factory)
+    assert_is_mean(ripieno.load(merge(build_with_path).run), [2, 5])

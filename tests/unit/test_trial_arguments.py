@@ -1,9 +1,12 @@
 """The arguments that a model factory gets from a trial's configuration."""
 
+from functools import partial
+
 import pytest
+from structlog.testing import capture_logs
 
 from ripieno.errors import BadInput
-from ripieno.orchestrator.models.trial_arguments import select_arguments
+from ripieno.orchestrator.models.trial_arguments import report_selections, select_arguments
 
 CONFIG = {"lr": 1, "width": 2, "net": {"depth": 3, "size": 4}, "data.size": 5, "optimizer": {"momentum": 6}}
 
@@ -19,7 +22,7 @@ CONFIG = {"lr": 1, "width": 2, "net": {"depth": 3, "size": 4}, "data.size": 5, "
     ],
 )
 def test_a_factory_gets_what_it_takes(factory, expected):
-    assert select_arguments(factory, CONFIG, {}) == expected
+    assert select_arguments(factory, CONFIG, {}).arguments == expected
 
 
 @pytest.mark.parametrize(
@@ -28,3 +31,32 @@ def test_a_factory_gets_what_it_takes(factory, expected):
 def test_an_ambiguous_or_missing_argument_is_named(factory, named):
     with pytest.raises(BadInput, match=named):
         select_arguments(factory, CONFIG, {})
+
+
+def build(width=4, heads=2, eps=1e-5):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("factory", "config", "fixed", "expected"),
+    [
+        (build, {"train_loop_config": {"width": 8, "optimizer": {"eps": 1}}}, {}, {"width": 8}),
+        (build, {"adam": {"eps": 1}, "lamb.eps": 2}, {}, {}),
+        (build, {"adam": {"eps": 1}, "net.eps": 2}, {}, {"eps": 2}),
+        (build, {"eps": 1}, {"eps": 2}, {"eps": 2}),
+        (partial(build, eps=2), {"eps": 1}, {}, {}),
+        (lambda config: None, {"n": {"a": 1}}, {"config": {"n": {"b": 2}}}, {"config": {"n": {"a": 1, "b": 2}}}),
+        (lambda **others: None, {"model.width": 3, "lr": 1}, {}, {"width": 3}),
+        (lambda **others: None, {"model": {"a": {"b": 1}, "c": 2}, "lr": 1}, {"c": 3}, {"a": {"b": 1}, "c": 3}),
+    ],
+)
+def test_explicit_values_win_and_training_options_stay_out(factory, config, fixed, expected):
+    assert select_arguments(factory, config, fixed).arguments == expected
+
+
+def test_a_default_beside_an_unused_entry_is_reported_once():
+    selection = select_arguments(build, {"width": 8, "n_heads": 4}, {})
+    assert (selection.taken, selection.defaults, selection.unused) == (("width",), ("heads", "eps"), ("n_heads",))
+    with capture_logs() as logs:
+        report_selections([selection, selection])
+    assert [log["log_level"] for log in logs if "n_heads" in log["message"]] == ["warning"]
