@@ -119,3 +119,17 @@ def test_a_greedy_soup_has_the_arguments_of_its_best_source(tmp_path: Path, thir
     assert read_manifest(outcome)["model"] == {"shift": 0}
     assert len(read_manifest(outcome)["members"]) == (2 if third < 0 else 1)
     assert "source_arguments_differ" in [log["event"] for log in logs]
+
+
+class RejectsMean(Zero):
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        if torch.allclose(model.weight, SIMILAR.mean(0)):
+            raise ValueError("unusable mean")
+        return super().loss(model, batch)
+
+
+def test_a_failing_baseline_does_not_fail_the_merge(tmp_path: Path) -> None:
+    outcome = merge(tmp_path, SIMILAR, "greedy_soup", "RejectsMean")
+    assert "equal weights" not in dict(outcome.rows)
+    assert "unusable mean" in dict(outcome.rows)["warning"]
+    assert replay(outcome.folder).same

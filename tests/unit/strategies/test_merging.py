@@ -348,3 +348,10 @@ def test_equal_weights_are_reported_without_changing_the_result(recipes: list[st
     assert without.items() <= metrics.items()
     for name in ("validation_loss", "test_loss"):
         assert metrics[f"equal_weights_{name}"] == pytest.approx(uniform[name])
+
+
+@given(kind=st.sampled_from(["merge", "evaluate"]), seed=st.integers(0, 2**32), workers=st.integers(1, 9))
+def test_failing_equal_weights_are_left_out(kind: str, seed: int, workers: int) -> None:
+    play = MergeDriver(strategy("atlas", with_equal_weights=True), seed, workers)
+    play.fail = lambda work: work.kind == kind and "optional" in work.params
+    assert play.to_end().rows[-1] == MergeDriver(strategy("atlas")).to_end().rows[-1]

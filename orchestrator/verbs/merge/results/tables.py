@@ -132,10 +132,12 @@ def _summarize(
     overflow = [("", f"and {left_out} more in results/candidates.arrow")] if left_out > 0 else []
     compared = {"before": source, "equal weights": strategy.equal_weights, "after": chosen}
     ends = [(name, f"{entry.label}: {_format_metrics(entry)}") for name, entry in compared.items() if entry is not None]
+    failure = strategy.state.equal_weights_failure
     return [
         *listed,
         *overflow,
         *ends,
+        *([("warning", f"equal weights are left out, because {failure}")] if failure else []),
         *_describe_flips(flips, source),
         *_suggest_equal_weights(strategy, chosen),
         ("", _format_verdict(strategy, chosen, selection)),

@@ -13,6 +13,7 @@ from msgspec import Struct, field
 from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     NONE,
+    OPTIONAL,
     Counts,
     Model,
     Place,
@@ -86,6 +87,7 @@ class State(
     chosen: int = -1  # the best candidate so far
     best_source: int = -1
     equal_weights: int = -1  # index in `candidates`, from the test phase on
+    equal_weights_failure: str = ""  # the reason why they are not reported
 
 
 class MergeStrategy(Strategy):
@@ -129,27 +131,48 @@ class MergeStrategy(Strategy):
         rows: list[Row] = []
         for completed in results:
             name = self.state.in_flight.pop(completed.work.id)
-            failure = completed.result.failure
-            if completed.work.kind in EVALUATIONS:
-                rows.extend(self._handle_evaluation(name, completed))
-            elif name in (COSINES, BEFORE, AFTER):
-                self.state.diagnostics.record_result(name, completed)
-                rows.extend(self._report_test())
-            elif failure is not None:
-                reason = f"{completed.work.kind} for {name} failed permanently: {failure.cause}: {failure.message}"
-                raise RunFailed(reason, traceback=failure.traceback)
-            elif completed.work.kind in ("init", "trial"):
-                rows.extend(self._handle_source(name, completed))
-            elif completed.work.kind == "predict":
-                self._handle_predictions(name, completed)
-            else:
-                entry = self._get_entry(name)
-                entry.record_merge(completed)
-                if entry.is_baseline:
-                    self._release_models()
-                if not entry.speculative:
-                    self.state.pending.append(name)
+            handle = self._handle_optional_result if self._is_optional(name) else self._handle_result
+            rows.extend(handle(name, completed))
         return rows
+
+    def _handle_result(self, name: str, completed: WorkResult) -> Iterable[Row]:
+        if completed.work.kind in EVALUATIONS:
+            return self._handle_evaluation(name, completed)
+        if name in (COSINES, BEFORE, AFTER):
+            self.state.diagnostics.record_result(name, completed)
+            return self._report_test()
+        if (failure := completed.result.failure) is not None:
+            reason = f"{completed.work.kind} for {name} failed permanently: {failure.cause}: {failure.message}"
+            raise RunFailed(reason, traceback=failure.traceback)
+        if completed.work.kind in ("init", "trial"):
+            return self._handle_source(name, completed)
+        if completed.work.kind == "predict":
+            self._handle_predictions(name, completed)
+            return ()
+        entry = self._get_entry(name)
+        entry.record_merge(completed)
+        if entry.is_baseline:
+            self._release_models()
+        if not entry.speculative:
+            self.state.pending.append(name)
+        return ()
+
+    def _is_optional(self, name: str) -> bool:
+        """Return True for the equal weights if they are only compared with the result."""
+        return name == f"candidate.{self.state.equal_weights}" and self.state.equal_weights != self.state.chosen
+
+    def _handle_optional_result(self, name: str, completed: WorkResult) -> Iterable[Row]:
+        """Handle a result for the equal weights, and give them up if it is a failure."""
+        state = self.state
+        if state.equal_weights_failure:
+            return ()
+        if (failure := completed.result.failure) is None:
+            return self._handle_result(name, completed)
+        state.equal_weights_failure = f"{completed.work.kind} failed: {failure.cause}: {failure.message}"
+        state.pending = [other for other in state.pending if other != name]
+        self._get_entry(name).evaluation = None
+        self._release_models()
+        return self._report_test()
 
     def may_ask(self, worker: str) -> bool:
         return False
@@ -193,6 +216,8 @@ class MergeStrategy(Strategy):
     @property
     def equal_weights(self) -> MergeEntry | None:
         """The sources with equal weights: a candidate or a baseline. None before the test phase, or for one source."""
+        if self.state.equal_weights_failure:
+            return None
         return self.state.candidates[self.state.equal_weights] if self.state.equal_weights >= 0 else None
 
     @property
@@ -547,6 +572,8 @@ class MergeStrategy(Strategy):
     ) -> Work:
         state = self.state
         state.round += counts is Counts.QUORUM  # a separate round, so that it waits for no other work
+        if self._is_optional(name):
+            params = {**params, OPTIONAL: True}
         work = Work(state.next_id, state.round, kind, inputs, params, Place(), counts)
         state.in_flight[work.id] = name
         state.next_id += 1
