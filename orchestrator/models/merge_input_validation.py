@@ -12,6 +12,11 @@ import structlog
 
 from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.models.merge_source_warnings import (
+    warn_about_arguments,
+    warn_about_other_weights,
+    warn_about_single_models,
+)
 from ripieno.orchestrator.models.model_reference_resolution import FoundModel, SourceMissing, find_models
 from ripieno.orchestrator.models.trial_arguments import report_selections, select_arguments
 from ripieno.orchestrator.searching.merge_search_space import build_option_space, get_fixed_parts
@@ -43,9 +48,7 @@ from ripieno.trainers.merging.errors import (
     SourceInvalid,
     SourcesFactored,
 )
-from ripieno.trainers.merging.io.checkpoint_layouts import is_pickle, list_weights
 from ripieno.trainers.merging.io.checkpoint_patterns import expand_pattern
-from ripieno.trainers.merging.io.torch_checkpoint_reader import STATE_DICT_KEYS
 from ripieno.trainers.merging.model_compatibility_checks import find_base_duplicates
 from ripieno.trainers.merging.per_tensor_options import require_matching_patterns
 from ripieno.trainers.merging.source_alignment import align_names, find_interface_conflicts
@@ -106,7 +109,7 @@ def find_merge_inputs(spec: Spec) -> MergeInputs:
     if merge.base is not None:
         for named in _find_source(spec, BASE, merge.base, models.problems):
             models.base = named
-    if merge.weights_in and not models.problems and not any(named.found.is_extracted for named in models.all):
+    if merge.weights_in and not models.problems and not any(named.found.extraction for named in models.all):
         why = "has no effect, because each source is a single model. Remove it."
         models.problems.append(reject(("merge", "weights_in"), why, SOURCES))
     return models
@@ -152,13 +155,15 @@ def resolve_merge_sources(spec: Spec) -> Spec:
         raise ModelsNotMergeable(tuple(problem.message for problem in problems))
     report_selections(named.found.selection for named in models.all if named.found.selection)
     _warn_about_order(merge)
-    _warn_about_other_weights(models)
+    found = [named.found for named in models.all]
+    warn_about_other_weights(found)
+    warn_about_single_models(merge, found)
     arguments = get_common_arguments(merge, models.all)
     defaults = _get_default_arguments(merge, models)
     base = None if models.base is None else _to_source_file(models.base.found, defaults)
     sources = [_to_source_file(named.found, defaults) for named in models.sources]
     if _merges_weights(merge):
-        _warn_about_arguments(sources, arguments)
+        warn_about_arguments(sources, arguments)
     resolved = {"sources": sources, "base": base, "model": arguments, "weights_in": None}
     return spec.model_copy(update={"merge": merge.model_copy(update=resolved)})
 
@@ -208,31 +213,6 @@ def _warn_about_order(merge: Merge) -> None:
             "steps. List them in training order, or write a pattern such as checkpoint-*"
         )
         _log.warning("sources_not_in_step_order", message=message)
-
-
-def _warn_about_arguments(sources: Sequence[SourceFile], common: Mapping[str, Any]) -> None:
-    """Warn if weights are merged into a model with other arguments than they were trained with."""
-    models = [common, *(source.model or {} for source in sources)]
-    names = sorted({name for model in models for name in model})
-    differing = [name for name in names if any(model.get(name) != common.get(name) for model in models)]
-    if differing:
-        message = (
-            f"the models differ in the arguments {', '.join(differing)}. Merged weights get {dict(common)}, but a "
-            "greedy soup starts from the best source's arguments. If they change the model's outputs, use an ensemble"
-        )
-        _log.warning("source_arguments_differ", message=message)
-
-
-def _warn_about_other_weights(models: MergeInputs) -> None:
-    """Warn if a file's weights were taken from a usual key, such as `model`, although it has others too."""
-    for _, found in models.all:
-        if is_pickle(found.path) and len(stored := list_weights(found.path)) > 1:
-            message = (
-                f"{found.name} has the state dicts {', '.join(weights.key for weights in stored)}. The merge takes the "
-                f"first of {', '.join(STATE_DICT_KEYS)}; set merge.weights_in to choose"
-            )
-            _log.warning("several_state_dicts", message=message)
-            return
 
 
 def _find_source(spec: Spec, keys: Keys, declared: str | SourceFile, problems: list[Violation]) -> Sequence[SpecModel]:
@@ -501,7 +481,7 @@ def _check_against_task(
 
 
 def _suggest_remedy(found: FoundModel, task: Task) -> str:
-    if found.is_extracted and found.arguments is not None:
+    if found.extraction and found.arguments is not None:
         return f"Build the model as {found.name} did; an argument named config gets a trial's whole configuration."
     if found.task and found.task.rpartition(":")[2] != type(task).__name__:
         return f"It was trained with the task {found.task}, and one Task.model must build all sources. {REMEDY}"

@@ -14,7 +14,7 @@ import msgspec
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.models.model_cache import extract_weights, open_cache
+from ripieno.orchestrator.models.model_cache import Extraction, extract_weights, open_cache
 from ripieno.orchestrator.models.trial_arguments import Selection
 from ripieno.orchestrator.models.trial_checkpoints import find_search, list_best_trials
 from ripieno.orchestrator.models.trial_labels import mark_labels, read_options
@@ -70,7 +70,7 @@ class FoundModel(NamedTuple):
         run: ID of the run that produced the model, its absolute folder if it is in another state folder, or "".
         config: The configuration of the function's or command's trial that saved it.
         selection: The way in which a merge took `arguments` from `config`.
-        is_extracted: Its weights were looked for in a checkpoint; see `extract_checkpoint`.
+        extraction: The origin of weights that were looked for in a checkpoint; see `extract_checkpoint`.
     """
 
     name: str
@@ -81,7 +81,7 @@ class FoundModel(NamedTuple):
     description: ModelDescription = ModelDescription()
     config: Mapping[str, Any] | None = None
     selection: Selection | None = None
-    is_extracted: bool = False
+    extraction: Extraction | None = None
 
     def open(self, base: Source | None = None) -> Source:
         """Open the model, applying an adapter or signature to `base`. Raises SourceInvalid."""
@@ -141,9 +141,8 @@ def find_models(
         raise SourceMissing(source, error.problem) from error
     if not os.path.lexists(path):
         raise SourceMissing(source, f"does not exist; specify a model as {FORMS}")
-    path = _convert_deepspeed(source, path) or path
-    if not source.startswith("hf:") and _needs_extraction(path, weights_in):
-        return [extract_checkpoint(source, path, weights_in)]
+    if _find_deepspeed(path) or (not source.startswith("hf:") and _needs_extraction(path, weights_in)):
+        return [extract_checkpoint(source, path, weights_in, for_merge=for_merge)]
     return [_read_metadata(source, path, "")]
 
 
@@ -160,15 +159,19 @@ def _needs_extraction(path: Path, weights_in: str | None) -> bool:
     return weights_in is not None and not is_pretrained(path)
 
 
-def extract_checkpoint(name: str, checkpoint: Path, weights_in: str | None) -> FoundModel:
+def extract_checkpoint(name: str, checkpoint: Path, weights_in: str | None, *, for_merge: bool = True) -> FoundModel:
     """Find the weights in a file or folder that other code has saved. Raises SourceMissing."""
     try:
-        path = _convert_deepspeed(name, checkpoint) or extract_weights(name, checkpoint, weights_in)
+        if weights_in is None and (folder := _find_deepspeed(checkpoint)):
+            path = _convert_deepspeed(name, folder)
+            extraction = Extraction(str(folder.resolve()))
+        else:
+            path, extraction = extract_weights(name, checkpoint, weights_in, for_merge=for_merge)
     except SourceInvalid as error:
         raise SourceMissing(name, f"cannot be used: {error.problem}") from error
     except OSError as error:
         raise SourceMissing(name, f"cannot be read: {error}") from error
-    return _read_metadata(name, path, "")._replace(is_extracted=True)
+    return _read_metadata(name, path, "")._replace(extraction=extraction)
 
 
 def find_model_file(source: str, state: Path, tracking_uri: str = "", registry_uri: str | None = None) -> Path:
@@ -322,12 +325,15 @@ def _require_database(source: str, uri: str, setting: str = "tracking.uri") -> N
         raise SourceMissing(source, f"cannot be downloaded from MLflow: {database} does not exist; check {setting}")
 
 
-def _convert_deepspeed(source: str, folder: Path) -> Path | None:
-    """Convert the latest DeepSpeed checkpoint in a folder and return the file, or None if there is none."""
+def _find_deepspeed(folder: Path) -> Path | None:
+    """Return the latest DeepSpeed checkpoint in a folder, if there is one."""
     newest = folder / "latest"
     folder = folder / newest.read_text("utf-8").strip() if newest.is_file() else folder
-    if not any(folder.glob("*_model_states.pt")):
-        return None
+    return folder if any(folder.glob("*_model_states.pt")) else None
+
+
+def _convert_deepspeed(source: str, folder: Path) -> Path:
+    """Convert a DeepSpeed checkpoint and return the file."""
     files = [(str(file), file.stat().st_size, file.stat().st_mtime_ns) for file in sorted(folder.rglob("*.pt"))]
     name = sha256(repr(files).encode()).hexdigest()
     action, program = "read as a DeepSpeed checkpoint", "ripieno.orchestrator.models.deepspeed_checkpoint_conversion"

@@ -22,6 +22,9 @@ MAX_ERROR_CHARS = 160
 TORCH_SUFFIXES = (".pt", ".pth", ".ckpt")
 """Suffixes of the files that are reported, instead of skipped, if they cannot be read."""
 
+DEFAULT_KEYS = [key for outer in STATE_DICT_KEYS for key in (outer, *(f"{outer}.{inner}" for inner in STATE_DICT_KEYS))]
+"""The keys that a file's model is taken from, in the order in which `TorchFile` tries them."""
+
 
 class StoredWeights(NamedTuple):
     """A state dict in a checkpoint.
@@ -47,13 +50,17 @@ class StoredWeights(NamedTuple):
         return any(text == pattern or fnmatchcase(text, pattern) for text in (self.label, self.file, self.key))
 
 
-def find_weights(name: str, checkpoint: Path, pattern: str | None = None) -> StoredWeights:
-    """Return the only state dict in a file or folder, or the only one that matches `merge.weights_in`.
+def choose_weights(
+    name: str, checkpoint: Path, found: list[StoredWeights], pattern: str | None, *, for_merge: bool
+) -> StoredWeights:
+    """Return a checkpoint's only state dict, the one that matches `merge.weights_in`, or a file's usual one.
 
+    Args:
+        found: The result of `list_weights`.
+        for_merge: The user can set `merge.weights_in`.
     Raises:
         SourceInvalid: There are none or several.
     """
-    found = list_weights(checkpoint)
     if not found:
         raise SourceInvalid(
             name,
@@ -65,11 +72,14 @@ def find_weights(name: str, checkpoint: Path, pattern: str | None = None) -> Sto
         chosen = [weights for weights in found if weights.label == pattern]
         chosen = chosen or [weights for weights in found if weights.matches(pattern)]
         chosen = chosen or [part for part in submodules if part.matches(pattern)]
+    elif checkpoint.is_file():
+        chosen = [weights for key in DEFAULT_KEYS for weights in found if weights.key == key][:1] or found
     if len(chosen) != 1:
         labels = [weights.label + (" (unreadable)" if weights.problem else "") for weights in chosen or found]
         listed = ", ".join(labels[:MAX_LISTED]) + (", …" if len(labels) > MAX_LISTED else "")
         problem = "has several state dicts" if chosen else f"has no state dict that matches {pattern!r}"
-        raise SourceInvalid(name, f"{checkpoint} {problem}; set merge.weights_in to one of: {listed}")
+        fix = "set merge.weights_in to one of" if for_merge else "name a file that holds only one of"
+        raise SourceInvalid(name, f"{checkpoint} {problem}; {fix}: {listed}")
     if chosen[0].problem:
         raise SourceInvalid(
             name, f"{chosen[0].label} in {checkpoint if checkpoint.is_dir() else checkpoint.parent} {chosen[0].problem}"

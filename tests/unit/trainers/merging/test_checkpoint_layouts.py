@@ -37,7 +37,7 @@ def add_prefix(prefix, state=STATE):
 
 
 def assert_reads(path, expected=STATE, weights_in=None):
-    source = find_models(str(path), path, weights_in=weights_in)[0].open()
+    source = find_models(str(path), path, for_merge=True, weights_in=weights_in)[0].open()
     torch.testing.assert_close({name: source.tensor(name) for name in source.headers}, expected, rtol=0, atol=0)
 
 
@@ -128,3 +128,17 @@ def test_torchscript_is_refused_by_name(tmp_path):
     torch.jit.script(nn.Linear(2, 2)).save(tmp_path / "last.pt")
     with pytest.raises(SourceMissing, match=r"(?i)cannot be read.*torchscript"):
         assert_reads(tmp_path)
+
+
+def test_a_files_usual_key_applies_beside_other_objects(tmp_path):
+    torch.save({"ema": OTHER, "state_dict": STATE, **EXTRAS}, tmp_path / "last.pt")
+    assert_reads(tmp_path / "last.pt")
+    assert find_models(str(tmp_path / "last.pt"), tmp_path)[0].extraction.passed_over == ("ema",)
+    with pytest.raises(SourceMissing, match=r"last\.pt:ema") as refusal:
+        find_models(str(tmp_path), tmp_path)
+    assert "weights_in" not in str(refusal.value)
+
+
+def test_a_choice_applies_in_a_deepspeed_folder(tmp_path):
+    torch.save({"module": STATE, "ema": OTHER}, tmp_path / "mp_rank_00_model_states.pt")
+    assert_reads(tmp_path, OTHER, "ema")
