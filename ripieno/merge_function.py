@@ -77,8 +77,8 @@ def merge(
     if top is not None and not found.searches:
         raise BadInput(f"top is {top}, but no source is a search. Remove top, and list only the models to merge.")
     report_selections(found.selections)
-    if found.searches and isinstance(tracking := shared.get("tracking", {}), Mapping):
-        shared["tracking"] = {**_inherit_tracking(found.searches[0]), **tracking}
+    if found.parents and isinstance(tracking := shared.get("tracking", {}), Mapping):
+        shared["tracking"] = {**_inherit_tracking(found.parents[0]), **tracking}
     if batch_size := getattr(validation, "batch_size", None):
         shared.setdefault("evaluation_batch_size", batch_size)
     optional = {"test": test, "train": train}

@@ -17,12 +17,13 @@ from ripieno.orchestrator.models.merge_source_warnings import (
     warn_about_other_weights,
     warn_about_single_models,
 )
+from ripieno.orchestrator.models.model_cache import Extraction
 from ripieno.orchestrator.models.model_reference_resolution import FoundModel, SourceMissing, find_models
 from ripieno.orchestrator.models.trial_arguments import report_selections, select_arguments
 from ripieno.orchestrator.searching.merge_search_space import build_option_space, get_fixed_parts
 from ripieno.orchestrator.searching.search_space import Choice, Domain
 from ripieno.orchestrator.searching.space_parsing import walk_parameters
-from ripieno.orchestrator.spec.merge_section import ANY_ARCHITECTURE, Merge, SourceFile
+from ripieno.orchestrator.spec.merge_section import ANY_ARCHITECTURE, Merge, SourceFile, SourceOrigin
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.trainers import Task, build_model
@@ -230,6 +231,7 @@ def _find_source(spec: Spec, keys: Keys, declared: str | SourceFile, problems: l
                 name=declared.name or model.name,
                 arguments=model.arguments if declared.model is None else declared.model,
                 run=declared.run or model.run,
+                extraction=Extraction(**declared.origin.model_dump()) if declared.origin else model.extraction,
             )
             for model in models
         ]
@@ -253,7 +255,10 @@ def _add_trial_arguments(spec: Spec, found: FoundModel) -> FoundModel:
 
 def _to_source_file(found: FoundModel, arguments: Mapping[str, Any]) -> SourceFile:
     model_arguments = arguments if found.arguments is None else found.arguments
-    return SourceFile(path=str(found.path.resolve()), name=found.name, model=dict(model_arguments), run=found.run)
+    origin = SourceOrigin(path=found.extraction.path, key=found.extraction.key) if found.extraction else None
+    return SourceFile(
+        path=str(found.path.resolve()), name=found.name, model=dict(model_arguments), run=found.run, origin=origin
+    )
 
 
 def _check_methods(merge: Merge) -> Iterator[Violation]:

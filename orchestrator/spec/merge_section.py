@@ -25,6 +25,13 @@ AUTO_ENSEMBLE: tuple[tuple[str, dict[str, JsonValue]], ...] = (
 """The candidates of an ensemble with `weights: auto`. Equal weights come first, so that they win a tie."""
 
 
+class SourceOrigin(Section):
+    """The place in a checkpoint from which a source's weights were extracted."""
+
+    path: str = Field(min_length=1, description="path of the checkpoint's file or folder")
+    key: str = Field(default="", description="keys that lead to the state dict in that file, joined by dots")
+
+
 class SourceFile(Section):
     """A model on disk, with metadata that the file may lack."""
 
@@ -44,6 +51,11 @@ class SourceFile(Section):
         default="",
         description="name or absolute folder of the run that produced this model. It is used only to record where the "
         "model came from",
+    )
+    origin: SourceOrigin | None = Field(
+        default=None,
+        description="checkpoint from which the weights in `path` were extracted. The run fills it in, and uses it "
+        "only for results/merge.json",
     )
 
 

@@ -118,6 +118,15 @@ def test_an_experiment_without_a_metric_is_merged_whole_and_can_still_be_restore
     assert_is_mean(ripieno.load(outcome.run), [5, 2])
 
 
+@pytest.mark.soak
+def test_a_list_of_trials_is_logged_to_its_searchs_mlflow(tmp_path):
+    (tmp_path / "results").mkdir()
+    uri = sqlite_uri(tmp_path / "results")
+    grid = tune.Tuner.restore(run_tune({}).experiment_path).get_results()
+    outcome = ripieno.merge([grid[0], grid[1]], build, DATA, method=EQUAL)
+    assert json.loads(mlflow.MlflowClient(uri).get_run(outcome.mlflow_run_id).data.tags["ripieno.parents.mlflow"])
+
+
 def train_function(config):
     with TemporaryDirectory() as folder:
         state = build_trained(**config["net"]).state_dict()

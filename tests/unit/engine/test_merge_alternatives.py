@@ -133,3 +133,13 @@ def test_a_failing_baseline_does_not_fail_the_merge(tmp_path: Path) -> None:
     assert "equal weights" not in dict(outcome.rows)
     assert "unusable mean" in dict(outcome.rows)["warning"]
     assert replay(outcome.folder).same
+
+
+def test_the_manifest_names_the_checkpoint_and_key(tmp_path: Path) -> None:
+    torch.save({"net": {"weight": SIMILAR[:1]}, "ema": {"weight": SIMILAR[1:2]}}, tmp_path / "last.pt")
+    sources = [str(tmp_path / "last.pt"), str(tmp_path / "0.safetensors")]
+    with capture_logs() as logs:
+        outcome = merge(tmp_path, SIMILAR[:1], "uniform", sources=sources, weights_in="ema")
+    places = [(source["path"], source.get("key")) for source in read_manifest(outcome)["sources"]]
+    assert places == [(sources[0], "ema"), (sources[1], None)]
+    assert "weights_in_not_applied" in [log["event"] for log in logs]

@@ -184,7 +184,7 @@ def _build_manifest(finished: FinishedRun, strategy: MergeStrategy, chosen: Merg
         {
             "name": entry.label,
             "weights_sha256": _hash_source(finished, number) if files else "",
-            **({"path": files[number].path, "run": files[number].run, "model": files[number].model} if files else {}),
+            **(_describe_source(files[number]) if files else {}),
         }
         for number, entry in enumerate(strategy.sources)
     ]
@@ -197,12 +197,19 @@ def _build_manifest(finished: FinishedRun, strategy: MergeStrategy, chosen: Merg
         "model": chosen.arguments,
         "weights_sha256": fingerprint(finished.values.get(chosen.weights)),
         "sources": sources,
-        "base": merge.base.path if isinstance(merge.base, SourceFile) else ("trained here" if not files else None),
+        "base": (merge.base.origin or merge.base).path
+        if isinstance(merge.base, SourceFile)
+        else ("trained here" if not files else None),
         "metrics": chosen.metrics,
         "alternatives": {
             name: {"label": entry.label, "metrics": entry.metrics} for name, entry in strategy.alternatives.items()
         },
     }
+
+
+def _describe_source(file: SourceFile) -> Mapping[str, Any]:
+    place = file.origin.model_dump() if file.origin else {"path": file.path}
+    return {**place, "run": file.run, "model": file.model}
 
 
 def _hash_source(finished: FinishedRun, number: int) -> str:
