@@ -131,7 +131,12 @@ def _summarize(
     ]
     overflow = [("", f"and {left_out} more in results/candidates.arrow")] if left_out > 0 else []
     compared = {"before": source, "equal weights": strategy.equal_weights, "after": chosen}
-    ends = [(name, f"{entry.label}: {_format_metrics(entry)}") for name, entry in compared.items() if entry is not None]
+    remarks = {"before": " (the best source)"}
+    ends = [
+        (name, f"{entry.label}{remarks.get(name, '')}: {_format_metrics(entry)}")
+        for name, entry in compared.items()
+        if entry is not None
+    ]
     failure = strategy.state.equal_weights_failure
     return [
         *listed,
