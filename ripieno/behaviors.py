@@ -301,3 +301,9 @@ escapes_predicted_formulas = _since(5)
 
 keeps_leading_spaces = _since(5)
 """The CSV cells that a prediction copies keep their leading spaces, also without quotes."""
+
+adds_class_columns_for_logits = _since(5)
+"""A classifier that returns `logits` in a mapping or an object gets the predicted columns of any other classifier."""
+
+compares_classes_by_logits = _since(5)
+"""A merge of such classifiers computes their accuracy by class and their negative flips."""

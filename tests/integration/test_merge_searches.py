@@ -225,7 +225,11 @@ def test_members_may_return_their_logits_in_a_mapping():
     for width in (2, 5):
         torch.save(build_trained(width).state_dict(), f"{width}.pt")
     sources = [{"path": f"{width}.pt", "model": {"width": width}} for width in (2, 5)]
-    assert_is_mean(ripieno.load(ripieno.merge(sources, Wrapper, DATA, method=EQUAL, **UNTRACKED).run), [2, 5])
+    outcome = ripieno.merge(sources, Wrapper, DATA, test=DATA, method=EQUAL, **UNTRACKED)
+    assert_is_mean(ripieno.load(outcome.run), [2, 5])
+    assert (outcome.folder / "results" / "classes.arrow").is_file()
+    limited = {"base": sources[0], "negative_flips": 0.1, "method": "uniform", **UNTRACKED}
+    assert ripieno.merge([sources[0]] * 2, Wrapper, DATA, **limited).metrics["validation_negative_flips"] == 0
 
 
 @pytest.mark.soak

@@ -9,6 +9,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from ripieno import behaviors
 from ripieno.trainers.merging.errors import PredictionsInvalid
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.operation_interface import Json, Outputs
@@ -71,7 +72,8 @@ def compute_predictions(
                 )
             call = record_prediction_call(context.task, model.module, batch)
             outputs = model.module(*call.args, **call.kwargs)
-            outputs = outputs if classes else get_logits(outputs)  # stored runs have no diagnostics of such models
+            if not classes or behaviors.compares_classes_by_logits(context.task._compute.behavior):
+                outputs = get_logits(outputs)
             if not isinstance(outputs, Tensor):
                 raise PredictionsInvalid(f"the model returns {type(outputs).__name__} instead of a tensor")
             if targets.is_floating_point():

@@ -12,6 +12,7 @@ from torch.utils.data import Subset
 
 from ripieno.trainers.errors import MetricsInvalid
 from ripieno.trainers.tasks.metrics import INTEGER_DTYPES
+from ripieno.trainers.tasks.model_outputs import get_logits
 
 
 class Targets(NamedTuple):
@@ -82,6 +83,20 @@ def make_default_columns(outputs: Any, targets: Any, known: Targets, *, classifi
             targets = torch.tensor([renumbered.get(index, -1) for index in targets.tolist()])
         return make_class_columns(outputs, targets, known.outputs)
     return make_value_columns(outputs, targets)
+
+
+def make_columns_with_logits(outputs: Any, targets: Any, known: Targets, *, classifies: bool) -> dict[str, Any]:
+    """Return the default columns, plus the class columns of the outputs' `logits` whose names are still free."""
+    columns = make_default_columns(outputs, targets, known, classifies=classifies)
+    logits = get_logits(outputs)
+    if logits is outputs or not isinstance(logits, Tensor):
+        return columns
+    added = make_default_columns(logits, targets, known, classifies=classifies)
+    if not isinstance(outputs, Mapping | tuple):  # any other object is no column
+        return added
+    if "confidence" not in added:
+        return columns
+    return columns | {name: column for name, column in added.items() if name not in columns}
 
 
 def make_value_columns(outputs: Tensor, targets: Tensor | None) -> dict[str, Any]:

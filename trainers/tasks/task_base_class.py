@@ -13,11 +13,12 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, default_collate
 
+from ripieno import behaviors
 from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.model_interface import ModelInterface
 from ripieno.trainers.tasks.after_step_context import HOOK_ARGUMENTS, Step
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.default_prediction_columns import Targets, make_default_columns
+from ripieno.trainers.tasks.default_prediction_columns import Targets, make_columns_with_logits, make_default_columns
 from ripieno.trainers.tasks.example_model_inputs import record_inference_call
 from ripieno.trainers.tasks.metrics import (
     MetricValue,
@@ -272,7 +273,9 @@ class Task(ABC):
         outputs = model(*call.args, **call.kwargs)
         targets = batch[-1] if isinstance(batch, tuple | list) and len(batch) > 1 else None
         classifies = type(self).loss is Task.loss and not self.quantiles
-        return make_default_columns(outputs, targets, self._predicted_targets or Targets(), classifies=classifies)
+        with_logits = behaviors.adds_class_columns_for_logits(self._compute.behavior)
+        make_columns = make_columns_with_logits if with_logits else make_default_columns
+        return make_columns(outputs, targets, self._predicted_targets or Targets(), classifies=classifies)
 
     def load_files(self, files: Sequence[Path]) -> Dataset[Any] | None:
         """Load new files for the verb `predict`.
