@@ -460,6 +460,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "search_quality", "search_quality_*_long search_quality_*_short", {"Method": "method"},
         pivot=("setting", with_error("accuracy %", "±")),
     ),
+    "search_transformers": Table(
+        "search_quality --part transformers", "search_quality_transformers", {"Method": "method"},
+        pivot=("model", with_error("accuracy %", "±")), note="It used one thread, beside other work.",
+    ),
     "search_macro": Table(
         "search_quality --part none --traces FOLDER", "search_quality_macro", {"Method": "method"}, having="table",
         pivot=(lambda row: f"{row['queries']} queries", lambda row: "{accuracy %:.2f}±{±:.2f}".format(**row)),
