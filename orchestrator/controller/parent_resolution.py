@@ -98,7 +98,7 @@ def _find_parent(reference: RunReference, run: str, submitted: Mapping[str, Entr
 def _must_wait(reference: RunReference, parent: Entry, folder: Path, *, is_submitted: bool) -> bool:
     """Return whether a queued run, or one that is submitted now, becomes a parent. Raises Refused."""
     is_explicit = reference.keys == AFTER
-    if parent.attachment is not None and not folder.exists():
+    if parent.attachment is not None and reference.prefix != "search:" and not folder.exists():
         raise Refused(
             f"{reference} names a run that a script started; wait for {parent.parent or 'the script'} instead"
         )

@@ -11,7 +11,7 @@ from ripieno.orchestrator.cli.watch_command import find_halted
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.client.submission import label_files
 from ripieno.orchestrator.controller.admin_settings import TeamPolicy, save_setting
-from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.controller.run_queue import Attachment, Queue
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.spec import SpecInvalid
@@ -137,6 +137,15 @@ def test_runs_that_a_temporary_controller_paused_can_be_deleted(controlled):
     assert child in delete_without_controller(controlled.queue.state, [parent], check_registry=False)[parent]
     assert not delete_without_controller(controlled.queue.state, [parent, child], check_registry=False)
     assert not controlled.queue.list_all()
+
+
+def test_a_merge_waits_for_the_search_that_a_script_started(controlled):
+    controlled.client.submit(COMMAND, name="sweep")
+    controlled.queue.change("sweep", attachment=Attachment("script", "/elsewhere", "1"))
+    child = controlled.client.submit({"task": TRAIN["task"], "merge": {"sources": ["search:sweep/top:2"]}})
+    assert controlled.client.run(child).after == ("sweep",)
+    with pytest.raises(Refused, match="wait for script"):
+        controlled.client.submit(after("sweep"))
 
 
 def test_users_text_that_looks_like_a_reference_is_kept(controlled):
