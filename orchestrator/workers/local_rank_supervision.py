@@ -16,6 +16,7 @@ from math import inf
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from threading import Thread
+from typing import Any
 
 import msgspec
 
@@ -62,12 +63,18 @@ def _has_pending_collective() -> bool:
     """Ask torch's flight recorders, of NCCL and of gloo, whether this process has an unfinished collective."""
     from torch._C import _distributed_c10d as c10d
 
-    dumps = (getattr(c10d, name, None) for name in ("_dump_nccl_trace_json", "_dump_fr_trace_json"))
-    return any(
-        int(group["last_enqueued_collective"]) > int(group["last_completed_collective"])
-        for dump in filter(None, dumps)
-        for group in (json.loads(dump(includeCollectives=False)).get("pg_status") or {}).values()
-    )
+    for name, is_gloo in (("_dump_nccl_trace_json", False), ("_dump_fr_trace_json", True)):
+        if (dump := getattr(c10d, name, None)) and _is_pending(json.loads(dump(includeCollectives=is_gloo))):
+            return True
+    return False
+
+
+def _is_pending(trace: Mapping[str, Any]) -> bool:
+    """Read one recorder's trace. Gloo's threads can finish out of order, so its counters alone may stay behind."""
+    if (entries := trace.get("entries")) and all(entry.get("retired") for entry in entries):
+        return False
+    groups = (trace.get("pg_status") or {}).values()
+    return any(int(group["last_enqueued_collective"]) > int(group["last_completed_collective"]) for group in groups)
 
 
 class GangEnded(Exception):

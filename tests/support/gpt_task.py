@@ -99,6 +99,17 @@ class HangingRank(Tiny):
         return super().loss(model, batch)
 
 
+class HangingAfterOvertaking(HangingRank):
+    """Before the hang, a small collective finishes ahead of a large one that started earlier."""
+
+    def loss(self, model: nn.Module, batch: Any) -> torch.Tensor:
+        if self.asked == 4:
+            large = torch.distributed.all_reduce(torch.ones(10_000_000), async_op=True)
+            torch.distributed.all_reduce(torch.ones(1))
+            large.wait()
+        return super().loss(model, batch)
+
+
 class HangingUnderNccl(Tiny):
     """Like `HangingRank`, but rank 0 waits as under NCCL: in its own code, after an asynchronous collective."""
 

@@ -47,8 +47,9 @@ def values(tmp_path: Path) -> Iterator[SharedFolder]:
         (TASK, 1, ""),
         pytest.param(TASK, 2, " on 127.0.0.1", marks=pytest.mark.soak),
         pytest.param("tests.support.gpt_task:HangingUnderNccl", 1, "", marks=pytest.mark.slow),
+        pytest.param("tests.support.gpt_task:HangingAfterOvertaking", 1, "", marks=pytest.mark.soak),
     ],
-    ids=["one host", "two", "asynchronous collectives"],
+    ids=["one host", "two", "asynchronous collectives", "collectives out of order"],
 )
 def test_a_hanging_rank_is_reported_with_its_source_line(
     values: SharedFolder, monkeypatch: pytest.MonkeyPatch, task: str, hosts: int, where: str
