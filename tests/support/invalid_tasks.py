@@ -366,15 +366,15 @@ class Regression(Good):
 
 
 class DictOutput(Good):
-    """A classifier whose model returns its logits in a dict."""
+    """A classifier whose model returns its scores in a dict, under a key other than `logits`."""
 
     def model(self, width: int = 4) -> nn.Module:
         model = super().model(width)
-        model.register_forward_hook(lambda _, inputs, logits: {"logits": logits})
+        model.register_forward_hook(lambda _, inputs, logits: {"scores": logits})
         return model
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        return nn.functional.cross_entropy(model(batch[0])["logits"], batch[1])
+        return nn.functional.cross_entropy(model(batch[0])["scores"], batch[1])
 
     def metrics(self, model: nn.Module, batch: Any) -> dict[str, float]:
         return {"loss": self.loss(model, batch).item()}

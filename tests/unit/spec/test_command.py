@@ -6,7 +6,7 @@ from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.cli import external_program_arguments as options
-from ripieno.orchestrator.cli.shared_options import Overrides, SpecOrCommand
+from ripieno.orchestrator.cli.shared_options import Overrides, SpecOrTask
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.resource_request import compute_run_resources
@@ -24,7 +24,7 @@ def parse(tmp_path, monkeypatch):
     @parser.command(cls=options.TrailingCommand)
     def main(
         context: typer.Context,
-        spec: SpecOrCommand = None,
+        spec: SpecOrTask = None,
         overrides: Overrides = None,
         nodes: options.Nodes = None,
         gpus: options.Gpus = None,
