@@ -28,7 +28,7 @@ def judge_against_chance(check: ChanceCheck, plan: TrialPlan, retrained: float, 
     score = check.metrics["score"]
     chance = check.metrics["chance"]
     where = "in the supernet" if is_supernet else "after a short run"
-    comparison = f"the policy's favorite has {plan.metric} {score:.4g} {where}, and {chance:.4g} by chance"
+    comparison = f"the most likely configuration has {plan.metric} {score:.4g} {where}, and {chance:.4g} by chance"
     gain = plan.score(score) - plan.score(chance)
     is_negligible = is_supernet and gain < MIN_SHARE * (plan.score(retrained) - plan.score(chance))
     if check.metrics["significant"] and not is_negligible:

@@ -1,4 +1,4 @@
-"""The work item that compares the policy's favorite with chance, on the weights that the search ranked it with."""
+"""The work item that compares the most likely configuration with chance, on the weights that it was ranked with."""
 
 from __future__ import annotations
 
