@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 from ripieno.lazy_exports import import_export
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.balanced_loop.accelerate_batches import balance
     from ripieno.orchestrator.own_loop.accelerate_accelerator import BackupWorkersAccelerator
+    from ripieno.orchestrator.own_loop.balancing.accelerate_batches import balance
 
 _EXPORTS = {
     "BackupWorkersAccelerator": "ripieno.orchestrator.own_loop.accelerate_accelerator",
-    "balance": "ripieno.orchestrator.balanced_loop.accelerate_batches",
+    "balance": "ripieno.orchestrator.own_loop.balancing.accelerate_batches",
 }
 
 __all__ = ["BackupWorkersAccelerator", "balance"]

@@ -8,12 +8,12 @@ from ripieno.lazy_exports import import_export
 from ripieno.trainers.tasks.lightning import LightningTask
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.balanced_loop.lightning_strategy import BalancedStrategy
+    from ripieno.orchestrator.own_loop.balancing.lightning_strategy import BalancedStrategy
     from ripieno.orchestrator.own_loop.lightning_strategy import BackupWorkersStrategy
 
 _EXPORTS = {
     "BackupWorkersStrategy": "ripieno.orchestrator.own_loop.lightning_strategy",
-    "BalancedStrategy": "ripieno.orchestrator.balanced_loop.lightning_strategy",
+    "BalancedStrategy": "ripieno.orchestrator.own_loop.balancing.lightning_strategy",
 }
 
 __all__ = ["BackupWorkersStrategy", "BalancedStrategy", "LightningTask"]

@@ -16,9 +16,9 @@ from typing import Any
 from benchmarks.harness import Report, Target
 from benchmarks.stragglers import sleeping_task
 from benchmarks.stragglers.cases import RANKS
-from ripieno.orchestrator.balanced_loop.loop_options import Options
-from ripieno.orchestrator.balanced_loop.rank_layout import Layout
-from ripieno.orchestrator.balanced_loop.step_division import describe_batch, divide_step
+from ripieno.orchestrator.own_loop.balancing.loop_options import Options
+from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
+from ripieno.orchestrator.own_loop.balancing.step_division import describe_batch, divide_step
 from ripieno.orchestrator.strategies.balancing.speed_estimation import WINDOW, SpeedEstimate
 from ripieno.orchestrator.strategies.balancing.step_planning import deal_batches, plan_step
 

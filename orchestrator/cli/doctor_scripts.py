@@ -16,11 +16,11 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-from ripieno.orchestrator.balanced_loop.balanced_loader import balance
 from ripieno.orchestrator.cli.doctor_cluster_runs import BATCH_SIZE, LEARNING_RATE, SLOWDOWN, STEPS
 from ripieno.orchestrator.cli.doctor_workload import FATAL_STEP, FEATURES, TIMEOUT, Blocks, find_step_s, report
 from ripieno.orchestrator.own_loop.backup_workers import BackupWorkers
-from ripieno.orchestrator.own_loop.default_process_group import init_process_group
+from ripieno.orchestrator.own_loop.balancing.balanced_loader import balance
+from ripieno.orchestrator.own_loop.ranks.default_process_group import init_process_group
 from ripieno.orchestrator.workers.worker_process_setup import resolve_device
 
 ACCUMULATE = 4

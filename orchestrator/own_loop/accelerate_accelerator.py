@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.accelerate_loader import PreparedLoader, RemainingBatches, Training, can_share
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG, BackupWorkers
-from ripieno.orchestrator.own_loop.default_process_group import connect_rank
+from ripieno.orchestrator.own_loop.ranks.default_process_group import connect_rank
 from ripieno.orchestrator.own_loop.script_lines import find_line
 
 STEPS_FILE = "ripieno_steps.json"

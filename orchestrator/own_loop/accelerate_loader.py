@@ -13,9 +13,9 @@ from accelerate.utils import send_to_device, synchronize_rng_states
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.batch_loading import OPTIONS
-from ripieno.orchestrator.own_loop.loop_replica import LoopReplica
-from ripieno.orchestrator.own_loop.shared_loader import SharedLoader
+from ripieno.orchestrator.own_loop.kept_loop.shared_loader import SharedLoader
+from ripieno.orchestrator.own_loop.loading.batch_loading import OPTIONS
+from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
 
 
 class Training:

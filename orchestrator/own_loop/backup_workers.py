@@ -16,21 +16,21 @@ from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.backward_hooks import BackwardHooks
-from ripieno.orchestrator.own_loop.default_process_group import connect_rank
-from ripieno.orchestrator.own_loop.deferred_outputs import copy_value, is_deferred
-from ripieno.orchestrator.own_loop.loop_replica import LoopReplica
-from ripieno.orchestrator.own_loop.model_tensors import require_supported
-from ripieno.orchestrator.own_loop.outer_wrappers import (
+from ripieno.orchestrator.own_loop.kept_loop.deferred_outputs import copy_value, is_deferred
+from ripieno.orchestrator.own_loop.kept_loop.shared_loader import SharedLoader
+from ripieno.orchestrator.own_loop.ranks.default_process_group import connect_rank
+from ripieno.orchestrator.own_loop.ranks.rank_connections import Rank
+from ripieno.orchestrator.own_loop.ranks.ray_train import unwrap_prepared_model
+from ripieno.orchestrator.own_loop.replica.backward_hooks import BackwardHooks
+from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
+from ripieno.orchestrator.own_loop.replica.model_tensors import require_supported
+from ripieno.orchestrator.own_loop.replica.outer_wrappers import (
     find_wrapper,
     refuse_calling_wrapper,
     refuse_wrapper,
     watch_wrappers,
 )
-from ripieno.orchestrator.own_loop.rank_connections import Rank
-from ripieno.orchestrator.own_loop.ray_train import unwrap_prepared_model
-from ripieno.orchestrator.own_loop.shared_loader import SharedLoader
-from ripieno.orchestrator.own_loop.uneven_inputs import wait_for_longer_inputs
+from ripieno.orchestrator.own_loop.replica.uneven_inputs import wait_for_longer_inputs
 from ripieno.orchestrator.quorum import Dynamic, Full, Static
 from ripieno.orchestrator.strategies.progress_bar_goal import SCRIPT_EPOCHS, SCRIPT_TOTAL_EPOCHS
 

@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG, BackupWorkers
-from ripieno.orchestrator.own_loop.default_process_group import connect_rank, init_process_group
-from ripieno.orchestrator.own_loop.step_exchange import average_logged
+from ripieno.orchestrator.own_loop.ranks.default_process_group import connect_rank, init_process_group
+from ripieno.orchestrator.own_loop.ranks.step_exchange import average_logged
 from ripieno.trainers.gradient_exchange.process_group import TIMEOUT
 
 if TYPE_CHECKING or "lightning" in sys.modules or "pytorch_lightning" not in sys.modules:

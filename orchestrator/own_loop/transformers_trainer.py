@@ -17,9 +17,9 @@ from torch.utils.data import IterableDataset
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG, BackupWorkers
-from ripieno.orchestrator.own_loop.default_process_group import connect_rank
-from ripieno.orchestrator.own_loop.loop_replica import LoopReplica
-from ripieno.orchestrator.own_loop.shared_loader import SharedLoader
+from ripieno.orchestrator.own_loop.kept_loop.shared_loader import SharedLoader
+from ripieno.orchestrator.own_loop.ranks.default_process_group import connect_rank
+from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
 
 COUNTERS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")
 DDP_OPTIONS = ("ddp_backend", "ddp_bucket_cap_mb", "deepspeed", "fsdp", "parallelism_config", "auto_find_batch_size")

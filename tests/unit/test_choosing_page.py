@@ -9,7 +9,7 @@ import pytest
 from ripieno.cluster import peer_host_connections
 from ripieno.cluster.worker_connections import federated_site_authentication, grpc_server
 from ripieno.orchestrator.core import retry_policy
-from ripieno.orchestrator.own_loop import default_process_group
+from ripieno.orchestrator.own_loop.ranks import default_process_group
 from ripieno.orchestrator.spec.external_program_section import Command
 from ripieno.orchestrator.spec.shared_sections import Times
 from ripieno.orchestrator.verbs.command import rank_membership

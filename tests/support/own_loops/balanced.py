@@ -222,7 +222,7 @@ def follow_straggler(backend="ddp", is_loading=False, **options):
 
 def collect_garbage():
     """Rank 1 alone makes garbage. Returns the steps of full collections, and whether each exit restored the rule."""
-    from ripieno.orchestrator.balanced_loop import garbage_collection
+    from ripieno.orchestrator.own_loop.balancing import garbage_collection
 
     garbage_collection.MIN_INTERVAL_S = 0.0
     model = DistributedDataParallel(make_model())
@@ -364,7 +364,7 @@ def keep_iterator():
 
 def abandon_step():
     """Rank 1 returns from within a step, and waits in a barrier, while rank 0 waits for its gradient."""
-    from ripieno.orchestrator.balanced_loop import rank_exchange
+    from ripieno.orchestrator.own_loop.balancing import rank_exchange
 
     rank_exchange.DEADLOCK_S = 1.0
     dist.init_process_group("gloo")

@@ -1,0 +1,109 @@
+"""The validated arguments of `balance`."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Sized
+from dataclasses import dataclass
+from math import inf
+from numbers import Integral, Real
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.ranks.ray_train import is_prepared_loader
+
+
+@dataclass(frozen=True)
+class Options:
+    """See `balance`. Raises LoopError for a value that is out of range.
+
+    Attributes:
+        max_batches: The number of this rank's batches after which the epoch ends.
+        on_load: Gets the list of this rank's batches before their step is yielded, and may call collectives.
+        last_pass_ends_step: What follows a step, such as the optimizer's update, runs within its last pass.
+    """
+
+    accumulate: int
+    cost: Any = None
+    tokens: Any = None
+    split: float | None = None
+    multiple: int = 1
+    start_step: int = 0
+    max_batches: int | None = None
+    on_load: Callable[[list[Any]], None] | None = None
+    last_pass_ends_step: bool = False
+    whole_epochs: bool = True
+
+    def __post_init__(self) -> None:
+        for name, least in (("accumulate", 1), ("multiple", 1), ("start_step", 0)):
+            value = getattr(self, name)
+            if not isinstance(value, Integral) or int(value) < least:
+                raise LoopError(f"{name} must be an integer of at least {least}, but is {value!r}.")
+        if self.split is not None and not (isinstance(self.split, Real) and 1 < float(self.split) < inf):
+            raise LoopError(
+                f"split is the largest share over the batch size, so it must be above 1, but is {self.split!r}. With "
+                "split=1.25, a rank needs memory for a quarter more samples."
+            )
+        if self.split is None and self.multiple != 1:
+            raise LoopError(f"multiple={self.multiple} has no effect without `split`. Set that too.")
+
+    def check_loader(self, loader: DataLoader[Any]) -> None:
+        """Raise LoopError unless another rank can read this loader's batches, and the options fit it."""
+        is_plain = isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__
+        if not (is_plain or is_prepared_loader(loader)):
+            raise LoopError(
+                f"`balance` needs a plain DataLoader, but got {type(loader).__name__}, whose own iteration it would "
+                "bypass. Pass the DataLoader itself."
+            )
+        if isinstance(loader.dataset, IterableDataset):
+            raise LoopError(
+                "`balance` moves samples by their index, which an IterableDataset does not have. Use a map-style "
+                "data set with a DistributedSampler."
+            )
+        if loader.batch_sampler is None:
+            raise LoopError("`balance` needs a DataLoader that makes batches. Give it a batch_size or a batch_sampler.")
+        size = loader.batch_size
+        if self.split and size and (size % self.multiple or int(self.split * size) < size + self.multiple):
+            raise LoopError(
+                f"batches of {size} cannot be split with split={self.split} and multiple={self.multiple}. The batch "
+                "size must be a multiple of `multiple`, and `split` must allow a larger one."
+            )
+        for name, values in (("cost", self.cost), ("tokens", self.tokens)):
+            if values is None or callable(values):
+                continue
+            if not isinstance(values, Sized):
+                raise LoopError(f"{name} must be a sequence or a function of a sample's index, but is {values!r}.")
+            if isinstance(loader.dataset, Sized) and len(values) != len(loader.dataset):
+                raise LoopError(
+                    f"{name} has {len(values):,} values for {len(loader.dataset):,} samples. Give one for each index "
+                    "of the loader's data set."
+                )
+
+    def look_up(self, name: str, indices: list[Any]) -> list[float]:
+        """Return the samples' `cost` or `tokens`, which default to 1. Raises LoopError for a missing or bad value."""
+        values = getattr(self, name)
+        if values is None:
+            return [1.0] * len(indices)
+        get: Callable[[Any], Any] = values if callable(values) else values.__getitem__
+        numbers = []
+        for index in indices:
+            try:
+                number = float(get(index))
+            except (LookupError, TypeError, ValueError) as error:
+                raise LoopError(f"{name} has no number for sample {index}: {error!r}. Give one for each.") from error
+            if not 0 <= number < inf:
+                raise LoopError(f"{name} is {number} for sample {index}, but must be finite and not negative.")
+            numbers.append(number)
+        return numbers
+
+
+def warn_without_accumulation(name: str, accumulate: int, world_size: int) -> None:
+    """Say that a library's setting of this name leaves nothing to move."""
+    if accumulate == 1 and world_size > 1:
+        warnings.warn(
+            f"with {name}=1, every rank runs one batch per step, so balancing gains nothing. Raise it, and use "
+            "smaller batches.",
+            stacklevel=3,
+        )
