@@ -1,0 +1,41 @@
+"""Scripts train with Ripieno what they train without it."""
+
+import pytest
+
+from tests.differential.combinations import cover_pairs, parse_combination
+from tests.differential.comparison import AGREES, FAILS, judge
+from tests.differential.launcher import open_launcher
+from tests.differential.refusals import list_refusals
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+MAIN_PATHS = (
+    "compiled-tokens-ddp-own-uneven",
+    "heads-fsdp-own-uneven",
+    "buffers-backup-own-stall",
+    "tokens-backup-trainer-uneven",
+    "custom-share-trainer",
+    "unused-backup-lightning-uneven",
+    "tied-backup-accelerate-uneven",
+)
+
+
+@pytest.fixture(scope="module")
+def launcher(tmp_path_factory):
+    with open_launcher(tmp_path_factory.mktemp("scripts"), list(map(parse_combination, MAIN_PATHS))) as launcher:
+        yield launcher
+
+
+@pytest.mark.parametrize("name", MAIN_PATHS)
+def test_a_script_gives_the_plain_scripts_results(launcher, name):
+    combination = parse_combination(name)
+    verdict = judge(launcher, combination)
+    assert verdict.outcome == AGREES, verdict.detail
+    assert verdict.has_moved or combination.event != "uneven" or combination.model == "heads"
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("combination", cover_pairs(list_refusals), ids=str)
+def test_each_pair_of_values_agrees_or_is_refused(launcher, combination):
+    verdict = judge(launcher, combination)
+    assert verdict.outcome != FAILS, verdict.detail
