@@ -7,15 +7,20 @@ from typing import TYPE_CHECKING, Any
 from ripieno.lazy_exports import import_export
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.own_loop.accelerate_accelerator import BackupWorkersAccelerator
-    from ripieno.orchestrator.own_loop.balancing.accelerate_batches import balance
+    from ripieno.orchestrator.own_loop.frameworks.accelerate_accelerator import (
+        BackupWorkersAccelerator,
+        BalancedAccelerator,
+    )
+    from ripieno.orchestrator.own_loop.frameworks.accelerate_batches import BalancedBatches, balance
 
 _EXPORTS = {
-    "BackupWorkersAccelerator": "ripieno.orchestrator.own_loop.accelerate_accelerator",
-    "balance": "ripieno.orchestrator.own_loop.balancing.accelerate_batches",
+    "BackupWorkersAccelerator": "ripieno.orchestrator.own_loop.frameworks.accelerate_accelerator",
+    "BalancedAccelerator": "ripieno.orchestrator.own_loop.frameworks.accelerate_accelerator",
+    "BalancedBatches": "ripieno.orchestrator.own_loop.frameworks.accelerate_batches",
+    "balance": "ripieno.orchestrator.own_loop.frameworks.accelerate_batches",
 }
 
-__all__ = ["BackupWorkersAccelerator", "balance"]
+__all__ = ["BackupWorkersAccelerator", "BalancedAccelerator", "BalancedBatches", "balance"]
 
 
 def __getattr__(name: str) -> Any:

@@ -169,6 +169,8 @@ class Position(Struct, array_like=True, gc=False):
     zeros: int = 0  # the latest step in whose mean it counts as a gradient of zero
     has_local_state: bool = False
     max_lag: int = 0  # the most steps whose means it has the memory for
+    is_counting: bool = False  # it holds back the start of its step, until it has the other ranks' counts
+    count: tuple[int, float] = (0, 0.0)  # a step, and the labels in its batches for that step
 
 
 class Ballot(Struct, array_like=True, gc=False):
@@ -250,7 +252,7 @@ class Votes(ABC):
         *,
         skips_stalled: bool = True,
         confirms: bool = False,
-        replace: Callable[[], None] | None = None,
+        replace: Callable[[], Rule | None] | None = None,
     ) -> Counted:
         """Agree on the step's gradients, drop the others, and average.
 
@@ -260,7 +262,8 @@ class Votes(ABC):
             average: Runs the all-reduce; see `gradient_averaging.average`. Its last result is the valid one.
             skips_stalled: Drop an announced pass that exceeds its stall limit, instead of awaiting its end.
             confirms: Always vote after the sum, as is needed if `average` finds the checksum.
-            replace: Called after passes were dropped, to add their batches on other members.
+            replace: For a fixed global batch, called after each wait. If batches are missing, it adds them on other
+                members, and returns the rule for them.
 
         Returns:
             The counted gradients in order of batch; none if all passes failed.
@@ -277,10 +280,10 @@ class Votes(ABC):
             self.stalled |= pending & {rank for rank, _ in counted}
             self._drop_unready()
             self.met_s = self.read_clock_s()
-            rule = Rule(self.size)
-            if pending and replace is not None:
-                replace()
+            if replace is not None and (again := replace()) is not None:
+                rule = again
                 continue
+            rule = Rule(self.size)
             counted = self._list_ready()
             if counted:
                 average(counted)

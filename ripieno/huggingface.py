@@ -8,13 +8,16 @@ from ripieno.lazy_exports import import_export
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.own_loop.balancing.transformers_trainer import BalancedTrainer
-    from ripieno.orchestrator.own_loop.transformers_trainer import BackupWorkersArguments, BackupWorkersTrainer
+    from ripieno.orchestrator.own_loop.transformers_trainer import (
+        BackupWorkersArguments,
+        BackupWorkersTrainer,
+        BalancedTrainer,
+    )
 
 _EXPORTS = {
     "BackupWorkersArguments": "ripieno.orchestrator.own_loop.transformers_trainer",
     "BackupWorkersTrainer": "ripieno.orchestrator.own_loop.transformers_trainer",
-    "BalancedTrainer": "ripieno.orchestrator.own_loop.balancing.transformers_trainer",
+    "BalancedTrainer": "ripieno.orchestrator.own_loop.transformers_trainer",
 }
 
 __all__ = ["BackupWorkersArguments", "BackupWorkersTrainer", "BalancedTrainer", "HuggingFaceTask"]

@@ -8,12 +8,11 @@ from ripieno.lazy_exports import import_export
 from ripieno.trainers.tasks.lightning import LightningTask
 
 if TYPE_CHECKING:
-    from ripieno.orchestrator.own_loop.balancing.lightning_strategy import BalancedStrategy
-    from ripieno.orchestrator.own_loop.lightning_strategy import BackupWorkersStrategy
+    from ripieno.orchestrator.own_loop.frameworks.lightning_strategy import BackupWorkersStrategy, BalancedStrategy
 
 _EXPORTS = {
-    "BackupWorkersStrategy": "ripieno.orchestrator.own_loop.lightning_strategy",
-    "BalancedStrategy": "ripieno.orchestrator.own_loop.balancing.lightning_strategy",
+    "BackupWorkersStrategy": "ripieno.orchestrator.own_loop.frameworks.lightning_strategy",
+    "BalancedStrategy": "ripieno.orchestrator.own_loop.frameworks.lightning_strategy",
 }
 
 __all__ = ["BackupWorkersStrategy", "BalancedStrategy", "LightningTask"]

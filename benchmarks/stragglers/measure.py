@@ -91,8 +91,8 @@ def _time_planning(seed: int) -> list[dict[str, Any]]:
         estimate = estimate.observe(seconds, loads, loads, [8] * PLANNED_RANKS)
 
     def decide() -> None:
-        division = divide_step(dealt, layout, estimate, options, allows_empty=False)
-        division.list_weights(0)
+        division = divide_step(dealt, layout, estimate, options)
+        list(map(division.weigh, division.parts[0]))
         estimate.observe(seconds, *division.list_costs())
 
     work = {

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
+from traceback import walk_stack
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -17,6 +18,7 @@ from torch.utils.data import DataLoader
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.kept_loop.deferred_outputs import copy_value, is_deferred
+from ripieno.orchestrator.own_loop.kept_loop.missed_iterations import KeptLoop
 from ripieno.orchestrator.own_loop.kept_loop.shared_loader import SharedLoader
 from ripieno.orchestrator.own_loop.ranks.default_process_group import connect_rank
 from ripieno.orchestrator.own_loop.ranks.rank_connections import Rank
@@ -35,7 +37,7 @@ from ripieno.orchestrator.quorum import Dynamic, Full, Static
 from ripieno.orchestrator.strategies.progress_bar_goal import SCRIPT_EPOCHS, SCRIPT_TOTAL_EPOCHS
 
 MAX_LAG = 16
-ACCELERATE_ADAPTER = "ripieno.orchestrator.own_loop.accelerate_accelerator"
+ACCELERATE_ADAPTER = "ripieno.orchestrator.own_loop.frameworks.accelerate_accelerator"
 
 _latest = WeakValueDictionary[Rank, LoopReplica]()
 
@@ -62,7 +64,7 @@ class BackupWorkers(nn.Module):
         module = unwrap_prepared_model(module)
         require_supported(module)
         watch_wrappers(BackupWorkers)
-        if "accelerate" in sys.modules:
+        if "accelerate" in sys.modules and not _is_called_by_adapter():
             import_module(ACCELERATE_ADAPTER).adapt_accelerator()
         policy = _make_quorum(quorum)
         if type(max_lag) is not int or max_lag < 2:
@@ -157,10 +159,11 @@ class BackupWorkers(nn.Module):
         hooks, epochs = self._hooks, range(*bounds)
         if self._replica is not None and self._replica.state.is_joining and hooks.epoch is not None:
             epochs = range(hooks.epoch, epochs.stop, epochs.step)
-        for hooks.epoch in epochs:
-            self._report_epochs(hooks.epoch, range(*bounds))
-            yield hooks.epoch
-        hooks.epoch = None
+        for epoch in epochs:
+            hooks.enter_epoch(epoch)
+            self._report_epochs(epoch, range(*bounds))
+            yield epoch
+        hooks.enter_epoch(None)
         self._report_epochs(epochs.stop, range(*bounds))
 
     def _report_epochs(self, current: int, planned: range) -> None:
@@ -229,7 +232,7 @@ class BackupWorkers(nn.Module):
     def step(self) -> int:
         """The number of backward passes outside `no_sync`. It is equal on all ranks, also on one that joined later."""
         if self._replica is not None:
-            self._replica.knows_step = True
+            self._replica.position.note_step_reading()
         return self._hooks.step
 
     @property
@@ -327,7 +330,14 @@ def _find_replica(module: nn.Module, quorum: Quorum, max_lag: int) -> LoopReplic
         replica.add_model(module)
         return replica
     replica = _latest[rank] = LoopReplica(rank, module, quorum, max_lag)
+    replica.set_loop(KeptLoop(replica))
     return replica
+
+
+def _is_called_by_adapter() -> bool:
+    """Return whether a framework's class wraps the model. Only a script's own wrapper reaches a plain `Accelerator`."""
+    package = ACCELERATE_ADAPTER.rpartition(".")[0]
+    return any(frame.f_globals.get("__package__") == package for frame, _ in walk_stack(sys._getframe()))
 
 
 def _make_quorum(quorum: str | int) -> Quorum:

@@ -11,7 +11,7 @@ from itertools import count, islice
 from math import inf
 from typing import NamedTuple, Protocol, cast
 
-from ripieno.ballots import Counted
+from ripieno.ballots import Counted, Rule
 from ripieno.orchestrator.core.event_and_action_types import (
     FAILED_BLOCK,
     RESIDENT,
@@ -224,8 +224,12 @@ class VirtualLease:
         self._cluster.values.release(outputs.values())
         return costs
 
-    def _reassign(self) -> None:
-        self._start_gradients(self._plan.reassign(self.votes.ballots))
+    def _reassign(self) -> Rule | None:
+        blocks = self._plan.reassign(self.votes.ballots)
+        if not blocks:
+            return None
+        self._start_gradients(blocks)
+        return Rule(self.votes.size)
 
     def _draw_pass(self, rank: int, work: Work, block: int, hang_s: float) -> VirtualPass:
         votes = self.votes

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ripieno.ballots import Ballot, Gradient, Note, Rule, Votes, is_met
+from ripieno.ballots import Ballot, Gradient, Note, Position, Rule, Votes, is_met
 from ripieno.orchestrator.core.event_and_action_types import Failure, Late, Work
 from ripieno.trainers.errors import ExchangeAborted, ReplicasDiffer
 
@@ -66,6 +66,7 @@ class VirtualMember:
         dropped: Those that had begun when they were dropped, until a vote has reported their end.
         inherited: Those of an earlier process group, whose end no vote reports.
         failed: The latest pass that failed while a step of this lease waited for it.
+        position: That of a script's rank.
     """
 
     passes: list[VirtualPass] = field(default_factory=list)
@@ -74,6 +75,7 @@ class VirtualMember:
     failed: VirtualPass | None = None
     checksum: float | None = None
     statistics: Mapping[str, float] = field(default_factory=dict)
+    position: Position | None = None
 
     @property
     def free_s(self) -> float:
@@ -290,6 +292,7 @@ class VirtualVotes(Votes):
             stopping=self.stopping or member.failed is not None,
             note=self.note,
             statistics=member.statistics,
+            position=member.position,
         )
 
 

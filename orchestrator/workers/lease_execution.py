@@ -9,7 +9,7 @@ from threading import TIMEOUT_MAX, Lock
 from time import perf_counter
 from typing import NamedTuple, cast
 
-from ripieno.ballots import Counted
+from ripieno.ballots import Counted, Rule
 from ripieno.orchestrator.core.event_and_action_types import FAILED_BLOCK, RETRY, STEPS, TERMS, Work
 from ripieno.orchestrator.core.retry_policy import MIN_TIMEOUT_S
 from ripieno.orchestrator.strategies.training.balanced_dealing import Costs
@@ -111,9 +111,11 @@ class LeaseLoop:
                 work = plan.describe_gradient(self._lease, block)
                 self._operations.compute(work, self.votes.add(block, is_retry=RETRY in work.params))
 
-    def _reassign(self, plan: LeaseSteps) -> None:
+    def _reassign(self, plan: LeaseSteps) -> Rule | None:
         with self._change():
-            self._start_gradients(plan, plan.reassign(self.votes.ballots))
+            blocks = plan.reassign(self.votes.ballots)
+            self._start_gradients(plan, blocks)
+        return Rule(self.votes.size) if blocks else None
 
     def _average(self, plan: LeaseSteps, reduced: dict[str, float], counted: Counted) -> None:
         work = plan.describe_sums({self._rank: self._lease}, counted)[self._rank]

@@ -28,6 +28,7 @@ EQUAL = {  # by launch: its ranks, and its cases
         "ddp, static graph": {"backend": "static"},
         "ddp, split": {"split": 1.5, "accumulate": 1, "batch_size": 4},
         "ddp, split tokens": {"split": 2, "multiple": 2, "accumulate": 2, "batch_size": 4, "per_token": True},
+        "fsdp, no_sync": {"backend": "fsdp", "no_sync": True},
         "plain module": {"backend": "plain"},
         "fsdp, fewer batches than ranks": {"backend": "fsdp", "padded": False, "samples": 37},
     }),
@@ -62,8 +63,7 @@ REFUSED = {
     "negative cost": "-1.0 for sample 7",
     "missing cost": "no number for sample 7",
     "batch norm": "BatchNorm",
-    "teacher": "frozen parameter",
-    "collective": "all_reduce",
+    "collective after a move": "all_reduce",
     "inner module": "DDP module",
     "own no_sync": "no_sync",
     "no weight": "step.weight",
@@ -79,12 +79,14 @@ ACCEPTED = {  # with each rank's number of steps
     "all leave": 2,
     "all skip": 5,
 }
+PINNED = {"teacher": "frozen parameter", "collective": "all_reduce", "spectral norm": "changes the buffer"}
 STRAGGLERS = {
     "slow model": {"accumulate": 4},
     "slow loading": {"accumulate": 4, "is_loading": True},
+    "slow model, called twice": {"accumulate": 4, "calls": 2},
     "slow shard": {"backend": "fsdp", "split": 1.5},
 }
-OTHER_CASES = {name: ("misuse", {"name": name}) for name in (*REFUSED, *ACCEPTED, "one leaves")}
+OTHER_CASES = {name: ("misuse", {"name": name}) for name in (*REFUSED, *ACCEPTED, *PINNED, "one leaves")}
 OTHER_CASES |= {name: ("follow_straggler", options) for name, options in STRAGGLERS.items()}
 OTHER_CASES |= {"garbage": ("collect_garbage", {})}
 
@@ -122,6 +124,7 @@ def test_uneven_plans_give_the_unbalanced_scripts_losses_and_weights(run, name, 
         assert isinstance(result, dict), result
         for key in ("losses", "weights"):
             torch.testing.assert_close(result["balanced"][key], result["plain"][key], rtol=1e-5, atol=2e-6)
+        assert result["balanced"]["means"] == pytest.approx(list(map(float, result["plain"]["losses"])), rel=1e-5)
     plain, balanced = (list(zip(*(r[key]["parts"] for r in results), strict=True)) for key in ("plain", "balanced"))
     assert balanced != plain
     for before, after in zip(plain, balanced, strict=True):
@@ -145,6 +148,29 @@ def test_unusual_but_valid_scripts_run(run, case):
     for result in run("other", case):
         assert isinstance(result, list), result
         assert len(result) == ACCEPTED[case]
+
+
+@pytest.mark.parametrize("case", PINNED)
+def test_batches_stay_on_their_ranks_if_moving_them_would_change_the_result(run, case):
+    assert run("other", case) == [[8] * 6] * 2
+    assert PINNED[case] in run("other", "log")
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        *("other length", "other samples", "other accumulate", "negative cost", "missing cost"),
+        *("collected", "inner break", "collective after a move", *PINNED),
+    ],
+)
+@pytest.mark.soak
+def test_backup_workers_have_the_same_checks(tmp_path, case):
+    codes, output = launch(tmp_path, "balanced:misuse", name=case, has_backups=True)
+    assert (REFUSED | PINNED)[case] in output
+    if case in PINNED:
+        assert load_results(tmp_path, 2) == [[8] * 6] * 2
+    else:
+        assert all(codes)
 
 
 def test_the_others_learn_that_a_rank_has_left(run):
@@ -203,7 +229,7 @@ def test_ray_trains_workers_balance_their_prepared_loaders(ray_cluster, tmp_path
     (3 * scripts.compute_loss(model, scripts.make_data(48)[:])).backward()  # three steps without an update
     for rank in range(2):
         result = torch.load(tmp_path / f"ray-{rank}.pt")
-        assert result["samples"][0] != 8
+        assert result["samples"][1] != 8
         torch.testing.assert_close(result["gradient"], [parameter.grad for parameter in model.parameters()])
 
 

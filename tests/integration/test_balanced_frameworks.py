@@ -9,7 +9,7 @@ pytestmark = pytest.mark.timeout(600)
 
 EQUAL = {  # a case that resumes reads the checkpoints of the one before it
     "transformers, mean over tokens": {},
-    "transformers, resumed": {"resume": 5},
+    "transformers, resumed": {"resume": 5, "num_train_epochs": 3},
     "transformers, mean over batches": {"per_batch": True, "max_steps": 6},
     "transformers, slow rank": {"is_slow": True, "num_train_epochs": 3},
     "lightning": {},
@@ -21,6 +21,7 @@ EQUAL = {  # a case that resumes reads the checkpoints of the one before it
     "accelerate, slow rank": {"is_slow": True, "cost": None, "epochs": 3},
     "accelerate, bf16": {"mixed_precision": "bf16", "loading": {"split_batches": True}, "epochs": 1},
 }
+PINNED = {"lightning, collective": {"misuse": "collective"}, "accelerate, collective": {"misuse": "collective"}}
 REFUSED = {
     "transformers, own counts": ({"average_tokens_across_devices": False}, "average_tokens_across_devices"),
     "transformers, stream": ({"misuse": "stream", "max_steps": 2}, "IterableDataset"),
@@ -33,19 +34,17 @@ REFUSED = {
     "lightning, stream": ({"misuse": "stream"}, "IterableDataset"),
     "lightning, two loaders": ({"misuse": "two loaders"}, "one training DataLoader"),
     "lightning, batch hook": ({"misuse": "batch hook"}, "on_train_batch_end"),
-    "lightning, collective": ({"misuse": "collective"}, "all_reduce"),
     "accelerate, unwrapped": ({"misuse": "unwrapped"}, "accelerator.prepare"),
     "accelerate, dispatched": ({"loading": {"dispatch_batches": True}}, "dispatch_batches"),
     "accelerate, uneven": ({"loading": {"even_batches": False}}, "even_batches"),
     "accelerate, no accumulate": ({"misuse": "no accumulate", "cost": None}, "accelerator.accumulate"),
-    "accelerate, collective": ({"misuse": "collective", "cost": None}, "all_reduce"),
     "accelerate, scheduler": ({"step_scheduler_with_optimizer": False, "cost": None}, "learning rate"),
 }
 
 
 @pytest.fixture(scope="module")
 def ranks(tmp_path_factory):
-    cases = {name: (name.split(",")[0], False, options) for name, options in EQUAL.items()}
+    cases = {name: (name.split(",")[0], False, options) for name, options in (EQUAL | PINNED).items()}
     cases |= {name: (name.split(",")[0], True, options) for name, (options, _) in REFUSED.items()}
     return train(tmp_path_factory.mktemp("frameworks"), "balanced_frameworks:run_cases", cases=cases)
 
@@ -62,6 +61,12 @@ def test_moved_batches_give_the_unbalanced_scripts_logs_and_weights(ranks, case)
     assert balanced.tolist() != plain.tolist()
     if EQUAL[case].get("is_slow"):
         assert balanced[1].sum() < balanced[0].sum()
+
+
+@pytest.mark.parametrize("case", PINNED)
+def test_a_collective_in_each_pass_gives_the_unbalanced_scripts_results(ranks, case):
+    for rank in ranks:
+        torch.testing.assert_close(rank[case]["balanced"], rank[case]["plain"], rtol=1e-5, atol=2e-6)
 
 
 @pytest.mark.parametrize("case", REFUSED)

@@ -30,9 +30,11 @@ def test_waiting_for_other_ranks_is_not_computation(monkeypatch, waits_in, passe
 
     clock = step_clock.StepClock(torch.device("cpu"))
     sizes = range(1, passes + 1)
-    with clock.watch_gradients(list(layers.parameters()), lambda: None), clock.time_step(0):
+    with clock.watch_gradients(list(layers.parameters()), lambda: None):
+        clock.begin_step(0)
         for size in sizes:
             with clock.time_pass():
                 run_pass(size, wait_s=100 * (size == passes))
+    clock.end_step()
     (timing,) = clock.take_timings()
     assert timing.compute_s == pytest.approx(9 * sum(sizes))

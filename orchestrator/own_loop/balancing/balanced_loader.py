@@ -5,21 +5,30 @@ from __future__ import annotations
 import atexit
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from math import ceil
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.own_loop.backup_workers import BackupWorkers
 from ripieno.orchestrator.own_loop.balancing.backends import select_backend
-from ripieno.orchestrator.own_loop.balancing.backup_epochs import BackupEpochs
-from ripieno.orchestrator.own_loop.balancing.balanced_epoch import Epoch, ModelState
+from ripieno.orchestrator.own_loop.balancing.backup_steps import select_steps
+from ripieno.orchestrator.own_loop.balancing.balanced_epoch import Epoch
 from ripieno.orchestrator.own_loop.balancing.balanced_step import Step
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
+from ripieno.orchestrator.own_loop.balancing.model_state import ModelState
+from ripieno.orchestrator.own_loop.balancing.rank_exchange import StoreExchange
+from ripieno.orchestrator.own_loop.balancing.step_source import StepSource
+from ripieno.orchestrator.own_loop.balancing.store_steps import StoreSteps
+from ripieno.orchestrator.own_loop.replica.shared_epochs import SharedEpochs
 
 _states = WeakKeyDictionary[nn.Module, ModelState]()
+_exchanges = WeakKeyDictionary[nn.Module, StoreExchange]()
 _epochs = WeakValueDictionary[int, Generator[Step, None, None]]()  # the running one of each model, by its ID
 
 
@@ -42,6 +51,7 @@ def balance(
     multiple: int = 1,
     start_step: int = 0,
     whole_epochs: bool = True,
+    no_sync: bool = False,
 ) -> BalancedLoader:
     """Divide each step's global batch among the ranks by its cost and their speed, so that they end together.
 
@@ -61,6 +71,7 @@ def balance(
         start_step: The number of steps to leave out of the first epoch, without loading them.
         whole_epochs: See `BackupWorkers.share`. It matters only where gradients are skipped; otherwise an epoch has
             every batch and its usual number of steps.
+        no_sync: With FSDP2, reduce the gradients only in a step's last pass. That needs memory for whole gradients.
 
     Returns:
         An iterable of one epoch's steps, which all ranks must iterate together.
@@ -69,7 +80,7 @@ def balance(
         LoopError: An argument is invalid, or the model or loader is not supported. Iteration raises it if the ranks
             disagree, or if moving work would change the result.
     """
-    options = Options(accumulate, cost, tokens, split, multiple, start_step, whole_epochs=whole_epochs)
+    options = Options(accumulate, cost, tokens, split, multiple, start_step, whole_epochs=whole_epochs, no_sync=no_sync)
     return BalancedLoader(loader, model, options)
 
 
@@ -80,43 +91,46 @@ class BalancedLoader:
         options.check_loader(loader)
         self._loader = loader
         self._options = options
-        self._model = model
-        self._start_step = options.start_step
-        replica = model._replica if isinstance(model, BackupWorkers) else None
-        self._epochs = _Epochs(loader, model, options) if replica is None else BackupEpochs(replica, loader, options)
+        self._backend = select_backend(model, options)
+        self._state = _find_state(model)
+        self._create_source = _select_source(loader, model, options)
 
     def __len__(self) -> int:
         return ceil(len(self._loader) / self._options.accumulate)
 
     def __iter__(self) -> Iterator[Step]:
-        key = id(self._model)
-        if (earlier := _epochs.get(key)) is not None:
-            earlier.close()
-        steps = self._epochs.iterate(self._start_step)
-        _epochs[key] = steps
-        self._start_step = 0
-        return steps
+        return self._open_epoch()[1]
 
     @property
     def speeds(self) -> list[float]:
         """Each rank's measured speed over the median rank's. It is 1 unless the rank differs lastingly."""
-        return self._epochs.speeds
-
-
-class _Epochs:
-    """The epochs of one loader, for a model whose gradients another library averages."""
-
-    def __init__(self, loader: DataLoader[Any], model: nn.Module, options: Options) -> None:
-        self._loader = loader
-        self._options = options
-        self._backend = select_backend(model, options.accumulate)
-        if model not in _states:
-            _states[model] = ModelState(self._backend.create_exchange())
-        self._state = _states[model]
-
-    def iterate(self, start_step: int) -> Generator[Step, None, None]:
-        return Epoch(self._loader, self._backend, self._options, self._state, start_step).iterate()
-
-    @property
-    def speeds(self) -> list[float]:
         return self._state.list_speeds()
+
+    def _open_epoch(self) -> tuple[Epoch, Generator[Step, None, None]]:
+        """Return the next epoch and its steps. Only the caller refers to those, so a `break` closes them at once."""
+        key = id(self._backend.model)
+        if (earlier := _epochs.get(key)) is not None:
+            earlier.close()
+        epoch = Epoch(self._create_source(self._loader, self._backend, self._options, self._state))
+        steps = epoch.iterate()
+        _epochs[key] = steps
+        self._options = replace(self._options, start_step=0)
+        return epoch, steps
+
+
+def _find_state(model: nn.Module) -> ModelState:
+    if model not in _states:
+        place = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+        _states[model] = ModelState(*place)
+    return _states[model]
+
+
+def _select_source(loader: DataLoader[Any], model: nn.Module, options: Options) -> Callable[..., StepSource]:
+    replica = model._replica if isinstance(model, BackupWorkers) else None
+    if replica is None:
+        if model not in _exchanges:
+            _exchanges[model] = StoreExchange()
+        return partial(StoreSteps, exchange=_exchanges[model])
+    kind = select_steps(replica, options)
+    epochs = SharedEpochs(replica, loader, is_whole=options.whole_epochs or kind.may_take_over)
+    return partial(kind, replica=replica, epochs=epochs)

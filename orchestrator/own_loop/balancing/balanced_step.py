@@ -7,7 +7,10 @@ from contextlib import closing
 from inspect import GEN_CREATED, getgeneratorstate
 from typing import Any
 
+from torch import Tensor
+
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals, compute_means
 
 
 class Step:
@@ -19,10 +22,17 @@ class Step:
         index: The step's position in the epoch, from 0. It is the same on all ranks.
     """
 
-    def __init__(self, index: int, length: int, passes: Generator[tuple[Any, Callable[[], float]], None, None]) -> None:
+    def __init__(
+        self,
+        index: int,
+        length: int,
+        passes: Generator[tuple[Any, Callable[[], float]], None, None],
+        totals: StepTotals | None = None,
+    ) -> None:
         self.index = index
         self._length = length
         self._passes = passes
+        self._totals = totals or StepTotals()
         self._read_weight: Callable[[], float] | None = None
 
     def __len__(self) -> int:
@@ -49,3 +59,25 @@ class Step:
         if self._read_weight is None:
             raise LoopError("`step.weight` belongs to a batch. Read it within `for batch in step`.")
         return self._read_weight()
+
+    def log(self, **values: float | Tensor) -> None:
+        """Add the current batch's numbers to `metrics`. Call it before `backward`.
+
+        Args:
+            **values: Means over the batch, by name, such as `loss=loss`.
+
+        Raises:
+            LoopError: A value is not one number, or the batch's pass is over.
+        """
+        self._totals.log(values)
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """The mean of each value from `log` over the step's global batch, weighted like the losses.
+
+        It is equal on all ranks, and any of them may read it alone.
+
+        Raises:
+            LoopError: It is read before the end of `for batch in step`.
+        """
+        return compute_means(self._totals.read())

@@ -12,7 +12,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.ranks.ray_train import is_prepared_loader
+from ripieno.orchestrator.own_loop.loading.batch_loading import has_own_iteration
 
 
 @dataclass(frozen=True)
@@ -21,7 +21,8 @@ class Options:
 
     Attributes:
         max_batches: The number of this rank's batches after which the epoch ends.
-        on_load: Gets the list of this rank's batches before their step is yielded, and may call collectives.
+        first_batch: The number of the sampler's first batch. Steps end at multiples of `accumulate`.
+        keeps_global_batch: `BackupWorkers` skips no gradient, even without accumulation.
         last_pass_ends_step: What follows a step, such as the optimizer's update, runs within its last pass.
     """
 
@@ -32,9 +33,11 @@ class Options:
     multiple: int = 1
     start_step: int = 0
     max_batches: int | None = None
-    on_load: Callable[[list[Any]], None] | None = None
+    first_batch: int = 0
+    keeps_global_batch: bool = False
     last_pass_ends_step: bool = False
     whole_epochs: bool = True
+    no_sync: bool = False
 
     def __post_init__(self) -> None:
         for name, least in (("accumulate", 1), ("multiple", 1), ("start_step", 0)):
@@ -49,13 +52,17 @@ class Options:
         if self.split is None and self.multiple != 1:
             raise LoopError(f"multiple={self.multiple} has no effect without `split`. Set that too.")
 
+    def list_rows(self, first: int) -> range:
+        """Return the positions in the sampler of a step's batches, given the first. The sampler may end earlier."""
+        end = first + self.accumulate - (first + self.first_batch) % self.accumulate
+        return range(first, end if self.max_batches is None else min(end, self.max_batches))
+
     def check_loader(self, loader: DataLoader[Any]) -> None:
         """Raise LoopError unless another rank can read this loader's batches, and the options fit it."""
-        is_plain = isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__
-        if not (is_plain or is_prepared_loader(loader)):
+        if not isinstance(loader, DataLoader) or has_own_iteration(loader):
             raise LoopError(
                 f"`balance` needs a plain DataLoader, but got {type(loader).__name__}, whose own iteration it would "
-                "bypass. Pass the DataLoader itself."
+                "bypass. Change the batches in `collate_fn` or in the loop, and resume with `start_step`."
             )
         if isinstance(loader.dataset, IterableDataset):
             raise LoopError(

@@ -1,34 +1,175 @@
-"""Refusal of models and loop bodies that would hang, or train differently, if batches moved."""
+"""The checks for models and loop bodies that would hang, or train differently, if batches moved.
+
+The first steps keep the sampler's plan, so they are right whatever the script does. What is found in such a step pins
+the batches to their ranks. If work has moved already, it is refused before the step's update.
+"""
 
 from __future__ import annotations
 
-import sys
-import traceback
 import warnings
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
-from torch.overrides import TorchFunctionMode
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.balancing.backends import name_wrapper
-from ripieno.trainers.tensors.checksums import sum_bits
+from ripieno.orchestrator.own_loop.balancing.backends import Work, name_wrapper
+from ripieno.orchestrator.own_loop.balancing.layer_order import LayerOrder
+from ripieno.orchestrator.own_loop.balancing.step_source import StepSource
+from ripieno.orchestrator.own_loop.collective_calls import Collective, listen
+from ripieno.orchestrator.own_loop.script_lines import find_line
+from ripieno.orchestrator.own_loop.untrained_tensors import ChangeWatch, list_frozen_parameters, list_training_buffers
 
-BACKWARD = (torch.Tensor.backward, torch.autograd.backward, torch.autograd.grad)
-COLLECTIVE_MODULES = ("torch.distributed.distributed_c10d", "torch._ops._c10d_functional")
-BACKEND_MODULES = (
-    "torch.distributed.fsdp",
-    "torch.distributed.tensor",
-    "torch.nn.parallel",
-    "deepspeed.runtime",
-)
-LIBRARIES = ("torch", "deepspeed", "typing_extensions", "contextlib")
 BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+FROZEN_TRIAL_STEPS = 3  # by the last, a moving average differs from the weights that it follows
+MOVE_IT = (
+    "If it is your own call and only feeds a log, move it after the step, or use `log` and `metrics`; in Lightning, "
+    "log with on_step=False"
+)
+
+
+class PassChecks:
+    """The checks of one epoch on one rank. None of them runs the script's operations in another way."""
+
+    def __init__(self, source: StepSource) -> None:
+        self._source = source
+        self._state = source.state
+        self._model = source.backend.model
+        self._order: LayerOrder | None = None
+        self._work: Work | None = None
+        self._has_backward = False
+        self._has_checked_norms = False
+
+    @contextmanager
+    def watch_epoch(self) -> Iterator[None]:
+        source = self._source
+        self._state.trial_steps = int(source.regroups)
+        if self._may_run_more and list_frozen_parameters(self._model):
+            self._state.trial_steps = FROZEN_TRIAL_STEPS
+        with ExitStack() as stack:
+            if source.regroups and (order := source.create_order_check()) is not None:
+                self._order = order
+                stack.enter_context(source.backend.watch_layers(order.note_unit, order.note_gradient))
+            yield
+
+    @contextmanager
+    def watch_pass(self, work: Work) -> Iterator[None]:
+        source = self._source
+        state = self._state
+        self._work = work
+        self._has_backward = False
+        if source.regroups and not self._has_checked_norms:
+            check_batch_norms(self._model, splits=bool(source.options.split))
+            self._has_checked_norms = True
+        if state.changes_frozen and not self._is_even:
+            raise LoopError(f"no rank can take over another's batches, because {state.obstacle}.")
+        with ExitStack() as stack:
+            if len(state.layout.replicas) > 1:
+                stack.enter_context(listen(self._check_collective))
+                if not state.is_checked:
+                    stack.enter_context(self._watch_first_pass())
+            if self._order is not None and not state.findings.is_pinned:
+                stack.enter_context(self._order.watch_pass(work, is_moved=source.division.is_changed))
+            if work.following == 1 and state.findings.steps + 1 == state.trial_steps and self._may_run_more:
+                stack.enter_context(self._watch_untrained_tensors())
+            yield
+        self._work = None
+        state.is_checked = True
+        if source.failure is not None:  # the script has caught it
+            raise source.failure
+
+    def note_backward(self, *_: object) -> None:
+        if self._work is not None and not self._has_backward:
+            self._has_backward = True
+            self._source.note_backward(self._work)
+
+    @property
+    def _may_run_more(self) -> bool:
+        """True if ranks may run different numbers of passes."""
+        layout = self._state.layout
+        return self._source.options.accumulate > 1 and layout.lockstep < len(layout.replicas)
+
+    @property
+    def _is_even(self) -> bool:
+        """True if every rank runs a pass at the same time as the current one."""
+        assert self._work is not None
+        return self._source.division.is_even and not self._work.is_taken_over
+
+    def _check_collective(self, collective: Collective) -> None:
+        if collective.is_in_backward:
+            self.note_backward()
+        if collective.ranks is None:
+            if self._order is not None and "reduce" in collective.name:
+                self._order.note_reduction()
+            return
+        source = self._source
+        may_enter_loss = not (self._has_backward or collective.name == "barrier")
+        if not source.regroups or self._list_partners(may_enter_loss=may_enter_loss).issuperset(collective.ranks):
+            return
+        call = f"a pass calls the collective `{collective.name}`, by way of {find_line()}"
+        if self._is_even and not (may_enter_loss and source.division.is_changed):
+            source.pin(f"{call}. {MOVE_IT}")
+            return
+        if self._state.keeps_plan:
+            cause = "the other ranks have no matching pass, because one is lost, has stalled or has fewer batches"
+        else:
+            cause = "batches have been moved, since the first step did not call it"
+        source.failure = LoopError(f"{call}, but {cause}. {MOVE_IT}. Otherwise, train without balancing.")
+        raise source.failure
+
+    def _list_partners(self, *, may_enter_loss: bool) -> set[int]:
+        """Return the ranks with which a collective at this point is safe under any plan."""
+        assert self._work is not None
+        layout = self._state.layout
+        own = layout.find_replica(self._state.rank)
+        if may_enter_loss:
+            return set(layout.replicas[own])
+        if self._source.options.split or (self._has_backward and self._source.has_met_all(self._work)):
+            return set(range(self._state.world_size))
+        return {rank for replica in layout.find_group(own) for rank in layout.replicas[replica]}
+
+    @contextmanager
+    def _watch_first_pass(self) -> Iterator[None]:
+        """Raise LoopError if the pass has no backward, or runs another wrapper."""
+        known = set(self._model.modules())
+        has_backups = name_wrapper(self._model) == "BackupWorkers"  # all such models train together
+
+        def check_module(module: nn.Module, _: object) -> None:
+            if torch.compiler.is_compiling() or module in known:
+                return
+            if kind := name_wrapper(module):
+                raise LoopError(
+                    f"the loop runs a {kind} module that is not part of the model given to `balance`. Pass the "
+                    "wrapped model, or an nn.ModuleList of all that the loop runs."
+                )
+
+        with warnings.catch_warnings(), ExitStack() as hooks:
+            warnings.filterwarnings("ignore", ".*global hooks on modules")  # of torch.compile
+            if not has_backups:
+                hooks.enter_context(register_module_forward_pre_hook(check_module))
+            trained = self._source.backend.list_trained()
+            for parameter in trained:
+                hooks.enter_context(parameter.register_hook(self.note_backward))
+            yield
+        if trained and not self._has_backward:
+            raise LoopError(
+                "the loop took another batch without a backward pass. Run forward and backward within "
+                "`for batch in step`; do not collect or prefetch its batches."
+            )
+
+    @contextmanager
+    def _watch_untrained_tensors(self) -> Iterator[None]:
+        frozen = ChangeWatch(self._model, list_frozen_parameters)
+        buffers = ChangeWatch(self._model, list_training_buffers)
+        yield
+        remedy = "Update it after `optimizer.step()`"
+        if name := frozen.find_changed():
+            self._source.pin(f"a pass changes the frozen parameter {name!r}. {remedy}")
+            self._state.changes_frozen = True
+        elif name := buffers.find_changed():
+            self._source.pin(f"a pass changes the buffer {name!r}, which later passes may read. {remedy}")
 
 
 def check_batch_norms(model: nn.Module, *, splits: bool) -> None:
@@ -45,93 +186,3 @@ def check_batch_norms(model: nn.Module, *, splits: bool) -> None:
                     f"the layer {name!r} is a BatchNorm, whose statistics depend on the batch. Leave out `split`, or "
                     "freeze the layer with `eval()`."
                 )
-
-
-@contextmanager
-def watch_frozen_parameters(model: nn.Module) -> Iterator[None]:
-    """Raise LoopError if a pass changes a frozen parameter, which would then depend on a rank's number of passes."""
-    frozen = {
-        name: parameter
-        for name, parameter in model.named_parameters()
-        if type(parameter) is nn.Parameter and not parameter.requires_grad
-    }
-    before = {name: int(sum_bits([parameter.detach()])) for name, parameter in frozen.items()}
-    yield
-    for name, parameter in frozen.items():
-        if int(sum_bits([parameter.detach()])) != before[name]:
-            raise LoopError(
-                f"a pass changes the frozen parameter {name!r}, but ranks run different numbers of passes. Update a "
-                "moving average after `optimizer.step()`."
-            )
-
-
-@contextmanager
-def watch_pass(model: nn.Module, replica: Collection[int], lockstep: Collection[int]) -> Iterator[None]:
-    """Raise LoopError if the enclosed pass has no backward, runs another wrapper, or calls an unsafe collective.
-
-    Args:
-        model: The module that the script has passed.
-        replica: The ranks that a collective may include before the backward pass.
-        lockstep: Those that it may include afterwards.
-    """
-    known = set(model.modules())
-
-    def check_module(module: nn.Module, _: object) -> None:
-        if torch.compiler.is_compiling() or module in known:
-            return
-        if kind := name_wrapper(module):
-            raise LoopError(
-                f"the loop runs a {kind} module that is not part of the model given to `balance`. Pass the wrapped "
-                "model, or an nn.ModuleList of all that the loop runs."
-            )
-
-    with warnings.catch_warnings(), register_module_forward_pre_hook(check_module), _Calls(replica, lockstep) as calls:
-        warnings.filterwarnings("ignore", ".*global hooks on modules")  # of torch.compile
-        yield
-    if not calls.has_backward:
-        raise LoopError(
-            "the loop took another batch without a backward pass. Run forward and backward within "
-            "`for batch in step`; do not collect or prefetch its batches."
-        )
-
-
-class _Calls(TorchFunctionMode):
-    """Sees the script's calls of PyTorch functions, apart from those within a backward pass or compiled code."""
-
-    def __init__(self, replica: Collection[int], lockstep: Collection[int]) -> None:
-        super().__init__()
-        self._replica = set(replica)
-        self._lockstep = set(lockstep)
-        self.has_backward = False
-
-    def __torch_function__(
-        self, func: Callable[..., Any], types: object, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
-        kwargs = kwargs or {}
-        if func in BACKWARD:
-            self.has_backward = True
-        elif not torch.compiler.is_compiling() and getattr(func, "__module__", None) in COLLECTIVE_MODULES:
-            self._check_collective(func.__name__, [*args, *kwargs.values()])
-        return func(*args, **kwargs)
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _check_collective(self, name: str, arguments: Sequence[object]) -> None:
-        group = next((value for value in arguments if isinstance(value, dist.ProcessGroup)), dist.group.WORLD)
-        allowed = self._lockstep if self.has_backward else self._replica
-        if allowed.issuperset(dist.get_process_group_ranks(group)) or _is_called_by_backend():
-            return
-        raise LoopError(
-            f"the loop calls the collective `{name}` for each batch, but ranks no longer run matching batches. Move it "
-            "after `for batch in step`, or under `if accelerator.sync_gradients`; in Lightning, log with "
-            "on_step=False. If the loss needs it, this script cannot be balanced."
-        )
-
-
-def _is_called_by_backend() -> bool:
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        module = frame.f_globals.get("__name__", "")
-        if module.startswith(BACKEND_MODULES):
-            return True
-        if module != __name__ and module.partition(".")[0] not in LIBRARIES:
-            return False
-    return False

@@ -14,8 +14,10 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
-from typing import Any, NamedTuple, Protocol, TypeVar
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 import torch.distributed as dist
 
@@ -24,22 +26,10 @@ from ripieno.orchestrator.errors import LoopError
 T = TypeVar("T")
 
 DEADLOCK_S = 30.0
+MAX_POLL_S = 0.05
 LEAVE_TOGETHER = "Leave the loop on all ranks in the same step, and not within `for batch in step`."
 
 _numbers = itertools.count()
-
-
-class Exchange(Protocol):
-    """Rounds in which every rank either sends a message or leaves the loop."""
-
-    rank: int
-    world_size: int
-
-    def gather(self, message: T) -> list[T]:
-        """Return each rank's message. Raises LoopError if a rank has left instead."""
-
-    def leave(self, reason: str, *, within_step: bool) -> None:
-        """Answer the next round without waiting. `within_step` says that the others may be in a collective."""
 
 
 class _Departure(NamedTuple):
@@ -47,7 +37,7 @@ class _Departure(NamedTuple):
 
 
 class StoreExchange:
-    """An `Exchange` among all ranks of the default process group, which must create theirs in the same order."""
+    """Rounds in which every rank either sends a message or leaves the loop. All create theirs in the same order."""
 
     def __init__(self) -> None:
         self.rank = dist.get_rank() if dist.is_initialized() else 0
@@ -62,25 +52,55 @@ class StoreExchange:
             self._store: Any = dist.PrefixStore(prefix, store.clone())  # waiting blocks a connection
 
     def gather(self, message: T) -> list[T]:
+        """Return each rank's message. Raises LoopError if a rank has left instead."""
         if self.world_size == 1:
             return [message]
         try:
             if not self._post(message):
                 self._store.wait([f"{self._round}/all"])
-            records = io.BytesIO(self._store.get(f"{self._round}/records"))
+            messages = _read_records(self._store.get(f"{self._round}/records"))
         except RuntimeError as error:
             raise LoopError(
                 f"rank {self.rank} has lost the other ranks: one has ended, or has not reached this step within the "
                 f"process group's timeout ({error}). {LEAVE_TOGETHER}"
             ) from error
         self._completed = self._round
-        messages = dict(pickle.load(records) for _ in range(self.world_size))
         for rank, other in sorted(messages.items()):
             if isinstance(other, _Departure):
                 raise RankLeft(f"rank {rank} has left the loop, but rank {self.rank} goes on. {other.reason}")
         return [messages[rank] for rank in range(self.world_size)]
 
+    def publish(self, message: T) -> Callable[[], list[T]]:
+        """Send a message without waiting, once after a round. The result waits for all ranks', until the next round."""
+        if self.world_size == 1:
+            return lambda: [message]
+        with suppress(RuntimeError):  # the store ends with rank 0, which may be ahead
+            self._store.append(f"{self._round}/published", pickle.dumps((self.rank, message)))
+        return partial(self._collect, self._round)
+
+    def meet(self, name: str, ranks: Collection[int]) -> bool:
+        """Return whether all these ranks call this with the same name, in this round and in time."""
+        key = f"{self._round}/{min(ranks)}/{name}"
+        self._store.add(key, 1)
+        for _ in _poll(DEADLOCK_S):
+            if self._store.add(key, 0) >= len(ranks):
+                if self._store.add(key, 1) == 2 * len(ranks):
+                    self._store.delete_key(key)
+                return True
+        return False
+
+    def _collect(self, number: int) -> list[Any]:
+        if number < self._completed:
+            raise LoopError("`metrics` is read after a later step has begun. Read it at the end of its own step.")
+        with suppress(RuntimeError):
+            for _ in _poll(self._store.timeout.total_seconds()):
+                messages = _read_records(self._store.get(f"{number}/published"))
+                if len(messages) == self.world_size:
+                    return [messages[rank] for rank in range(self.world_size)]
+        raise LoopError(f"rank {self.rank} has lost another rank before the end of a step. {LEAVE_TOGETHER}")
+
     def leave(self, reason: str, *, within_step: bool) -> None:
+        """Answer the next round without waiting. `within_step` says that the others may be in a collective."""
         if self.world_size == 1:
             return
         with suppress(RuntimeError):  # the store ends with rank 0, which may be ahead
@@ -102,7 +122,7 @@ class StoreExchange:
             store.set(f"{self._round}/all", "1")
             return True
         if arrived == 1:  # this rank has time to spare
-            for number, name in itertools.product(read_by_all, ("records", "count", "all")):
+            for number, name in itertools.product(read_by_all, ("records", "count", "all", "published")):
                 store.delete_key(f"{number}/{name}")
         return False
 
@@ -122,6 +142,23 @@ class StoreExchange:
 
 class RankLeft(LoopError):
     """Another rank has left the loop. All ranks know that, so no further round follows."""
+
+
+def _read_records(data: bytes) -> dict[int, Any]:
+    records = io.BytesIO(data)
+    messages = {}
+    while records.tell() < len(data):
+        rank, message = pickle.load(records)
+        messages[rank] = message
+    return messages
+
+
+def _poll(limit_s: float) -> Iterator[None]:
+    """Yield at growing intervals, until the time is up."""
+    start_s = time.monotonic()
+    while (elapsed_s := time.monotonic() - start_s) < limit_s:
+        yield
+        time.sleep(min(elapsed_s / 4, MAX_POLL_S))
 
 
 def _is_communicating(thread: int) -> bool:

@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from ripieno.trainers.devices import wait_for_event
+
 PASS_OVER_FORWARD = 3.0  # a backward pass takes about twice as long as a forward pass
 
 
@@ -22,6 +24,10 @@ class Timing(NamedTuple):
     step: int
     compute_s: float
     loading_s: float
+
+    @property
+    def busy_s(self) -> float:
+        return self.compute_s + self.loading_s if self.compute_s else 0.0
 
 
 class _HostEvent:
@@ -119,10 +125,10 @@ class StepClock:
                 hooks.enter_context(module.register_forward_hook(torch.compiler.disable(end), prepend=True))
             yield
 
-    @contextmanager
-    def time_step(self, step: int) -> Iterator[None]:
+    def begin_step(self, step: int) -> None:
         self._current = _Intervals(step)
-        yield
+
+    def end_step(self) -> None:
         self._ended.append(self._current)
 
     @contextmanager
@@ -150,6 +156,26 @@ class StepClock:
             timings.append(Timing(step.step, compute_s, _add_seconds(step.loading)))
         return timings
 
+    def read_open_step(self, *, is_at_first_gradient: bool) -> Timing:
+        """Wait for the device, and return the time of a step that is still in its last pass.
+
+        Args:
+            is_at_first_gradient: Add an estimate for the rest of the backward pass.
+        """
+        step = self._current
+        now = self._record_event()
+        wait_for_event(now)
+        self._learn_ratio(step.compute, step.until_gradient)
+        last_s = _add_seconds([(self._start, now)]) if self._is_in_pass else 0.0
+        if is_at_first_gradient:
+            last_s *= PASS_OVER_FORWARD if self._pass_over_first_gradient == inf else self._pass_over_first_gradient
+        compute_s = _add_seconds(step.compute) + last_s if step.is_complete else 0.0
+        return Timing(step.step, compute_s, _add_seconds(step.loading))
+
+    def _learn_ratio(self, passes: Sequence[tuple[Any, Any]], until_gradient: Sequence[tuple[Any, Any]]) -> None:
+        if first_gradients_s := _add_seconds(until_gradient):
+            self._pass_over_first_gradient = _add_seconds(passes) / first_gradients_s
+
     def _measure_compute_s(self, step: _Intervals) -> float:
         """The last pass may wait for other ranks after its first gradient, as under a blocking communication hook.
 
@@ -158,8 +184,7 @@ class StepClock:
         if not step.until_gradient:
             return _add_seconds(step.compute) * self._scale
         others_s = _add_seconds(step.compute[:-1])
-        if first_gradients_s := _add_seconds(step.until_gradient[:-1]):
-            self._pass_over_first_gradient = others_s / first_gradients_s
+        self._learn_ratio(step.compute[:-1], step.until_gradient[:-1])
         expected_s = _add_seconds(step.until_gradient[-1:]) * self._pass_over_first_gradient
         return others_s + min(_add_seconds(step.compute[-1:]), expected_s)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import lru_cache
 from itertools import zip_longest
 from typing import Any, NamedTuple
@@ -28,24 +28,47 @@ class Batch(NamedTuple):
             speed estimate finds out which is true. Without `cost`, there is only the last.
         mass: Its part in the step's loss: its tokens, or else 1 for a whole batch.
         samples: The cost and mass of each sample, if batches are split.
+        home: The replica whose sampler has it.
+        row: Its position in that sampler.
     """
 
     indices: list[Any]
     costs: tuple[float, ...]
     mass: float
     samples: Sequence[tuple[float, float]] = ()
+    home: int = 0
+    row: int = 0
+    is_share: bool = False
+
+    @property
+    def key(self) -> tuple[int, int, bool]:
+        """Tells it from the epoch's other batches."""
+        return self.row, self.home, self.is_share
 
 
 class Division(NamedTuple):
-    """Each replica's passes in a step, and whether they differ from the sampler's."""
+    """A step's plan.
 
+    Attributes:
+        dealt: The batches that the sampler gave each replica.
+        parts: Each replica's passes.
+        is_changed: Those differ from the sampler's.
+        mass: That of all batches.
+    """
+
+    dealt: list[list[Batch]]
     parts: list[list[Batch]]
     is_changed: bool
+    mass: float
 
-    def list_weights(self, replica: int) -> list[float]:
-        """Return the factors of a replica's losses, given that the replicas' gradients are averaged."""
-        total = sum(batch.mass for part in self.parts for batch in part)
-        return [batch.mass * len(self.parts) / total if total else 0.0 for batch in self.parts[replica]]
+    @property
+    def is_even(self) -> bool:
+        """True if all replicas run equally many passes."""
+        return len(set(map(len, self.parts))) == 1
+
+    def weigh(self, batch: Batch) -> float:
+        """Return the factor of a batch's loss, given that the replicas' gradients are averaged."""
+        return batch.mass * len(self.parts) / self.mass if self.mass else 0.0
 
     def list_costs(self) -> list[list[float]]:
         """Return each replica's cost in each measure."""
@@ -54,12 +77,13 @@ class Division(NamedTuple):
         return [np.bincount(owners, measure, len(self.parts)).tolist() for measure in costs.reshape(len(owners), -1).T]
 
 
-def describe_batch(indices: list[Any], options: Options) -> Batch:
+def describe_batch(sampled: Any, options: Options, home: int = 0, row: int = 0) -> Batch:
+    indices = sampled.tolist() if hasattr(sampled, "tolist") else list(sampled)
     costs = options.look_up("cost", indices)
     masses = [1 / len(indices) for _ in indices] if options.tokens is None else options.look_up("tokens", indices)
     mass = 1.0 if options.tokens is None else sum(masses)
     samples = list(zip(costs, masses, strict=True)) if options.split else ()
-    return Batch(indices, _measure(costs, options), mass, samples)
+    return Batch(indices, _measure(costs, options), mass, samples, home, row)
 
 
 def are_distinct(dealt: Sequence[Sequence[Batch]]) -> bool:
@@ -68,26 +92,42 @@ def are_distinct(dealt: Sequence[Sequence[Batch]]) -> bool:
     return len(set(firsts)) == len(firsts)
 
 
+def keep_step(dealt: list[list[Batch]], layout: Layout) -> Division:
+    """Leave each replica the batches that the sampler gave it. Sharded replicas then all meet in every pass."""
+    lockstep = len(dealt) if layout.lockstep > 1 else 1
+    return Division(dealt, _add_fillers(dealt, lockstep), False, _add_masses(dealt))
+
+
 def divide_step(
-    dealt: list[list[Batch]], layout: Layout, estimate: SpeedEstimate, options: Options, *, allows_empty: bool
+    dealt: list[list[Batch]], layout: Layout, estimate: SpeedEstimate, options: Options, absent: Collection[int] = ()
 ) -> Division:
-    """Divide the batches that the sampler gave each replica."""
+    """Divide the batches that the sampler gave each replica, among those that are not `absent`."""
     passes = [[batch for batch in batches if batch is not None] for batches in zip_longest(*dealt)]
-    batches = [batch for together in passes for batch in together]
-    if not are_distinct(dealt):
+    if not (absent or are_distinct(dealt)):
         parts = dealt
     elif options.split and len(passes[-1]) == len(dealt):
         shares = [_split_pass(together, estimate, options) for together in passes]
         parts = [list(part) for part in zip(*shares, strict=True)]
     else:
-        costs = tuple(batch.costs[estimate.measure] for batch in batches)
-        plan = _plan_step(costs, estimate.speeds, lockstep=layout.lockstep, allow_idle=allows_empty)
-        parts = [[batches[number] for number in part] for part in plan]
+        parts = _move_batches([batch for together in passes for batch in together], layout, estimate, absent)
     is_changed = any(_list_indices(part) != _list_indices(own) for part, own in zip(parts, dealt, strict=True))
-    if shortfalls := _count_shortfalls(parts, layout, allows_empty):
-        filler = min(batches, key=lambda batch: (not batch.mass, batch.costs))._replace(mass=0.0)
-        parts = [part + [filler] * shortfalls.get(replica, 0) for replica, part in enumerate(parts)]
-    return Division(parts, is_changed)
+    return Division(dealt, parts if absent else _add_fillers(parts, layout.lockstep), is_changed, _add_masses(dealt))
+
+
+def _move_batches(
+    batches: list[Batch], layout: Layout, estimate: SpeedEstimate, absent: Collection[int]
+) -> list[list[Batch]]:
+    speeds = {replica: speed for replica, speed in enumerate(estimate.speeds) if replica not in absent}
+    costs = tuple(batch.costs[estimate.measure] for batch in batches)
+    plan = _plan_step(costs, tuple(speeds.values()), lockstep=layout.lockstep)
+    parts: list[list[Batch]] = [[] for _ in estimate.speeds]
+    for replica, numbers in zip(speeds, plan, strict=True):
+        parts[replica] = [batches[number] for number in (numbers if layout.lockstep > 1 else sorted(numbers))]
+    return parts
+
+
+def _add_masses(parts: Sequence[Sequence[Batch]]) -> float:
+    return sum(batch.mass for part in parts for batch in part)
 
 
 def _list_indices(part: Sequence[Batch]) -> list[list[Any]]:
@@ -99,16 +139,14 @@ def _measure(costs: Sequence[float], options: Options) -> tuple[float, ...]:
     return (count,) if options.cost is None else (count * max(costs, default=0.0), sum(costs), count)
 
 
-def _count_shortfalls(parts: Sequence[Sequence[Batch]], layout: Layout, allows_empty: bool) -> dict[int, int]:
-    """Return the passes that replicas must add to take part in the others' collectives."""
-    shortfalls: dict[int, int] = {}
-    if layout.lockstep == 1 and all(parts):
-        return shortfalls
-    for first in range(0, len(parts), layout.lockstep):
-        group = layout.find_group(first)
-        needed = max(0 if allows_empty else 1, *(len(parts[replica]) for replica in group))
-        shortfalls |= {replica: needed - len(parts[replica]) for replica in group if len(parts[replica]) < needed}
-    return shortfalls
+def _add_fillers(parts: list[list[Batch]], lockstep: int) -> list[list[Batch]]:
+    """Add the passes without weight that replicas need to take part in the others' collectives."""
+    needed = [max(1, *map(len, parts[first : first + lockstep])) for first in range(0, len(parts), lockstep)]
+    if sum(needed) * lockstep == sum(map(len, parts)):
+        return parts
+    cheapest = min((batch for part in parts for batch in part), key=lambda batch: (not batch.mass, batch.costs))
+    filler = cheapest._replace(mass=0.0)
+    return [part + [filler] * (needed[replica // lockstep] - len(part)) for replica, part in enumerate(parts)]
 
 
 def _split_pass(batches: list[Batch], estimate: SpeedEstimate, options: Options) -> list[Batch]:
@@ -123,8 +161,9 @@ def _split_pass(batches: list[Batch], estimate: SpeedEstimate, options: Options)
     plan = _split_batch(planned, estimate.speeds, cap=int(options.split * size), multiple=options.multiple)
     fixed = [estimate_fixed_cost(values, len(batches)) for values in (costs, costs, ones)]
     shares = []
-    for share in plan:
+    for whole, share in zip(batches, plan, strict=True):
         measures = _measure([costs[sample] for sample in share], options)
         totals = tuple(cost + added for cost, added in zip(measures, fixed[-len(measures) :], strict=True))
-        shares.append(Batch([indices[sample] for sample in share], totals, sum(masses[sample] for sample in share)))
+        mass = sum(masses[sample] for sample in share)
+        shares.append(Batch([indices[sample] for sample in share], totals, mass, (), whole.home, whole.row, True))
     return shares

@@ -20,6 +20,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ripieno.orchestrator.own_loop.script_lines import find_line
+from ripieno.private_names import get_private
 
 METADATA = {
     *("shape", "size", "dim", "ndim", "ndimension", "numel", "nelement", "__len__", "__hash__", "stride", "layout"),
@@ -29,6 +30,9 @@ METADATA = {
 NEEDS_GRAPH = {"grad", "register_hook", "retain_grad"}
 NEEDS_VALUES = {"__deepcopy__", "__reduce_ex__", "unique", "unique_consecutive", "_unique_impl"}
 ASSIGNMENTS = {"__setitem__", "__set__", "__iadd__", "__isub__", "__imul__", "__idiv__", "__itruediv__", "__ipow__"}
+
+_WithoutSubclasses = get_private(torch, "_C.DisableTorchFunctionSubclass")
+_make_wrapper_subclass = get_private(Tensor, "_make_wrapper_subclass")
 
 compiled = {"has_output": False}
 """Set by a compiled function that gets an `Output`, whose operations no tape sees."""
@@ -55,7 +59,7 @@ class Output(Tensor):
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if torch.compiler.is_compiling():
             compiled["has_output"] = True
-            with torch._C.DisableTorchFunctionSubclass():
+            with _WithoutSubclasses():
                 return func(*args, **(kwargs or {}))
         return _dispatch(Call(func, args, kwargs or {}))
 
@@ -210,7 +214,9 @@ class Tape:
             _origins[tensor] = _Origin(self, self._count - 1)
             tensor.__class__ = Output
             return tensor
-        placeholder = Tensor._make_wrapper_subclass(Placeholder, tensor.shape, dtype=tensor.dtype, device=tensor.device)
+        placeholder: Tensor = _make_wrapper_subclass(
+            Placeholder, tensor.shape, dtype=tensor.dtype, device=tensor.device
+        )
         _origins[placeholder] = _Origin(self, self._count - 1, tensor)
         return placeholder
 
@@ -247,7 +253,7 @@ def list_tensors(value: Any) -> list[Tensor]:
 def is_deferrable(result: Any) -> bool:
     """Return whether a result has nothing but floating-point tensors. Integers could become shapes or decisions."""
     leaves: Sequence[Any] = [leaf for leaf in tree_leaves(result) if leaf is not None]
-    with torch._C.DisableTorchFunctionSubclass():
+    with _WithoutSubclasses():
         return bool(leaves) and all(type(leaf) in (Tensor, Output) and leaf.is_floating_point() for leaf in leaves)
 
 
@@ -279,7 +285,7 @@ def _dispatch(call: Call) -> Any:
     if tapes := _find_tapes(call):
         return min(tapes, key=lambda tape: tape.is_closed).run(call)
     compiled["has_output"] = True  # it is in a container that only PyTorch can open
-    with torch._C.DisableTorchFunctionSubclass():
+    with _WithoutSubclasses():
         return call.run()
 
 

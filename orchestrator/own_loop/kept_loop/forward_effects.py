@@ -11,6 +11,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from ripieno.orchestrator.own_loop.kept_loop.deferred_outputs import list_tensors
 from ripieno.orchestrator.own_loop.replica.model_tensors import ModelTensors
+from ripieno.private_names import get_private
 
 
 class ForwardEffects:
@@ -18,34 +19,32 @@ class ForwardEffects:
 
     def __init__(self, tensors: ModelTensors, inputs: Any) -> None:
         self._tensors = tensors
-        self._frozen = tensors.sum_frozen()
         self._attributes = _list_attributes(tensors.module)
-        self._inputs = [(tensor, tensor._version) for tensor in list_tensors(inputs) if not tensor.is_inference()]
+        self._inputs = [
+            (tensor, get_private(tensor, "_version")) for tensor in list_tensors(inputs) if not tensor.is_inference()
+        ]
         self._seen: dict[StorageWeakRef, str] = {}  # the activations that the script's hooks have seen
         self._hooks = [
             part.register_forward_hook(torch.compiler.disable(partial(self._note_activations, name)))
             for name, part in tensors.module.named_modules()
-            if part._forward_hooks or part._forward_pre_hooks
+            if get_private(part, "_forward_hooks") or get_private(part, "_forward_pre_hooks")
         ]
         self.is_finished = False
-        self.changed_parameter = ""
         self.change = ""
 
     def finish(self, outputs: Any) -> None:
-        """Set `changed_parameter` to the name of a frozen parameter, and `change` to a description of anything else."""
+        """Set `change` to a description of what the pass has changed."""
         self.is_finished = True
         for hook in self._hooks:
             hook.remove()
         for storage in _list_storages([outputs, [tensor for tensor, _ in self._inputs]]):
             self._seen.pop(storage, None)
-        frozen = self._tensors.sum_frozen()
-        self.changed_parameter = next((name for name in frozen if frozen[name] != self._frozen.get(name)), "")
         for name, (value, items) in _list_attributes(self._tensors.module).items():
             before, items_before = self._attributes.get(name, (None, []))
             is_same = value is before or (isinstance(value, int | float | str) and repr(value) == repr(before))
             if not is_same or items != items_before:
                 self.change = f"the forward pass changes the attribute `{name}`"
-        if any(tensor._version != version for tensor, version in self._inputs):
+        if any(get_private(tensor, "_version") != version for tensor, version in self._inputs):
             self.change = "the forward pass changes its input in place"
         self._attributes = {}
         self._inputs = []

@@ -17,43 +17,28 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_map_only
 
-from ripieno.ballots import Skipping
 from ripieno.orchestrator.own_loop.kept_loop import deferred_outputs
 from ripieno.orchestrator.own_loop.kept_loop.deferred_outputs import Call, Output, Tape, is_deferrable
 from ripieno.orchestrator.own_loop.kept_loop.forward_effects import ForwardEffects
-from ripieno.orchestrator.own_loop.ranks.rank_state import RankState
-from ripieno.orchestrator.own_loop.replica.model_tensors import ModelTensors
+from ripieno.orchestrator.own_loop.replica.loop_interface import Loop
+from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
+from ripieno.orchestrator.own_loop.replica.skip_status import REHEARSED_STEPS, WATCHED_STEP
 from ripieno.orchestrator.own_loop.script_lines import find_line
 
-REHEARSED_STEPS = 3
-WATCHED_STEP = 2  # in the first, a forward pass may fill its caches
 MAX_SHAPES = 16
 SKIP_THE_BODY = "a skipped rank would have to run the model. Iterate with `balance`, or pass `catch_up` to `share`"
 
 
-class MissedIterations:
-    """The script's thread owns all fields. It publishes its findings in `Position.skipping` and `RankState.obstacle`.
+class KeptLoop(Loop):
+    """The loop of a script that uses neither `balance` nor `catch_up`. The script's thread owns all fields."""
 
-    Args:
-        may_skip: The quorum may skip a rank, so there is something to rehearse.
-        open_step: Begins a step, unless one is open.
+    runs_body = True
 
-    Attributes:
-        runs_body: A missed iteration runs the loop's body.
-        anchor: Stands for the parameters in the backward pass of a model that has not run.
-    """
-
-    def __init__(
-        self, state: RankState, tensors: ModelTensors, open_step: Callable[[], None], *, may_skip: bool
-    ) -> None:
-        self.runs_body = True
-        self.anchor = torch.zeros((), device=tensors.device, requires_grad=True)
-        self._state = state
-        self._tensors = tensors
-        self._open_step = open_step
-        self._steps = 0
-        self._is_rehearsing = may_skip
-        self._may_defer = may_skip
+    def __init__(self, replica: LoopReplica) -> None:
+        self._replica = replica
+        self._skipping = replica.skipping
+        self._tensors = replica.tensors
+        self._collectives = 0  # those that were done when the latest forward pass began
         self._tape: Tape | None = None
         self._earlier: deque[ref[Tape]] = deque(maxlen=REHEARSED_STEPS)
         self._readings: deque[int] = deque(maxlen=REHEARSED_STEPS)  # the latest steps in which a value was read
@@ -61,15 +46,12 @@ class MissedIterations:
         self._has_seen_backward = False
         self._line = ""  # of the latest rehearsed forward pass
         self._shapes: dict[Hashable, Any] = {}  # by `_describe_inputs`: outputs that take no memory
-        state.position.skipping = Skipping.REHEARSED if may_skip else Skipping.CHEAP
 
     @property
     def needs_batch(self) -> bool:
-        """True if the model runs even in a missed iteration."""
-        return self.runs_body and (self._is_rehearsing or not self._may_defer)
+        return self._skipping.is_rehearsing or not self._skipping.is_cheap
 
-    def begin_step(self) -> None:
-        self._steps += 1
+    def note_open_step(self) -> None:
         if self._tape is not None:
             self._tape.is_closed = True
             self._earlier.append(ref(self._tape))
@@ -79,26 +61,23 @@ class MissedIterations:
         if self._effects is not None and (module := self._effects.find_kept_activation()):
             self.note_obstacle(f"a hook keeps an activation of `{module}` at {self._line}")
         self._effects = None
-        if self._is_rehearsing and self._steps > REHEARSED_STEPS:
-            self._is_rehearsing = False
+        if self._skipping.steps == REHEARSED_STEPS + 1:
             self._earlier.clear()
             deferred_outputs.release_real_outputs()
-            if self._state.position.skipping is Skipping.REHEARSED:
-                self._state.position.skipping = Skipping.CHEAP
 
-    def begin_forward(self, forward: Call, *, is_missed: bool) -> Any:
-        """Return deferred outputs, or None if the model has to run."""
-        inputs = (forward.args, forward.kwargs)
-        if self._is_rehearsing:
+    def begin_forward(self, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        forward = Call(function, args, kwargs)
+        self._collectives = self._replica.rank.collectives.done
+        if self._skipping.is_rehearsing:
             self._line = find_line()
             if any(tensor.requires_grad or isinstance(tensor, Output) for tensor in forward.tensors):
                 self.note_obstacle(f"the model's input at {self._line} has a graph")
-            if not self._may_defer:
+            if not self._skipping.is_cheap:
                 deferred_outputs.release_real_outputs()
-            if self._steps == WATCHED_STEP and self._effects is None:
-                self._effects = ForwardEffects(self._tensors, inputs)
+            if self._skipping.steps == WATCHED_STEP and self._effects is None:
+                self._effects = ForwardEffects(self._tensors, (args, kwargs))
             return None
-        if not (is_missed and self._may_defer and self.runs_body):
+        if not (self._replica.is_missed and self._skipping.is_cheap):
             return None
         shapes = self._shapes.get(self._describe_inputs(forward))
         if shapes is None:
@@ -106,11 +85,13 @@ class MissedIterations:
         fillers = tree_map_only(Tensor, torch.clone, shapes)
         return self._get_tape().add(forward._replace(function=partial(self._run_later, forward.function)), fillers)
 
-    def end_forward(self, forward: Call, outputs: Any, *, is_missed: bool) -> None:
-        """Take the outputs of a forward pass that has run."""
+    def end_forward(self, function: Callable[..., Any], args: Any, kwargs: Any, outputs: Any) -> None:
+        forward = Call(function, args, kwargs)
+        if self._collectives != self._replica.rank.collectives.done:
+            self.note_obstacle(f"the forward pass calls a collective at {self._replica.state.collective_line}")
         if self._effects is not None and not self._effects.is_finished:
             self._check_effects(self._effects, outputs)
-        if not (self._may_defer and self.runs_body and (is_missed or self._is_rehearsing)):
+        if not (self._skipping.is_cheap and (self._replica.is_missed or self._skipping.is_rehearsing)):
             return
         if not is_deferrable(outputs):
             self.note_obstacle(f"the model's output at {find_line()} has more than floating-point tensors")
@@ -119,60 +100,46 @@ class MissedIterations:
             del self._shapes[next(iter(self._shapes))]
         if (key := self._describe_inputs(forward)) is not None:
             self._shapes[key] = tree_map_only(Tensor, _shrink, outputs)
-        if self._is_rehearsing:
+        if self._skipping.is_rehearsing:
             self._get_tape().add(forward, outputs)
 
     def end_backward(self) -> None:
-        if self._is_rehearsing and deferred_outputs.compiled["has_output"]:
+        if self._skipping.is_rehearsing and deferred_outputs.compiled["has_output"]:
             self.note_obstacle(f"a compiled function uses the model's output from {self._line}")
-        if self._is_rehearsing and not self._has_seen_backward:
+        if self._skipping.is_rehearsing and not self._has_seen_backward:
             where = f"the wrapped model's output at {self._line}" if self._line else "a call of the wrapped model"
             self.note_obstacle(f"the loss cannot be traced to {where}")
         self._has_seen_backward = False
 
-    def forbid(self, reason: str) -> None:
-        """Make all steps wait for all ranks, whatever the quorum, since skipping one would change the result."""
-        if self._state.position.skipping is not Skipping.WRONG:
-            self._state.obstacle = reason
-            self._state.position.skipping = Skipping.WRONG
-        self._may_defer = False
-
     # -- for the tapes ------------------------------------------------------------------------------------------------
 
     def note_obstacle(self, reason: str, remedy: str = SKIP_THE_BODY) -> None:
-        if self._may_defer and self.runs_body:
-            self._may_defer = False
-            self._state.obstacle = f"{reason}, so {remedy}"
-            self._state.position.skipping = Skipping.COSTLY
+        if self._replica.loop is self:
+            self._skipping.discourage(f"{reason}, so {remedy}")
 
     def note_reading(self) -> None:
-        if self._steps not in self._readings:
-            self._readings.append(self._steps)
-        if len(self._readings) == REHEARSED_STEPS and self._steps - self._readings[0] < REHEARSED_STEPS:
+        if self._skipping.steps not in self._readings:
+            self._readings.append(self._skipping.steps)
+        if len(self._readings) == REHEARSED_STEPS and self._skipping.steps - self._readings[0] < REHEARSED_STEPS:
             remedy = f"{SKIP_THE_BODY}; or get a value for logging from `model.mean`"
             self.note_obstacle(f"{find_line()} reads the model's output or the loss in every step", remedy)
 
     def begin_backward(self) -> None:
-        self._open_step()
+        self._replica.open_step()
         self._has_seen_backward = True
 
     def skip_backward(self) -> None:
-        self.anchor.backward()
+        self._replica.anchor.backward()
 
     # -----------------------------------------------------------------------------------------------------------------
 
     def _check_effects(self, effects: ForwardEffects, outputs: Any) -> None:
         effects.finish(outputs)
-        if effects.changed_parameter:
-            self.forbid(
-                f"the forward pass at {self._line} changes the frozen parameter `{effects.changed_parameter}`, so "
-                "every rank must run it. Update it after `optimizer.step()`"
-            )
         if effects.change:
             self.note_obstacle(f"{effects.change} at {self._line}")
 
     def _get_tape(self) -> Tape:
-        self._tape = self._tape or Tape(self, self._tensors.device, is_real=self._is_rehearsing)
+        self._tape = self._tape or Tape(self, self._tensors.device, is_real=self._skipping.is_rehearsing)
         return self._tape
 
     def _describe_inputs(self, forward: Call) -> Hashable | None:

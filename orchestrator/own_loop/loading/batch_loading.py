@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from copy import copy
 from functools import partial
 from typing import Any, TypeAlias
@@ -14,6 +14,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.ranks.ray_train import is_prepared_loader, move_to_device
+from ripieno.private_names import get_private
 
 Shards: TypeAlias = Sequence[Sequence[Any]]
 """The sample indices of each batch of each rank."""
@@ -23,6 +24,14 @@ OPTIONS = (
     *("prefetch_factor", "persistent_workers"),
 )
 RANK_ATTRIBUTES = ("rank", "process_index")  # PyTorch's name and Accelerate's
+
+
+def has_own_iteration(loader: DataLoader[Any]) -> bool:
+    """Return whether a loader's class changes its iteration, which a `BatchReader` would bypass."""
+    if is_prepared_loader(loader):
+        return False
+    methods = ("__iter__", "_get_iterator")
+    return any(get_private(type(loader), name) is not get_private(DataLoader, name) for name in methods)
 
 
 class BatchReader:
@@ -40,13 +49,13 @@ class BatchReader:
         dataset: Any = _Batched(loader.dataset) if getattr(loader.dataset, "__getitems__", None) else loader.dataset
         self._loader = DataLoader(dataset, batch_sampler=self._requests, collate_fn=collate, **options)
 
-    def start(self, get_indices: Callable[[int], Any]) -> Callable[[Sequence[int]], Any]:
+    def start(self, get_indices: Callable[[Any], Any]) -> Callable[[Sequence[Hashable]], Any]:
         """Begin a pass. The result takes the block to load and those to read ahead, and returns the first's batch."""
-        requests, loaded = self._requests, dict[int, Any]()
+        requests, loaded = self._requests, dict[Hashable, Any]()
         requests.missing, requests.sent = deque(), deque()
         iterator = iter(self._loader)
 
-        def load(blocks: Sequence[int]) -> Any:
+        def load(blocks: Sequence[Hashable]) -> Any:
             for block in loaded.keys() - set(blocks):
                 del loaded[block]
             missing = (block for block in blocks if block not in loaded and block not in requests.sent)
@@ -93,7 +102,11 @@ class BatchLoader(BatchReader):
 
     def list_shards(self, epoch: int, seed: int) -> Shards:
         """Return the batches that each rank would get under DDP."""
-        shards, size, set_epoch = [], self._world_size, getattr(self._find_seeded(), "set_epoch", bool)
+        shards = []
+        size = self._world_size
+        seeded = self._find_seeded()
+        is_known = epoch or hasattr(seeded, "epoch")  # otherwise the sampler keeps the one that the script has set
+        set_epoch = getattr(seeded, "set_epoch", bool) if is_known else bool
         set_epoch(epoch)
         if type(self._sharded) is DistributedSampler and type(self._batches) is BatchSampler:  # shuffle only once
             whole, step = copy(self._sharded), self._batches.batch_size * size
@@ -126,7 +139,7 @@ class _Requests:
     """An endless batch sampler. It gives empty batches while it has no request, which keeps the prefetching going."""
 
     def __init__(self) -> None:
-        self.missing, self.sent = deque[tuple[int, Any]](), deque[int]()
+        self.missing, self.sent = deque[tuple[Hashable, Any]](), deque[Hashable]()
 
     def __iter__(self) -> Iterator[list[Any]]:
         while True:

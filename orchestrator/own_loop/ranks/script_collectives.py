@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.collective_calls import announce
 from ripieno.orchestrator.own_loop.ranks.rank_state import RankState, format_ranks
 from ripieno.orchestrator.own_loop.script_lines import find_line
 from ripieno.trainers.errors import ExchangeAborted
@@ -90,6 +91,7 @@ class Collectives:
         """Call `operation` on all present ranks, and again if one of them is lost meanwhile. Raises LoopError."""
         state = self._state
         state.collective_line = find_line()
+        announce(name.partition(" ")[0], range(state.world_size))
         number = self.done + 1
         tried: list[Connection | None] = [None]
 

@@ -7,7 +7,8 @@ the script has not reached, and queues the results. The script's thread applies 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cached_property, partial
 from math import inf
 from time import perf_counter, sleep
@@ -18,7 +19,6 @@ import torch
 from ripieno.ballots import Checksum, Counted, Part, Position, Rule
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.ranks.batch_coverage import Coverage, ExtraWork, assign_missing, find_coverage
 from ripieno.orchestrator.own_loop.ranks.missed_gradients import choose_lag
 from ripieno.orchestrator.own_loop.ranks.rank_state import RankState, format_ranks
 from ripieno.orchestrator.own_loop.ranks.reasons_to_wait import Reason, ReasonsToWait
@@ -26,6 +26,7 @@ from ripieno.orchestrator.own_loop.ranks.replica_comparison import ReplicaCompar
 from ripieno.orchestrator.own_loop.ranks.step_averaging import ExchangedModel, OpenStep, StepAveraging, StepResult
 from ripieno.orchestrator.quorum import Dynamic, Full, Static
 from ripieno.orchestrator.quorum.fixed_batch_deadline import FixedBatchDeadline
+from ripieno.orchestrator.strategies.training.batch_coverage import ExtraWork
 from ripieno.orchestrator.strategies.training.script_messages import name_rank
 from ripieno.orchestrator.strategies.training.step_driver import StepClock, StepDriver, StepRecord
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
@@ -84,6 +85,7 @@ class StepExchange:
         self.committed = 0
         self._unconfirmed: StepResult | None = None
         self._ranks: Sequence[int] = ()
+        self._waits_for_all = True  # the latest step did so, whatever the times
         self.ended = ""
         # Written by both.
         self.buffers: Tensors | None = None
@@ -140,6 +142,40 @@ class StepExchange:
             self.votes.begin(own)
             own.started_s = now_s - max(0.0, position.gap_s - self._get_usual_gap_s())
             return own
+
+    @contextmanager
+    def hold_step(self) -> Iterator[None]:
+        """Keep a step that this rank begins within the block from starting, so that `gather_counts` can follow."""
+        self._state.position.is_counting = True
+        try:
+            yield
+        finally:
+            with self._state.changed:
+                self._state.position.is_counting = False
+                self._state.changed.notify_all()
+
+    def gather_counts(self, count: float, awaited: Collection[int], patience_s: float) -> dict[int, float]:
+        """Send a number for the script's next step with the ballots, and return those of the ranks that are in time.
+
+        Unlike a collective, it does not wait for a rank that is stalled or behind, unless the steps do so too.
+        """
+        state = self._state
+        step = state.position.applied + 1
+        ends_s = inf if self._waits_for_all else perf_counter() + patience_s
+
+        def is_over() -> bool:
+            positions = self.list_positions()
+            missing = [rank for rank in awaited if rank in positions and positions[rank].count[0] < step]
+            is_too_late = any(_has_started(position, step) for position in positions.values())
+            is_complete = bool(positions) and not missing
+            return is_complete or is_too_late or bool(self.results or self.ended) or perf_counter() > ends_s
+
+        with state.changed:
+            state.position.count = (step, count)
+            state.changed.notify_all()
+            state.wait(is_over, lambda: f"the other ranks to load their batches of step {step}")
+            counts = {rank: other.count[1] for rank, other in self.list_positions().items() if other.count[0] == step}
+        return counts | {state.rank: count}
 
     def sit_out(self, *, counts_as_zero: bool) -> None:
         """Give up the script's next step, even if it has begun."""
@@ -264,10 +300,12 @@ class StepExchange:
             absent = frozenset(member for member, rank in enumerate(ranks) if part and rank in part.absent)
             reason = reasons.find(step, positions, lagging)
             rule = self._choose_rule(votes, driver, step, max(1, group.size - len(absent)), reason)
+            self._waits_for_all = reason is not None or _counts_all(quorum, ranks)
             sum_counted = partial(self._average, averaging, votes, driver, require_current, part is not None)
             if part is not None:
                 rule = rule._replace(backups=absent)
-                counted = self._reduce_whole_batch(votes, ranks, rule, part.total, sum_counted, require_current)
+                take_over = partial(self._take_over, votes, driver, part.total, require_current)
+                counted = votes.reduce(rule, group.size, sum_counted, confirms=True, replace=take_over)
             elif not (counted := votes.reduce(rule, group.size, sum_counted, confirms=True)):
                 sum_counted(counted)  # every rank that had a batch is lost
                 group.gather(b"")
@@ -292,7 +330,7 @@ class StepExchange:
             idle_s = perf_counter() - since_s
             poll_s = min(max(self._get_usual_gap_s() - idle_s, idle_s / 2, MIN_POLL_S), MAX_POLL_S)
             with state.changed:
-                state.changed.wait_for(lambda: state.position.begun == step, poll_s)
+                state.changed.wait_for(lambda: self._has_news(step), poll_s)
                 require_current()
                 votes.open_step(step)
                 votes.opened_s = self._pass.opened_s = max(since_s, min(votes.opened_s, self._began_s))
@@ -300,7 +338,7 @@ class StepExchange:
             votes.poll(0)
             positions = _read_positions(votes, ranks)
             self._compare_checksums(positions)
-            if any(position.begun == step for position in positions.values()):
+            if any(_has_started(position, step) for position in positions.values()):
                 lagging = [rank for rank, position in positions.items() if step - position.applied > position.max_lag]
                 if not lagging:
                     return waited_for
@@ -310,6 +348,13 @@ class StepExchange:
                         f"steps wait for rank {state.rank} once it is {state.position.max_lag} steps behind, although "
                         f"max_lag is {self.model.max_lag}, because more gradients would take too much host memory"
                     )
+
+    def _has_news(self, step: int) -> bool:
+        """Return whether the script's thread waits for the next vote."""
+        own = self._state.position
+        if _has_started(own, step):
+            return True
+        return own.count[0] == step and any(other.count[0] < step for other in self.list_positions().values())
 
     def _choose_rule(
         self, votes: QuorumAllReduce, driver: StepDriver, step: int, active: int, reason: Reason | None
@@ -322,53 +367,31 @@ class StepExchange:
             return rule
         return driver.decide(step, active, votes.ballots, (), NO_NOISE)
 
-    def _reduce_whole_batch(
-        self,
-        votes: QuorumAllReduce,
-        ranks: Sequence[int],
-        rule: Rule,
-        total: int,
-        sum_counted: Callable[[Counted], None],
-        require_current: Callable[[], None],
-    ) -> Counted:
-        """Sum a fixed global batch of `total` micro-batches. Others repeat those of a stalled or lost rank first."""
+    def _take_over(
+        self, votes: QuorumAllReduce, driver: StepDriver, total: int, require_current: Callable[[], None]
+    ) -> Rule | None:
+        """Hand the script's thread its share of the micro-batches that a fixed global batch lacks, if there are any."""
         step = self.committed + 1
-        limit_s = rule.deadline_s
-
-        def cover(counted: Counted) -> Coverage:
-            return find_coverage(total, [ranks[member] for member, _ in counted], _read_positions(votes, ranks))
-
-        def is_whole(counted: Counted) -> bool:
-            coverage = cover(counted)
-            return not coverage.missing and len(coverage.kept) == len(counted)
-
-        def sum_if_whole(counted: Counted) -> None:
-            positions = _read_positions(votes, ranks)
-            parts = [positions[ranks[member]].part for member, _ in counted]
-            if len({part and part.origin for part in parts}) > 1:
-                self._state.fail(
-                    f"the ranks are at different batches in step {step}. Skip a step, or leave the loop, on all ranks "
-                    "together."
-                )
-            if is_whole(counted):
-                sum_counted(counted)
-
-        while not is_whole(counted := votes.reduce(rule, votes.size, sum_if_whole, confirms=True)):
-            coverage = cover(counted)
-            extras = assign_missing(coverage, step, _read_positions(votes, ranks))
-            with self._state.changed:
-                require_current()
-                if self._state.rank in extras:
-                    self._extra = extras[self._state.rank]
-                    self._pass = Pass(self._state.rank, step, votes.opened_s, False, inf)
-                elif self._state.rank not in coverage.kept:
-                    self._pass.dropped = True
-                votes.adopt(self._pass)
-            if coverage.missing and not extras:  # no rank that is left has reached this step
-                sleep(MAX_POLL_S)
-            elapsed_s = perf_counter() - votes.opened_s
-            rule = Rule(votes.size, elapsed_s + limit_s * votes.size / max(1, len(coverage.kept)))
-        return counted
+        parts = [ballot.position.part for ballot in votes.ballots if ballot.ready and ballot.position]
+        if len({part and part.origin for part in parts}) > 1:
+            self._state.fail(
+                f"the ranks are at different batches in step {step}. Skip a step, or leave the loop, on all ranks "
+                "together."
+            )
+        take_over = driver.reassign_parts(votes.ballots, total)
+        if take_over is None:
+            return None
+        with self._state.changed:
+            require_current()
+            if votes.group.rank in take_over.extras:
+                self._extra = take_over.extras[votes.group.rank]
+                self._pass = Pass(self._state.rank, step, votes.opened_s, False, inf)
+            elif votes.group.rank not in take_over.kept:
+                self._pass.dropped = True
+            votes.adopt(self._pass)
+        if not (take_over.kept or take_over.extras):  # no rank that is left has reached this step
+            sleep(MAX_POLL_S)
+        return take_over.rule
 
     def _average(
         self,
@@ -459,6 +482,14 @@ def _read_positions(votes: QuorumAllReduce, ranks: Sequence[int]) -> dict[int, P
     return {rank: ballot.position for rank, ballot in pairs if ballot.position is not None}
 
 
+def _has_started(position: Position, step: int) -> bool:
+    return position.begun == step and not position.is_counting
+
+
+def _counts_all(quorum: Quorum, ranks: Sequence[int]) -> bool:
+    return isinstance(quorum, Full) or (isinstance(quorum, Static) and quorum.k >= len(ranks))
+
+
 def _make_driver(quorum: Quorum, ranks: Sequence[int]) -> StepDriver:
-    counts_all = isinstance(quorum, Full) or (isinstance(quorum, Static) and quorum.k >= len(ranks))
+    counts_all = _counts_all(quorum, ranks)
     return StepDriver(quorum, list(map(name_rank, ranks)), 0, waits_for_retries=True, skips_stalled=not counts_all)

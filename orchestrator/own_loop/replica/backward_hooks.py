@@ -11,8 +11,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
 
-from ripieno.orchestrator.own_loop.kept_loop.deferred_outputs import Call, list_tensors
+from ripieno.private_names import get_private
 
 ANCHOR = -1
 """The number of a tensor that stands for the parameters of a model that has not run."""
@@ -41,13 +42,13 @@ class BackwardHooks:
     Attributes:
         wrappers: One for each wrapped model.
         step: The number of backward passes that have ended a step.
+        epoch: The current one, if the script or its framework has named it.
         logged: The values for the open step, whose means become `metrics`.
     """
 
     def __init__(self, module: nn.Module) -> None:
         self.wrappers: list[Wrapper] = []
         self.step = 0
-        self.weight = 1.0
         self.epoch: int | None = None
         self.logged: dict[str, list[float | Tensor]] = {}
         self.metrics: dict[str, float] = {}
@@ -61,6 +62,9 @@ class BackwardHooks:
         """Choose for all models whether the next backward pass ends a step."""
         for wrapper in self.wrappers:
             wrapper.syncs = syncs
+
+    def enter_epoch(self, epoch: int | None) -> None:
+        self.epoch = epoch
 
     def call(
         self, forward: Callable[..., Any], args: Any, kwargs: Any, *, is_training: bool = True, model: int = 0
@@ -96,24 +100,23 @@ class BackwardHooks:
         wrapper = self.wrappers[model]
         wrapper.forward_syncs = wrapper.syncs
         self._is_queued = False
-        return self._begin_forward(Call(forward, args, kwargs), is_training)
+        return self._begin_forward(forward, args, kwargs, is_training)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_forward(self, forward: Any, args: Any, kwargs: Any, is_training: bool, outputs: Any) -> None:
-        for tensor in list_tensors(outputs):  # a parameter's hook may run in a checkpoint's nested backward pass
-            if type(tensor) is Tensor and tensor.grad_fn is not None:  # the usual case, which is much faster
-                tensor.register_hook(self._queue_end)
-            elif tensor.grad_fn is not None:
-                Call(Tensor.register_hook, (tensor, self._queue_end), {}).run()
-        self._end_forward(Call(forward, args, kwargs), is_training, outputs)
+        with get_private(torch, "_C.DisableTorchFunctionSubclass")():
+            for leaf in [outputs] if isinstance(outputs, Tensor) else tree_leaves(outputs):
+                if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
+                    leaf.register_hook(self._queue_end)  # a parameter's hook may run in a checkpoint's nested backward
+        self._end_forward(forward, args, kwargs, is_training, outputs)
 
-    def _begin_forward(self, forward: Call, is_training: bool) -> Any:
+    def _begin_forward(self, forward: Any, args: Any, kwargs: Any, is_training: bool) -> Any:
         """Return the outputs, or None to run the model."""
 
     def _run_forward(self, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         return forward(*args, **kwargs)
 
-    def _end_forward(self, forward: Call, is_training: bool, outputs: Any) -> None:
+    def _end_forward(self, forward: Any, args: Any, kwargs: Any, is_training: bool, outputs: Any) -> None:
         """Take the outputs of a model that has run."""
 
     def _end_backward(self) -> None:
@@ -123,7 +126,7 @@ class BackwardHooks:
         if not self._is_queued:
             self._is_queued = True
             self._reached = Counter()
-            torch.autograd.Variable._execution_engine.queue_callback(self._on_end)
+            get_private(torch.autograd.Variable, "_execution_engine").queue_callback(self._on_end)
 
     def _on_gradient(self, number: int, parameter: Tensor) -> None:
         self._queue_end(parameter)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
+from ripieno.orchestrator.strategies.balancing.planning_findings import Findings
 from ripieno.orchestrator.strategies.batch_assignment import Blocks, update_lateness
 
 
@@ -26,9 +26,9 @@ class Dealer:
         drawn: For each iteration of the open step, the id and block of each rank that got a batch.
         accumulation: The most iterations that a step has had.
         scheduled: How often the script has stepped each scheduler in this pass, and how many of those steps were kept.
-        speeds: Of all ranks, for a balanced loop with the options `measured_with`.
+        renewal_stride: The growth of `sampler_epoch` in a pass, if the script begins one upon `StopIteration`.
         has_warned: A rank has said that a pass is longer than the loader.
-        behind: The ranks to which its next plan gives nothing, because they were not in time for the latest step.
+        findings: What `balance` has learned, and plans with.
     """
 
     world_size: int
@@ -47,10 +47,9 @@ class Dealer:
     lateness: dict[int, float] = field(default_factory=dict)
     in_time: Collection[str] = ()
     scheduled: dict[int, tuple[int, int]] = field(default_factory=dict)
-    speeds: SpeedEstimate | None = None
+    renewal_stride: int | None = None
     has_warned: bool = False
-    measured_with: object = None
-    behind: Collection[int] = ()
+    findings: Findings = field(default_factory=Findings)
 
     def begin_pass(self, length: int, sampler_epoch: int, skipped: int, *, is_whole: bool) -> None:
         self.offset = 0 if is_whole else self.offset - self.shortfall

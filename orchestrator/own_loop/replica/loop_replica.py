@@ -1,12 +1,13 @@
 """The steps of a script's models, on the script's thread.
 
 As under DDP, every rank takes every step, and `backward` returns with the mean gradient. Whatever the loop does with it
-is therefore equal on all ranks. `missed_iterations` says how a skipped rank catches up.
+is therefore equal on all ranks. The `Loop` that drives the replica says how a skipped rank catches up.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -16,21 +17,22 @@ from torch import Tensor, nn
 from ripieno.ballots import OVERLAP_BYTES, Part
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.kept_loop.deferred_outputs import Call
-from ripieno.orchestrator.own_loop.kept_loop.loop_numbering import Numbering, list_enumerating_modules
-from ripieno.orchestrator.own_loop.kept_loop.missed_iterations import MissedIterations
-from ripieno.orchestrator.own_loop.ranks.batch_coverage import ExtraWork
 from ripieno.orchestrator.own_loop.ranks.rank_connections import Rank
 from ripieno.orchestrator.own_loop.ranks.replica_comparison import project
 from ripieno.orchestrator.own_loop.ranks.step_averaging import ExchangedModel, StepResult
 from ripieno.orchestrator.own_loop.ranks.step_exchange import LOGGED, average_logged
 from ripieno.orchestrator.own_loop.replica.backward_hooks import ANCHOR, BackwardHooks
 from ripieno.orchestrator.own_loop.replica.batch_dealing import Dealer
+from ripieno.orchestrator.own_loop.replica.epoch_position import EpochPosition
+from ripieno.orchestrator.own_loop.replica.loop_interface import Loop
+from ripieno.orchestrator.own_loop.replica.loop_numbering import list_enumerating_modules
 from ripieno.orchestrator.own_loop.replica.model_tensors import ModelTensors, require_equal
 from ripieno.orchestrator.own_loop.replica.module_state import ModuleState
 from ripieno.orchestrator.own_loop.replica.replica_state import Progress, ReplicaState
+from ripieno.orchestrator.own_loop.replica.skip_status import SkipStatus
 from ripieno.orchestrator.own_loop.script_lines import find_line
 from ripieno.orchestrator.quorum import Full
+from ripieno.orchestrator.strategies.training.batch_coverage import ExtraWork
 from ripieno.trainers.devices import Stopwatch, wait_for_event
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
 from ripieno.trainers.gradient_exchange.compiled_graph_splitting import call_with_split_graphs
@@ -67,14 +69,8 @@ class LoopReplica(BackwardHooks):
     The script's thread owns all fields. Autograd may run the hooks on another thread, but only while that one waits.
 
     Attributes:
-        passes_seen: The passes over a shared loader that a new rank's script has begun on its way to the current one.
-        resumes_pass: The next pass continues that of a new rank's peers.
-        knows_step: The script has asked for the step's number, so a new rank may start its loop there.
-        is_between_passes: A balanced loop is running, but has no batch out, so no backward pass may reach the model.
-        is_balanced: A balanced loop is running.
-        extra: The micro-batches that this rank must take over before the open step can end.
-        describe_part: Returns more metrics for this rank's gradient.
-        on_result: Called with each step's result.
+        loop: The one that drives it; see `set_loop` and `driven_by`.
+        anchor: Stands for the parameters in the backward pass of a model that has not run.
     """
 
     def __init__(self, rank: Rank, module: nn.Module, quorum: Quorum, max_lag: int) -> None:
@@ -83,17 +79,11 @@ class LoopReplica(BackwardHooks):
         self.tensors = ModelTensors(module)
         super().__init__(module)
         self.registered = ReplicaState(self.tensors.device)
-        self.missed = MissedIterations(self.state, self.tensors, self.open_step, may_skip=not isinstance(quorum, Full))
-        self.missed.anchor.register_post_accumulate_grad_hook(partial(self._on_gradient, ANCHOR))
-        self.numbering = Numbering()
-        self.passes_seen = 0
-        self.resumes_pass = self.state.is_joining
-        self.knows_step = False
-        self.is_balanced = False
-        self.is_between_passes = False
-        self.extra: ExtraWork | None = None
-        self.describe_part: Callable[[], Mapping[str, float]] = dict
-        self.on_result: Callable[[StepResult], None] = lambda result: None
+        self.loop = Loop()
+        self.skipping = SkipStatus(self.state, may_skip=not isinstance(quorum, Full))
+        self.position = EpochPosition(self.state)
+        self.anchor = torch.zeros((), device=self.tensors.device, requires_grad=True)
+        self.anchor.register_post_accumulate_grad_hook(partial(self._on_gradient, ANCHOR))
         self._quorum = quorum
         self._max_lag = max_lag
         self._number = rank.steps.models + 1
@@ -110,7 +100,6 @@ class LoopReplica(BackwardHooks):
         self._has_rehearsed_copy = False
         self._pause = 0
         self._samples = 0
-        self._collectives = 0  # those that were done when the latest forward pass began
         rank.steps.attach(self._make_model(), None if self.state.is_joining else rank.steps.buffers, is_new=True)
         if self.state.is_joining:
             self._receive_state()
@@ -129,8 +118,23 @@ class LoopReplica(BackwardHooks):
         """Average another model's gradients in the same steps."""
         self.tensors.add(module)
         self._hook_parameters(module)
-        self.missed.forbid(f"{find_line()} wraps a second model, and every rank must run both")
+        self.skipping.forbid(f"{find_line()} wraps a second model, and every rank must run both")
         self._connect_model(module)
+
+    def set_loop(self, loop: Loop) -> None:
+        """Let a loop drive the steps from now on."""
+        self.loop = loop
+
+    @contextmanager
+    def driven_by(self, loop: Loop) -> Iterator[None]:
+        """Let a loop drive the steps within the block. A script that has done so does not go back to the kept loop."""
+        self.set_loop(loop)
+        try:
+            yield
+        finally:
+            if self.loop is loop:
+                self.set_loop(Loop())
+                self.set_syncs(True)
 
     @property
     def is_missed(self) -> bool:
@@ -200,7 +204,7 @@ class LoopReplica(BackwardHooks):
 
     def open_step(self) -> None:
         """Begin a step with a batch of the script's own, unless one is open."""
-        if not self.is_between_passes:
+        if not self.loop.is_between_passes:
             self._open(self.state.rank)
 
     def begin_batch(self, block: int | None, samples: int) -> bool:
@@ -223,26 +227,24 @@ class LoopReplica(BackwardHooks):
         self._samples += samples
 
     def finish_step(self) -> None:
-        """Offer this rank's gradient, if it has one, and replace it by the mean, unless there is `extra` work."""
+        """Offer this rank's gradient, if it has one, and replace it by the mean, unless the loop gets extra work."""
         steps = self.rank.steps
         own = self._pass
         self._pass = None
-        self.is_between_passes = self.is_balanced
         if own is None or not own.streamed:
             steps.set_local_state(self.registered.encode_local())
         if own is not None:
             if own.streamed:
                 self._stopwatch.stop()
             gradients = [parameter.grad for parameter in self.tensors.parameters]
-            own.metrics = own.metrics or self._describe_pass()
+            own.metrics = own.metrics or self._describe_pass(is_streamed=False)
             self._wait_for_device()
             self._gradient.metrics = {"backward_s": self._stopwatch.read_s()} if own.streamed else {}
             self._gradient.finish(gradients, self.tensors.get_buffers())
             steps.votes.end(own)
             self._overlaps = self.tensors.size_bytes >= OVERLAP_BYTES and not self._has_repeated_hooks
-        self.extra = steps.wait_for_step()
-        if self.extra is not None:
-            self._begin_extra(self.extra)
+        if (extra := steps.wait_for_step()) is not None:
+            self._begin_extra(extra)
             return
         result = steps.take_result()
         self.tensors.apply(result, is_counted=self.state.rank in result.counted)
@@ -262,7 +264,8 @@ class LoopReplica(BackwardHooks):
         if not self._is_open:
             self.prepare_step()
             self._is_open = True
-            self.missed.begin_step()
+            self.skipping.begin_step()
+            self.loop.note_open_step()
             self._gradient = LocalGradient(len(self.tensors.parameters))
             self.state.position.passes = self.dealer.passes
             self._pass = self.rank.steps.begin(self._gradient, batch, is_retry, part)
@@ -274,16 +277,18 @@ class LoopReplica(BackwardHooks):
             self._samples = 0
         self._gradient = LocalGradient(len(self.tensors.parameters))
         self._pass = self.rank.steps.begin_extra(self._gradient, extra)
+        self.loop.take_extra(extra)
 
     def _commit(self, result: StepResult) -> None:
         dealer = self.dealer
-        if self.step == 0 and self.missed.runs_body and 0 < len(dealer.drawn) - dealer.used <= MAX_PREFETCH:
+        if self.step == 0 and self.loop.runs_body and 0 < len(dealer.drawn) - dealer.used <= MAX_PREFETCH:
             dealer.unshared_because = "the loop takes a batch before it has used the previous one"
         if dealer.unshared_because:
-            self.missed.forbid(f"{dealer.unshared_because}, so the loop at {find_line()} gets only this rank's batches")
+            self.skipping.forbid(
+                f"{dealer.unshared_because}, so the loop at {find_line()} gets only this rank's batches"
+            )
         dealer.commit(result.ranks, result.counted, result.begun)
-        self.numbering.finish()
-        self.resumes_pass = False
+        self.position.end_step()
         self.registered.forget_updates()
         self.registered.local_states |= result.local_states
         self.step += 1
@@ -294,12 +299,13 @@ class LoopReplica(BackwardHooks):
         self._pause = result.pause
         self._is_open = False
         self._samples = 0
-        self.on_result(result)
+        self.loop.take_result(result)
 
-    def _describe_pass(self) -> dict[str, float]:
+    def _describe_pass(self, *, is_streamed: bool) -> dict[str, float]:
         metrics = {LOGGED + name: value for name, value in self._read_logged().items()}
-        metrics |= {"weight": self.weight, "samples": self._samples}
-        return {**metrics, "passes": self.dealer.passes, "iterations": self.dealer.iterations, **self.describe_part()}
+        metrics |= {"weight": 1.0, "samples": self._samples}
+        metrics |= {"passes": self.dealer.passes, "iterations": self.dealer.iterations}
+        return {**metrics, **self.loop.describe_part(is_streamed=is_streamed)}
 
     def _wait_for_device(self) -> None:
         if self.tensors.device.type != "cpu":
@@ -307,31 +313,30 @@ class LoopReplica(BackwardHooks):
 
     # -- the hooks --------------------------------------------------------------------------------------------------
 
-    def _begin_forward(self, forward: Call, is_training: bool) -> Any:
-        if self.is_between_passes or (not is_training and self._has_batch is None):
+    def _begin_forward(self, forward: Any, args: Any, kwargs: Any, is_training: bool) -> Any:
+        if self.loop.is_between_passes or (not is_training and self._has_batch is None):
             return None
         self._open(self.state.rank)
         if self._has_batch is False and self._pass is not None and self._set_aside is None:
             self._set_aside = [parameter.grad for parameter in self.tensors.parameters]
             self.tensors.module.zero_grad()
-        self._collectives = self.rank.collectives.done
-        return self.missed.begin_forward(forward, is_missed=self.is_missed)
+        self.skipping.begin_forward(self.tensors.module)
+        return self.loop.begin_forward(forward, args, kwargs)
 
     @torch.compiler.disable(recursive=False)  # type: ignore[untyped-decorator]
     def _run_forward(self, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         return call_with_split_graphs(choose_bucket_bytes(self.tensors.size_bytes), forward, *args, **kwargs)
 
-    def _end_forward(self, forward: Call, is_training: bool, outputs: Any) -> None:
-        if self.is_between_passes or (not is_training and self._has_batch is None):
+    def _end_forward(self, forward: Any, args: Any, kwargs: Any, is_training: bool, outputs: Any) -> None:
+        if self.loop.is_between_passes or (not is_training and self._has_batch is None):
             return
-        if self._collectives != self.rank.collectives.done:
-            self.missed.note_obstacle(f"the forward pass calls a collective at {self.state.collective_line}")
-        self.missed.end_forward(forward, outputs, is_missed=self.is_missed)
+        self.skipping.end_forward()
+        self.loop.end_forward(forward, args, kwargs, outputs)
 
     def _on_gradient(self, number: int, parameter: Tensor) -> None:
         if self._number != self.rank.steps.models:
             return
-        if self.is_between_passes:
+        if self.loop.is_between_passes:
             raise LoopError(
                 "with BackupWorkers, `balance` needs exactly one backward pass for each batch, within `for batch in "
                 "step`. Add up the losses, including any regularizer, and call `backward` once."
@@ -355,7 +360,7 @@ class LoopReplica(BackwardHooks):
                 self._wait_for_device()  # a rank is late if its kernels are, whenever they were launched
                 self._stopwatch = Stopwatch(self.tensors.device)
                 self.rank.steps.set_local_state(self.registered.encode_local())
-                self.rank.steps.votes.announce(own, self._describe_pass(), self._gradient)
+                self.rank.steps.votes.announce(own, self._describe_pass(is_streamed=True), self._gradient)
             self._gradient.publish(number, gradient)
 
     def _end_backward(self) -> None:
@@ -365,7 +370,7 @@ class LoopReplica(BackwardHooks):
         self._set_aside = None
         self._has_batch = None
         self.dealer.used += 1
-        self.missed.end_backward()
+        self.loop.end_backward()
 
     # -- the other ranks' replicas ----------------------------------------------------------------------------------
 
@@ -418,7 +423,7 @@ class LoopReplica(BackwardHooks):
         self.epoch = peer.epoch
         self.dealer = peer.dealer
         self.metrics = peer.metrics
-        self.numbering = Numbering(peer.enumerating)
+        self.position.follow_enumeration(peer.enumerating)
         self._enumerating = peer.enumerating
         self._has_rehearsed_copy = True
         self._peer = peer
@@ -456,7 +461,7 @@ class LoopReplica(BackwardHooks):
         if not self.rank.may_be_replaced or self.state.rank != self.dealer.ranks[0]:
             return
         risks = list(self.registered.list_risks())
-        if not (self.dealer.passes or self.knows_step or self.registered.local.objects):
+        if not (self.dealer.passes or self.position.knows_step or self.registered.local.objects):
             risks.append(
                 f"the loop at {find_line()} would start from its beginning. Start it at `model.step`, or iterate over "
                 "`model.share(loader)`"

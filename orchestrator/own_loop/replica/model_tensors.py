@@ -94,9 +94,6 @@ class ModelTensors:
         known = set(map(id, self.parameters))
         return {name: parameter for name, parameter in self.module.named_parameters() if id(parameter) not in known}
 
-    def sum_frozen(self) -> dict[str, int]:
-        return {name: int(sum_bits([parameter.detach()])) for name, parameter in self.list_frozen().items()}
-
     def describe(self) -> list[str]:
         return [
             f"{'trainable' if tensor.requires_grad else 'constant'} {name} ({tensor.dtype} {list(tensor.shape)})"

@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import cycle
 from math import inf
 from typing import NamedTuple
 
@@ -156,13 +155,11 @@ class LeaseSteps:
         """Give the blocks of a fixed global batch that are not ready to other members, and return those blocks."""
         members = self.terms.members
         in_flight = self.state.blocks.in_flight
-        ready = {gradient.batch for ballot in ballots for gradient in ballot.ready}
-        blocks = [block for block, job in self.jobs.items() if ballots[job.rank].pending and block not in ready]
-        others = [members[rank] for rank, ballot in enumerate(ballots) if not (ballot.pending or ballot.behind)]
-        for block, worker in zip(blocks, cycle(others or members)):
+        owners = self._driver.reassign_gradients(ballots, {block: job.rank for block, job in self.jobs.items()})
+        for block, rank in owners.items():
             in_flight[self.state.next_id] = in_flight.pop(self.jobs[block].id)
-            self._add(block, Share(worker, is_last=False))
-        return blocks
+            self._add(block, Share(members[rank], is_last=False))
+        return list(owners)
 
     def _add(self, block: int, share: Share) -> None:
         self.jobs[block] = Job(self.state.next_id, self._ranks[share.worker], share.is_last, share.upcoming)

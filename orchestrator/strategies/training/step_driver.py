@@ -3,8 +3,10 @@
 Every member of a process group runs a copy of the driver on the same ballots, so all copies decide alike. A step is:
 
 1. `recall` returns the previous rule while that holds. Otherwise the members vote, and `decide` asks the quorum.
-2. The members vote until the rule is met, and sum the counted gradients. `choose_stall_s` limits the wait for each.
-3. `record` takes the step's times, and returns its record for the engine.
+2. The members vote until the rule is met. If the global batch is fixed, others then take over what is missing:
+   `reassign_gradients` deals the gradients of a lease, and `reassign_parts` the micro-batches of a script.
+3. They sum the counted gradients. `choose_stall_s` limits the wait for each.
+4. `record` takes the step's times, and returns its record for the engine.
 
 The members' clocks differ, so the quorum sees only durations from the ballots. Its clock adds up the steps of rank 0.
 """
@@ -32,6 +34,12 @@ from ripieno.orchestrator.core.round_lifecycle import ROUNDS
 from ripieno.orchestrator.core.state_machine_state import ROUND_TRIPS, TAILS, History
 from ripieno.orchestrator.quorum import Dynamic, Full, Static
 from ripieno.orchestrator.quorum.fixed_batch_deadline import FixedBatchDeadline
+from ripieno.orchestrator.strategies.training.batch_coverage import (
+    TakeOver,
+    assign_missing,
+    deal_missing,
+    find_coverage,
+)
 from ripieno.orchestrator.strategies.training.step_times import StepTimes
 
 KEEP_S = 1.0
@@ -216,6 +224,39 @@ class StepDriver:
             backups=frozenset(self._ranks[worker] for worker in decision.backups if worker in self._ranks),
             awaits_retries=not decision.strict,
         )
+
+    # -- taking over ------------------------------------------------------------------------------------------------
+
+    def reassign_gradients(self, ballots: Sequence[Ballot], owners: Mapping[int, int]) -> dict[int, int]:
+        """Return a new rank for each batch that has missed the rule, where every batch has a gradient of its own.
+
+        Args:
+            ballots: Those of the vote that ended the wait.
+            owners: The rank that has each of the step's batches.
+        """
+        ready = {gradient.batch for ballot in ballots for gradient in ballot.ready}
+        missing = [batch for batch, rank in owners.items() if ballots[rank].pending and batch not in ready]
+        free = [rank for rank, ballot in enumerate(ballots) if not (ballot.pending or ballot.behind)]
+        return deal_missing(missing, free or range(len(ballots)))
+
+    def reassign_parts(self, ballots: Sequence[Ballot], total: int) -> TakeOver | None:
+        """Return how to complete a step in which each rank has one gradient for its whole part; None if it is complete.
+
+        The ranks that take over may stall too, so they get a deadline that grows with their share.
+
+        Args:
+            ballots: Those of the vote that ended the wait.
+            total: The number of micro-batches in the step.
+        """
+        positions = {rank: ballot.position for rank, ballot in enumerate(ballots) if ballot.position is not None}
+        ready = [rank for rank, ballot in enumerate(ballots) if ballot.ready]
+        coverage = find_coverage(total, ready, positions)
+        if not coverage.missing and coverage.kept == ready:
+            return None
+        limit_s = inf if self._decision.deadline_s is None else self._decision.deadline_s
+        elapsed_s = max(ballot.elapsed_s for ballot in ballots)
+        rule = Rule(len(ballots), elapsed_s + limit_s * len(ballots) / max(1, len(coverage.kept)))
+        return TakeOver(coverage.kept, assign_missing(coverage, self._step, positions), rule)
 
     # -- the stall limit --------------------------------------------------------------------------------------------
 

@@ -127,7 +127,7 @@ def _add_by_worker(gradients: Iterable[tuple[str, float, Mapping[str, float]]]) 
 
 def _measure_busy_s(gradient: Gradient) -> float:
     """Return a gradient's time from loading to the end of its backward pass. A script may have timed it itself."""
-    return gradient.metrics.get("busy_s", gradient.duration_s) + gradient.metrics.get("backward_s", 0.0)
+    return gradient.metrics.get("busy_s", gradient.duration_s + gradient.metrics.get("backward_s", 0.0))
 
 
 def _round_time(time_s: float) -> float:

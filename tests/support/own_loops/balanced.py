@@ -4,6 +4,7 @@ import gc
 import time
 import traceback
 from contextlib import nullcontext
+from itertools import count
 from pathlib import Path
 
 import torch
@@ -16,7 +17,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-from ripieno.distributed import balance
+from ripieno.distributed import BackupWorkers, balance, init_process_group
 from ripieno.errors import LoopError
 from tests.support.own_loops import get_rank
 
@@ -138,7 +139,7 @@ def train(
     lengths = data.tensors[1]
     cost = [40 if index % 11 == 0 else 1 + index % 3 for index in range(samples)]
     scale = accumulate if is_engine else 1
-    result = {"losses": [], "parts": []}
+    result = {"losses": [], "parts": [], "means": []}
 
     def list_plain_steps():
         """Yield each step's batches with their weights. A rank without a batch runs one that does not count."""
@@ -170,7 +171,10 @@ def train(
             total = 0.0
             part = []
             for batch, weight in ((batch, step.weight) for batch in step) if is_balanced else run_plain_passes(step):
-                loss = compute_loss(model, batch, per_token) * weight
+                loss = compute_loss(model, batch, per_token)
+                if is_balanced:
+                    step.log(loss=loss)
+                loss = loss * weight
                 model.backward(loss) if is_engine else loss.backward()
                 total += loss.item() / scale
                 part += [batch[2].tolist()] if weight else []
@@ -183,8 +187,12 @@ def train(
             optimizer.zero_grad()
             result["losses"].append(average(total))
             result["parts"].append(part)
+            if is_balanced:
+                result["means"].append(step.metrics["loss"])
         with torch.no_grad():
             compute_loss(model, data[:2])
+    if is_balanced and is_engine:
+        assert model.micro_steps == model.global_steps * accumulate
     return result | {"weights": gather_weights(model, backend)}
 
 
@@ -211,13 +219,13 @@ class SlowData(TensorDataset):
         return super().__getitem__(index)
 
 
-def follow_straggler(backend="ddp", is_loading=False, **options):
+def follow_straggler(backend="ddp", is_loading=False, calls=1, **options):
     """Rank 1 is five times slower, in its model or its data set."""
     model = wrap(make_model(Sleep(0.025 if get_rank() == 1 and not is_loading else 0.005)), backend, 1, 1)[0]
     batch_size = 4 // options.get("accumulate", 1)
     data = (SlowData if is_loading else TensorDataset)(*make_data(48 * dist.get_world_size()).tensors)
     steps = balance(DataLoader(data, batch_size, sampler=DistributedSampler(data)), model, **options)
-    return {"samples": run_loop(steps, model), "speeds": steps.speeds}
+    return {"samples": run_loop(steps, lambda inputs: sum(model(inputs) for _ in range(calls))), "speeds": steps.speeds}
 
 
 def collect_garbage():
@@ -260,7 +268,7 @@ class Augmented(TensorDataset):
         return inputs + torch.randn(4), length + torch.rand((), generator=self.generator), index
 
 
-def misuse(name):
+def misuse(name, has_backups=False):
     """Run a script with one mistake, or with one unusual but valid trait."""
     rank = get_rank()
     norms = {"batch norm": [nn.BatchNorm1d(LENGTH)], "frozen batch norm": [nn.BatchNorm1d(LENGTH).eval()]}
@@ -268,11 +276,23 @@ def misuse(name):
     if name == "teacher":
         inner.teacher = nn.Parameter(torch.zeros(1), requires_grad=False)
         inner.register_forward_pre_hook(lambda module, _: setattr(module.teacher, "data", module.teacher + 1))
-    model = inner if name == "stages" else DistributedDataParallel(inner)
+    if name == "spectral norm":
+        nn.utils.spectral_norm(inner[0].up)
+    if has_backups:
+        init_process_group()
+        model = BackupWorkers(inner, make_optimizer(inner))
+    else:
+        model = inner if name == "stages" else DistributedDataParallel(inner)
     loader = make_loader(48 + (name == "other length") * rank, seed=rank * (name == "other samples"))
     options = {"accumulate": 2}
     torch.manual_seed(rank)
     match name:
+        case "teacher" | "collective" | "spectral norm":  # the costs would move batches
+            loader = make_loader(96)
+            options = {"accumulate": 4, "cost": [1 + 50 * (index % 16 == 0) for index in range(96)]}
+        case "collective after a move":
+            loader = DataLoader(loader.dataset, 2, sampler=DistributedSampler(loader.dataset, shuffle=False))
+            options["cost"] = [1 + 9 * (index % 2) for index in range(48)]
         case "other accumulate":
             options["accumulate"] += rank
         case "batch norm" | "frozen batch norm" | "no weight":
@@ -294,6 +314,9 @@ def misuse(name):
         case "subgroup":
             model = DistributedDataParallel(make_model(), process_group=dist.new_subgroups(1)[0])
     steps = balance(loader, inner if name == "inner module" else model, **options)
+    if name == "collective after a move":
+        passes = count()
+        return run_loop(steps, model, lambda: next(passes) >= 4 and dist.all_reduce(torch.ones(1)))
     if name.startswith("collective"):
         return run_loop(steps, model, lambda: dist.all_reduce(torch.ones(1)))
     if name == "own no_sync":
@@ -341,7 +364,7 @@ def run_under_ray(address, folder):
 
         model = prepare_model(balanced.make_model())
         loader = prepare_data_loader(DataLoader(balanced.make_data(48), 2), move_to_device=False)
-        steps = balance(loader, model, accumulate=4, cost=[1 + 20 * (index == 0) for index in range(48)])
+        steps = balance(loader, model, accumulate=4, cost=[1 + 20 * (index == 16) for index in range(48)])
         counts = balanced.run_loop(steps, model)
         result = {"samples": counts, "gradient": [parameter.grad for parameter in model.parameters()]}
         torch.save(result, f"{folder}/ray-{dist.get_rank()}.pt")

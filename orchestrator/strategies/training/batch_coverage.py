@@ -6,9 +6,10 @@ Every rank runs it on the same ballots, so all agree on who computes what is mis
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from itertools import cycle
 from typing import NamedTuple
 
-from ripieno.ballots import Position
+from ripieno.ballots import Position, Rule
 
 
 class ExtraWork(NamedTuple):
@@ -23,6 +24,19 @@ class Coverage(NamedTuple):
 
     kept: list[int]
     missing: list[int]
+
+
+class TakeOver(NamedTuple):
+    """The repair of a step: the ranks that keep their gradients, those that compute more, and the wait for them."""
+
+    kept: Collection[int]
+    extras: Mapping[int, ExtraWork]
+    rule: Rule
+
+
+def deal_missing(missing: Sequence[int], helpers: Sequence[int]) -> dict[int, int]:
+    """Return the rank that computes each of the missing batches."""
+    return dict(zip(missing, cycle(helpers)))
 
 
 def find_coverage(total: int, counted: Collection[int], positions: Mapping[int, Position]) -> Coverage:
@@ -43,8 +57,7 @@ def find_coverage(total: int, counted: Collection[int], positions: Mapping[int, 
 def assign_missing(coverage: Coverage, step: int, positions: Mapping[int, Position]) -> dict[int, ExtraWork]:
     """Deal the missing micro-batches to the ranks that were in time, or else to those that wait for the step."""
     waiting = [rank for rank, position in positions.items() if position.submitted == step]
-    helpers = coverage.kept or waiting
-    return {
-        rank: ExtraWork(coverage.missing[number :: len(helpers)], restarts=not coverage.kept)
-        for number, rank in enumerate(helpers[: len(coverage.missing)])
-    }
+    batches: dict[int, list[int]] = {}
+    for batch, rank in deal_missing(coverage.missing, coverage.kept or waiting).items():
+        batches.setdefault(rank, []).append(batch)
+    return {rank: ExtraWork(own, restarts=not coverage.kept) for rank, own in batches.items()}

@@ -16,6 +16,7 @@ from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.kept_loop.shared_loader import SharedLoader
 from ripieno.orchestrator.own_loop.loading.batch_loading import OPTIONS
 from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
+from ripieno.private_names import get_private
 
 
 class Training:
@@ -98,7 +99,7 @@ class PreparedLoader(DataLoaderShard):  # type: ignore[misc]
             yield from super().__iter__()
             return
         dealer = replica.dealer
-        position = dealer.used if replica.resumes_pass else skipped
+        position = dealer.used if replica.position.resumes_pass else skipped
         with self.run_pass(skipped), closing(self._share(replica)._iterate(None, skipped)) as batches:  # type: ignore[type-var]
             for batch in batches:
                 position += 1
@@ -115,7 +116,7 @@ class PreparedLoader(DataLoaderShard):  # type: ignore[misc]
         replica = training.replica
         assert replica is not None
         generator = self.synchronized_generator
-        if not replica.resumes_pass:
+        if not replica.position.resumes_pass:
             is_first = self.number not in training.orders  # the generators then stay equal by themselves
             kinds = [kind for kind in self.rng_types or () if is_first or kind != "generator"]
             synchronize_rng_states(kinds, generator)
@@ -136,10 +137,13 @@ class PreparedLoader(DataLoaderShard):  # type: ignore[misc]
             self.end()
 
     def move_to_device(self, batch: Any) -> Any:
-        return batch if self.device is None else send_to_device(batch, self.device, non_blocking=self._non_blocking)
+        if self.device is None:
+            return batch
+        return send_to_device(batch, self.device, non_blocking=get_private(self, "_non_blocking"))
 
     def _is_training(self, replica: LoopReplica) -> bool:
-        is_trained = any(part.training for part in replica.tensors.module.modules() if part._parameters)
+        layers = (part for part in replica.tensors.module.modules() if list(part.parameters(recurse=False)))
+        is_trained = any(layer.training for layer in layers)
         return self._is_chosen or (self.number == 0 and is_trained and torch.is_grad_enabled())
 
     def _share(self, replica: LoopReplica) -> SharedLoader:

@@ -10,17 +10,20 @@ from typing import Any
 from accelerate import Accelerator
 from accelerate.data_loader import DataLoaderShard
 from accelerate.utils import send_to_device, synchronize_rng_states
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.accelerate_loader import PreparedLoader, RemainingBatches
 from ripieno.orchestrator.own_loop.backup_workers import BackupWorkers
+from ripieno.orchestrator.own_loop.balancing.balanced_epoch import Epoch
 from ripieno.orchestrator.own_loop.balancing.balanced_loader import BalancedLoader
 from ripieno.orchestrator.own_loop.balancing.balanced_step import Step
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options, warn_without_accumulation
+from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals, compute_means
+from ripieno.orchestrator.own_loop.frameworks.accelerate_loader import PreparedLoader, RemainingBatches
 from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
+from ripieno.private_names import get_private
 
 
 def balance(
@@ -41,7 +44,7 @@ def balance(
         cost: Each sample's cost in any unit, such as its length, as a sequence or a function of its index.
 
     Returns:
-        An iterable of this rank's batches in one epoch, on the loader's device.
+        This rank's batches in one epoch, as `BalancedBatches`. With backup workers and no accumulation, the loader.
 
     Raises:
         LoopError: The accelerator, the model or the loader is not supported. Iteration raises it if the ranks
@@ -57,7 +60,7 @@ def balance(
     options = Options(accelerator.gradient_accumulation_steps, cost, last_pass_ends_step=True)
     warn_without_accumulation("gradient_accumulation_steps", options.accumulate, accelerator.num_processes)
     if not has_backups:
-        return _Batches(loader, BalancedLoader(plain, model, options), accelerator)
+        return BalancedBatches(loader, BalancedLoader(plain, model, options), accelerator)
     if options.accumulate == 1 and cost is None:
         return loader
     return _BackupBatches(loader, model, options, accelerator)
@@ -103,26 +106,50 @@ def synchronize_sampler(loader: Any) -> None:
         synchronize_rng_states(loader.rng_types, loader.synchronized_generator)
 
 
-class _Batches:
-    """Sets the counter of `accelerator.accumulate`, so that it ends a step at this rank's last batch."""
+class BalancedBatches:
+    """This rank's batches in one epoch, on the loader's device. Their number differs between ranks."""
 
     def __init__(self, loader: Any, steps: BalancedLoader, accelerator: Accelerator) -> None:
         self._loader = loader
         self._steps = steps
         self._accelerator = accelerator
+        self._totals = StepTotals()
+        self._is_spare = False  # the current batch does not count
+
+    def log(self, **values: float | Tensor) -> None:
+        """Add the current batch's numbers to `metrics`. Call it before `accelerator.backward`.
+
+        Args:
+            **values: Means over the batch, by name, such as `loss=loss`.
+
+        Raises:
+            LoopError: A value is not one number, or the step's last backward pass has begun.
+        """
+        if not self._is_spare:
+            self._totals.log(values)
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """The mean of each value from `log` over the step's global batch. Read it if `accelerator.sync_gradients`.
+
+        Raises:
+            LoopError: It is read before the step's last backward pass.
+        """
+        return compute_means(self._totals.read())
 
     def __iter__(self) -> Iterator[Any]:
         loader = self._loader
         self._require_between_steps()
         synchronize_sampler(loader)
         loader.set_epoch(loader.iteration)
-        steps: Any = iter(self._steps)
+        epoch, steps = self._steps._open_epoch()
         loader.begin()
         try:
             with closing(steps):
                 for step in steps:
-                    for number, batch in enumerate(step, 1):
-                        is_last = number == len(step)
+                    self._totals = epoch.source.totals
+                    for batch in step:
+                        is_last = epoch.work.is_last
                         loader.end_of_dataloader = is_last and step.index + 1 == len(self._steps)
                         yield from self._run_pass(batch, is_last=is_last)
             loader.iteration += 1
@@ -150,11 +177,12 @@ class _Batches:
             )
 
     def _list_learning_rates(self) -> list[float]:
-        groups = (group for optimizer in self._accelerator._optimizers for group in optimizer.param_groups)
+        optimizers = get_private(self._accelerator, "_optimizers")
+        groups = (group for optimizer in optimizers for group in optimizer.param_groups)
         return [float(group.get("lr") or 0) for group in groups]
 
 
-class _BackupBatches(_Batches):
+class _BackupBatches(BalancedBatches):
     """The batches with `BackupWorkers`, where a rank may take over more of them, or miss a whole step.
 
     The loop's body updates the model only after a batch. For a missed step it gets one, whose forward pass runs, and
@@ -165,7 +193,7 @@ class _BackupBatches(_Batches):
         prepared = loader.loader if isinstance(loader, RemainingBatches) else loader
         if not isinstance(prepared, PreparedLoader):
             raise LoopError(
-                "with BackupWorkers, `balance` needs a loader that was prepared by BackupWorkersAccelerator, or "
+                "with BackupWorkers, `balance` needs a loader that was prepared by BalancedAccelerator, or "
                 "together with the model. To resume, use the method `accelerator.skip_first_batches`."
             )
         self._skipped = len(prepared) - len(loader)
@@ -179,17 +207,18 @@ class _BackupBatches(_Batches):
 
     def __iter__(self) -> Iterator[Any]:
         self._require_between_steps()
-        steps: Any = iter(self._steps)
+        epoch, steps = self._steps._open_epoch()
         with self._loader.run_pass(self._skipped), closing(steps):
             for step in steps:
-                yield from self._run_step(step)
+                yield from self._run_step(epoch, step)
 
-    def _run_step(self, step: Step) -> Iterator[Any]:
+    def _run_step(self, epoch: Epoch, step: Step) -> Iterator[Any]:
+        self._totals = epoch.source.totals
         replica = self._replica
         is_final = step.index + 1 == len(self._steps)
         is_updated = False
         for batch in step:
-            is_last = replica.wrappers[0].syncs
+            is_last = epoch.work.is_last
             self._loader.end_of_dataloader = is_last and is_final
             yield from self._run_pass(batch, is_last=is_last)
             is_updated = not replica.is_open
@@ -214,8 +243,9 @@ class _BackupBatches(_Batches):
             plain = self._loader.plain
             first = list(plain.batch_sampler)[:1]  # the whole pass, which leaves its generator as on the other ranks
             self._spare = list(DataLoader(plain.dataset, batch_sampler=first, collate_fn=plain.collate_fn))
-        self._accelerator._replace_backward = restore
+        self._is_spare = True
         try:
-            yield from self._run_pass(deepcopy(self._spare[0]), is_last=True)
+            with self._accelerator._replace_backward(restore):
+                yield from self._run_pass(deepcopy(self._spare[0]), is_last=True)
         finally:
-            self._accelerator._replace_backward = None
+            self._is_spare = False

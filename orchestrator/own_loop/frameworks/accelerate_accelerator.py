@@ -1,4 +1,4 @@
-"""Backup workers for a loop that uses Accelerate."""
+"""Balanced steps and backup workers for a loop that uses Accelerate."""
 
 from __future__ import annotations
 
@@ -8,45 +8,78 @@ from contextlib import contextmanager
 from functools import cache, wraps
 from pathlib import Path
 from types import MethodType
-from typing import Any
+from typing import Any, cast
 
 from accelerate import Accelerator, DistributedDataParallelKwargs
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.accelerate_loader import PreparedLoader, RemainingBatches, Training, can_share
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG, BackupWorkers
+from ripieno.orchestrator.own_loop.frameworks.accelerate_batches import BalancedBatches, balance
+from ripieno.orchestrator.own_loop.frameworks.accelerate_loader import (
+    PreparedLoader,
+    RemainingBatches,
+    Training,
+    can_share,
+)
 from ripieno.orchestrator.own_loop.ranks.default_process_group import connect_rank
+from ripieno.orchestrator.own_loop.ranks.rank_connections import Rank
 from ripieno.orchestrator.own_loop.script_lines import find_line
+from ripieno.private_names import get_private
 
 STEPS_FILE = "ripieno_steps.json"
 
 
-class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
-    """An `Accelerator` whose `prepare` wraps models in `BackupWorkers` instead of DDP. Creating it connects the ranks.
-
-    It shares the first loader that is prepared. A new rank copies the optimizers, the schedulers, the scaler and the
-    objects from `register_for_checkpointing`.
+class BalancedAccelerator(Accelerator):  # type: ignore[misc]
+    """An `Accelerator` whose method `balance` divides each step's batches by their cost and the ranks' speed.
 
     Args:
         *args: As for `Accelerator`.
-        quorum: As for `BackupWorkers`.
-        max_lag: As for `BackupWorkers`.
+        backup: `prepare` wraps models in `BackupWorkers` instead of DDP, so that the other ranks repeat the batches of
+            one that stalls or is lost. A new rank copies the optimizers, the schedulers, the scaler and the objects
+            from `register_for_checkpointing`.
         **kwargs: As for `Accelerator`.
 
     Raises:
         LoopError: A setting is not supported.
     """
 
-    _workers: BackupWorkers | None  # the latest
+    sync_gradients: bool
+    _has_backups = False
+    _keeps_global_batch = True
+    _rank: Rank | None = None
+    _workers: BackupWorkers | None = None  # the latest
     _training: Training
+    _synchronizations = 0  # counted without backup workers
     _awaits_update = False  # the gradients are averaged, and no optimizer has stepped since
-    _replace_backward: Callable[[], None] | None = None  # set by `balance`, for a step that has its mean already
+    _deliver_mean: Callable[[], None] | None = None
 
-    def __init__(self, *args: Any, quorum: str | int = "dynamic", max_lag: int = MAX_LAG, **kwargs: Any) -> None:
-        connect_rank()
+    def __init__(self, *args: Any, backup: bool = False, **kwargs: Any) -> None:
+        if backup:
+            connect_rank()
         super().__init__(*args, **kwargs)
-        self._use_backup_workers(quorum, max_lag)
+        self._keep_count()
+        if backup:
+            self._use_backup_workers()
+
+    def balance(
+        self, loader: DataLoader[Any], model: nn.Module, *, cost: Sequence[float] | Callable[[Any], float] | None = None
+    ) -> BalancedBatches:
+        """Divide an epoch's batches among the ranks, for a loop whose body uses `accumulate`.
+
+        Args:
+            loader: The loader that `prepare` or `skip_first_batches` returned.
+            model: The model that `prepare` returned.
+            cost: Each sample's cost in any unit, such as its length, as a sequence or a function of its index.
+
+        Returns:
+            This rank's batches. Their number differs between ranks, so count steps only if `sync_gradients`.
+
+        Raises:
+            LoopError: A setting, the model or the loader is not supported.
+        """
+        return cast(BalancedBatches, balance(loader, model, self, cost=cost))
 
     @property
     def completed_steps(self) -> int:
@@ -74,7 +107,7 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
     def prepare_model(
         self, model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False
     ) -> Any:
-        """Prepare a model like `Accelerator`, and wrap it in `BackupWorkers` if it trains.
+        """Prepare a model like `Accelerator`, and with `backup`, wrap it in `BackupWorkers` if it trains.
 
         Args:
             model: The model, which may be wrapped already.
@@ -87,6 +120,8 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
         Raises:
             LoopError: `BackupWorkers` does not support the model, or has it on another device.
         """
+        if not self._has_backups:
+            return super().prepare_model(model, device_placement, evaluation_mode)
         if model is self._workers or getattr(model, "_is_accelerate_prepared", False):
             return model
         workers = model if isinstance(model, BackupWorkers) else None
@@ -140,9 +175,10 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
             The loader to iterate over.
         """
         prepared = super().prepare_data_loader(data_loader, *args, **kwargs)
-        if prepared is not data_loader and can_share(prepared):
-            prepared = PreparedLoader(prepared, self._training, len(self._dataloaders) - 1)
-            self._dataloaders[-1] = prepared
+        if self._has_backups and prepared is not data_loader and can_share(prepared):
+            loaders = get_private(self, "_dataloaders")
+            prepared = PreparedLoader(prepared, self._training, len(loaders) - 1)
+            loaders[-1] = prepared
         return prepared
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
@@ -165,11 +201,16 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
         Args:
             loss: The loss.
             **kwargs: As for `Accelerator`.
+
+        Raises:
+            LoopError: With `backup`, the batch is not from `balance`.
         """
         replica = self._training.replica
-        if self._replace_backward is not None:
-            self._replace_backward()
+        if self._deliver_mean is not None:
+            self._deliver_mean()
             return
+        if replica is not None and self._keeps_global_batch and not replica.loop.may_take_over:
+            raise LoopError("with backup=True, the loop must iterate over `accelerator.balance(loader, model)`.")
         loaders = [loader for loader in self.gradient_state.dataloader_references if loader is not None]
         is_unshared = isinstance(self.gradient_state.active_dataloader, PreparedLoader) and not any(
             getattr(loader, "is_in_pass", False) for loader in loaders
@@ -181,10 +222,11 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
             )
         steps = self._count_steps()
         super().backward(loss, **kwargs)
-        if self._optimizers and self._count_steps() > steps:
+        self._synchronizations += self.sync_gradients
+        if get_private(self, "_optimizers") and self._count_steps() > steps:
             self._training.surplus_steps += self._awaits_update
             self._awaits_update = True
-        if replica is not None and replica.is_balanced and replica.is_open:
+        if replica is not None and replica.loop.may_take_over and replica.is_open:
             self.sync_gradients = False
 
     def unwrap_model(self, model: nn.Module, *args: Any, **kwargs: Any) -> Any:
@@ -225,6 +267,10 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
         Raises:
             LoopError: `even_batches` differs from the accelerator's.
         """
+        if not self._has_backups:
+            with super().join_uneven_inputs(joinables, even_batches):
+                yield
+            return
         if even_batches not in (None, self.even_batches):
             raise LoopError(f"even_batches={even_batches} is not supported here. Set it in DataLoaderConfiguration.")
         with joinables[0].join(enable=not self.even_batches):
@@ -235,18 +281,30 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
         return self._rank is not None and self._rank.state.is_joining
 
     def _count_steps(self) -> int:
-        return 0 if self._workers is None else self._workers.step - self._training.surplus_steps
+        steps = self._synchronizations if self._workers is None else self._workers.step
+        return steps - self._training.surplus_steps
 
-    def _use_backup_workers(self, quorum: str | int = "dynamic", max_lag: int = MAX_LAG) -> None:
-        self._rank = connect_rank()
-        self._options: dict[str, Any] = {"quorum": quorum, "max_lag": max_lag}
-        self._workers = None
+    @contextmanager
+    def _replace_backward(self, deliver_mean: Callable[[], None]) -> Iterator[None]:
+        """Enclose the loop's body in a step that has its mean gradient already."""
+        self._deliver_mean = deliver_mean
+        try:
+            yield
+        finally:
+            self._deliver_mean = None
+
+    def _keep_count(self) -> None:
         self._training = Training(self.project_configuration)
+        self.register_save_state_pre_hook(self._save_steps)
+        self.register_load_state_pre_hook(self._load_steps)
+
+    def _use_backup_workers(self) -> None:
+        self._has_backups = True
+        self._rank = connect_rank()
+        self._options: dict[str, Any] = {}
         self._require_supported()
         if self._rank is not None and self.init_handler is not None:
             self._rank.state.timeout_s = self.init_handler.timeout.total_seconds()
-        self.register_save_state_pre_hook(self._save_steps)
-        self.register_load_state_pre_hook(self._load_steps)
         for name in ("prepare_scheduler", "register_for_checkpointing"):
             setattr(self, name, self._register_after(getattr(self, name)))
 
@@ -264,6 +322,11 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
         for name, is_set in unsupported.items():
             if is_set:
                 raise LoopError(f"{name} is not supported with backup workers. Remove it.")
+        if self._keeps_global_batch and self.gradient_accumulation_steps == 1:
+            raise LoopError(
+                "backup=True needs gradient_accumulation_steps of at least 2, since a rank that takes over runs "
+                "several batches in a step. Raise it, or skip stragglers with BackupWorkersAccelerator."
+            )
         if self._rank is not None and self.num_processes != self._rank.state.world_size:
             raise LoopError("Accelerate ignores the other ranks, because it found no GPU. Pass cpu=True.")
 
@@ -278,8 +341,9 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
 
     def _register_state(self) -> None:
         if self._workers is not None:
-            schedulers = [prepared.scheduler for prepared in self._schedulers]
-            self._workers.register(self._training, self.scaler, *self._optimizers, *schedulers, *self._custom_objects)
+            schedulers = [prepared.scheduler for prepared in get_private(self, "_schedulers")]
+            self._workers.register(self._training, self.scaler, *get_private(self, "_optimizers"), *schedulers)
+            self._workers.register(*get_private(self, "_custom_objects"))
 
     def _save_steps(self, models: Any, weights: Any, folder: str) -> None:
         is_saving = self.is_local_main_process if self.project_configuration.save_on_each_node else self.is_main_process
@@ -293,6 +357,29 @@ class BackupWorkersAccelerator(Accelerator):  # type: ignore[misc]
             self._training.earlier_steps = None
 
 
+class BackupWorkersAccelerator(BalancedAccelerator):
+    """An `Accelerator` whose `prepare` wraps models in `BackupWorkers` instead of DDP. Creating it connects the ranks.
+
+    Unlike `BalancedAccelerator(backup=True)`, it also serves a loop without `balance`, in which it skips stragglers.
+    It then shares the first loader that is prepared.
+
+    Args:
+        *args: As for `Accelerator`.
+        quorum: As for `BackupWorkers`.
+        max_lag: As for `BackupWorkers`.
+        **kwargs: As for `Accelerator`.
+
+    Raises:
+        LoopError: A setting is not supported.
+    """
+
+    _keeps_global_batch = False
+
+    def __init__(self, *args: Any, quorum: str | int = "dynamic", max_lag: int = MAX_LAG, **kwargs: Any) -> None:
+        super().__init__(*args, backup=True, **kwargs)
+        self._options = {"quorum": quorum, "max_lag": max_lag}
+
+
 @cache
 def adapt_accelerator() -> None:
     """Make any `Accelerator` become a `BackupWorkersAccelerator` when it is to prepare a `BackupWorkers`."""
@@ -304,10 +391,11 @@ def _convert_first(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     def call(accelerator: Any, *args: Any, **kwargs: Any) -> Any:
         has_workers = any(isinstance(item, BackupWorkers) for item in (*args, *kwargs.values()))
-        if not has_workers or isinstance(accelerator, BackupWorkersAccelerator):
+        if not has_workers or getattr(accelerator, "_has_backups", False):
             return method(accelerator, *args, **kwargs)
         kind = type(accelerator)
         accelerator.__class__ = type(kind.__name__, (BackupWorkersAccelerator, kind), {})
+        accelerator._keep_count()
         accelerator._use_backup_workers()
         return getattr(accelerator, method.__name__)(*args, **kwargs)
 

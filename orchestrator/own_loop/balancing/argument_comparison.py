@@ -1,0 +1,46 @@
+"""The check that all ranks call `balance` alike."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping, Sized
+from typing import Any
+
+from torch import nn
+from torch.utils.data import DataLoader
+
+from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.balancing.loop_options import Options
+from ripieno.orchestrator.own_loop.loading.data_comparison import SAME_DATA
+
+SAME_ARGUMENTS = "Call `balance` with the same arguments on all ranks."
+REMEDIES = {
+    "len(dataset)": SAME_DATA,
+    "len(loader)": SAME_DATA,
+    "the checksum of the parameters' names": "All ranks need the same model; pipeline stages cannot be balanced.",
+}
+
+
+def describe_arguments(loader: DataLoader[Any], model: nn.Module, options: Options) -> dict[str, object]:
+    names = " ".join(name for name, _ in model.named_parameters())
+    return {
+        "len(dataset)": len(loader.dataset) if isinstance(loader.dataset, Sized) else None,
+        "the checksum of the parameters' names": zlib.crc32(names.encode()),
+        "accumulate": options.accumulate,
+        "`cost is None`": options.cost is None,
+        "`tokens is None`": options.tokens is None,
+        "split": options.split,
+        "multiple": options.multiple,
+        "start_step": options.start_step,
+        "no_sync": options.no_sync,
+    }
+
+
+def require_same_arguments(described: Mapping[int, Mapping[str, object]]) -> None:
+    """Raise LoopError with the first difference between the ranks."""
+    first = min(described)
+    for rank, other in described.items():
+        for name, value in described[first].items():
+            if other[name] != value:
+                remedy = REMEDIES.get(name, SAME_ARGUMENTS)
+                raise LoopError(f"{name} is {value} on rank {first}, but {other[name]} on rank {rank}. {remedy}")

@@ -1,0 +1,124 @@
+"""The part of an epoch that differs by wrapper: how ranks learn each other's batches and times, and how a step ends."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from itertools import chain, islice
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.balancing.backends import Backend, Work
+from ripieno.orchestrator.own_loop.balancing.layer_order import LayerOrder
+from ripieno.orchestrator.own_loop.balancing.loop_options import Options
+from ripieno.orchestrator.own_loop.balancing.model_state import ModelState
+from ripieno.orchestrator.own_loop.balancing.step_clock import StepClock
+from ripieno.orchestrator.own_loop.balancing.step_division import Batch, Division
+from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
+from ripieno.orchestrator.own_loop.loading.batch_loading import BatchReader
+
+
+class StepSource(ABC):
+    """The steps of one epoch on one rank. `StoreSteps` serves PyTorch and DeepSpeed, `BackupSteps` backup workers.
+
+    Attributes:
+        index, division, totals: Those of the current step.
+        planned: This rank's batches in it.
+        failure: The error that ends the epoch, even if the script has caught it.
+    """
+
+    division: Division
+
+    def __init__(self, loader: DataLoader[Any], backend: Backend, options: Options, state: ModelState) -> None:
+        self.loader = loader
+        self.backend = backend
+        self.options = options
+        self.state = state
+        self.clock = StepClock(backend.find_device())
+        self.index = options.start_step
+        self.totals = StepTotals()
+        self.planned: list[Batch] = []
+        self.failure: LoopError | None = None
+        self._unloaded: list[Batch] = []
+        self._requests: dict[Hashable, list[Any]] = {}
+        self._read: Callable[[Sequence[Hashable]], Any] | None = None
+        self._prefetch = 0
+
+    @abstractmethod
+    def run_epoch(self) -> AbstractContextManager[None]:
+        """Compare this rank with the others and set the state's layout. Afterwards, leave the loop."""
+
+    @abstractmethod
+    def plan_steps(self) -> Iterator[None]:
+        """Make each step the current one in turn. The script may skip one, without a call of `begin_step`."""
+
+    @abstractmethod
+    def begin_step(self) -> None:
+        """Commit to the current step. Its plan is final from now on."""
+
+    @abstractmethod
+    def take_work(self) -> Iterator[Work]:
+        """Yield this rank's passes: the planned ones, and any that it takes over. The gradient is then the mean."""
+
+    @property
+    @abstractmethod
+    def is_within_step(self) -> bool:
+        """True from a step's first pass until its gradients are averaged."""
+
+    @property
+    def regroups(self) -> bool:
+        """True if batches that the plain script runs at the same time may be separated."""
+        return len(self.state.layout.replicas) > 1 and bool(self.options.accumulate > 1 or self.options.split)
+
+    @property
+    def needs_weights(self) -> bool:
+        """True if the gradient is wrong unless the script uses `step.weight`."""
+        return bool(self.options.split or self.options.tokens is not None)
+
+    @property
+    def has_logged(self) -> bool:
+        """True if the script gets its means over the ranks from Ripieno."""
+        return self.totals.has_terms
+
+    def create_order_check(self) -> LayerOrder | None:
+        """Return the check for a sharded model."""
+        return None
+
+    def has_met_all(self, work: Work) -> bool:
+        """Return whether every rank gets to the point after this pass's backward exactly once in the step."""
+        return work.is_last
+
+    def note_backward(self, work: Work) -> None:
+        """Learn that a pass has begun its backward."""
+        self.backend.note_backward()
+
+    def pin(self, obstacle: str) -> None:
+        """Ask all ranks to keep the sampler's plan from the next step on."""
+        if not self.state.obstacle:
+            self.state.obstacle = obstacle
+            self.state.say(f"no work is moved, because {obstacle}")
+
+    def load(self, batch: Batch) -> Any:
+        """Return the content of any rank's batch."""
+        assert self._read is not None
+        self._unloaded = [other for other in self._unloaded if other is not batch]
+        upcoming = islice(chain([batch], self._unloaded, self._list_following()), 1 + self._prefetch)
+        self._requests.clear()
+        self._requests.update((other.key, other.indices) for other in upcoming)
+        return self._read(list(self._requests))
+
+    def _list_following(self) -> Iterator[Batch]:
+        """Yield this rank's likely batches in later steps, for the loader's workers to read ahead."""
+        return iter(())
+
+    def _start_reading(self, reader: BatchReader) -> None:
+        self._read = reader.start(self._requests.__getitem__)
+        self._prefetch = reader.prefetch
+
+    def _adopt(self, division: Division, planned: list[Batch]) -> None:
+        self.division = division
+        self.planned = planned
+        self._unloaded = planned

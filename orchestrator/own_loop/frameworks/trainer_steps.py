@@ -1,0 +1,295 @@
+"""The ways in which a transformers `Trainer` gets and runs the batches of a step.
+
+The loss is always normalized by the library, from the number of labels on all ranks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from math import ceil
+from statistics import fmean
+from typing import Any
+
+import torch
+from accelerate.data_loader import DataLoaderShard
+from torch import Tensor, nn
+from torch.utils.data import IterableDataset
+
+from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.balancing.loop_options import Options
+from ripieno.orchestrator.own_loop.frameworks.accelerate_batches import (
+    check_accelerator,
+    synchronize_sampler,
+    unwrap_loader,
+)
+from ripieno.orchestrator.own_loop.frameworks.framework_epoch import FrameworkEpoch
+from ripieno.orchestrator.own_loop.frameworks.trainer_replica import TrainerReplica, replace_attribute
+from ripieno.orchestrator.own_loop.kept_loop.shared_loader import SharedLoader
+from ripieno.orchestrator.own_loop.loading.batch_loading import has_own_iteration
+
+COUNT_PATIENCE_S = 0.25
+"""The wait for another rank's number of labels. After that, it is counted here or estimated."""
+
+
+class TrainerBatches:
+    """The library's own way.
+
+    Args:
+        inherited: The methods of the classes that follow ours.
+    """
+
+    def __init__(self, trainer: Any, inherited: Any) -> None:
+        self._trainer = trainer
+        self._args = trainer.args
+        self._inherited = inherited
+        self._epoch_iterator: object = None  # that of transformers, which tells the epochs apart
+
+    def run_training(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: torch.device) -> Any:
+        return self._inherited.get_batch_samples(epoch_iterator, num_batches, device)
+
+    def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
+        loss: Tensor = self._inherited.training_step(model, inputs, *args, **kwargs)
+        return loss
+
+    def end_epoch(self) -> None:
+        """Leave the current epoch, if there is one."""
+
+    def _find_position(self, batches: int) -> tuple[int, int]:
+        """Return the epoch that begins, and the number of its steps that a checkpoint has behind it."""
+        epoch, steps = divmod(self._trainer.state.global_step, ceil(batches / self._args.gradient_accumulation_steps))
+        is_resumed = self._epoch_iterator is None and not self._args.ignore_data_skip
+        return epoch, steps if is_resumed else 0
+
+    def _take_alone(self, batches: Iterator[Any], count: int) -> tuple[list[Any], Any]:
+        """Let the library take batches and count their labels, without its collective."""
+        with replace_attribute(self._args, "average_tokens_across_devices", False):
+            taken, labels = self._inherited.get_batch_samples(batches, count, self._args.device)
+        return taken, labels
+
+
+class MovedBatches(TrainerBatches):
+    """Balanced steps under DDP. The library's loop gets placeholders, of which a step's last runs all the passes."""
+
+    _epoch: FrameworkEpoch
+
+    def __init__(self, trainer: Any, inherited: Any, cost: Sequence[float] | Callable[[Any], float] | None) -> None:
+        super().__init__(trainer, inherited)
+        self._cost = cost
+        self._labels: Any = None
+        self._last_placeholder: dict[str, Tensor] = {}
+
+    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: torch.device) -> Any:
+        if epoch_iterator is not self._epoch_iterator:
+            self._begin_epoch()
+            self._epoch_iterator = epoch_iterator
+        count = self._epoch.advance()
+        if not count:  # transformers 5.0 asks for a whole epoch's batches after resuming
+            return [], None
+        self._epoch.epoch.load_ahead(self._count_labels)
+        if self._labels is not None and self._args.world_size > 1 and not self._args.average_tokens_across_devices:
+            raise LoopError(
+                "with average_tokens_across_devices=False, a batch's weight depends on the rank that runs it. Set it "
+                "to True."
+            )
+        empty = {name: values[:0] for name, values in self._last_placeholder.items()}
+        return [*[empty] * (min(num_batches, count) - 1), self._last_placeholder], self._labels
+
+    def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
+        if inputs is not self._last_placeholder:
+            return torch.zeros((), device=self._args.device)
+        return self._run_passes(model)
+
+    def end_epoch(self) -> None:
+        if self._epoch_iterator is not None:
+            self._epoch.close()
+
+    def _begin_epoch(self) -> None:
+        self.end_epoch()
+        prepared = self._trainer.callback_handler.train_dataloader
+        loader = unwrap_loader(prepared)
+        accumulate = self._args.gradient_accumulation_steps
+        Options(accumulate).check_loader(loader)
+        epoch, start_step = self._find_position(len(loader))
+        cost = self._find_lengths(loader.dataset) if self._cost is None else self._cost
+        options = Options(accumulate, cost, start_step=start_step, keeps_global_batch=True)
+        self._epoch = FrameworkEpoch(loader, self._enter_epoch(epoch, prepared), options)
+
+    def _enter_epoch(self, epoch: int, prepared: Any) -> nn.Module:
+        """Return the model to balance."""
+        model: nn.Module = self._trainer.model_wrapped
+        check_accelerator(self._trainer.accelerator, model)
+        synchronize_sampler(prepared)
+        return model
+
+    def _find_lengths(self, dataset: Any) -> Callable[[int], float] | None:
+        """Return the default cost, if the samples are stored and thus cheap to read twice."""
+        rows: Any = self._trainer.train_dataset
+        is_table = hasattr(rows, "column_names") and getattr(rows, "format", {}).get("type") != "custom"
+        if not (is_table or isinstance(rows, list)) or len(rows) != len(dataset) or not isinstance(rows[0], Mapping):
+            return None
+        if (column := self._args.length_column_name) in rows[0]:
+            return lambda index: rows[index][column]
+        if "input_ids" in rows[0]:
+            return lambda index: len(rows[index]["input_ids"])
+        return None
+
+    def _count_labels(self, batches: list[Any]) -> list[Any]:
+        """Let transformers count the step's labels on all ranks, and its inputs in the last placeholder."""
+        batches, self._labels = self._inherited.get_batch_samples(iter(batches), len(batches), self._args.device)
+        self._last_placeholder = {
+            name: torch.cat([batch[name].flatten() for batch in batches])
+            for name in (getattr(self._trainer.model, "main_input_name", "input_ids"), "attention_mask")
+            if all(name in batch and torch.is_tensor(batch[name]) for batch in batches)
+        }
+        return batches
+
+    def _run_passes(self, model: Any) -> Tensor:
+        for batch, work in self._epoch.iterate_passes():
+            self._trainer.accelerator.sync_gradients = work.is_last
+            self._epoch.credit_loss(self._inherited.training_step(model, batch, self._labels))
+        return self._epoch.read_own_loss()
+
+
+class RepeatedBatches(MovedBatches):
+    """Balanced steps with backup workers. The totals travel with the gradients, so each batch counts once."""
+
+    def __init__(self, trainer: Any, inherited: Any, cost: Any, backups: TrainerReplica) -> None:
+        super().__init__(trainer, inherited, cost)
+        self._backups = backups
+        self._track_tokens: Callable[[Any], None] = lambda batch: None
+        self._has_loss = False
+
+    @contextmanager
+    def run_training(self) -> Iterator[None]:
+        if self._args.include_num_input_tokens_seen == "no":
+            yield
+            return
+        with replace_attribute(self._trainer, "_track_num_input_tokens", lambda placeholder: None) as track_tokens:
+            self._track_tokens = track_tokens
+            yield
+
+    def _enter_epoch(self, epoch: int, prepared: Any) -> nn.Module:
+        check_accelerator(self._trainer.accelerator, None)
+        self._backups.replica.enter_epoch(epoch)
+        return self._backups.workers
+
+    def _count_labels(self, batches: list[Any]) -> list[Any]:
+        batches, own = self._take_alone(iter(batches), len(batches))
+        self._labels = None if own is None else self._add_others_labels(float(own))
+        return batches
+
+    def _add_others_labels(self, own: float) -> Tensor:
+        """Return the labels of the global batch. This rank loads the batches of those that do not answer in time."""
+        source = self._epoch.source
+        parts = {rank: part for rank, part in enumerate(source.division.parts) if part}
+        counts = self._backups.replica.rank.steps.gather_counts(own, parts, COUNT_PATIENCE_S)
+        missing = [batch for rank, part in parts.items() if rank not in counts for batch in part]
+        for batch in () if self._backups.replica.has_result else missing:
+            own += float(self._take_alone(iter([source.load(batch)]), 1)[1])
+        counts[source.state.rank] = own
+        return torch.tensor(sum(counts.values()), device=self._args.device)
+
+    def _run_passes(self, model: Any) -> Tensor:
+        trainer = self._trainer
+        for batch, work in self._epoch.iterate_passes():
+            trainer.accelerator.sync_gradients = work.is_last
+            self._run_pass(model, self._take_over(batch) if work.is_taken_over else batch)
+        trainer.accelerator.sync_gradients = True
+        totals = self._epoch.source.totals.read()
+        trainer.current_flos += totals["flops"] / self._args.world_size
+        trainer.state.num_input_tokens_seen += round(totals["tokens"])
+        return self._backups.progress.count_loss(self._epoch.read_mean_loss(), float(self._epoch.read_own_loss()))
+
+    def _take_over(self, batch: Any) -> Any:
+        (batch,), labels = self._take_alone(iter([batch]), 1)
+        if labels is not None and self._labels is None:  # the plan gave this rank nothing to count
+            self._labels = self._add_others_labels(0.0)
+        return batch
+
+    def _run_pass(self, model: Any, batch: Any) -> None:
+        totals = self._epoch.source.totals
+        totals.add("flops", float(self._trainer.floating_point_ops(batch)))
+        totals.add("tokens", self._count_tokens(batch))
+        self._has_loss = False
+        with self._backups.watch_pass(self._note_loss):
+            self._inherited.training_step(model, batch, self._labels)
+        if not self._has_loss:
+            raise LoopError("with backup=True, `training_step` must call `self.accelerator.backward` for its loss.")
+
+    def _note_loss(self, loss: Tensor) -> None:
+        self._has_loss = True
+        self._epoch.credit_loss(loss)
+        self._backups.workers.log(loss=loss * len(self._epoch.source.division.dealt[0]))
+
+    def _count_tokens(self, batch: Any) -> int:
+        """Let the library count a batch's tokens, without its collective."""
+        state = self._trainer.state
+        with (
+            replace_attribute(self._trainer.accelerator, "gather", lambda count: count),
+            replace_attribute(state, "num_input_tokens_seen", 0),
+        ):
+            self._track_tokens(batch)
+            return int(state.num_input_tokens_seen)
+
+
+class SkippedBatches(TrainerBatches):
+    """The library's loop over a shared loader. A step's gradient and loss are the means over the counted ranks."""
+
+    def __init__(self, trainer: Any, inherited: Any, backups: TrainerReplica) -> None:
+        super().__init__(trainer, inherited)
+        self._backups = backups
+        self._replica = backups.replica
+        self._loader: SharedLoader | None = None
+        self._count = 0
+
+    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: torch.device) -> Any:
+        if epoch_iterator is not self._epoch_iterator:
+            self._batches = self._begin_epoch() or epoch_iterator
+            self._epoch_iterator = epoch_iterator
+        with self._replica.rank.steps.hold_step():
+            batches, labels = self._take_alone(self._batches, num_batches)
+            if labels is not None and self._args.average_tokens_across_devices:
+                labels = self._add_others_labels(float(labels))
+        self._count = len(batches)
+        return batches, labels
+
+    def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
+        replica = self._replica
+        ends_step = self._trainer.accelerator.sync_gradients
+        replica.set_syncs(ends_step)
+        replica.open_step()
+        if not (replica.is_missed and replica.has_result):
+            with self._backups.watch_pass(lambda loss: self._backups.workers.log(loss=loss * self._count)):
+                super().training_step(model, inputs, *args, **kwargs)
+        elif ends_step:
+            replica.finish_step()
+        mean = replica.metrics.get("loss", 0.0) if ends_step else 0.0
+        return self._backups.progress.count_loss(mean, mean)
+
+    def _begin_epoch(self) -> Iterator[Any] | None:
+        """Return the epoch's batches, unless each rank has to read its own."""
+        prepared = self._trainer.callback_handler.train_dataloader
+        loader = prepared.base_dataloader if type(prepared) is DataLoaderShard else prepared
+        if isinstance(loader.dataset, IterableDataset):
+            return None
+        if has_own_iteration(loader):
+            self._replica.skipping.forbid(f"{type(loader).__name__} has its own iteration")
+            return None
+        if self._loader is None:
+            self._loader = SharedLoader(self._replica, loader, False, None)
+            self._loader._compare_data()
+        epoch, steps = self._find_position(len(loader))
+        self._replica.enter_epoch(epoch)
+        return self._loader._iterate(epoch, steps * self._args.gradient_accumulation_steps)
+
+    def _add_others_labels(self, own: float) -> Tensor:
+        """Return the labels on all ranks. One that is late, and will thus be skipped, counts as the others' mean."""
+        dealer = self._replica.dealer
+        self._replica.prepare_step()
+        awaited = list(map(int, dealer.in_time)) or dealer.ranks
+        counts = self._replica.rank.steps.gather_counts(own, awaited, COUNT_PATIENCE_S)
+        return torch.tensor(max(fmean(counts.values()) * dealer.world_size, 1.0), device=self._args.device)

@@ -1,0 +1,34 @@
+"""The facts from earlier steps with which a script's ranks plan the next one."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
+
+
+@dataclass
+class Findings:
+    """They change only by messages that all ranks get, so all make the same plans. A new rank copies them.
+
+    Attributes:
+        measured_with: The arguments to which the speeds refer.
+        steps: Those that have run with these arguments.
+        is_pinned: A check has found that batches must stay on the ranks that the sampler gave them to.
+        behind: The ranks to which the next plan gives nothing, because they were not in time for the latest step.
+    """
+
+    measured_with: object = None
+    estimate: SpeedEstimate = field(default_factory=lambda: SpeedEstimate.start(0))
+    steps: int = 0
+    is_pinned: bool = False
+    behind: Collection[int] = ()
+
+    def adopt_arguments(self, arguments: object, replicas: int) -> None:
+        """Start afresh if the arguments have changed."""
+        if self.measured_with != arguments:
+            self.measured_with = arguments
+            self.estimate = SpeedEstimate.start(replicas)
+            self.steps = 0
+            self.is_pinned = False
