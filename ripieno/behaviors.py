@@ -284,6 +284,12 @@ follows_optuna_sequence = _since(4)
 
 # -- Version 5 ---------------------------------------------------------------------------------------------------------
 
+outlasts_failed_replacements = _since(5)
+"""A command's nodes learn whether they join ranks that already train, and whether the script needs rank 0."""
+
+restarts_after_any_lost_rank = _since(5)
+"""A script's error soon after the loss of any rank restarts it, and not only after the loss of rank 0."""
+
 evaluates_equal_weights = _since(5)
 """A merge also evaluates its sources with equal weights, as a baseline for its result."""
 

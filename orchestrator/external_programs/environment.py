@@ -24,8 +24,12 @@ from ripieno.orchestrator.storage.run_folder import RunFolder, locate_command_ch
 ENGINE_FILE, PROCESS_TOKEN = "RIPIENO_ENGINE_FILE", "RIPIENO_PROCESS"
 """For `ripieno.distributed`: a file with the engine's credentials, and a random ID of each process."""
 
+REPLACEMENT = "RIPIENO_REPLACEMENT"
+"""Set for a process that joins ranks which already train."""
+
 INTERNAL_VARIABLES = (
     ENGINE_FILE,
+    REPLACEMENT,
     HOOKS,
     FORK_SERVER_ENV,
     PEER_HOSTS_ENV,

@@ -6,6 +6,7 @@ import errno
 import re
 import signal
 import socket
+from collections import Counter
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -24,12 +25,16 @@ from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.core.event_and_action_types import GRACE, Cause, Failure
 from ripieno.orchestrator.errors import StorageUnavailable
 from ripieno.orchestrator.external_programs.environment import (
+    ENGINE_FILE,
     PROCESS_TOKEN,
+    REPLACEMENT,
     CommandSettings,
     build_environments,
     expand_arguments,
 )
+from ripieno.orchestrator.external_programs.replacements import has_trained
 from ripieno.orchestrator.external_programs.script_hooks import add_script_hooks
+from ripieno.orchestrator.strategies.training.script_messages import GIVEN_UP, JOINS, name_rank
 
 POLL_S = 0.05
 MAX_REPLACEMENTS, HEALTHY_S = 10, 600.0
@@ -61,6 +66,7 @@ class NodeProcesses:
         expelled: The PROCESS_TOKEN of each rank that must be killed. Another thread adds to it.
         rejected: By PROCESS_TOKEN, why it is an error if that rank exits with 0. Another thread adds to it.
         running: The ranks that have not exited. Another thread may copy it.
+        any_rank_saves: Returns True if the script can do without rank 0.
     """
 
     settings: CommandSettings
@@ -73,6 +79,7 @@ class NodeProcesses:
     expelled: Container[str] = ()
     rejected: Mapping[str, str] = field(default_factory=dict)
     running: dict[int, SupervisedCommand] = field(default_factory=dict)
+    any_rank_saves: Callable[[], bool] = bool
 
     def run(self) -> End:
         """Run the ranks, with a local copy of their checkpoints if those are in an object store."""
@@ -89,60 +96,31 @@ class NodeProcesses:
             return {"exit_code": 1}, Failure(Cause.UNFIT, message)
 
     def _run_ranks(self, settings: CommandSettings) -> End:
-        arguments, grace_s = expand_arguments(settings), self.start[GRACE]
-        environments = build_environments(settings, self.start, self.address)
-        running = self.running
-        tokens: dict[int, str] = {}
-        starts_s: dict[int, list[float]] = {}
-
-        def start(rank: int) -> None:
-            tokens[rank], starts_s[rank] = token_hex(8), [*starts_s.get(rank, ()), monotonic()]
-            variables = add_script_hooks(environments[rank], settings.tracking) | {PROCESS_TOKEN: tokens[rank]}
-            on_line = partial(self.on_line, rank)
-            running[rank] = stack.enter_context(
-                SupervisedCommand(arguments, env=variables, grace_s=grace_s, on_line=on_line)
-            )
-
-        def replace(exits: dict[int, CommandExit]) -> None:
-            for rank in [rank for rank in running if tokens[rank] in self.expelled]:
-                running[rank].kill()
-            for rank, found in list(exits.items()) if self.replaces() and self.find_stop(True) is None else ():
-                is_killed = found.code < 0 or found.code == SIGNALED + signal.SIGKILL
-                if found.device_error and classify_device_error(found.device_error) == "hardware":
-                    continue  # it would start on the same GPU
-                if is_killed and sum(monotonic() - time_s < HEALTHY_S for time_s in starts_s[rank]) <= MAX_REPLACEMENTS:
-                    self.on_line(rank, "stderr", f"warning: rank {rank} {found.describe()}, and starts again")
-                    del exits[rank]
-                    start(rank)
-
         with ExitStack() as stack:
-            stack.callback(running.clear)
+            stack.callback(self.running.clear)
+            starts = _RankStarts(self, settings, stack)
             try:
-                for rank in environments:
-                    start(rank)
+                starts.start_all()
             except OSError as error:
-                return _describe_start_error(arguments[0], error)
-            return self._wait(running, tokens, replace)
+                return _describe_start_error(starts.arguments[0], error)
+            metrics, failure = self._wait(starts)
+        return {**metrics, **{GIVEN_UP + name_rank(rank): 1 for rank in starts.given_up}}, failure
 
-    def _wait(
-        self,
-        running: dict[int, SupervisedCommand],
-        tokens: Mapping[int, str],
-        replace: Callable[[dict[int, CommandExit]], None],
-    ) -> End:
+    def _wait(self, starts: _RankStarts) -> End:
+        running = self.running
         end: End | None = None
         while running and not self.is_abandoned():
             next(iter(running.values())).wait(POLL_S)
             exits = {rank: found for rank, command in running.items() if (found := command.wait(0)) is not None}
             if end is None:
-                replace(exits)
+                exits = starts.replace(exits)
             for rank, found in exits.items():
                 del running[rank]
                 if found.killed and end is not None:
                     key = "search.grace_s" if self.settings.parameters else "command.grace_s"
                     message = f"rank {rank} was killed {self.start[GRACE]:g} s after SIGTERM; raise {key}"
                     self.on_line(rank, "stderr", f"warning: {message} to give it more time to exit")
-            exited = [token for rank, token in tokens.items() if rank not in running]
+            exited = [token for rank, token in starts.tokens.items() if rank not in running]
             if end is None and (end := self._find_end(exits, exited, bool(running))) is not None:
                 for command in running.values():
                     command.terminate()
@@ -179,6 +157,83 @@ class NodeProcesses:
         if advice := _advise_on_launch(self.settings, "\n".join(found.tail)):
             message = f"{message.rstrip('.')}. {advice}"
         return {"exit_code": code}, Failure(Cause.USER_ERROR, message, "\n".join(found.tail))
+
+
+class _RankStarts:
+    """Starts a node's ranks, and single ones again while the others train.
+
+    Attributes:
+        tokens: The PROCESS_TOKEN of each rank's latest process.
+        given_up: The ranks whose replacements have failed.
+    """
+
+    def __init__(self, node: NodeProcesses, settings: CommandSettings, stack: ExitStack) -> None:
+        self.arguments = expand_arguments(settings)
+        self.tokens: dict[int, str] = {}
+        self.given_up: list[int] = []
+        self._node = node
+        self._settings = settings
+        self._stack = stack
+        self._environments = build_environments(settings, node.start, node.address)
+        self._starts_s: dict[int, list[float]] = {}
+        self._retries = Counter[int]()
+
+    def start_all(self) -> None:
+        """Raises OSError if the program cannot be started."""
+        for rank in self._environments:
+            self._start(rank)
+
+    def replace(self, exits: dict[int, CommandExit]) -> dict[int, CommandExit]:
+        """Kill the expelled ranks, and deal with the exits that the others outlast. Return the remaining exits."""
+        node = self._node
+        for rank, command in node.running.items():
+            if self.tokens[rank] in node.expelled:
+                command.kill()
+        if not (node.replaces() or JOINS in node.start) or node.find_stop(True) is not None:
+            return exits
+        return {rank: found for rank, found in exits.items() if not self._absorb_exit(rank, found)}
+
+    def _absorb_exit(self, rank: int, found: CommandExit) -> bool:
+        if not found.code or (found.device_error and classify_device_error(found.device_error) == "hardware"):
+            return False  # after such an error, it would start on the same GPU
+        warn = partial(self._node.on_line, rank, "stderr")
+        is_killed = found.code < 0 or found.code == SIGNALED + signal.SIGKILL
+        if is_killed and sum(monotonic() - time_s < HEALTHY_S for time_s in self._starts_s[rank]) <= MAX_REPLACEMENTS:
+            warn(f"warning: rank {rank} {found.describe()}, and starts again")
+            self._start(rank)
+        elif not self._is_dispensable(rank):
+            return False
+        elif self._retries[rank] < self._settings.retries:
+            warn(f"warning: the replacement of rank {rank} {found.describe()}, and starts again")
+            self._retries[rank] += 1
+            self._start(rank)
+        else:
+            warn(
+                f"warning: the replacement of rank {rank} {found.describe()}, so the others go on without that rank. "
+                "Guard code that only a first start may run by `ripieno.distributed.is_replacement()`"
+            )
+            self.given_up.append(rank)
+            del self._node.running[rank]
+            del self.tokens[rank]
+        return True
+
+    def _is_replacement(self, rank: int) -> bool:
+        return JOINS in self._node.start or len(self._starts_s[rank]) > 1
+
+    def _is_dispensable(self, rank: int) -> bool:
+        if not self._is_replacement(rank) or (rank == 0 and not self._node.any_rank_saves()):
+            return False
+        return not has_trained(self._settings.variables[ENGINE_FILE], self.tokens[rank])
+
+    def _start(self, rank: int) -> None:
+        node = self._node
+        self.tokens[rank] = token_hex(8)
+        self._starts_s.setdefault(rank, []).append(monotonic())
+        own = {PROCESS_TOKEN: self.tokens[rank]} | ({REPLACEMENT: "1"} if self._is_replacement(rank) else {})
+        variables = add_script_hooks(self._environments[rank], self._settings.tracking) | own
+        on_line = partial(node.on_line, rank)
+        command = SupervisedCommand(self.arguments, env=variables, grace_s=node.start[GRACE], on_line=on_line)
+        node.running[rank] = self._stack.enter_context(command)
 
 
 def _may_be_consequence(end: End | None) -> bool:

@@ -36,6 +36,7 @@ from ripieno.orchestrator.external_programs.environment import (
 from ripieno.orchestrator.external_programs.node_processes import End, NodeProcesses, find_free_port
 from ripieno.orchestrator.external_programs.process_stacks import read_process_stacks
 from ripieno.orchestrator.external_programs.script_hooks import HOOKS
+from ripieno.orchestrator.strategies.training.script_messages import ANY_RANK_SAVES
 from ripieno.orchestrator.worker_pools.command_hang_detection import END_HUNG, PROBE, SILENCE
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
 from ripieno.orchestrator.workers.host_labels import describe_host
@@ -75,6 +76,7 @@ class _Node:
         self._evicted, self._printing = Event(), Lock()
         self._is_draining = False
         self._replacing_start, self._expelled = -1, set[str]()
+        self._saving_start = -1  # the latest start in which any rank saves
         self._rejected: dict[str, str] = {}
         self._hangs: dict[int, str] = {}  # by start: why it must end
         self._running: dict[int, SupervisedCommand] = {}
@@ -110,6 +112,8 @@ class _Node:
             else:
                 self._replacing_start = max(self._replacing_start, params["start"])
                 self._expelled.update(params["kill"])
+                if ANY_RANK_SAVES in params:
+                    self._saving_start = params["start"]
             self._answer(received, ({}, None), 0.0)
 
     def _answer_probe(self, received: ReceivedWork, *, with_stacks: bool) -> None:
@@ -150,6 +154,7 @@ class _Node:
                 self._expelled,
                 self._rejected,
                 self._running,
+                lambda: self._saving_start == start["start"],
             ).run()
 
     def _print_line(self, rank: int, stream: str, line: str) -> None:

@@ -121,6 +121,38 @@ def test_a_replacement_that_comes_too_late_is_no_second_loss(tmp_path):
     assert read_status(tmp_path / "runs/loop").outcome.faults.left == 1
 
 
+@pytest.mark.parametrize(
+    "options",
+    [
+        case("first line", place="first line"),
+        case("connected, with a retry", SOAK, place="connected", failures=2),
+        case("first pass", SOAK, place="pass 0"),
+        case("exit of rank 0", SOAK, place="pass 0", exits=True, victim=0, uses_main=True),
+    ],
+)
+def test_the_healthy_rank_outlasts_a_replacement_that_fails(tmp_path, options):
+    failures = options.get("failures", 1)
+    victim = options.get("victim", 1)
+    run(tmp_path, 2, "--retries", str(failures - 1), *UNTRACKED, *script("endings:fail_replacement", **options))
+    assert count_starts(tmp_path) == {victim: 1 + failures, 1 - victim: 1}
+    assert (tmp_path / f"result-{1 - victim}.pt").exists()
+
+
+@SOAK
+@pytest.mark.parametrize(
+    "options",
+    [
+        case("the rank that saves", place="first line", victim=0),
+        case("after it has trained", place="pass 10"),
+        case("sharded update", place="nowhere", shards=True),
+    ],
+)
+def test_all_ranks_restart_if_the_others_cannot_go_on(tmp_path, options):
+    run(tmp_path, 2, *UNTRACKED, *script("endings:fail_replacement", **options))
+    assert count_starts(tmp_path)[1 - options.get("victim", 1)] == 2
+    assert len(load_results(tmp_path, 2)) == 2
+
+
 @SOAK
 def test_an_error_in_the_script_fails_the_run_with_its_cause(tmp_path):
     run(tmp_path, 2, *UNTRACKED, *script("plain:err", mistake="collective"), code=1)

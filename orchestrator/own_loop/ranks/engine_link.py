@@ -10,7 +10,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from threading import Event, Thread
+from threading import Event, Thread, main_thread
 from time import perf_counter
 
 import msgspec
@@ -19,6 +19,7 @@ from ripieno.cluster.worker_connections import Address, SessionCredentials, Work
 from ripieno.cluster.worker_connections.in_flight_request_tracking import ReceivedWork
 from ripieno.orchestrator.core.event_and_action_types import HOST, JOIN, RANK, TERMINATE, Cause, Failure, Result, Row
 from ripieno.orchestrator.external_programs.environment import ENGINE_FILE, PROCESS_TOKEN
+from ripieno.orchestrator.external_programs.replacements import is_replacement, mark_trained
 from ripieno.orchestrator.own_loop.ranks.rank_connections import Generation, Rank
 from ripieno.orchestrator.own_loop.ranks.step_exchange import average_logged
 from ripieno.orchestrator.strategies.training.lease_messages import (
@@ -43,6 +44,8 @@ POLL_S = 0.05
 CROSSING_S = 0.5
 LEAVE_S = 10.0
 CONNECT_S = 60.0
+TRIAL_STEPS = 2
+"""A replacement has trained once it is this far beyond the first step that it began, which may have had no batch."""
 
 ASK = "ask"
 START_UP = "start-up"
@@ -81,6 +84,8 @@ class EngineLink:
         self._due_s = inf
         self._connect_by_s = inf
         self._connect_s = CONNECT_S  # doubles each time that it is exceeded
+        self._is_on_trial = is_replacement()
+        self._first_step = 0  # that the script has begun
         data = Path(os.environ[ENGINE_FILE]).read_bytes().partition(b"\n")[0]
         endpoint, labels = msgspec.json.decode(data, type=tuple[SessionCredentials, dict[str, str]])
         labels |= {HOST: socket.gethostname(), "process": os.environ[PROCESS_TOKEN], "world": str(state.world_size)}
@@ -108,6 +113,8 @@ class EngineLink:
                 beat_s = now_s + self._heartbeat_s
                 if self._kind == JOIN and not self._invited.is_set():
                     self._session.relay(self._peers, ASK, self._session.worker.encode())
+            if self._is_on_trial and self._end is None:
+                self._watch_trial()
             if self._work is not None and self._answer_if_due(now_s):
                 with suppress(Empty):  # leases that crossed the last answer would count as failed
                     while True:
@@ -117,6 +124,13 @@ class EngineLink:
                 return
         if self._end is None:
             self._rank.state.fail(f"the connection to the engine has ended: {self._session.ended}")
+
+    def _watch_trial(self) -> None:
+        position = self._rank.state.position
+        self._first_step = self._first_step or position.begun
+        if self._first_step and position.applied >= self._first_step + TRIAL_STEPS:
+            self._is_on_trial = False
+            mark_trained()
 
     def _take(self, received: ReceivedWork) -> None:
         work = assignment_from_proto(received.assignment, self._session.worker).work
@@ -181,7 +195,8 @@ class EngineLink:
             self._failures[terms.generation] = f"the ranks could not connect to each other within {self._connect_s:g} s"
             self._connect_by_s = inf
             self._connect_s *= 2
-        message = "" if end else self._failures.pop(terms.generation, "")
+        is_exiting = rank.has_left or not main_thread().is_alive()  # it can form no group, and its end follows
+        message = "" if is_exiting else self._failures.pop(terms.generation, "")
         if end or message or status != self._told or now_s > self._due_s or len(rank.steps.records) > MAX_STEPS:
             self._told = status
             report = self._encode_report() if end or terms.reports else b""
@@ -233,7 +248,7 @@ class EngineLink:
     def _leave(self, failed: bool) -> None:
         state = self._rank.state
         saves = not failed and (state.rank == 0 or bool(state.is_main))
-        self._end = ScriptEnd(state.position.applied, saves, failed)
+        self._end = ScriptEnd(state.position.applied, saves, failed and not self._is_on_trial)  # or all would halt
         self._thread.join(LEAVE_S)
         self._mailbox.discard_before(self._terms.generation + 1)
         self._session.close()

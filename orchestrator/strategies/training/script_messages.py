@@ -10,6 +10,15 @@ from msgspec import Struct
 from ripieno.orchestrator.core.event_and_action_types import RANK, STEPS
 from ripieno.orchestrator.strategies.training.lease_messages import CONNECTED
 
+JOINS = "joins"
+"""A parameter of COMMAND: the other nodes already train."""
+
+ANY_RANK_SAVES = "any_rank_saves"
+"""A parameter of REPLACE_RANKS; see `RankStatus`."""
+
+GIVEN_UP = "given_up."
+"""With a rank's name, a metric of COMMAND: its replacement has failed, and the node has gone on without it."""
+
 
 class RankTerms(Struct, kw_only=True):
     """The parameters of a rank's lease. The order of the fields is part of the decision hash.

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct, field
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
     ADDRESS,
@@ -38,6 +39,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.spec.external_program_section import Command
 from ripieno.orchestrator.strategies.training.process_group_membership import ABSENT
+from ripieno.orchestrator.strategies.training.script_messages import ANY_RANK_SAVES, GIVEN_UP, JOINS
 from ripieno.orchestrator.verbs.command.rank_membership import RankMembership, Ranks
 
 FINISHED = "command/finished_nodes"
@@ -74,6 +76,7 @@ class CommandState(Struct):
     device_errors: int = 0  # starts that ended with one
     hangs: int = 0
     changes_gpus: bool = False  # before the next start
+    saving_start: int = -1  # the latest start whose nodes were told that any rank saves
 
 
 class GangRestarts(Strategy):
@@ -85,14 +88,17 @@ class GangRestarts(Strategy):
 
     model = None
 
-    def __init__(self, command: Command, patience_s: float) -> None:
+    def __init__(self, command: Command, patience_s: float, behavior: int = behaviors.BEHAVIOR) -> None:
+        self._behavior = behavior
         self._workers = [f"{WORKER}-{number}" for number in range(command.max_worker_count)]
         self._command, self._patience_s, self._retries = command, patience_s, command.retries
         self.state, self._rounds = CommandState(), Actions()
 
     @property
     def _ranks(self) -> RankMembership:
-        return RankMembership(self.state.ranks, replaces=not self._command.launcher, patience_s=self._patience_s)
+        return RankMembership(
+            self.state.ranks, replaces=not self._command.launcher, patience_s=self._patience_s, behavior=self._behavior
+        )
 
     @property
     def needed_workers(self) -> int:
@@ -130,8 +136,10 @@ class GangRestarts(Strategy):
     def _start_nodes(self, idle: WorkerAvailability) -> list[Work]:
         state, free = self.state, idle.free.keys() - self.state.running.keys() - set(self.state.done)
         nodes = {worker: node for node, worker in enumerate(self._workers) if worker in free}
+        joins = state.ranks.is_training and behaviors.outlasts_failed_replacements(self._behavior)
+        shared = state.shared | ({JOINS: True} if joins else {})
         state.running.update(dict.fromkeys(nodes, False))
-        return [self._make_work(COMMAND, worker, {**state.shared, "node": node}) for worker, node in nodes.items()]
+        return [self._make_work(COMMAND, worker, {**shared, "node": node}) for worker, node in nodes.items()]
 
     def _manage_ranks(self, idle: WorkerAvailability) -> list[Work]:
         state, ranks, start = self.state, self._ranks, self.state.starts - 1
@@ -142,9 +150,21 @@ class GangRestarts(Strategy):
             state.ended.append((Failure(Cause.LOST_WORKER, state.ranks.restart), 1))
         elif ranks.is_elastic:
             work += [] if ranks.is_complete and state.done else self._start_nodes(idle)
-            new, state.replacing = [name for name in state.running if name not in state.replacing], list(state.running)
-            work += [self._make_work(REPLACE_RANKS, worker, {"start": start, "kill": []}) for worker in new]
+            work += self._allow_replacements(start)
         return work
+
+    def _allow_replacements(self, start: int) -> list[Work]:
+        """Tell each node to restart single ranks, and again once the script can do without rank 0."""
+        state = self.state
+        params: dict[str, Json] = {"start": start, "kill": []}
+        if state.ranks.any_rank_saves and behaviors.outlasts_failed_replacements(self._behavior):
+            params[ANY_RANK_SAVES] = True
+            if state.saving_start != start:
+                state.saving_start = start
+                state.replacing = []
+        new = [name for name in state.running if name not in state.replacing]
+        state.replacing = list(state.running)
+        return [self._make_work(REPLACE_RANKS, worker, params) for worker in new]
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
         state, rows = self.state, list[Row]()
@@ -158,6 +178,7 @@ class GangRestarts(Strategy):
             elif work.kind == COMMAND:
                 del state.running[node := work.place.worker]
                 state.replacing = [worker for worker in state.replacing if worker != node]
+                self._note_given_up(result.metrics)
                 if result.failure is None:
                     state.succeeded += 1
                     state.done.append(node)
@@ -183,6 +204,11 @@ class GangRestarts(Strategy):
         actions.closed += rounds.closed
         actions.leased += rounds.leased
         actions.step_ends += rounds.step_ends
+
+    def _note_given_up(self, metrics: Mapping[str, float]) -> None:
+        for name in sorted(key.removeprefix(GIVEN_UP) for key in metrics if key.startswith(GIVEN_UP)):
+            self._ranks.give_up(name)
+            self.state.absent = Failure(Cause.LOST_WORKER, f"the replacement of {name} failed")
 
     def _fail_on_early_end(self) -> None:
         """Fail if a node has finished with a rank that took too few steps. One that still runs gets REJECT_EXIT."""

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from msgspec import Struct, field
 from msgspec.structs import asdict
 
+from ripieno import behaviors
 from ripieno.orchestrator.core.event_and_action_types import (
     JOIN,
     LEASE,
@@ -72,7 +73,7 @@ class Ranks(Struct):
     ended: dict[str, int] = {}  # rank -> the step after which its script has ended
     saver: str = ""
     cut_step: int = -1  # a script that ended after this step was then stopped, or had been told to stop
-    changed_step: int | None = None  # when a rank last joined, or a node or rank 0 was lost
+    changed_step: int | None = None  # when a rank last joined or was lost
     first_seen_s: float = 0.0  # when rank 0 was last a member
     broken_s: float = -SILENT_S  # when a connection between ranks last failed
     is_training: bool = False
@@ -93,7 +94,8 @@ class RankMembership:
         patience_s: The longest pause for a lost rank 0, which usually writes the checkpoints and logs.
     """
 
-    def __init__(self, ranks: Ranks, *, replaces: bool, patience_s: float) -> None:
+    def __init__(self, ranks: Ranks, *, replaces: bool, patience_s: float, behavior: int) -> None:
+        self._behavior = behavior
         self._ranks = ranks
         self._members = ranks.exchange.members
         self._replaces = replaces
@@ -125,6 +127,15 @@ class RankMembership:
         ranks.changed_step = ranks.step if ranks.is_training else None
         goes_on = self.is_elastic and not lost.issuperset(self._membership.list_holders())
         return ranks.is_training and not ranks.is_halted and (goes_on or self.is_complete)
+
+    def give_up(self, name: str) -> None:
+        """Note that a rank's replacement has failed, so its end was neither early nor one that saved the model."""
+        ranks = self._ranks
+        ranks.exchange.warn(f"the replacement of {name} failed, so training went on without that rank")
+        if name in ranks.labels:
+            ranks.stopped.append(ranks.labels[name]["process"])
+        if name == ranks.saver:
+            ranks.cut_step = ranks.saved_step
 
     def list_early_ends(self) -> list[EarlyEnd]:
         """Return the ranks that have left with an older model than another rank's."""
@@ -278,7 +289,8 @@ class RankMembership:
         if not (ranks.is_training and self._replaces):
             ranks.is_halted = True
         elif was_member and warns and self.is_elastic and not self.is_complete:
-            ranks.changed_step = ranks.step if name == FIRST else ranks.changed_step
+            if name == FIRST or behaviors.restarts_after_any_lost_rank(self._behavior):
+                ranks.changed_step = ranks.step
             ranks.exchange.warn(
                 f"{name} was lost {ranks.exchange.now_s:.0f} s into the run; the others keep their state"
             )

@@ -29,7 +29,7 @@ def _get_section(spec: Spec) -> Command:
 
 
 def _build_strategy(spec: Spec) -> GangRestarts:
-    return GangRestarts(_get_section(spec), spec.times.patience_s)
+    return GangRestarts(_get_section(spec), spec.times.patience_s, spec.behavior)
 
 
 def _build_goal(spec: Spec) -> Goal:

@@ -1,13 +1,15 @@
 """Scripts whose ranks do not end together."""
 
 import signal
+import sys
 import time
 from pathlib import Path
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
-from ripieno.distributed import BackupWorkers, init_process_group
+from ripieno.distributed import BackupWorkers, init_process_group, is_replacement
 from tests.support.own_loops import Faults, get_rank
 
 
@@ -38,3 +40,38 @@ def finish_without_replacement():
             time.sleep(0.1)
         init_process_group()
     take_steps([8, 8], kill)
+
+
+def fail_replacement(place, victim=1, uses_main=False, exits=False, shards=False, failures=1):
+    """Kill a rank, whose replacements fail at a place. The other trains on for a while. A restart has no faults."""
+
+    def reach(here):
+        if is_replacement() and here == place:
+            Path(f"failed-{time.time_ns()}").touch()
+            if exits:
+                sys.exit(3)
+            raise FileExistsError("the results of an earlier run")
+
+    is_restart = Faults().is_replacement and not is_replacement()
+    reach("first line")
+    init_process_group()
+    reach("connected")
+    module = nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(module.parameters(), 0.1)
+    model = BackupWorkers(module, optimizer, quorum="full")
+    first = model.step
+    remaining = 3 if is_restart else 40
+    while remaining:
+        loss = model(torch.ones(2)).sum()
+        reach(f"pass {model.step - first}")
+        loss.backward()
+        if shards:
+            dist.reduce_scatter_tensor(torch.empty(1), torch.ones(2))
+        optimizer.step()
+        time.sleep(0.1)
+        if uses_main and model.step > 10 and model.is_main:
+            Path("saved").touch()
+        if model.step == 20 and get_rank() == victim and not Path("killed").exists():
+            Path("killed").touch()
+            signal.raise_signal(signal.SIGKILL)
+        remaining -= is_restart or len(list(Path().glob("failed-*"))) >= failures

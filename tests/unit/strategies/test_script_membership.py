@@ -21,6 +21,7 @@ from ripieno.orchestrator.core.state_machine import Core
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.quorum import Full
 from ripieno.orchestrator.spec.external_program_section import Command
+from ripieno.orchestrator.strategies.training.script_messages import GIVEN_UP, JOINS
 from ripieno.orchestrator.verbs.command.gang_launch_and_restart import GangRestarts
 
 TRAINING = {"connected": 1, "training": 1, "paused": 0, "any_rank_saves": 0}
@@ -160,13 +161,32 @@ def test_an_error_on_a_drained_node_leaves_nobody_waiting():
     assert run.restarts
 
 
-def test_an_error_fails_the_run_unless_it_follows_a_loss():
+@pytest.mark.parametrize("lost", [0, 1])
+def test_an_error_fails_the_run_unless_it_follows_a_loss(lost):
     after_loss, healthy = Run(), Run()
-    after_loss.kill_rank(0)
+    after_loss.kill_rank(lost)
     for run in (after_loss, healthy):
-        run.end_rank(1, failed=1)
-        run.end_node(1, Cause.USER_ERROR)
-    after_loss.end_node(0, Cause.CANCELLED)
+        run.end_rank(1 - lost, failed=1)
+        run.end_node(1 - lost, Cause.USER_ERROR)
+    after_loss.end_node(lost, Cause.CANCELLED)
     assert after_loss.restarts
     with pytest.raises(RunFailed, match=r"^x$"):
-        healthy.end_node(0, Cause.CANCELLED)
+        healthy.end_node(lost, Cause.CANCELLED)
+
+
+@pytest.mark.parametrize("survives", [True, False])
+def test_a_new_node_whose_rank_fails_leaves_the_result_to_the_others(survives):
+    run = Run()
+    run.kill_rank(1)
+    run.end_node(1, Cause.LOST_NODE)
+    run.handle(Joined("worker-1"))
+    assert [JOINS in item.work.params for item in run.open if item.work.kind == COMMAND] == [False, True]
+    run.answer("worker-1", COMMAND, **{f"{GIVEN_UP}rank-1": 1})
+    assert not run.restarts
+    if survives:
+        run.end_rank(0)
+        run.end_node(0)
+    else:
+        run.kill_rank(0)
+        run.answer("worker-0", COMMAND, **{f"{GIVEN_UP}rank-0": 1})
+    assert (run.core.finished, run.restarts) == (survives, not survives)
