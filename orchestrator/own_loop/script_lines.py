@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import sys
+import sysconfig
+import traceback
 from collections.abc import Iterator
+from functools import cache
+from itertools import takewhile
 from pathlib import Path
 from types import FrameType
 
@@ -11,18 +15,51 @@ LIBRARIES = {
     *("ripieno", "torch", "accelerate", "transformers", "lightning", "pytorch_lightning", "deepspeed", "ray"),
     *("tqdm", "contextlib"),
 }
+INTERMEDIARIES = {"ripieno", "torch", "tqdm", "typing_extensions", "lightning_utilities", *sys.stdlib_module_names}
+"""Packages that only pass a call on."""
 
 
 def list_script_frames() -> Iterator[FrameType]:
     """Yield this thread's frames outside Ripieno and the training libraries, innermost first."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES:
-            yield frame
-        frame = frame.f_back
+    return (frame for frame in _list_frames() if _get_package(frame) not in LIBRARIES)
 
 
 def find_line() -> str:
-    """Return the innermost line of the script, as in "train.py:31"."""
-    frame = next(list_script_frames(), None)
+    """Return the innermost line that the user can edit, as in "train.py:31". Anything installed is a library."""
+    frame = next((frame for frame in _list_frames() if not _is_library(frame)), None)
     return "the script" if frame is None else f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
+
+
+def find_library() -> str:
+    """Return the library that makes the current call, or "" if the script calls PyTorch or Ripieno itself.
+
+    One that builds on the training libraries, as TRL does, is named instead of them.
+    """
+    packages = map(_get_package, takewhile(_is_library, _list_frames()))
+    callers = [package for package in packages if package not in INTERMEDIARIES]
+    return next((package for package in callers if package not in LIBRARIES), callers[-1] if callers else "")
+
+
+def describe_caller() -> str:
+    """Return the subject for a message, as in "train.py:31" or "trl (called from train.py:31)"."""
+    library = find_library()
+    return f"{library} (called from {find_line()})" if library else find_line()
+
+
+def _list_frames() -> Iterator[FrameType]:
+    return (frame for frame, _ in traceback.walk_stack(sys._getframe(1).f_back))
+
+
+def _get_package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__package__") or frame.f_globals.get("__name__", "")).partition(".")[0]
+
+
+def _is_library(frame: FrameType) -> bool:
+    return _get_package(frame) in LIBRARIES or _is_installed(frame.f_code.co_filename)
+
+
+@cache
+def _is_installed(file: str) -> bool:
+    path = Path(file)
+    is_standard = file.startswith("<frozen") or path.is_relative_to(sysconfig.get_path("stdlib"))
+    return is_standard or not {"site-packages", "dist-packages"}.isdisjoint(path.parts)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from threading import Condition, Thread
 from time import monotonic
 
@@ -28,7 +29,7 @@ class RankState:
         is_training: Its loop has reached its first step.
         is_main: The script's latest answer from `BackupWorkers.is_main`; None if it has never asked.
         obstacle: Why this rank cannot be skipped, if its position says so.
-        collective_line: The line of the script's latest collective.
+        collective_line: The caller of the script's latest collective; see `describe_caller`.
         ranks_on_host: The members that share this host's memory. The exchange thread writes it.
         epoch_progress: The metrics of `BackupWorkers.epochs`. Each epoch replaces the dict.
     """
@@ -65,6 +66,16 @@ class RankState:
                     )
             if self.error:
                 raise LoopError(self.error)
+
+    @contextmanager
+    def use_timeout(self, timeout_s: float | None) -> Iterator[None]:
+        """Replace the limit of `wait` within the block. None keeps it."""
+        before_s = self.timeout_s
+        self.timeout_s = before_s if timeout_s is None else timeout_s
+        try:
+            yield
+        finally:
+            self.timeout_s = before_s
 
     def fail(self, error: str) -> None:
         with self.changed:

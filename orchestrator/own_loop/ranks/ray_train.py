@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from functools import wraps
 from math import inf
 from typing import Any
@@ -14,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.ranks.rank_connections import Rank
+from ripieno.private_names import get_private, set_private
 
 UNEQUAL_SHARDS = "If the shards differ in length, put the loop over each epoch's batches inside `with model.join():`."
 
@@ -40,8 +40,8 @@ def is_prepared_loader(loader: object) -> bool:
 
 def move_to_device(loader: Any, batch: Any) -> Any:
     """Return the batch as a result of `prepare_data_loader` would give it."""
-    moved = loader._move_to_device(batch)
-    loader._wait_for_batch(moved)
+    moved = get_private(loader, "_move_to_device")(batch)
+    get_private(loader, "_wait_for_batch")(moved)
     return moved
 
 
@@ -49,16 +49,16 @@ def compare_steps_at_barriers(rank: Rank) -> None:
     """Make each `ray.train.report`, and the training function's return, a collective that compares the steps.
 
     A rank that waits there would otherwise be skipped, and could report an older model than the others have. Ray has
-    no public hook for either. Without these private ones, unequal steps fail only after `max_lag` steps.
+    no public hook for either. Under Ray Train V1, which has neither, unequal steps fail only after `max_lag` steps.
     """
-    with suppress(ImportError, AttributeError, RuntimeError):
-        from ray.train.v2._internal.execution.context import get_train_context
-        from ray.train.v2._internal.execution.train_fn_utils import get_train_fn_utils
-
-        functions = get_train_fn_utils()
-        functions.report = _compare_before(functions.report, rank, "ray.train.report")
-        uploads = get_train_context().checkpoint_upload_threadpool  # shut down once the function has returned
-        uploads.shutdown = _compare_before(uploads.shutdown, rank, "the end of the training function")
+    train = sys.modules["ray.train"]
+    if not get_private(train, "v2._internal.constants.is_v2_enabled")():
+        return
+    functions = get_private(train, "v2._internal.execution.train_fn_utils.get_train_fn_utils")()
+    set_private(functions, "report", _compare_before(get_private(functions, "report"), rank, "ray.train.report"))
+    context = get_private(train, "v2._internal.execution.context.get_train_context")()
+    uploads = get_private(context, "checkpoint_upload_threadpool")  # shut down once the function has returned
+    uploads.shutdown = _compare_before(uploads.shutdown, rank, "the end of the training function")
 
 
 def _compare_before(function: Callable[..., Any], rank: Rank, name: str) -> Callable[..., Any]:
@@ -74,18 +74,15 @@ def _compare_before(function: Callable[..., Any], rank: Rank, name: str) -> Call
 def _require_equal_steps(rank: Rank, name: str) -> None:
     state = rank.state
     own = state.position.applied
-    timeout_s = state.timeout_s
-    state.timeout_s = inf  # as in Ray's barrier
     try:
-        steps = rank.collectives.gather(name, str(own).encode())
+        with state.use_timeout(inf):  # as in Ray's barrier
+            steps = rank.collectives.gather(name, str(own).encode())
     except LoopError as error:
         if rank.steps.list_skipping():
             raise LoopError(
                 f"rank {state.rank} reaches {name} after step {own}, but others go on. {UNEQUAL_SHARDS}"
             ) from error
         raise
-    finally:
-        state.timeout_s = timeout_s
     for other, step in steps.items():
         if int(step) != own:
             raise LoopError(

@@ -17,7 +17,7 @@ from torch import Tensor
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.collective_calls import announce
 from ripieno.orchestrator.own_loop.ranks.rank_state import RankState, format_ranks
-from ripieno.orchestrator.own_loop.script_lines import find_line
+from ripieno.orchestrator.own_loop.script_lines import describe_caller
 from ripieno.trainers.errors import ExchangeAborted
 from ripieno.trainers.gradient_exchange.process_group import Group
 
@@ -90,13 +90,13 @@ class Collectives:
     def run(self, name: str, operation: Callable[[Group, Sequence[int]], T]) -> T:
         """Call `operation` on all present ranks, and again if one of them is lost meanwhile. Raises LoopError."""
         state = self._state
-        state.collective_line = find_line()
+        state.collective_line = describe_caller()
         announce(name.partition(" ")[0], range(state.world_size))
         number = self.done + 1
         tried: list[Connection | None] = [None]
 
         def describe() -> str:
-            if skipping := self._list_skipping():
+            if skipping := set(self._list_skipping()) - {state.rank}:
                 raise LoopError(f"rank {state.rank} calls {name}, but not {format_ranks(skipping)}. {SAME_ORDER}")
             return f"the other ranks to call {name}"
 
@@ -143,5 +143,7 @@ class Collectives:
                 state.changed.notify_all()
         except ExchangeAborted as error:
             on_failure(f"{name} failed, because another rank has exited or is unreachable: {error}")
+        except LoopError as error:
+            state.fail(str(error))
         except Exception as error:
             state.fail(f"{name} failed: {error!r}")

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+import torch.distributed._functional_collectives as functional
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, DistributedSampler
@@ -135,7 +136,7 @@ def err(mistake):
     if mistake == "ddp":
         module = nn.parallel.DistributedDataParallel(module)
     if mistake == "group":
-        dist.new_group(backend="gloo")
+        dist.new_group([0], backend="gloo")
     module.requires_grad_(mistake != "unfreeze")
     next(module.parameters()).requires_grad_()
     optimizer = torch.optim.SGD(module.parameters(), 0.1 + rank * (mistake == "update"))
@@ -172,7 +173,38 @@ def call_collectives(is_ours):
         results.append(large.tolist())
     dist.broadcast(large := torch.arange(40_000.0).view(2, -1) + rank, 1)
     dist.broadcast(torch.empty(0), 0)
+    results.append(scatter_parts(dist.group.WORLD))
+    for options in ({}, {"ranks": [1, 0], "backend": "gloo"}):
+        group = dist.new_group(**options)
+        results.append(scatter_parts(group))
+        group.monitored_barrier(timedelta(minutes=5))
+        if options:
+            dist.monitored_barrier(group)
+        dist.destroy_process_group(group)
+    dist.barrier()
     return [*results, large.tolist(), sent.item(), table.tolist(), objects, gathered, rank or total.item()]
+
+
+def scatter_parts(group):
+    """Return the results of the collectives that give each rank another part."""
+    rank = dist.get_rank(group)
+    own = torch.arange(12.0).view(4, 3) * (rank + 2)
+    halves = list(own.chunk(2))
+    results = [torch.empty(2, 3) for _ in range(3)]
+    dist.scatter(results[0], halves if rank else None, 1, group, async_op=True).get_future().wait()
+    dist.reduce_scatter(results[1], halves, dist.ReduceOp.MAX, group, async_op=True).wait()
+    dist.reduce_scatter_tensor(results[2], own, group=group)
+    dist.reduce_scatter_tensor(large := torch.empty(20_000), torch.arange(40_000.0) + rank, group=group)
+    dist.all_to_all_single(even := torch.empty(4, 3), own, group=group)
+    received = [[1, 0], [3, 4]][rank]
+    dist.all_to_all_single(uneven := torch.empty(sum(received), 3), own, received, [[1, 3], [0, 4]][rank], group)
+    if group.name() != "gloo":  # which lacks this form in PyTorch 2.9
+        dist.all_to_all(listed := list(torch.empty(2, 2, 3)), halves, group)
+        assert torch.equal(torch.cat(listed), even)
+    results.append(functional.reduce_scatter_tensor(own, "sum", 0, group))
+    results.append(functional.all_gather_tensor(own, 0, group))
+    dist.scatter_object_list(objects := [None], None if rank else ["x" * 1000, {"a": 1}], 0, group)
+    return objects, [tensor.tolist() for tensor in (*results, large, even, uneven, own)]
 
 
 def train_until_told():
