@@ -5,17 +5,31 @@ from __future__ import annotations
 import pickle
 import random
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set, Sized
 from contextlib import contextmanager
+from itertools import islice
 from numbers import Real
 from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset
 
 SAMPLES = 8
 TOLERANCE = 1e-4
+OBJECT_DEPTH = 10
+OBJECT_FIELDS = 1000
+"""An object is compared up to this depth and this number of fields, since it may refer to anything."""
+
+NO_DATA = (
+    Dataset,
+    torch.nn.Module,
+    torch.device,
+    torch.Generator,
+    random.Random,
+    np.random.Generator,
+    np.random.RandomState,
+)
 SAME_DATA = "Give all ranks the same data set, built with the same seed, and divide it with a DistributedSampler."
 
 
@@ -123,27 +137,56 @@ def _borrow_generators() -> Iterator[None]:
 
 def _digest_and_reseed(batch: Any) -> dict[str, Digest]:
     _seed_generators()
-    return dict(_digest_fields(batch[0] if isinstance(batch, list) else batch, ""))
+    return dict(_digest_fields(batch[0] if isinstance(batch, list) else batch, "", {}))
 
 
-def _digest_fields(value: Any, name: str) -> Iterator[tuple[str, Digest]]:
-    """Yield a digest of each array, number and string. Objects of other types are not compared."""
+def _digest_fields(value: Any, name: str, entered: dict[int, Any], depth: int = 0) -> Iterator[tuple[str, Digest]]:
+    """Yield a digest of each array, number and string. `entered` has the objects so far, by their IDs."""
+    if entered and depth > OBJECT_DEPTH:
+        return
     if isinstance(value, Mapping):
         for key, item in value.items():
-            yield from _digest_fields(item, f"{name}[{key!r}]")
+            yield from _digest_fields(item, f"{name}[{key!r}]", entered, depth + 1)
     elif isinstance(value, str | bytes):
         yield name, Digest(zlib.crc32(repr(value).encode()), 0.0)
+    elif isinstance(value, Set):  # its order differs between processes
+        yield name, Digest(sum(zlib.crc32(repr(item).encode()) for item in value if isinstance(item, str | Real)), 0.0)
     elif isinstance(value, tuple) or (isinstance(value, list) and not all(isinstance(item, Real) for item in value)):
         for position, item in enumerate(value):
-            yield from _digest_fields(item, f"{name}[{position}]")
+            yield from _digest_fields(item, f"{name}[{position}]", entered, depth + 1)
     elif isinstance(value, torch.Tensor):
-        if value.layout == torch.strided and not value.is_complex() and not value.is_nested:
-            yield from _digest_fields(value.detach().cpu().double().numpy(), name)
+        yield from _digest_fields(_convert_tensor(value.detach().cpu()), name, entered, depth)
     elif isinstance(value, Real | list) or hasattr(value, "__array_interface__"):
         array = np.asarray(value)
-        if array.dtype.kind in "biuf":
-            numbers = np.nan_to_num(array.astype(np.float64).ravel(), posinf=0, neginf=0)
+        if array.dtype.kind in "biufc":
+            numbers = np.nan_to_num((array.real + array.imag).astype(np.float64).ravel(), posinf=0, neginf=0)
             yield name, Digest(float(numbers @ np.cos(np.arange(len(numbers)))), float(np.linalg.norm(numbers)))
+        elif isinstance(value, np.ndarray):
+            yield from _digest_fields(tuple(array.ravel().tolist()), name, entered, depth)
+    elif id(value) not in entered and not isinstance(value, NO_DATA):
+        entered[id(value)] = value
+        for attribute, item in _read_attributes(value).items():
+            yield from islice(_digest_fields(item, f"{name}.{attribute}", entered, depth + 1), OBJECT_FIELDS)
+
+
+def _convert_tensor(tensor: torch.Tensor) -> Any:
+    """Return an array, or the dense and real tensors of which another kind consists."""
+    if tensor.is_nested:
+        return tuple(tensor.unbind())
+    if tensor.layout != torch.strided:
+        sparse = tensor.to_sparse_coo().coalesce()
+        return sparse.indices(), sparse.values()
+    return (tensor.real, tensor.imag) if tensor.is_complex() else tensor.double().numpy()
+
+
+def _read_attributes(value: object) -> Mapping[str, Any]:
+    """Return an object's state as pickle sees it, which also covers slots and extension types."""
+    try:
+        _, arguments, *others = cast(Sequence[Any], value.__reduce_ex__(4))
+    except Exception:  # a class, a function, a lock or a file
+        return {}
+    state = others[0] if others else None
+    return {"arguments": arguments, **(state if isinstance(state, dict) else {"state": state})}
 
 
 def _list_differences(first: Mapping[str, Digest], second: Mapping[str, Digest]) -> set[str]:
