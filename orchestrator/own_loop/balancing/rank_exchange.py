@@ -15,13 +15,16 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
-from functools import partial
+from contextlib import ExitStack, suppress
+from functools import cached_property, partial
 from typing import Any, NamedTuple, TypeVar
 
 import torch.distributed as dist
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.collective_calls import listen
+from ripieno.orchestrator.own_loop.ranks.rank_state import format_ranks
+from ripieno.orchestrator.own_loop.ranks.start_prefix import open_start_store
 
 T = TypeVar("T")
 
@@ -29,15 +32,13 @@ DEADLOCK_S = 30.0
 MAX_POLL_S = 0.05
 LEAVE_TOGETHER = "Leave the loop on all ranks in the same step, and not within `for batch in step`."
 
-_numbers = itertools.count()
-
 
 class _Departure(NamedTuple):
     reason: str
 
 
 class StoreExchange:
-    """Rounds in which every rank either sends a message or leaves the loop. All create theirs in the same order."""
+    """Rounds in which every rank either sends a message or leaves the loop. All begin theirs in the same order."""
 
     def __init__(self) -> None:
         self.rank = dist.get_rank() if dist.is_initialized() else 0
@@ -48,8 +49,11 @@ class StoreExchange:
         if self.world_size > 1:
             assert dist.group.WORLD is not None
             store: Any = dist.group.WORLD.get_group_store()
-            prefix = f"ripieno/balance/{next(_numbers)}"
-            self._store: Any = dist.PrefixStore(prefix, store.clone())  # waiting blocks a connection
+            self._shared = store.clone()  # waiting blocks a connection
+
+    @cached_property
+    def _store(self) -> Any:
+        return open_start_store(self._shared, "balance", self.rank, self.world_size)
 
     def gather(self, message: T) -> list[T]:
         """Return each rank's message. Raises LoopError if a rank has left instead."""
@@ -61,8 +65,8 @@ class StoreExchange:
             messages = _read_records(self._store.get(f"{self._round}/records"))
         except RuntimeError as error:
             raise LoopError(
-                f"rank {self.rank} has lost the other ranks: one has ended, or has not reached this step within the "
-                f"process group's timeout ({error}). {LEAVE_TOGETHER}"
+                f"rank {self.rank} has lost {self._name_missing()}, which ended, or did not reach this step within "
+                f"the process group's timeout ({error}). {LEAVE_TOGETHER}"
             ) from error
         self._completed = self._round
         for rank, other in sorted(messages.items()):
@@ -103,11 +107,21 @@ class StoreExchange:
         """Answer the next round without waiting. `within_step` says that the others may be in a collective."""
         if self.world_size == 1:
             return
-        with suppress(RuntimeError):  # the store ends with rank 0, which may be ahead
+        with suppress(RuntimeError, LoopError):  # the store ends with rank 0, which may be ahead
             self._post(_Departure(reason))
             if within_step:
-                arguments = (self._store.clone(), self._round, threading.get_ident(), DEADLOCK_S)
+                called = threading.Event()
+                listening = ExitStack()
+                arguments = (self._store.clone(), self._round, threading.get_ident(), called, listening)
+                listening.enter_context(listen(lambda collective: called.set()))
                 threading.Thread(target=self._end_deadlock, args=arguments, daemon=True).start()
+
+    def _name_missing(self) -> str:
+        with suppress(RuntimeError):  # the store has ended too
+            arrived = _read_records(self._store.get(f"{self._round}/records"))
+            if missing := set(range(self.world_size)) - arrived.keys():
+                return format_ranks(missing)
+        return "another rank"
 
     def _post(self, message: object) -> bool:
         """Add to the next round. The last rank to arrive wakes the others, and gets True."""
@@ -126,15 +140,21 @@ class StoreExchange:
                 store.delete_key(f"{number}/{name}")
         return False
 
-    def _end_deadlock(self, store: dist.Store, number: int, thread: int, patience_s: float) -> None:
-        """End this process if it waits for ranks that still wait for its gradient. Nothing else would free them."""
+    def _end_deadlock(
+        self, store: dist.Store, number: int, thread: int, called: threading.Event, listening: ExitStack
+    ) -> None:
+        """End this process if it waits for ranks that still wait for its gradient. Nothing else would free them.
+
+        A collective of NCCL returns at once, and the thread blocks later. So it waits once it has `called` one.
+        """
         blocked_s = 0.0
-        with suppress(RuntimeError):
-            while blocked_s < patience_s:
+        with listening, suppress(RuntimeError):
+            while blocked_s < DEADLOCK_S:
                 time.sleep(0.5)
                 if self._round > number + 1 or store.check([f"{number}/all"]):
                     return
-                blocked_s = blocked_s + 0.5 if _is_communicating(thread) else 0.0
+                is_blocked = _is_communicating(thread) or called.is_set()
+                blocked_s = blocked_s + 0.5 if is_blocked else 0.0
             message = f"rank {self.rank} has left a step that the other ranks are still in. {LEAVE_TOGETHER}"
             print(f"LoopError: {message}", file=sys.stderr, flush=True)
             os._exit(1)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
-from itertools import count, cycle
+from itertools import cycle
 from time import monotonic, sleep
 from typing import NamedTuple
 
@@ -25,6 +25,7 @@ from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.ranks.rank_placement import check_placement
 from ripieno.orchestrator.own_loop.ranks.rank_state import RankState
 from ripieno.orchestrator.own_loop.ranks.script_collectives import Collectives, Connection
+from ripieno.orchestrator.own_loop.ranks.start_prefix import open_start_store
 from ripieno.orchestrator.own_loop.ranks.step_exchange import StepExchange
 from ripieno.trainers.errors import ExchangeAborted
 from ripieno.trainers.gradient_exchange.process_group import Group
@@ -34,7 +35,6 @@ from ripieno.trainers.tensors.safetensors_encoding import Tensors
 LINGER_S = 0.3
 CLOSE_S = 2.0
 NO_TIMEOUT = timedelta(days=7)  # the script's thread enforces its own
-_groups = count()
 
 
 class Generation(NamedTuple):
@@ -99,7 +99,7 @@ class Rank:
     def connect_without_engine(self) -> None:
         """Form the only generation, at torchrun's store."""
         store, _, size = next(dist.rendezvous("env://", timeout=timedelta(seconds=self.state.timeout_s)))
-        store = dist.PrefixStore(f"ripieno/{os.environ.get('TORCHELASTIC_RESTART_COUNT')}/{next(_groups)}", store)
+        store = open_start_store(store, "init_process_group", self.state.rank, size)
         self.connect(Generation(range(size), store, store, find_own_address(os.environ["MASTER_ADDR"])))
 
     def connect(self, generation: Generation | None) -> None:

@@ -1,0 +1,71 @@
+"""Parts of a script's ranks that need no second process."""
+
+import runpy
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from torch.utils.data import DataLoader
+
+from ripieno.errors import LoopError
+from ripieno.orchestrator.own_loop.loading.data_comparison import compare_fingerprints, take_fingerprint
+from ripieno.orchestrator.own_loop.ranks.start_prefix import open_start_store
+from ripieno.orchestrator.own_loop.script_lines import find_library, find_line
+
+
+@dataclass(slots=True)
+class Slotted:
+    value: object
+
+
+def make_cycle(number):
+    node = SimpleNamespace(lock=threading.Lock(), transform=lambda: None, generator=np.random.default_rng())
+    node.neighbors = [node, Slotted(number)]
+    return node
+
+
+SAMPLES = {
+    "slots": lambda number: Slotted(torch.tensor(number)),
+    "cycle": make_cycle,
+    "path": lambda number: Path(f"{number}.png"),
+    "set": lambda number: {"word", number},
+    "sparse": lambda number: torch.eye(3)[number].to_sparse(),
+    "complex": lambda number: torch.tensor(number * 1j),
+    "texts": lambda number: np.array([str(number)]),
+}
+
+
+@pytest.mark.parametrize("kind", SAMPLES)
+def test_samples_that_are_objects_are_compared_by_their_contents(kind):
+    first, same, other = (take_fingerprint(DataLoader([SAMPLES[kind](number)]), [0]) for number in (1, 1, 2))
+    assert not compare_fingerprints([first, same], [0])
+    assert compare_fingerprints([first, other], [0])
+
+
+def test_a_call_from_an_installed_package_is_traced_to_the_script(tmp_path):
+    file = tmp_path / "site-packages" / "tuning.py"
+    file.parent.mkdir()
+    file.write_text("def call(function): return function()")
+    call = runpy.run_path(str(file), run_name="tuning")["call"]
+    assert call(find_line) == find_line()
+    assert find_line().startswith(Path(__file__).name)
+    assert (call(find_library), find_library()) == ("tuning", "")
+
+
+def test_each_start_gets_its_own_part_of_a_kept_store():
+    shared = dist.HashStore()
+    for _ in range(3):
+        with ThreadPoolExecutor(3) as threads:
+            stores = threads.map(lambda rank: open_start_store(shared, "call", rank, 3), range(3))
+        assert [store.add("count", 1) for store in stores] == [1, 2, 3]
+    shared.set_timeout(timedelta(seconds=0.05))
+    for rank, missing in ((0, "ranks 1, 2"), (1, "rank 0")):
+        with pytest.raises(LoopError, match=missing):
+            open_start_store(shared, "call", rank, 3)
