@@ -17,7 +17,7 @@ def assert_absence_is_cheap_and_harmless(results):
     assert_identical(results)
     torch.testing.assert_close(results[0]["weights"], devices.recompute(), rtol=1e-3, atol=1e-4)
     assert results[1]["held"]["lag"] == devices.LAG
-    assert results[1]["held"]["on device"] < 1.5
+    assert results[1]["held"]["on device"] < 0.5
 
 
 @pytest.mark.standin

@@ -21,8 +21,6 @@ from ripieno.orchestrator.own_loop.ranks.rank_connections import Rank
 from ripieno.orchestrator.own_loop.ranks.rank_state import RankState
 from ripieno.orchestrator.own_loop.ranks.script_group import BACKEND, ScriptGroup, refuse
 from ripieno.orchestrator.own_loop.ranks.tensor_collectives import TensorCollectives
-from ripieno.orchestrator.own_loop.ranks.tensor_collectives import decode_tensor as decode_tensor
-from ripieno.orchestrator.own_loop.ranks.tensor_collectives import encode_tensor as encode_tensor
 from ripieno.private_names import get_private, set_private
 from ripieno.trainers.gradient_exchange.process_group import TIMEOUT
 

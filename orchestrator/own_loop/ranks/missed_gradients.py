@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from threading import Thread
+from threading import Lock, Thread
 from typing import Any
 
 import psutil
@@ -54,6 +55,7 @@ class QueuedMean:
     def __init__(self, mean: FloatMean) -> None:
         self._mean = mean
         self._is_taken = False
+        self._taking = Lock()
         self._mover: Thread | None = None
 
     def start_moving_to_host(self, stream: Any) -> None:
@@ -62,17 +64,30 @@ class QueuedMean:
         self._mover.start()
 
     def wait_until_moved(self) -> None:
+        """Return once the device's memory is free, whether the mean has reached the host or was taken first."""
         if self._mover is not None:
             self._mover.join()
+        if not self._mean.memory.is_cpu:
+            with self._taking:
+                pass
 
-    def take(self, device: torch.device) -> dict[int, Tensor]:
-        """Return the flat gradient of each used parameter, for the current stream of the device."""
-        self._is_taken = True
-        self.wait_until_moved()
-        memory = self._mean.memory
-        if not memory.is_cpu:
-            memory.record_stream(torch.accelerator.current_stream(device))
-        return self._mean._replace(memory=memory.to(device)).split()
+    def take(self, device: torch.device, gradients: Sequence[Tensor | None]) -> dict[int, Tensor]:
+        """Return the gradient of each used parameter, for the current stream of the device.
+
+        A missed mean overwrites this rank's own `gradients`, or is allocated in their sizes. The device thus holds no
+        third gradient, and no block of a new size.
+        """
+        if self._mover is None:
+            if not self._mean.memory.is_cpu:
+                self._mean.memory.record_stream(torch.accelerator.current_stream(device))
+            return self._mean.split()
+        with self._taking:
+            self._is_taken = True
+            self._mover.join()
+            means = {number: _copy_into(gradients[number], part, device) for number, part in self._mean.split().items()}
+            torch.accelerator.current_stream(device).synchronize()
+            self._mean = self._mean._replace(memory=torch.empty(0, device="cpu"))
+        return means
 
     def _move(self, stream: Any) -> None:
         memory = self._mean.memory
@@ -84,3 +99,9 @@ class QueuedMean:
                     return
                 target.copy_(source)
         self._mean = self._mean._replace(memory=copy)
+
+
+def _copy_into(gradient: Tensor | None, mean: Tensor, device: torch.device) -> Tensor:
+    if gradient is None or gradient.is_sparse:
+        return mean.to(device, copy=True)
+    return gradient.detach().copy_(mean.view(gradient.shape))

@@ -110,7 +110,7 @@ class StepAveraging:
         queued = QueuedMean(mean)
         if changed and self._device.type != "cpu":
             torch.accelerator.current_stream(self._device).synchronize()
-        if step.is_behind and self._device.type != "cpu":  # a backlog must not fill the GPU
+        if (own is None or step.is_behind) and self._device.type != "cpu":  # the next mean needs its memory
             queued.start_moving_to_host(self._copy_stream)
             self._moving = queued
         return StepResult(

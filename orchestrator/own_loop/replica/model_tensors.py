@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.ranks.default_process_group import decode_tensor, encode_tensor
 from ripieno.orchestrator.own_loop.ranks.script_collectives import Collectives
 from ripieno.orchestrator.own_loop.ranks.step_averaging import StepResult
+from ripieno.orchestrator.own_loop.ranks.tensor_collectives import decode_tensor, encode_tensor
 from ripieno.trainers.gradient_exchange.float_buckets import GradientForm, count_bytes
 from ripieno.trainers.gradient_exchange.process_group import Group
 from ripieno.trainers.tensors.checksums import sum_bits
@@ -136,7 +136,7 @@ class ModelTensors:
         buffers = {key: result.buffers[key] for key in (result.changed if is_counted else result.buffers)}
         for buffer in (buffer for buffer in buffers.values() if not buffer.is_cpu):
             buffer.record_stream(torch.accelerator.current_stream(self.device))
-        means = result.mean.take(self.device)
+        means = result.mean.take(self.device, [parameter.grad for parameter in self.parameters])
         for number, parameter in enumerate(self.parameters):
             if number not in means or not parameter.requires_grad:
                 parameter.grad = None
