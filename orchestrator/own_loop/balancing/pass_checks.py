@@ -19,7 +19,7 @@ from ripieno.orchestrator.own_loop.balancing.backends import Work, name_wrapper
 from ripieno.orchestrator.own_loop.balancing.layer_order import LayerOrder
 from ripieno.orchestrator.own_loop.balancing.step_source import StepSource
 from ripieno.orchestrator.own_loop.collective_calls import Collective, listen
-from ripieno.orchestrator.own_loop.script_lines import find_line
+from ripieno.orchestrator.own_loop.script_lines import describe_caller
 from ripieno.orchestrator.own_loop.untrained_tensors import ChangeWatch, list_frozen_parameters, list_training_buffers
 
 BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
@@ -108,7 +108,7 @@ class PassChecks:
         may_enter_loss = not (self._has_backward or collective.name == "barrier")
         if not source.regroups or self._list_partners(may_enter_loss=may_enter_loss).issuperset(collective.ranks):
             return
-        call = f"a pass calls the collective `{collective.name}`, by way of {find_line()}"
+        call = f"a pass calls the collective `{collective.name}`, by way of {describe_caller()}"
         if self._is_even and not (may_enter_loss and source.division.is_changed):
             source.pin(f"{call}. {MOVE_IT}")
             return

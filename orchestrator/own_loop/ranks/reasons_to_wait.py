@@ -59,7 +59,7 @@ class ReasonsToWait:
         if len(set(self._collectives)) == STREAK:
             warning = (
                 f"no straggler is skipped, because {self._state.collective_line} calls a collective in every step. "
-                "Call it less often, or get a mean for logging from `model.mean`"
+                "If that is your own call, make it less often, or get a mean for logging from `model.mean`"
             )
             return Reason("the script calls a collective in every step", warning if is_first else "")
         refused = {Skipping.WRONG, Skipping.COSTLY} if self._is_automatic else {Skipping.WRONG}
