@@ -118,7 +118,7 @@ class BackupWorkers(nn.Module):
         """
         for item in state:
             if self._replica is not None and item is not None:
-                self._replica.registered.local.add(item)
+                self._replica.registered.register_local(item)
 
     def share(
         self, loader: DataLoader[Any], *, whole_epochs: bool = True, catch_up: Callable[[], object] | None = None

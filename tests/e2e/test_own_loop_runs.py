@@ -154,6 +154,16 @@ def test_all_ranks_restart_if_the_others_cannot_go_on(tmp_path, options):
 
 
 @SOAK
+def test_a_replacement_has_its_peers_samples_and_new_random_numbers(tmp_path):
+    run(tmp_path, 2, *UNTRACKED, *script("endings:draw_numbers"))
+    draws = [[line.split(";") for line in (tmp_path / f"draws-{rank}").read_text().splitlines()] for rank in range(2)]
+    assert load_results(tmp_path, 2) == [{int(row[0]) for row in draws[0] + draws[1]}] * 2
+    _, in_loader, in_loop, replaced = map(set, zip(*draws[1], strict=True))
+    assert replaced == {"False", "True"}
+    assert len(in_loader) == len(in_loop) == len(draws[1])
+
+
+@SOAK
 def test_an_error_in_the_script_fails_the_run_with_its_cause(tmp_path):
     run(tmp_path, 2, *UNTRACKED, *script("plain:err", mistake="collective"), code=1)
     assert "barrier" in read_status(tmp_path / "runs/loop").outcome.reason

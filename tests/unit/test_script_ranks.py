@@ -1,5 +1,6 @@
 """Parts of a script's ranks that need no second process."""
 
+import random
 import runpy
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -17,7 +18,9 @@ from torch.utils.data import DataLoader
 from ripieno.errors import LoopError
 from ripieno.orchestrator.own_loop.loading.data_comparison import compare_fingerprints, take_fingerprint
 from ripieno.orchestrator.own_loop.ranks.start_prefix import open_start_store
+from ripieno.orchestrator.own_loop.replica.random_generators import RandomGenerators
 from ripieno.orchestrator.own_loop.script_lines import find_library, find_line
+from tests.support import standin
 
 
 @dataclass(slots=True)
@@ -69,3 +72,32 @@ def test_each_start_gets_its_own_part_of_a_kept_store():
     for rank, missing in ((0, "ranks 1, 2"), (1, "rank 0")):
         with pytest.raises(LoopError, match=missing):
             open_start_store(shared, "call", rank, 3)
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_replacement_draws_new_numbers_unless_its_script_restores_the_generators(is_restored):
+    def draw():
+        random.seed(3)
+        np.random.seed(3)
+        torch.manual_seed(3)
+        generators = RandomGenerators(torch.device("cpu"))
+        with generators.watch_restoring():
+            random.seed(3 + is_restored)
+        generators.reseed()
+        assert torch.initial_seed() == 3
+        return random.random(), np.random.rand(), torch.rand((), dtype=torch.float64).item()
+
+    assert np.equal(draw(), draw()).tolist() == [is_restored] * 3
+
+
+@pytest.mark.standin
+def test_a_replacement_draws_new_numbers_on_its_gpu():
+    def draw():
+        torch.manual_seed(3)
+        generators = RandomGenerators(standin.get_device())
+        with generators.watch_restoring():
+            pass
+        generators.reseed()
+        return torch.rand(4, device=standin.get_device()).tolist()
+
+    assert draw() != draw()

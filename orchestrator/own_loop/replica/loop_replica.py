@@ -175,6 +175,7 @@ class LoopReplica(BackwardHooks):
             )
         self.tensors.require_averaged(registered.optimizers)
         if state.is_joining:
+            registered.generators.reseed()
             registered.shared.load_again()
         if self._enumerating is None:
             self._enumerating = list_enumerating_modules()

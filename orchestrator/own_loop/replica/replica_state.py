@@ -13,6 +13,7 @@ from ripieno.ballots import Checksum
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.ranks.replica_comparison import identify_machine, measure_movement, sum_tensors
 from ripieno.orchestrator.own_loop.replica.model_tensors import ModelTensors
+from ripieno.orchestrator.own_loop.replica.random_generators import RandomGenerators
 from ripieno.orchestrator.own_loop.replica.registered_state import RegisteredState
 
 CHECK_EVERY = 10
@@ -43,6 +44,7 @@ class ReplicaState:
         self.shared = RegisteredState(device)
         self.local = RegisteredState(device)
         self.local_states: dict[int, bytes] = {}
+        self.generators = RandomGenerators(device)
         self.check_at = 0
         self.start: Sequence[float] = ()
         self._machine = identify_machine(device)
@@ -65,6 +67,10 @@ class ReplicaState:
             item.register_step_post_hook(lambda *_: self._note_update(number))
         if isinstance(item, torch.amp.GradScaler):  # it has no state until then, and a first step may be empty
             item.scale(torch.zeros((), device=self._device))
+
+    def register_local(self, item: Any) -> None:
+        with self.generators.watch_restoring():
+            self.local.add(item)
 
     def is_updated(self, *, is_new_iteration: bool) -> bool:
         """Return whether an iteration's updates are complete. Without a loader to tell, its last optimizer does."""

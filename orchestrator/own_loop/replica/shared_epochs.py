@@ -12,7 +12,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.loading.batch_loading import BatchLoader, Shards
+from ripieno.orchestrator.own_loop.loading.batch_loading import BatchLoader, Shards, has_own_iteration
 from ripieno.orchestrator.own_loop.loading.data_comparison import find_data_difference
 from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
 from ripieno.orchestrator.own_loop.script_lines import find_line
@@ -56,7 +56,10 @@ class SharedEpochs:
         elif not position.reach_peers(dealer, epoch, knows_epoch=self._replica.epoch is not None):
             return None
         seed = dealer.seed + (dealer.sampler_epoch or dealer.passes - 1)
-        return self.batches.list_shards(dealer.sampler_epoch, seed)
+        shards = self.batches.list_shards(dealer.sampler_epoch, seed)
+        if self._replica.state.is_joining and not has_own_iteration(self._loader):
+            self._replica.registered.generators.reseed()  # before the loader draws its workers' seeds
+        return shards
 
     def draw_batches(self, shards: Shards, skip_body: Callable[[], bool] = bool) -> Iterator[Drawn]:
         """Deal each iteration of a pass, and yield this rank's batch in it, unless `skip_body` has handled it."""

@@ -8,8 +8,9 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, random_split
 
-from ripieno.distributed import BackupWorkers, init_process_group, is_replacement
+from ripieno.distributed import BackupWorkers, balance, init_process_group, is_replacement
 from tests.support.own_loops import Faults, get_rank
 
 
@@ -75,3 +76,25 @@ def fail_replacement(place, victim=1, uses_main=False, exits=False, shards=False
             Path("killed").touch()
             signal.raise_signal(signal.SIGKILL)
         remaining -= is_restart or len(list(Path().glob("failed-*"))) >= failures
+
+
+def draw_numbers():
+    """Write each pass's random numbers, from the loader's worker and from the loop, to a file. Rank 1 is killed."""
+    init_process_group()
+    faults = Faults(kill=1)
+    torch.manual_seed(0)
+    module = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(module.parameters(), 0.1)
+    model = BackupWorkers(module, optimizer, quorum="full")
+    data = random_split(range(200), [120, 80])[0]
+    loader = DataLoader(
+        data, sampler=DistributedSampler(data), num_workers=1, collate_fn=lambda rows: (*rows, torch.rand(2).tolist())
+    )
+    for step in balance(loader, model, accumulate=2):
+        for sample, noise in step:
+            with Path(f"draws-{get_rank()}").open("a") as file:
+                print(sample, noise, torch.rand(2).tolist(), is_replacement(), sep=";", file=file)
+            model(torch.ones(1)).sum().backward()
+        optimizer.step()
+        faults.after_step(model.step)
+    return set(data)
