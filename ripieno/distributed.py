@@ -4,7 +4,17 @@ from ripieno.orchestrator.external_programs.replacements import is_replacement
 from ripieno.orchestrator.own_loop.backup_workers import BackupWorkers
 from ripieno.orchestrator.own_loop.balancing.balanced_loader import BalancedLoader, balance
 from ripieno.orchestrator.own_loop.balancing.balanced_step import Step
+from ripieno.orchestrator.own_loop.balancing.loss_check import check_rebatch
 from ripieno.orchestrator.own_loop.kept_loop.shared_loader import SharedLoader
 from ripieno.orchestrator.own_loop.ranks.default_process_group import init_process_group
 
-__all__ = ["BackupWorkers", "BalancedLoader", "SharedLoader", "Step", "balance", "init_process_group", "is_replacement"]
+__all__ = [
+    "BackupWorkers",
+    "BalancedLoader",
+    "SharedLoader",
+    "Step",
+    "balance",
+    "check_rebatch",
+    "init_process_group",
+    "is_replacement",
+]

@@ -29,6 +29,9 @@ EQUAL = {  # by launch: its ranks, and its cases
         "ddp, split": {"split": 1.5, "accumulate": 1, "batch_size": 4},
         "ddp, split tokens": {"split": 2, "multiple": 2, "accumulate": 2, "batch_size": 4, "per_token": True},
         "fsdp, no_sync": {"backend": "fsdp", "no_sync": True},
+        "ddp, rebatched": {"rebatch": True, "per_token": True, "loading": WORKERS, "padded": False, "samples": 37},
+        "ddp, rebatched without accumulation": {"rebatch": True, "accumulate": 1, "batch_size": 6},
+        "fsdp, rebatched": {"rebatch": True, "backend": "fsdp", "per_token": True},
         "plain module": {"backend": "plain"},
         "fsdp, fewer batches than ranks": {"backend": "fsdp", "padded": False, "samples": 37},
     }),
@@ -41,12 +44,14 @@ EQUAL = {  # by launch: its ranks, and its cases
     "two": (2, {
         "zero 1": {"backend": "zero1", "samples": 40, "accumulate": 4},
         "zero 2": {"backend": "zero2", "samples": 30},
+        "zero 3, rebatched": {"backend": "zero3", "samples": 30, "rebatch": True},
         "zero 3": {"backend": "zero3", "samples": 30},
         "zero 3, split": {"backend": "zero3", "samples": 30, "split": 1.5, "accumulate": 1, "batch_size": 4},
     }),
     "extra": (4, {
         "compiled": {"backend": "compiled", "samples": 96},
         "hsdp, uneven end": {"backend": "hsdp", "padded": False, "samples": 49, "per_token": True},
+        "hsdp, rebatched": {"backend": "hsdp", "rebatch": True},
         "hsdp, split": {"backend": "hsdp", "split": 2, "accumulate": 2, "loading": {"num_workers": 1}},
         "fsdp and tp, split": {"backend": "fsdp+tp", "split": 2, "batch_size": 4},
         "zero 1, four ranks": {"backend": "zero1", "per_token": True, "samples": 99},
@@ -84,6 +89,7 @@ STRAGGLERS = {
     "slow model": {"accumulate": 4},
     "slow loading": {"accumulate": 4, "is_loading": True},
     "slow model, called twice": {"accumulate": 4, "calls": 2},
+    "slow model, rebatched": {"rebatch": True},
     "slow shard": {"backend": "fsdp", "split": 1.5},
 }
 OTHER_CASES = {name: ("misuse", {"name": name}) for name in (*REFUSED, *ACCEPTED, *PINNED, "one leaves")}
@@ -131,6 +137,8 @@ def test_uneven_plans_give_the_unbalanced_scripts_losses_and_weights(run, name, 
         if "split" in options:
             assert sorted(chain(*chain(*after))) == sorted(chain(*chain(*before)))
             assert max(map(len, chain(*after))) <= options["split"] * options.get("batch_size", 2)
+        elif "rebatch" in options:
+            assert sorted(chain(*chain(*after))) == sorted(chain(*chain(*before)))
         else:
             assert sorted(chain(*after)) == sorted(chain(*before))
     if case in UNEQUAL_COUNTS:

@@ -32,6 +32,9 @@ def describe_arguments(loader: DataLoader[Any], model: nn.Module, options: Optio
         "split": options.split,
         "multiple": options.multiple,
         "start_step": options.start_step,
+        "rebatch": options.rebatch,
+        "max_tokens": options.max_tokens,
+        "max_rows": options.max_rows,
         "no_sync": options.no_sync,
     }
 

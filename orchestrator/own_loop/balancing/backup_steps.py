@@ -42,6 +42,8 @@ from ripieno.orchestrator.own_loop.replica.shared_epochs import SharedEpochs
 from ripieno.orchestrator.quorum import Full, Static
 from ripieno.orchestrator.strategies.training.batch_coverage import ExtraWork
 
+PASS = "pass_s."
+
 
 class BackupSteps(StepSource, Loop):
     """The base of the two kinds of steps, which drives the replica."""
@@ -83,7 +85,7 @@ class BackupSteps(StepSource, Loop):
             self._compare_ranks()
         if self._shards:
             self.state.findings = replica.dealer.findings
-        self.state.adopt(Layout([[rank] for rank in range(self.state.world_size)], 1), options)
+        self.state.adopt(Layout([[rank] for rank in range(self.state.world_size)], 1), options, self.loader)
         try:
             with replica.driven_by(self):
                 yield
@@ -132,11 +134,14 @@ class BackupSteps(StepSource, Loop):
             self._wants_collection = False
             self.state.collector.collect()
 
+    def _gather(self, own: object) -> dict[int, Any]:
+        messages = self._replica.rank.collectives.gather("balance", pickle.dumps(own))
+        return {rank: pickle.loads(message) for rank, message in messages.items()}
+
     def _compare_ranks(self) -> None:
         """Raise LoopError unless all ranks have the same arguments, and an index means the same sample on each."""
         own = describe_arguments(self.loader, self.backend.model, self.options) | {"len(loader)": len(self.loader)}
-        messages = self._replica.rank.collectives.gather("balance", pickle.dumps(own))
-        require_same_arguments({rank: pickle.loads(message) for rank, message in messages.items()})
+        require_same_arguments(self._gather(own))
         if difference := self._epochs.find_difference():
             raise LoopError(f"{difference}. {SAME_DATA}")
 
@@ -155,6 +160,8 @@ class FixedSteps(BackupSteps):
             return
         dealer = self._replica.dealer
         self._start_reading(self._epochs.batches)
+        if self.options.rebatch:
+            self._start_rebatching(self._deal(dealer.iterations), lambda own: list(self._gather(own).values()))
         self._next: Division | None = None
         while dealt := self._next.dealt if self._next else self._deal(dealer.iterations):
             division = self._plan(dealt)
@@ -186,14 +193,16 @@ class FixedSteps(BackupSteps):
         metrics = dict(super().describe_part(is_streamed=is_streamed))
         if not self._has_taken_over:
             timing = self.clock.read_open_step(is_at_first_gradient=is_streamed)
-            cost = sum(batch.costs[self.state.findings.estimate.measure] for batch in self.planned)
+            cost = self.state.price(self.planned)
             if timing.compute_s:
                 metrics |= {"busy_s": timing.busy_s, "loading_s": timing.loading_s, "cost": cost}
+            if self.options.rebatch:
+                metrics |= {f"{PASS}{number}": time_s for number, time_s in enumerate(timing.passes_s)}
         return metrics
 
     def take_extra(self, extra: ExtraWork) -> None:
-        size = self.state.world_size
-        self._unloaded = [self.division.dealt[number % size][number // size] for number in extra.batches]
+        batches = [batch for part in self.division.parts for batch in part]
+        self._unloaded = [batches[number] for number in extra.batches]
         self._queue = deque(self._unloaded)
         self._has_taken_over = True
         self.is_between_passes = True
@@ -207,9 +216,7 @@ class FixedSteps(BackupSteps):
         in_time = {rank for rank in result.begun if not self.division.parts[rank]} | result.counted.keys()
         findings.behind = [rank for rank in result.ranks if rank not in in_time]
         timings = {
-            rank: Timing(self.index, metrics["busy_s"] - metrics["loading_s"], metrics["loading_s"])
-            for rank, metrics in result.counted.items()
-            if "busy_s" in metrics
+            rank: _read_timing(self.index, metrics) for rank, metrics in result.counted.items() if "busy_s" in metrics
         }
         if findings.steps:  # the first step is slowed by checks and warm-up
             self.state.observe(self.division, timings)
@@ -230,14 +237,14 @@ class FixedSteps(BackupSteps):
         return state.divide(dealt, self.options, absent=set(range(state.world_size)) - available)
 
     def _describe_plan(self) -> Part:
-        """Number the micro-batches as the sampler deals them."""
+        """Number the micro-batches in the order of the ranks' parts."""
         dealer = self._replica.dealer
-        size = self.state.world_size
+        first = sum(map(len, self.division.parts[: self.state.rank]))
         return Part(
-            batches=tuple((batch.row - dealer.iterations) * size + batch.home for batch in self.planned),
-            total=len(self.division.dealt[0]) * size,
+            batches=tuple(range(first, first + len(self.planned))),
+            total=sum(map(len, self.division.parts)),
             absent=tuple(rank for rank, part in enumerate(self.division.parts) if not part),
-            origin=(dealer.passes, dealer.iterations * size),
+            origin=(dealer.passes, dealer.iterations * self.state.world_size),
         )
 
     def _list_following(self) -> Iterator[Batch]:
@@ -275,11 +282,16 @@ class SkippingSteps(BackupSteps):
         return self._drawn.load(True)
 
 
+def _read_timing(step: int, metrics: Mapping[str, float]) -> Timing:
+    passes_s = [value for name, value in metrics.items() if name.startswith(PASS)]
+    return Timing(step, metrics["busy_s"] - metrics["loading_s"], metrics["loading_s"], passes_s)
+
+
 def select_steps(replica: LoopReplica, options: Options) -> type[BackupSteps]:
     """Return the kind of steps for these options. Raises LoopError if one has no meaning with `BackupWorkers`."""
-    skips = options.accumulate == 1 and not options.keeps_global_batch
+    skips = options.accumulate == 1 and not (options.keeps_global_batch or options.rebatch)
     if options.split is not None:
-        raise LoopError("`split` is not supported with BackupWorkers. Use smaller batches, and raise `accumulate`.")
+        raise LoopError("`split` is not supported with BackupWorkers. Pass rebatch=True instead.")
     if skips and options.cost is not None:
         raise LoopError(
             "with BackupWorkers and accumulate=1, the quorum skips slow ranks and nothing is moved, so `cost` has no "

@@ -52,6 +52,9 @@ def balance(
     start_step: int = 0,
     whole_epochs: bool = True,
     no_sync: bool = False,
+    rebatch: bool = False,
+    max_tokens: float | None = None,
+    max_rows: int | None = None,
 ) -> BalancedLoader:
     """Divide each step's global batch among the ranks by its cost and their speed, so that they end together.
 
@@ -67,11 +70,16 @@ def balance(
         tokens: Each sample's number of terms in the loss, in the same form. The gradient is then that of the mean over
             all tokens of the step, if a batch's loss is the mean over its own.
         split: Move samples instead of whole batches. The value caps a batch, as a multiple of its usual size.
-        multiple: With `split`, the size of every batch that is changed is a multiple of this.
+        multiple: With `rebatch` or `split`, the size of every batch that is changed is a multiple of this.
         start_step: The number of steps to leave out of the first epoch, without loading them.
         whole_epochs: See `BackupWorkers.share`. It matters only where gradients are skipped; otherwise an epoch has
             every batch and its usual number of steps.
         no_sync: With FSDP2, reduce the gradients only in a step's last pass. That needs memory for whole gradients.
+        rebatch: Form each step's batches again from its samples, which removes padding and waiting. The loss must be a
+            mean over independent samples, or over tokens with `tokens` given; see `check_rebatch`.
+        max_tokens: With `rebatch`, the most tokens in a batch, with padding, in the unit of `cost`. The default is the
+            size of the sampler's largest batch so far.
+        max_rows: With `rebatch`, the most samples in a batch. The default is four times the batch size.
 
     Returns:
         An iterable of one epoch's steps, which all ranks must iterate together.
@@ -80,7 +88,19 @@ def balance(
         LoopError: An argument is invalid, or the model or loader is not supported. Iteration raises it if the ranks
             disagree, or if moving work would change the result.
     """
-    options = Options(accumulate, cost, tokens, split, multiple, start_step, whole_epochs=whole_epochs, no_sync=no_sync)
+    options = Options(
+        accumulate,
+        cost,
+        tokens,
+        split,
+        multiple,
+        start_step,
+        whole_epochs=whole_epochs,
+        no_sync=no_sync,
+        rebatch=rebatch,
+        max_tokens=max_tokens,
+        max_rows=max_rows,
+    )
     return BalancedLoader(loader, model, options)
 
 

@@ -3,16 +3,28 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Sized
+from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass
 from math import inf
 from numbers import Integral, Real
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, IterableDataset
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.loading.batch_loading import has_own_iteration
+
+
+class LossKind(NamedTuple):
+    """The dependence of a loss on the division of its samples.
+
+    Attributes:
+        obstacle: Why only whole batches may move; empty if samples may.
+        is_summed: The parts' losses add up to the whole's. Otherwise that is their weighted mean.
+    """
+
+    obstacle: str = ""
+    is_summed: bool = False
 
 
 @dataclass(frozen=True)
@@ -24,6 +36,7 @@ class Options:
         first_batch: The number of the sampler's first batch. Steps end at multiples of `accumulate`.
         keeps_global_batch: `BackupWorkers` skips no gradient, even without accumulation.
         last_pass_ends_step: What follows a step, such as the optimizer's update, runs within its last pass.
+        check_loss: Gets a batch and its two parts, and their indices. Tells whether `rebatch` keeps the gradient.
     """
 
     accumulate: int
@@ -38,6 +51,10 @@ class Options:
     last_pass_ends_step: bool = False
     whole_epochs: bool = True
     no_sync: bool = False
+    rebatch: bool = False
+    max_tokens: float | None = None
+    max_rows: int | None = None
+    check_loss: Callable[[Sequence[Any], Sequence[Sequence[Any]]], LossKind] | None = None
 
     def __post_init__(self) -> None:
         for name, least in (("accumulate", 1), ("multiple", 1), ("start_step", 0)):
@@ -49,8 +66,22 @@ class Options:
                 f"split is the largest share over the batch size, so it must be above 1, but is {self.split!r}. With "
                 "split=1.25, a rank needs memory for a quarter more samples."
             )
-        if self.split is None and self.multiple != 1:
-            raise LoopError(f"multiple={self.multiple} has no effect without `split`. Set that too.")
+        if not self.moves_samples and self.multiple != 1:
+            raise LoopError(f"multiple={self.multiple} has no effect without `split` or `rebatch`. Set one of them.")
+        if self.rebatch and self.split:
+            raise LoopError("`rebatch` moves samples without needing more memory, so it replaces `split`. Remove that.")
+        for name, kind in (("max_tokens", Real), ("max_rows", Integral)):
+            value = getattr(self, name)
+            if value is not None and not self.rebatch:
+                raise LoopError(f"{name}={value!r} has no effect without rebatch=True. Set that too.")
+            if value is not None and not (isinstance(value, kind) and self.multiple <= float(value) < inf):
+                raise LoopError(f"{name} must be a number of at least {self.multiple}, but is {value!r}.")
+        if self.max_tokens is not None and self.cost is None:
+            raise LoopError("max_tokens is in the unit of `cost`, which is missing. Pass the samples' lengths.")
+
+    @property
+    def moves_samples(self) -> bool:
+        return bool(self.split or self.rebatch)
 
     def list_rows(self, first: int) -> range:
         """Return the positions in the sampler of a step's batches, given the first. The sampler may end earlier."""
@@ -77,6 +108,8 @@ class Options:
                 f"batches of {size} cannot be split with split={self.split} and multiple={self.multiple}. The batch "
                 "size must be a multiple of `multiple`, and `split` must allow a larger one."
             )
+        if self.rebatch and size and size % self.multiple:
+            raise LoopError(f"the batch size {size} is not a multiple of multiple={self.multiple}. Change one of them.")
         for name, values in (("cost", self.cost), ("tokens", self.tokens)):
             if values is None or callable(values):
                 continue
@@ -110,7 +143,7 @@ def warn_without_accumulation(name: str, accumulate: int, world_size: int) -> No
     """Say that a library's setting of this name leaves nothing to move."""
     if accumulate == 1 and world_size > 1:
         warnings.warn(
-            f"with {name}=1, every rank runs one batch per step, so balancing gains nothing. Raise it, and use "
-            "smaller batches.",
+            f"with {name}=1, every rank runs one batch per step, so balancing gains nothing. Pass rebatch=True, or "
+            "raise it.",
             stacklevel=3,
         )

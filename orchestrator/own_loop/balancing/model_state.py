@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping, Sequence, Sized
+from dataclasses import dataclass, field, replace
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from torch.utils.data import DataLoader
 
+from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.balancing.garbage_collection import Collector
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
 from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
+from ripieno.orchestrator.own_loop.balancing.sample_division import SampleDivider
 from ripieno.orchestrator.own_loop.balancing.step_clock import Timing
 from ripieno.orchestrator.own_loop.balancing.step_division import Batch, Division, divide_step, keep_step
 from ripieno.orchestrator.own_loop.balancing.time_report import TimeReport
@@ -26,6 +28,8 @@ class ModelState:
     """One rank's planning and its measurements. It must not refer to the model, which is its weak key.
 
     Attributes:
+        divider: Plans the steps with `rebatch`.
+        may_advise: The report may recommend `rebatch`.
         trial_steps: The first steps, which keep the sampler's plan while the checks look at them.
         obstacle: Why this rank's checks want all steps to keep it. That holds once all ranks know.
         changes_frozen: The obstacle is a frozen parameter, which no later check would notice.
@@ -38,6 +42,8 @@ class ModelState:
     world_size: int
     findings: Findings = field(default_factory=Findings)
     layout: Layout = field(default_factory=lambda: Layout([], 1))
+    divider: SampleDivider | None = None
+    may_advise: bool = False
     trial_steps: int = 0
     obstacle: str = ""
     changes_frozen: bool = False
@@ -53,21 +59,41 @@ class ModelState:
         """True if the next step must run as it would without `balance`."""
         return self.findings.is_pinned or self.findings.steps < self.trial_steps
 
-    def adopt(self, layout: Layout, options: Options) -> None:
+    def adopt(self, layout: Layout, options: Options, loader: DataLoader[Any]) -> None:
         """Begin an epoch. Other arguments than before are measured and checked afresh."""
         self.layout = layout
-        arguments = (layout, options.cost is None, options.tokens is None, options.split, options.accumulate)
+        self.divider = None
+        self.may_advise = not options.moves_samples
+        data = _describe_loader(loader) if options.rebatch else None
+        arguments = (layout, options.cost is None, options.tokens is None, options.split, options.accumulate, data)
         if self.findings.measured_with != arguments:
             self.obstacle = ""
             self.changes_frozen = False
             self.is_checked = False
         self.findings.adopt_arguments(arguments, len(layout.replicas))
 
+    def begin_rebatching(self, options: Options) -> None:
+        """Plan the epoch with the findings of the probe, on which all ranks have agreed. Raises LoopError."""
+        found = self.findings.rebatching
+        assert found is not None
+        self.divider = SampleDivider(found, self.layout, replace(options, check_loss=None))
+        if found.whole_because and (options.max_tokens or options.max_rows):
+            raise LoopError(f"max_tokens and max_rows cannot be kept, because {found.whole_because}. Remove them.")
+        self.say(self.divider.describe_level())
+
     def divide(self, dealt: list[list[Batch]], options: Options, absent: Collection[int] = ()) -> Division:
         """Plan a step, in which the `absent` replicas get nothing."""
         if self.findings.is_pinned and not absent:
             return keep_step(dealt, self.layout)
+        if self.divider is not None:
+            return self.divider.divide(dealt, self.findings.estimate, absent)
         return divide_step(dealt, self.layout, self.findings.estimate, options, absent)
+
+    def price(self, batches: Sequence[Batch]) -> float:
+        """Return the cost with which these passes were planned."""
+        if self.divider is not None:
+            return sum(self.divider.price([batches])[0])
+        return sum(batch.costs[self.findings.estimate.measure] for batch in batches)
 
     def observe(self, division: Division, timings: Mapping[int, Timing]) -> None:
         """Update the speeds and the report with a step's times, of the ranks that have one."""
@@ -76,13 +102,28 @@ class ModelState:
             max((timings.get(rank, untimed) for rank in ranks), key=lambda timing: timing.busy_s)
             for ranks in self.layout.replicas
         ]
-        costs = division.list_costs()
+        costs = self._learn_costs(division, slowest)
         estimate = self.findings.estimate.observe([timing.busy_s for timing in slowest], *costs)
         self.findings.estimate = estimate
         if self.rank == 0 and all(timing.compute_s for timing in slowest):
             pairs = zip(costs[estimate.measure], slowest, strict=True)
             parts = [RankStep(cost, timing.compute_s, timing.loading_s) for cost, timing in pairs]
             self.report.add(parts, is_changed=division.is_changed)
+
+    def _learn_costs(self, division: Division, timings: Sequence[Timing]) -> list[list[float]]:
+        """Return each replica's cost in each measure."""
+        estimate = self.findings.estimate
+        if self.divider is None:
+            costs = division.list_costs()
+            if len(costs) > 1 and estimate.measure == 0:
+                self.report.plain.padded += sum(costs[0])
+                self.report.plain.tokens += sum(costs[1])
+            return costs
+        if self.rank == 0 and not self.report.has_told_gain:
+            self.divider.add_up(self.report.plain, keep_step(division.dealt, self.layout).parts, estimate.speeds)
+            self.divider.add_up(self.report.planned, division.parts, estimate.speeds)
+        self.divider.observe(division, timings, estimate.speeds)
+        return [list(map(sum, self.divider.price(division.parts)))]
 
     def list_speeds(self) -> list[float]:
         """Return each rank's speed, which is that of its replica."""
@@ -93,9 +134,17 @@ class ModelState:
     def print_report(self) -> None:
         for line in self.report.take_lines(self.list_speeds()) if self.world_size > 1 else ():
             self.say(line)
+        for line in self.report.take_gain(may_advise=self.may_advise and not self.findings.is_pinned):
+            self.say(line)
 
     def say(self, line: str) -> None:
         """Print a line on rank 0, once."""
         if self.rank == 0 and line not in self.said:
             self.said.add(line)
             print(f"balance: {line}", file=sys.stderr, flush=True)
+
+
+def _describe_loader(loader: DataLoader[Any]) -> object:
+    """Return what tells a loader with another collation or budget from one that is only created again."""
+    collator = getattr(loader.collate_fn, "__qualname__", type(loader.collate_fn).__qualname__)
+    return collator, loader.batch_size, len(loader.dataset) if isinstance(loader.dataset, Sized) else None

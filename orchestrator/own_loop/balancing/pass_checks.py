@@ -17,12 +17,12 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.balancing.backends import Work, name_wrapper
 from ripieno.orchestrator.own_loop.balancing.layer_order import LayerOrder
+from ripieno.orchestrator.own_loop.balancing.rebatch_probe import uses_batch_statistics
 from ripieno.orchestrator.own_loop.balancing.step_source import StepSource
 from ripieno.orchestrator.own_loop.collective_calls import Collective, listen
 from ripieno.orchestrator.own_loop.script_lines import describe_caller
 from ripieno.orchestrator.own_loop.untrained_tensors import ChangeWatch, list_frozen_parameters, list_training_buffers
 
-BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 FROZEN_TRIAL_STEPS = 3  # by the last, a moving average differs from the weights that it follows
 MOVE_IT = (
     "If it is your own call and only feeds a log, move it after the step, or use `log` and `metrics`; in Lightning, "
@@ -41,13 +41,15 @@ class PassChecks:
         self._work: Work | None = None
         self._has_backward = False
         self._has_checked_norms = False
+        self._watched_step = 0
 
     @contextmanager
     def watch_epoch(self) -> Iterator[None]:
         source = self._source
-        self._state.trial_steps = int(source.regroups)
-        if self._may_run_more and list_frozen_parameters(self._model):
-            self._state.trial_steps = FROZEN_TRIAL_STEPS
+        has_frozen = self._may_run_more and list_frozen_parameters(self._model)
+        self._watched_step = FROZEN_TRIAL_STEPS - 1 if has_frozen else 0
+        has_own_limits = source.options.max_tokens or source.options.max_rows  # the sampler's plan may exceed them
+        self._state.trial_steps = self._watched_step + 1 if source.regroups and not has_own_limits else 0
         with ExitStack() as stack:
             if source.regroups and (order := source.create_order_check()) is not None:
                 self._order = order
@@ -72,7 +74,7 @@ class PassChecks:
                     stack.enter_context(self._watch_first_pass())
             if self._order is not None and not state.findings.is_pinned:
                 stack.enter_context(self._order.watch_pass(work, is_moved=source.division.is_changed))
-            if work.following == 1 and state.findings.steps + 1 == state.trial_steps and self._may_run_more:
+            if state.findings.steps == self._watched_step and self._may_run_more and self._is_watched(work):
                 stack.enter_context(self._watch_untrained_tensors())
             yield
         self._work = None
@@ -87,9 +89,15 @@ class PassChecks:
 
     @property
     def _may_run_more(self) -> bool:
-        """True if ranks may run different numbers of passes."""
+        """True if a rank may run another number of passes than in the plain script."""
         layout = self._state.layout
-        return self._source.options.accumulate > 1 and layout.lockstep < len(layout.replicas)
+        options = self._source.options
+        return options.rebatch or (options.accumulate > 1 and layout.lockstep < len(layout.replicas))
+
+    def _is_watched(self, work: Work) -> bool:
+        """Choose a pass after the first, which may fill caches, and before the last, which may include the update."""
+        is_alone = len(self._source.planned) == 1 and not self._source.options.last_pass_ends_step
+        return work.following == 1 or is_alone
 
     @property
     def _is_even(self) -> bool:
@@ -128,18 +136,21 @@ class PassChecks:
             return set(layout.replicas[own])
         if self._source.options.split or (self._has_backward and self._source.has_met_all(self._work)):
             return set(range(self._state.world_size))
-        return {rank for replica in layout.find_group(own) for rank in layout.replicas[replica]}
+        group = [own] if self._source.options.rebatch else layout.find_group(own)  # the tensors' shapes would differ
+        return {rank for replica in group for rank in layout.replicas[replica]}
 
     @contextmanager
     def _watch_first_pass(self) -> Iterator[None]:
         """Raise LoopError if the pass has no backward, or runs another wrapper."""
         known = set(self._model.modules())
+        is_in_lockstep = self._state.layout.lockstep == len(self._state.layout.replicas)
         has_backups = name_wrapper(self._model) == "BackupWorkers"  # all such models train together
 
         def check_module(module: nn.Module, _: object) -> None:
             if torch.compiler.is_compiling() or module in known:
                 return
-            if kind := name_wrapper(module):
+            is_reference = is_in_lockstep and not torch.is_grad_enabled()  # such as DPO's
+            if (kind := name_wrapper(module)) and not is_reference:
                 raise LoopError(
                     f"the loop runs a {kind} module that is not part of the model given to `balance`. Pass the "
                     "wrapped model, or an nn.ModuleList of all that the loop runs."
@@ -175,7 +186,7 @@ class PassChecks:
 def check_batch_norms(model: nn.Module, *, splits: bool) -> None:
     """Raise LoopError if a layer's batch statistics would be those of other samples."""
     for name, module in model.named_modules():
-        if isinstance(module, BATCH_NORMS) and (module.training or module.running_mean is None):
+        if uses_batch_statistics(module):
             if isinstance(module, nn.SyncBatchNorm):
                 raise LoopError(
                     f"the layer {name!r} is a SyncBatchNorm, which needs the same batches to run at the same time. "

@@ -19,11 +19,16 @@ PASS_OVER_FORWARD = 3.0  # a backward pass takes about twice as long as a forwar
 
 
 class Timing(NamedTuple):
-    """A rank's time in the step with this index. `compute_s` is 0 if it could not be measured."""
+    """A rank's time in the step with this index. `compute_s` is 0 if it could not be measured.
+
+    Attributes:
+        passes_s: The time of each pass from the first on, as far as it is known. In lockstep, it includes waiting.
+    """
 
     step: int
     compute_s: float
     loading_s: float
+    passes_s: Sequence[float] = ()
 
     @property
     def busy_s(self) -> float:
@@ -49,7 +54,11 @@ class _Intervals:
     compute: list[tuple[Any, Any]] = field(default_factory=list)
     until_gradient: list[tuple[Any, Any]] = field(default_factory=list)  # of each pass, if gradients are watched
     loading: list[tuple[Any, Any]] = field(default_factory=list)
+    passes: list[tuple[Any, Any]] = field(default_factory=list)  # as a whole, if forward passes are watched
     is_complete: bool = True
+
+    def list_needed(self) -> list[tuple[Any, Any]]:
+        return self.compute + self.loading + self.passes[:-1]
 
 
 class StepClock:
@@ -67,6 +76,7 @@ class StepClock:
         self._pass_over_first_gradient = inf  # the ratio of their times, in passes that do not communicate
         self._is_in_pass = False
         self._start: Any = None
+        self._pass_start: Any = None
         self._end_pass: Callable[[], None] = lambda: None
 
     @contextmanager
@@ -119,6 +129,7 @@ class StepClock:
                 self._current.compute.append((self._start, self._record_event()))
 
         self._scale = PASS_OVER_FORWARD
+        self._end_pass = lambda: self._current.passes.append((self._pass_start, self._record_event()))
         with ExitStack() as hooks:
             for module in modules:
                 hooks.enter_context(module.register_forward_pre_hook(torch.compiler.disable(begin)))
@@ -140,6 +151,7 @@ class StepClock:
     @contextmanager
     def time_pass(self) -> Iterator[None]:
         self._start = self._record_event()
+        self._pass_start = self._start
         self._is_in_pass = True
         try:
             yield
@@ -150,10 +162,10 @@ class StepClock:
     def take_timings(self) -> list[Timing]:
         """Return the steps that the device has completed since the last call."""
         timings = []
-        while self._ended and all(end.query() for _, end in self._ended[0].compute + self._ended[0].loading):
+        while self._ended and all(end.query() for _, end in self._ended[0].list_needed()):
             step = self._ended.popleft()
             compute_s = self._measure_compute_s(step) if step.is_complete else 0.0
-            timings.append(Timing(step.step, compute_s, _add_seconds(step.loading)))
+            timings.append(Timing(step.step, compute_s, _add_seconds(step.loading), _list_passes_s(step)))
         return timings
 
     def read_open_step(self, *, is_at_first_gradient: bool) -> Timing:
@@ -170,7 +182,7 @@ class StepClock:
         if is_at_first_gradient:
             last_s *= PASS_OVER_FORWARD if self._pass_over_first_gradient == inf else self._pass_over_first_gradient
         compute_s = _add_seconds(step.compute) + last_s if step.is_complete else 0.0
-        return Timing(step.step, compute_s, _add_seconds(step.loading))
+        return Timing(step.step, compute_s, _add_seconds(step.loading), _list_passes_s(step))
 
     def _learn_ratio(self, passes: Sequence[tuple[Any, Any]], until_gradient: Sequence[tuple[Any, Any]]) -> None:
         if first_gradients_s := _add_seconds(until_gradient):
@@ -195,6 +207,12 @@ class StepClock:
         event = module.Event(enable_timing=True)
         event.record(module.current_stream(self._device))
         return event
+
+
+def _list_passes_s(step: _Intervals) -> list[float]:
+    """A whole last pass includes the step's reduction, and maybe its update."""
+    intervals = step.compute if step.until_gradient else step.passes[:-1]
+    return [_add_seconds([interval]) for interval in intervals if step.is_complete]
 
 
 def _add_seconds(intervals: Iterable[tuple[Any, Any]]) -> float:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Hashable, Iterable, Sequence
 from functools import lru_cache
 from itertools import zip_longest
 from typing import Any, NamedTuple
@@ -12,8 +12,9 @@ import numpy as np
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
 from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
 from ripieno.orchestrator.strategies.balancing.batch_splitting import estimate_fixed_cost, split_batch
+from ripieno.orchestrator.strategies.balancing.rebatching import predict_time
 from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
-from ripieno.orchestrator.strategies.balancing.step_planning import plan_step
+from ripieno.orchestrator.strategies.balancing.step_planning import MIN_GAIN, plan_step
 
 # Without `cost`, most steps repeat the last one's plan.
 _plan_step = lru_cache(maxsize=1)(plan_step)
@@ -27,9 +28,10 @@ class Batch(NamedTuple):
         costs: Its cost if it is padded to its longest sample, if it is packed, and if all samples cost the same. The
             speed estimate finds out which is true. Without `cost`, there is only the last.
         mass: Its part in the step's loss: its tokens, or else 1 for a whole batch.
-        samples: The cost and mass of each sample, if batches are split.
+        samples: The cost and mass of each sample, if samples may move.
         home: The replica whose sampler has it.
         row: Its position in that sampler.
+        share: For a share, its samples' positions among those that were divided.
     """
 
     indices: list[Any]
@@ -38,12 +40,12 @@ class Batch(NamedTuple):
     samples: Sequence[tuple[float, float]] = ()
     home: int = 0
     row: int = 0
-    is_share: bool = False
+    share: tuple[int, ...] = ()
 
     @property
-    def key(self) -> tuple[int, int, bool]:
+    def key(self) -> Hashable:
         """Tells it from the epoch's other batches."""
-        return self.row, self.home, self.is_share
+        return self.row, self.home, self.share
 
 
 class Division(NamedTuple):
@@ -82,7 +84,7 @@ def describe_batch(sampled: Any, options: Options, home: int = 0, row: int = 0) 
     costs = options.look_up("cost", indices)
     masses = [1 / len(indices) for _ in indices] if options.tokens is None else options.look_up("tokens", indices)
     mass = 1.0 if options.tokens is None else sum(masses)
-    samples = list(zip(costs, masses, strict=True)) if options.split else ()
+    samples = list(zip(costs, masses, strict=True)) if options.moves_samples else ()
     return Batch(indices, _measure(costs, options), mass, samples, home, row)
 
 
@@ -106,8 +108,7 @@ def divide_step(
     if not (absent or are_distinct(dealt)):
         parts = dealt
     elif options.split and len(passes[-1]) == len(dealt):
-        shares = [_split_pass(together, estimate, options) for together in passes]
-        parts = [list(part) for part in zip(*shares, strict=True)]
+        parts = _split_step(passes, layout, estimate, options)
     else:
         parts = _move_batches([batch for together in passes for batch in together], layout, estimate, absent)
     is_changed = any(_list_indices(part) != _list_indices(own) for part, own in zip(parts, dealt, strict=True))
@@ -149,6 +150,28 @@ def _add_fillers(parts: list[list[Batch]], lockstep: int) -> list[list[Batch]]:
     return [part + [filler] * (needed[replica // lockstep] - len(part)) for replica, part in enumerate(parts)]
 
 
+def _split_step(
+    passes: list[list[Batch]], layout: Layout, estimate: SpeedEstimate, options: Options
+) -> list[list[Batch]]:
+    """Split the batches that run at the same time, after reordering them if that pays."""
+
+    def split(rounds: Iterable[Sequence[Batch]]) -> list[list[Batch]]:
+        shares = [_split_pass(list(together), estimate, options) for together in rounds]
+        return [list(part) for part in zip(*shares, strict=True)]
+
+    def predict(parts: list[list[Batch]]) -> float:
+        costs = [[batch.costs[estimate.measure] for batch in part] for part in parts]
+        return predict_time(costs, estimate.speeds, layout.lockstep)
+
+    in_order = split(passes)
+    if len(passes) == 1 or options.cost is None:
+        return in_order
+    batches = [batch for together in passes for batch in together]
+    ordered = _move_batches(batches, layout._replace(lockstep=len(passes[0])), estimate, ())
+    reordered = split(zip(*ordered, strict=True))
+    return reordered if predict(reordered) * (1 + MIN_GAIN) <= predict(in_order) else in_order
+
+
 def _split_pass(batches: list[Batch], estimate: SpeedEstimate, options: Options) -> list[Batch]:
     assert options.split is not None
     size = len(batches[0].indices)
@@ -165,5 +188,7 @@ def _split_pass(batches: list[Batch], estimate: SpeedEstimate, options: Options)
         measures = _measure([costs[sample] for sample in share], options)
         totals = tuple(cost + added for cost, added in zip(measures, fixed[-len(measures) :], strict=True))
         mass = sum(masses[sample] for sample in share)
-        shares.append(Batch([indices[sample] for sample in share], totals, mass, (), whole.home, whole.row, True))
+        shares.append(
+            Batch([indices[sample] for sample in share], totals, mass, (), whole.home, whole.row, tuple(share))
+        )
     return shares

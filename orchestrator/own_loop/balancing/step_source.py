@@ -15,10 +15,12 @@ from ripieno.orchestrator.own_loop.balancing.backends import Backend, Work
 from ripieno.orchestrator.own_loop.balancing.layer_order import LayerOrder
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
 from ripieno.orchestrator.own_loop.balancing.model_state import ModelState
+from ripieno.orchestrator.own_loop.balancing.rebatch_probe import combine_findings, probe_rebatching
 from ripieno.orchestrator.own_loop.balancing.step_clock import StepClock
 from ripieno.orchestrator.own_loop.balancing.step_division import Batch, Division
 from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
 from ripieno.orchestrator.own_loop.loading.batch_loading import BatchReader
+from ripieno.orchestrator.strategies.balancing.pass_estimation import Rebatching
 
 
 class StepSource(ABC):
@@ -71,12 +73,14 @@ class StepSource(ABC):
     @property
     def regroups(self) -> bool:
         """True if batches that the plain script runs at the same time may be separated."""
+        if self.options.rebatch:
+            return True
         return len(self.state.layout.replicas) > 1 and bool(self.options.accumulate > 1 or self.options.split)
 
     @property
     def needs_weights(self) -> bool:
         """True if the gradient is wrong unless the script uses `step.weight`."""
-        return bool(self.options.split or self.options.tokens is not None)
+        return self.options.moves_samples or self.options.tokens is not None
 
     @property
     def has_logged(self) -> bool:
@@ -113,6 +117,17 @@ class StepSource(ABC):
     def _list_following(self) -> Iterator[Batch]:
         """Yield this rank's likely batches in later steps, for the loader's workers to read ahead."""
         return iter(())
+
+    def _start_rebatching(self, dealt: list[list[Batch]], gather: Callable[[Rebatching], Sequence[Rebatching]]) -> None:
+        """Probe the loader and the loss with the first step's batches, unless that has been done."""
+        state = self.state
+        batches = [batch for part in dealt for batch in part]
+        if not (self.options.rebatch and batches):
+            return
+        if state.findings.rebatching is None:
+            own = probe_rebatching(self.loader, self.backend.model, self.options, state.layout, batches)
+            state.findings.rebatching = combine_findings(gather(own))
+        state.begin_rebatching(self.options)
 
     def _start_reading(self, reader: BatchReader) -> None:
         self._read = reader.start(self._requests.__getitem__)

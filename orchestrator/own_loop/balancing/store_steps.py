@@ -85,7 +85,7 @@ class StoreSteps(StepSource):
     def create_order_check(self) -> LayerOrder | None:
         layout = self.state.layout
         is_reordered = self.options.accumulate > 1 and (self.backend.defers_reduction or not self.options.split)
-        if not (is_reordered and self.backend.is_sharded):
+        if not ((is_reordered or self.options.rebatch) and self.backend.is_sharded):
             return None
         group = [rank for replica in layout.find_group(self._replica) for rank in layout.replicas[replica]]
         return LayerOrder(
@@ -154,7 +154,9 @@ class StoreSteps(StepSource):
             if difference := data_comparison.compare_fingerprints(fingerprints, indices):
                 raise LoopError(f"{difference}. {data_comparison.SAME_DATA}")
         state.readers[loader] = reader
-        if not are_distinct([first[ranks[0]][0] for ranks in state.layout.replicas]):
+        dealt = [first[ranks[0]][0] for ranks in state.layout.replicas]
+        self._start_rebatching(dealt, self._exchange.gather)
+        if not are_distinct(dealt):
             state.say("several ranks get the same batches, so no work is moved; use a DistributedSampler")
         for sampled in zip(*first, strict=True):
             self._queue(self._plan(sampled))
@@ -165,7 +167,7 @@ class StoreSteps(StepSource):
         messages = self._exchange.gather((own, self.backend.find_links(), steps_ahead))
         arguments, links, depths = zip(*messages, strict=True)
         require_same_arguments(dict(enumerate(arguments)))
-        self.state.adopt(build_layout(links), self.options)
+        self.state.adopt(build_layout(links), self.options, self.loader)
         self._replica = self.state.layout.find_replica(self.state.rank)
         return int(max(depths))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from statistics import fmean
 
 from msgspec.structs import asdict
@@ -14,12 +15,46 @@ MIN_STEPS = 8
 NOTABLE_SHARE = 0.05
 SLOW_SPEED = 0.9
 NAMED_RANKS = 4
+REBATCH_PAYS = 0.2  # the share of padding, or of waiting for slow ranks and unequal batches
+
+
+@dataclass
+class PlanTotals:
+    """Sums over the steps of one way to divide them, in tokens.
+
+    Attributes:
+        busy: The ranks' mean predicted time.
+        elapsed: The steps' predicted time.
+    """
+
+    steps: int = 0
+    passes: float = 0.0
+    tokens: float = 0.0
+    padded: float = 0.0
+    busy: float = 0.0
+    elapsed: float = 0.0
+
+    @property
+    def padding(self) -> float:
+        return 1 - self.tokens / self.padded if self.padded else 0.0
+
+    @property
+    def waiting(self) -> float:
+        return max(0.0, 1 - self.busy / self.elapsed)
 
 
 class TimeReport:
-    """Adds up the waiting that balancing has left. It reports once, and again only for a new largest cause."""
+    """Adds up the waiting that balancing has left. It reports once, and again only for a new largest cause.
+
+    Attributes:
+        plain: The sampler's plans. Without `rebatch`, only their padding is known.
+        planned: The plans that ran with `rebatch`.
+    """
 
     def __init__(self) -> None:
+        self.plain = PlanTotals()
+        self.planned = PlanTotals()
+        self.has_told_gain = False
         self._chunk: list[Sequence[RankStep]] = []
         self._reported: set[str] = set()
         self._steps = 0
@@ -35,6 +70,26 @@ class TimeReport:
         if len(self._chunk) == CHUNK_STEPS:
             self._waiting += attribute_waiting(self._chunk)
             self._chunk = []
+
+    def take_gain(self, *, may_advise: bool) -> list[str]:
+        """Return, once, what `rebatch` has removed, or that it would pay."""
+        plain = self.plain
+        planned = self.planned
+        if self.has_told_gain or not (planned.steps or (may_advise and self._steps >= MIN_STEPS)):
+            return []
+        self.has_told_gain = True
+        if planned.steps:
+            return [
+                f"in {planned.steps:,} steps, padding went from {plain.padding:.0%} to {planned.padding:.0%} of the "
+                f"tokens, predicted waiting from {plain.waiting:.0%} to {planned.waiting:.0%} of the time, and a "
+                f"rank's passes from {plain.passes / plain.steps:.1f} to {planned.passes / planned.steps:.1f}"
+            ]
+        if plain.padding >= REBATCH_PAYS:
+            return [f"padding to a batch's longest sample is {plain.padding:.0%} of the tokens; try rebatch=True"]
+        waiting = self._waiting + attribute_waiting(self._chunk)
+        if waiting.slow_ranks + waiting.unequal_batches >= REBATCH_PAYS * (self._compute_s + waiting.total_s):
+            return ["whole batches are too large to even out the ranks; try rebatch=True"]
+        return []
 
     def take_lines(self, speeds: Sequence[float]) -> list[str]:
         """Return what is worth saying at the end of an epoch, given each rank's speed."""

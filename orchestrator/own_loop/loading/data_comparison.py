@@ -6,7 +6,6 @@ import pickle
 import random
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set, Sized
-from contextlib import contextmanager
 from itertools import islice
 from numbers import Real
 from typing import Any, NamedTuple, cast
@@ -14,6 +13,8 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset
+
+from ripieno.orchestrator.own_loop.loading.seeded_reading import read_seeded
 
 SAMPLES = 8
 TOLERANCE = 1e-4
@@ -55,19 +56,8 @@ def select_samples(batches: Sequence[Sequence[Any]]) -> list[Any]:
 
 
 def take_fingerprint(loader: DataLoader[Any], indices: Sequence[Any]) -> Fingerprint:
-    """Read samples twice with fixed seeds. If the loader has workers, a worker reads, since it may open files."""
-    readings = DataLoader(
-        loader.dataset,
-        batch_sampler=[[index] for index in indices] * 2,
-        collate_fn=_digest_and_reseed,
-        num_workers=min(loader.num_workers, 1),
-        worker_init_fn=_SeededStart(loader.worker_init_fn),
-        multiprocessing_context=loader.multiprocessing_context,
-        timeout=loader.timeout,
-        generator=torch.Generator(),
-    )
-    with _borrow_generators():
-        digests = list(readings)
+    """Read samples twice with fixed seeds."""
+    digests = read_seeded(loader, [[index] for index in indices] * 2, _digest_sample)
     samples = digests[: len(indices)]
     pairs = zip(samples, digests[len(indices) :], strict=True)
     return Fingerprint(samples, {name for first, second in pairs for name in _list_differences(first, second)})
@@ -106,37 +96,7 @@ def find_data_difference(
     return compare_fingerprints(list(map(pickle.loads, fingerprints.values())), indices)
 
 
-class _SeededStart:
-    def __init__(self, start: Any) -> None:
-        self._start = start
-
-    def __call__(self, worker: int) -> None:
-        if self._start is not None:
-            self._start(worker)
-        _seed_generators()
-
-
-def _seed_generators() -> None:
-    random.seed(0)
-    np.random.seed(0)
-    torch.default_generator.manual_seed(0)
-
-
-@contextmanager
-def _borrow_generators() -> Iterator[None]:
-    python_state = random.getstate()
-    numpy_state = np.random.get_state()
-    try:
-        with torch.random.fork_rng(devices=[]):
-            _seed_generators()
-            yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
-
-
-def _digest_and_reseed(batch: Any) -> dict[str, Digest]:
-    _seed_generators()
+def _digest_sample(batch: Any) -> dict[str, Digest]:
     return dict(_digest_fields(batch[0] if isinstance(batch, list) else batch, "", {}))
 
 

@@ -1,9 +1,10 @@
-"""The uneven split of the samples of one pass among ranks."""
+"""The uneven split of samples into passes that take equally long."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import fsum
+from itertools import islice
+from math import fsum, inf
 
 from ripieno.orchestrator.strategies.balancing.step_planning import MIN_GAIN, Plan
 
@@ -47,29 +48,54 @@ def split_batch(costs: Sequence[float], speeds: Sequence[float], *, cap: int, mu
         longest = [max(costs[sample] for sample in share) for share in plan]
         return max((fixed + len(plan[rank]) * longest[rank]) / speeds[rank] for rank in ranks)
 
-    def fill(limit: float) -> Plan | None:
-        """Give each rank, from the fastest, as many of the longest samples as it can end within `limit`."""
-        plan: Plan = [[] for _ in ranks]
+    required = predict(dealt) / (1 + MIN_GAIN)
+    counts = fill_evenly(
+        [costs[sample] for sample in order], [speeds[rank] for rank in ranks], fixed, required, cap, multiple
+    )
+    if counts is None:
+        return dealt
+    samples = iter(order)
+    shares = {rank: list(islice(samples, count)) for rank, count in zip(ranks, counts, strict=True)}
+    best = [shares[rank] for rank in range(len(speeds))]
+    return best if predict(best) <= required else dealt
+
+
+def fill_evenly(
+    costs: Sequence[float],
+    speeds: Sequence[float],
+    fixed: float,
+    limit: float,
+    cap: int,
+    multiple: int = 1,
+    budget: float = inf,
+    bisections: int = BISECTIONS,
+) -> list[int] | None:
+    """Return the number of samples in each of some padded passes, such that the longest pass ends early.
+
+    Args:
+        costs: The samples' costs, in descending order. The passes take them in turn.
+        speeds: The speed at which each pass runs.
+        limit: The time within which all must end. None is returned if they cannot.
+        budget: The largest cost of a pass that has more than the fewest samples.
+    """
+
+    def fill(time: float) -> list[int] | None:
+        counts = []
         start = 0
-        for place, rank in enumerate(ranks, 1):
-            longest = costs[order[start]]
-            fitting = (limit * speeds[rank] - fixed) / longest if longest else cap
-            count = int(min(fitting, cap, len(order) - start - multiple * (len(ranks) - place)))
-            count = max(count - count % multiple, multiple)
-            plan[rank] = order[start : start + count]
-            start += count
-        return plan if start == len(order) else None
+        for place, speed in enumerate(speeds, 1):
+            fitting = min(time * speed - fixed, budget) / costs[start] if costs[start] else cap
+            count = int(min(fitting, cap, len(costs) - start - multiple * (len(speeds) - place)))
+            counts.append(max(count - count % multiple, multiple))
+            start += counts[-1]
+        return counts if start == len(costs) else None
 
     low = 0.0
-    high = required = predict(dealt) / (1 + MIN_GAIN)
-    best = fill(high)
-    if best is None:
-        return dealt
-    for _ in range(BISECTIONS):
-        middle = (low + high) / 2
-        if plan := fill(middle):
-            best = plan
-            high = middle
+    best = fill(limit)
+    for _ in range(bisections if best else 0):
+        middle = (low + limit) / 2
+        if counts := fill(middle):
+            best = counts
+            limit = middle
         else:
             low = middle
-    return best if predict(best) <= required else dealt
+    return best

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from ripieno.orchestrator.strategies.balancing.pass_estimation import Rebatching
 from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
 
 
@@ -24,6 +25,7 @@ class Findings:
     steps: int = 0
     is_pinned: bool = False
     behind: Collection[int] = ()
+    rebatching: Rebatching | None = None
 
     def adopt_arguments(self, arguments: object, replicas: int) -> None:
         """Start afresh if the arguments have changed."""
@@ -32,3 +34,4 @@ class Findings:
             self.estimate = SpeedEstimate.start(replicas)
             self.steps = 0
             self.is_pinned = False
+            self.rebatching = None

@@ -4,6 +4,7 @@ import gc
 import time
 import traceback
 from contextlib import nullcontext
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset, default_collate
 
 from ripieno.distributed import BackupWorkers, balance, init_process_group
 from ripieno.errors import LoopError
@@ -61,13 +62,19 @@ def make_loader(samples=48, batch_size=2, seed=0, **options):
     return DataLoader(data, batch_size, sampler=DistributedSampler(data), **options)
 
 
+def collate_with_padding(cost, samples):
+    """Add a tensor whose size makes the costs true."""
+    batch = default_collate(samples)
+    return *batch, torch.zeros(len(samples), max(cost[index] for index in batch[2]), 64)
+
+
 def make_model(*layers):
     torch.manual_seed(0)
     return nn.Sequential(Block(), Block(), *layers)
 
 
 def compute_loss(model, batch, per_token=False):
-    inputs, lengths, _ = batch
+    inputs, lengths, *_ = batch
     errors = (model(inputs) - inputs.flip(2)).square().mean(2)
     return errors[torch.arange(LENGTH) < lengths[:, None]].mean() if per_token else errors.mean()
 
@@ -135,9 +142,10 @@ def train(
     optimizer = model if is_engine else make_optimizer(model)
     data = make_data(samples)
     sampler = DistributedSampler(data, replicas, replica, shuffle) if padded else range(replica, samples, replicas)
-    loader = DataLoader(data, batch_size, sampler=sampler, drop_last=drop_last, **(loading or {}))
     lengths = data.tensors[1]
     cost = [40 if index % 11 == 0 else 1 + index % 3 for index in range(samples)]
+    collate = partial(collate_with_padding, cost) if options.get("rebatch") else None
+    loader = DataLoader(data, batch_size, sampler=sampler, drop_last=drop_last, collate_fn=collate, **(loading or {}))
     scale = accumulate if is_engine else 1
     result = {"losses": [], "parts": [], "means": []}
 

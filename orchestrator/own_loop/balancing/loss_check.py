@@ -1,0 +1,102 @@
+"""The check that a loss does not depend on how a step's samples are divided into batches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.balancing.backends import name_wrapper
+from ripieno.orchestrator.own_loop.balancing.loop_options import LossKind, Options
+from ripieno.orchestrator.own_loop.balancing.rebatch_probe import choose_divisions, find_batch_dependence
+from ripieno.orchestrator.own_loop.balancing.step_division import describe_batch
+from ripieno.orchestrator.own_loop.loading.seeded_reading import read_seeded
+from ripieno.trainers.training.division_comparison import DivisionOutcomes, run_divisions
+
+SAMPLES = 32
+DEPENDS = (
+    "the loss of a batch is not the weighted mean of its parts' losses, as with in-batch negatives, a mean over each "
+    "batch's tokens, unmasked padding or random collation"
+)
+TOKEN_MEAN = "the loss is a mean over each batch's own tokens, so a sample's weight depends on its batch"
+UNDECIDED = "all checked samples have the same loss, so its dependence on the batch could not be checked"
+
+
+def check_rebatch(
+    loader: DataLoader[Any],
+    model: nn.Module,
+    loss_fn: Callable[[Any, Any], Tensor],
+    *,
+    cost: Sequence[float] | Callable[[Any], float] | None = None,
+    tokens: Sequence[float] | Callable[[Any], float] | None = None,
+) -> None:
+    """Check that `balance` with `rebatch` or `split` keeps a loss's gradient. Call it on all ranks, before training.
+
+    It compares a batch of three samples with two parts of it, without dropout, and leaves the model and the random
+    generators as they were. For a sharded model, it compares only the losses.
+
+    Args:
+        loader: The training loader.
+        model: The model, wrapped or not.
+        loss_fn: Returns the mean loss, given the model and a batch. It gets the model without DDP or `BackupWorkers`.
+        cost: As for `balance`. It lets the check choose samples of unequal length.
+        tokens: As for `balance`.
+
+    Raises:
+        LoopError: The loss depends on the division, or an argument is invalid.
+    """
+    options = Options(1, cost, tokens, rebatch=True)
+    options.check_loader(loader)
+    size = loader.batch_size or 1
+    indices = range(min(len(loader.dataset), max(SAMPLES, size)))  # type: ignore[arg-type]
+    divisions = choose_divisions([describe_batch(indices[first : first + size], options) for first in indices[::size]])
+    masses = [sum(options.look_up("tokens", part)) for part in divisions[1:]]
+    obstacle = find_batch_dependence(model)
+    if not obstacle:
+        batches = read_seeded(loader, divisions, loader.collate_fn)
+        obstacle = judge_mean(run_loss(model, loss_fn, batches), masses, batches if tokens is None else ()).obstacle
+    if obstacle:
+        raise LoopError(f"{obstacle}. For a mean over tokens, pass `tokens`; otherwise leave out `rebatch`.")
+
+
+def run_loss(
+    model: nn.Module, loss_fn: Callable[[Any, Any], Tensor], batches: Sequence[Any], owners: Sequence[object] = ()
+) -> DivisionOutcomes:
+    """Run a loss on a batch and its parts, without the wrapper's all-reduce."""
+    called: Any = getattr(model, "_orig_mod", model)
+    if name_wrapper(called) in ("DDP", "BackupWorkers"):
+        called = called.module
+    inner = called.module if name_wrapper(called) == "DeepSpeed" else called
+    is_plain = not any(map(name_wrapper, called.modules()))
+    has_gradients = is_plain and all(type(parameter).__name__ != "DTensor" for parameter in inner.parameters())
+    try:
+        return run_divisions(
+            inner, lambda batch: loss_fn(called, batch), batches, has_gradients=has_gradients, owners=owners
+        )
+    finally:
+        for unit in inner.modules():
+            if name_wrapper(unit) == "FSDP2":
+                unit.reshard()
+
+
+def judge_mean(outcomes: DivisionOutcomes, masses: Sequence[float], batches: Sequence[Any]) -> LossKind:
+    """Tell whether a batch's loss is the mean of its parts', weighted by their masses.
+
+    Args:
+        batches: The batch and its parts. Their labels tell a mean over tokens apart, even where rounding is coarse.
+    """
+    error = outcomes.measure_error(_normalize(masses))
+    labels = [batch.get("labels") if isinstance(batch, Mapping) else None for batch in batches[1:]]
+    counts = [float(part.ne(-100).sum()) for part in labels if isinstance(part, Tensor)]
+    if counts and outcomes.measure_error(_normalize(counts)) < error / 2:
+        return LossKind(TOKEN_MEAN)
+    if error > 1:
+        return LossKind(DEPENDS)
+    return LossKind("" if outcomes.is_conclusive else UNDECIDED)
+
+
+def _normalize(values: Sequence[float]) -> list[float]:
+    return [value / (sum(values) or 1.0) for value in values]

@@ -1,0 +1,157 @@
+"""The look at a loader, a model and a loss that precedes the first step with `rebatch`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from contextlib import suppress
+from functools import partial
+from numbers import Integral
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import numpy as np
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.balancing.loop_options import LossKind, Options
+from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
+from ripieno.orchestrator.own_loop.balancing.sample_division import SampleDivider
+from ripieno.orchestrator.own_loop.balancing.step_division import Batch
+from ripieno.orchestrator.own_loop.loading.seeded_reading import read_seeded
+from ripieno.orchestrator.strategies.balancing.batch_splitting import FIXED_SHARE
+from ripieno.orchestrator.strategies.balancing.pass_estimation import FixedCost, Padding, Rebatching, infer_collation
+
+PROBED_SAMPLES = 6
+SCANNED_SAMPLES = 1024
+SHARDED_FIXED_SHARE = 1.0  # of a mean batch. It holds until passes have been timed.
+TOKEN_MEAN = (
+    "the labels differ in length, so a mean over a batch's tokens depends on the division. Pass `tokens`, for the mean "
+    "over all tokens of a step"
+)
+
+
+class _Sample(NamedTuple):
+    cost: float
+    key: Any
+
+
+class _Shape(NamedTuple):
+    """The elements of a batch, its longest dimension and the elements of its labels, or the collator's error."""
+
+    size: int = 0
+    width: int = 0
+    labels: int = 0
+    error: str = ""
+
+
+def probe_rebatching(
+    loader: DataLoader[Any], model: nn.Module, options: Options, layout: Layout, batches: Sequence[Batch]
+) -> Rebatching:
+    """Return this rank's findings. All ranks must call it, since the loss of a sharded model needs them all.
+
+    Args:
+        batches: The samplers' batches of the first step.
+    """
+    samples = _list_samples(batches)
+    probed = [*samples[:: max(1, len(samples) // PROBED_SAMPLES)], _find_longest(loader, options, samples[-1])]
+    measure = partial(_measure_batch, loader.collate_fn)
+    shapes: list[_Shape] = read_seeded(loader, [[sample.key] for sample in probed], measure)
+    ends = [probed[shapes.index(shape)].key for shape in (min(shapes), max(shapes))]
+    (pair,) = read_seeded(loader, [ends], measure)
+    costs = [sample.cost for sample in probed]
+    collation = infer_collation(costs, [shape.size for shape in shapes], pair.size, max(shapes).width)
+    if options.max_tokens and collation.padding is not Padding.FIXED:
+        collation = collation._replace(offset=0.0)
+    found = Rebatching(collation, collation.measure(costs)[-1], FixedCost(1.0))
+    divider = SampleDivider(found, layout, options)
+    divider.note_batches(batches)
+    share = FIXED_SHARE if layout.lockstep == 1 else SHARDED_FIXED_SHARE
+    found.fixed.tokens = share * fmean(sum(divider.measure(batch)) for batch in batches) or 1.0
+    kind = LossKind(_find_obstacle(model, options, [*shapes, pair]))
+    if options.check_loss is not None and not kind.obstacle:
+        divisions = choose_divisions(batches)
+        kind = options.check_loss(read_seeded(loader, divisions, loader.collate_fn), divisions)
+    found.whole_because = kind.obstacle
+    found.is_loss_summed = kind.is_summed
+    return found
+
+
+def combine_findings(findings: Sequence[Rebatching]) -> Rebatching:
+    """Return the findings that all ranks adopt."""
+    return next((found for found in findings if found.whole_because), findings[0])
+
+
+def choose_divisions(batches: Sequence[Batch]) -> list[list[Any]]:
+    """Return the indices of three unequal samples, and of two parts of them. If possible, they fit a batch's memory."""
+    samples = _list_samples(batches)
+    budget = max(len(batch.indices) * max(batch.samples, default=(0.0,))[0] for batch in batches)
+    fitting = [sample for sample in samples[2:] if 3 * sample.cost <= budget]
+    long = [(fitting or samples[:3])[-1].key]
+    short = [sample.key for sample in samples[:2]]
+    return [long + short, long, short]
+
+
+def find_batch_dependence(model: nn.Module) -> str:
+    """Return why the model's result for a sample depends on the rest of its batch, as far as its layers tell."""
+    for name, module in model.named_modules():
+        if uses_batch_statistics(module):
+            return f"the layer {name!r} is a BatchNorm, whose statistics depend on the batch"
+        if getattr(vars(module).get("config"), "output_router_logits", False):
+            return "the experts' load-balancing loss depends on the batch"
+    return ""
+
+
+def uses_batch_statistics(module: nn.Module) -> bool:
+    kinds = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+    return isinstance(module, kinds) and (module.training or module.running_mean is None)
+
+
+def _find_obstacle(model: nn.Module, options: Options, shapes: Sequence[_Shape]) -> str:
+    if error := max(shape.error for shape in shapes):
+        return f"the loader's collate_fn fails on other batches than the sampler's ({error})"
+    if options.check_loss is None and options.tokens is None and len({shape.labels for shape in shapes[:-1]}) > 1:
+        return TOKEN_MEAN
+    return find_batch_dependence(model)
+
+
+def _list_samples(batches: Sequence[Batch]) -> list[_Sample]:
+    """Return the samples that count for the loss, the shortest first."""
+    pairs = [pair for batch in batches for pair in zip(batch.samples, batch.indices, strict=True)]
+    counted = [pair for pair in pairs if pair[0][1]] or pairs
+    return sorted((_Sample(cost, index) for (cost, _), index in counted), key=lambda sample: sample.cost)
+
+
+def _find_longest(loader: DataLoader[Any], options: Options, longest: _Sample) -> _Sample:
+    """Look through the data set for a long sample, which shows whether the collator truncates."""
+    if isinstance(longest.key, Integral) and isinstance(loader.dataset, Sized):
+        indices = list(range(0, len(loader.dataset), 1 + len(loader.dataset) // SCANNED_SAMPLES))
+        with suppress(LoopError):  # a cost may be missing for a sample that the sampler never gives
+            longest = max(longest, *map(_Sample, options.look_up("cost", indices), indices))
+    return longest
+
+
+def _measure_batch(collate: Callable[[Any], Any], samples: Any) -> _Shape:
+    try:
+        batch = collate(samples)
+    except Exception as error:
+        return _Shape(error=f"{type(error).__name__}: {error}")
+    shapes = list(_list_shapes(batch))
+    labels = batch.get("labels") if isinstance(batch, Mapping) else None
+    return _Shape(
+        size=sum(int(np.prod(shape)) for shape in shapes),
+        width=max((size for shape in shapes for size in shape), default=0),
+        labels=int(labels.ne(-100).sum()) if isinstance(labels, Tensor) else 0,
+    )
+
+
+def _list_shapes(value: Any) -> Iterator[Sequence[int]]:
+    if isinstance(value, Tensor) and value.is_nested:
+        yield (value.numel(),)
+    elif isinstance(value, Tensor | np.ndarray):
+        yield value.shape
+    elif isinstance(value, Mapping | list | tuple):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _list_shapes(item)
+    elif hasattr(value, "__dataclass_fields__"):
+        yield from _list_shapes([getattr(value, name) for name in value.__dataclass_fields__])

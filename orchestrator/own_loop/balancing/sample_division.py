@@ -1,0 +1,144 @@
+"""The division of a step with `rebatch`, where samples move as well as whole batches."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from math import inf
+from statistics import fmean
+
+from ripieno.orchestrator.own_loop.balancing.loop_options import Options
+from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
+from ripieno.orchestrator.own_loop.balancing.step_clock import Timing
+from ripieno.orchestrator.own_loop.balancing.step_division import Batch, Division, are_distinct, divide_step
+from ripieno.orchestrator.own_loop.balancing.time_report import PlanTotals
+from ripieno.orchestrator.strategies.balancing.pass_estimation import Padding, Rebatching
+from ripieno.orchestrator.strategies.balancing.rebatching import PassModel, predict_time, propose_plans
+from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
+from ripieno.orchestrator.strategies.balancing.step_planning import MIN_GAIN
+
+ROWS_OVER_BATCH_SIZE = 4
+"""The default cap on a pass's samples. Many short ones need more memory than their tokens suggest."""
+
+
+class SampleDivider:
+    """Plans with the findings of one model. Only `observe` changes them."""
+
+    def __init__(self, found: Rebatching, layout: Layout, options: Options) -> None:
+        self._found = found
+        self._layout = layout
+        self._options = options
+
+    def measure(self, batch: Batch) -> list[float]:
+        """Return the collated length of each of a batch's samples."""
+        return self._found.collation.measure([cost for cost, _ in batch.samples])
+
+    def count_tokens(self, batch: Batch, longest: float = inf) -> float:
+        """Return a batch's tokens with their padding, if samples are cut at `longest`."""
+        if self._found.collation.padding is Padding.NONE:
+            return sum(min(length, longest) for length in self.measure(batch))
+        (length,) = self._found.collation.measure([max(batch.samples, default=(0.0,))[0]])
+        return len(batch.samples) * min(length, longest)
+
+    def price(self, parts: Sequence[Sequence[Batch]]) -> list[list[float]]:
+        return [[self._found.fixed.tokens + self.count_tokens(batch) for batch in part] for part in parts]
+
+    def exceeds_limits(self, dealt: Sequence[Sequence[Batch]]) -> bool:
+        """Return whether a batch of the sampler is above a limit that the user has set."""
+        budget = self._options.max_tokens or inf
+        rows = self._options.max_rows or inf
+        batches = (batch for part in dealt for batch in part if len(batch.indices) > self._options.multiple)
+        return any(len(batch.indices) > rows or self.count_tokens(batch) > budget for batch in batches)
+
+    def divide(self, dealt: list[list[Batch]], estimate: SpeedEstimate, absent: Collection[int]) -> Division:
+        """Form new passes, unless moving whole batches is about as fast."""
+        priced = [
+            [batch._replace(costs=(cost,)) for batch, cost in zip(part, costs, strict=True)]
+            for part, costs in zip(dealt, self.price(dealt), strict=True)
+        ]
+        whole = divide_step(priced, self._layout, estimate, self._options, absent)
+        if self._found.whole_because or not are_distinct(dealt):
+            return whole
+        lockstep = self._layout.lockstep
+        required = (
+            inf if self.exceeds_limits(dealt) else predict_time(self.price(whole.parts), estimate.speeds, lockstep)
+        )
+        batches = [batch for part in dealt for batch in part]
+        samples = _Samples(batches)
+        speeds = {replica: speed for replica, speed in enumerate(estimate.speeds) if replica not in absent}
+        lengths = [length for batch in batches for length in self.measure(batch)]
+        model = self._describe_pass(batches)
+        plans = propose_plans(lengths, list(speeds.values()), model, lockstep=lockstep, multiple=self._options.multiple)
+        for time, plan in plans:
+            if time * (1 + MIN_GAIN) > required:
+                break
+            shares = dict(zip(speeds, plan, strict=True))
+            parts = [[samples.select(share) for share in shares.get(replica, ())] for replica in range(len(dealt))]
+            if all(batch.mass for part in parts for batch in part):  # the mean over no tokens is NaN
+                return whole._replace(parts=parts, is_changed=True)
+        return whole
+
+    def note_batches(self, batches: Sequence[Batch]) -> None:
+        """Raise the limits to what the plain script would have run."""
+        self._found.budget = self._find_budget(batches)
+        self._found.rows = self._find_rows(batches)
+
+    def observe(self, division: Division, timings: Sequence[Timing], speeds: Sequence[float]) -> None:
+        """Learn from each replica's passes in a step. In lockstep, a pass takes as long as its group's largest."""
+        self.note_batches([batch for part in division.dealt for batch in part])
+        passes = []
+        for first in range(0, len(timings), self._layout.lockstep):
+            group = self._layout.find_group(first)
+            for number, time_s in enumerate(timings[first].passes_s):
+                sizes = {replica: self.count_tokens(division.parts[replica][number]) for replica in group}
+                slowest = max(group, key=lambda replica: sizes[replica] / speeds[replica])
+                passes.append((sizes[slowest], time_s * speeds[slowest]))
+        self._found.fixed.observe(passes)
+
+    def add_up(self, totals: PlanTotals, parts: Sequence[Sequence[Batch]], speeds: Sequence[float]) -> None:
+        """Add a step's plan to the report."""
+        costs = self.price(parts)
+        totals.steps += 1
+        totals.passes += fmean(map(len, parts))
+        totals.tokens += sum(sum(self.measure(batch)) for part in parts for batch in part)
+        totals.padded += sum(self.count_tokens(batch) for part in parts for batch in part)
+        totals.busy += fmean(sum(own) / speed for own, speed in zip(costs, speeds, strict=True))
+        totals.elapsed += predict_time(costs, speeds, self._layout.lockstep)
+
+    def describe_level(self) -> str:
+        found = self._found
+        if found.whole_because:
+            return f"only whole batches are moved, because {found.whole_because}"
+        level = "each step's batches are formed again from its samples"
+        if not found.collation.is_known:
+            return f"{level}; `cost` does not tell the batches' sizes, so no batch gets more samples than usual"
+        return f"{level}; the collator {found.collation.padding}"
+
+    def _find_budget(self, batches: Iterable[Batch]) -> float:
+        return max(self._found.budget, *(self.count_tokens(batch, self._found.longest) for batch in batches))
+
+    def _find_rows(self, batches: Iterable[Batch]) -> int:
+        return max(self._found.rows, *(len(batch.indices) for batch in batches))
+
+    def _describe_pass(self, batches: Sequence[Batch]) -> PassModel:
+        collation = self._found.collation
+        rows = self._find_rows(batches) * (ROWS_OVER_BATCH_SIZE if collation.is_known else 1)
+        return PassModel(
+            fixed=self._found.fixed.tokens,
+            budget=self._options.max_tokens or self._find_budget(batches),
+            max_rows=self._options.max_rows or rows,
+            is_padded=collation.padding is not Padding.NONE,
+        )
+
+
+class _Samples:
+    """All samples of a step."""
+
+    def __init__(self, batches: Sequence[Batch]) -> None:
+        self._row = batches[0].row
+        self._indices = [index for batch in batches for index in batch.indices]
+        self._samples = [sample for batch in batches for sample in batch.samples]
+
+    def select(self, share: Sequence[int]) -> Batch:
+        indices = [self._indices[position] for position in share]
+        samples = [self._samples[position] for position in share]
+        return Batch(indices, (), sum(mass for _, mass in samples), samples, 0, self._row, tuple(share))

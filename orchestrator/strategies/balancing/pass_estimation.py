@@ -1,0 +1,135 @@
+"""The estimates that re-forming passes needs: the length at which a sample is collated, and a pass's fixed cost."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from itertools import product
+from math import ceil, inf
+from statistics import median
+from typing import NamedTuple
+
+PAD_MULTIPLES = (1, 2, 4, 8, 16, 32, 64, 128, 256)
+SHIFTS = (0, 1, -1, 2)  # special tokens, or a shift of the labels
+MAX_SIZE_ERROR = 0.05
+PASSES = 96
+MIN_PASSES = 12
+MIN_SPREAD = 1.5
+MIN_CHANGE = 1.25
+FIXED_RANGE = (0.03, 30.0)  # over the median pass's tokens
+
+
+class Padding(StrEnum):
+    """The ways in which a collator makes a batch of unequal samples."""
+
+    LONGEST = "pads to a batch's longest sample"
+    NONE = "joins samples without padding"
+    FIXED = "gives every sample the same size"
+
+
+class Collation(NamedTuple):
+    """The relation between a sample's cost and its size in a batch.
+
+    Attributes:
+        is_known: The costs predict the sizes. Otherwise only the number of rows bounds a pass's memory.
+        offset: The part of a row that does not grow with its cost, such as a label or an image.
+        truncation: The length at which samples are cut.
+    """
+
+    padding: Padding
+    is_known: bool = True
+    multiple: int = 1
+    shift: int = 0
+    offset: float = 0.0
+    truncation: float = inf
+
+    def measure(self, costs: Sequence[float]) -> list[float]:
+        """Return the samples' lengths."""
+        if self.padding is Padding.FIXED:
+            return [self.offset] * len(costs)
+        if self.multiple > 1:
+            costs = [ceil((cost + self.shift) / self.multiple) * self.multiple for cost in costs]
+        return [min(cost, self.truncation) + self.offset for cost in costs]
+
+
+def infer_collation(costs: Sequence[float], sizes: Sequence[int], pair_size: int, width: int) -> Collation:
+    """Return what a collator does, from the number of elements in some of its batches.
+
+    Args:
+        costs: Those of some samples, in ascending order.
+        sizes: Each one's size as a batch of its own.
+        pair_size: The size of a batch of the smallest and the largest.
+        width: The largest one's longest dimension.
+    """
+    if costs[0] == costs[-1] or 0 < min(sizes) == max(sizes):
+        return Collation(Padding.FIXED, min(sizes) == max(sizes), offset=costs[-1] or 1.0)
+    is_joined = abs(pair_size - min(sizes) - max(sizes)) < abs(pair_size - 2 * max(sizes))
+    padding = Padding.NONE if is_joined else Padding.LONGEST
+    forms = product((inf, width), (1,) if is_joined else PAD_MULTIPLES, SHIFTS)
+    fits = (_fit(Collation(padding, True, step, shift, 0.0, cut), costs, sizes) for cut, step, shift in forms)
+    error, best = min(fits, key=lambda fit: fit[0])
+    return best if error <= MAX_SIZE_ERROR else Collation(padding, is_known=False)
+
+
+def _fit(form: Collation, costs: Sequence[float], sizes: Sequence[int]) -> tuple[float, Collation]:
+    """Draw a line through the first and the last sample. Return the others' largest error, and the form with it."""
+    lengths = form.measure(costs)
+    if lengths[0] >= lengths[-1] or sizes[0] >= sizes[-1]:
+        return inf, form
+    slope = (sizes[-1] - sizes[0]) / (lengths[-1] - lengths[0])
+    offset = sizes[0] / slope - lengths[0]
+    error = max(abs(slope * (length + offset) / max(size, 1) - 1) for length, size in zip(lengths, sizes, strict=True))
+    return round(error, 6), form._replace(offset=max(0.0, round(offset * 64) / 64))  # sums of it are exact
+
+
+@dataclass
+class FixedCost:
+    """The intercept of the line through the recent passes' tokens and times. Medians make it robust to pauses.
+
+    Attributes:
+        tokens: The estimate. It changes only by larger steps, so that plans repeat.
+    """
+
+    tokens: float
+    passes: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=PASSES))
+
+    def observe(self, passes: Sequence[tuple[float, float]]) -> None:
+        """Take the tokens and the seconds of some passes, at a speed of 1."""
+        self.passes.extend(passes)
+        if len(self.passes) < MIN_PASSES:
+            return
+        ordered = sorted(self.passes)
+        third = len(ordered) // 3
+        small, small_s = map(median, zip(*ordered[:third], strict=True))
+        large, large_s = map(median, zip(*ordered[-third:], strict=True))
+        if not 0 < small * MIN_SPREAD <= large:
+            return
+        slope = (large_s - small_s) / (large - small)
+        fixed = small_s / slope - small if slope > 0 else inf
+        usual = ordered[len(ordered) // 2][0]
+        fixed = min(max(fixed, FIXED_RANGE[0] * usual, self.tokens / 2), FIXED_RANGE[1] * usual, self.tokens * 2)
+        if not 1 / MIN_CHANGE < fixed / self.tokens < MIN_CHANGE:
+            self.tokens = fixed
+
+
+@dataclass
+class Rebatching:
+    """The findings of a loop with `rebatch`.
+
+    Attributes:
+        longest: The length up to which the collation was checked.
+        budget: The tokens of the largest batch that the sampler has given so far.
+        rows: The samples of its largest.
+        whole_because: Why only whole batches may move; empty if samples may.
+        is_loss_summed: A batch's loss is already divided by the size of the whole step.
+    """
+
+    collation: Collation
+    longest: float
+    fixed: FixedCost
+    budget: float = 0.0
+    rows: int = 0
+    whole_because: str = ""
+    is_loss_summed: bool = False
