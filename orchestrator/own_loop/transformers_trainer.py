@@ -30,7 +30,12 @@ class BalancedTrainer(transformers.Trainer):
     Args:
         *args: The arguments of `Trainer`.
         cost: Each training sample's cost, as a sequence or a function of its index. For a list or a `datasets.Dataset`,
-            it defaults to the column `length_column_name`, or else to the length of `input_ids`.
+            and with `rebatch` for any data set, it defaults to the column `length_column_name`, or else to the length
+            of `input_ids` or of TRL's preference pair.
+        rebatch: Form each step's batches again from its samples, if a check shows that this keeps the gradient.
+        max_tokens: As for `ripieno.distributed.balance`.
+        max_rows: As for `ripieno.distributed.balance`.
+        multiple: As for `ripieno.distributed.balance`.
         backup: Use `BackupWorkers` in place of DDP, so that the other ranks repeat the batches of one that stalls or is
             lost. Call `ripieno.distributed.init_process_group()` before you create the `TrainingArguments`.
         **kwargs: The keyword arguments of `Trainer`.
@@ -42,11 +47,21 @@ class BalancedTrainer(transformers.Trainer):
         self,
         *args: Any,
         cost: Sequence[float] | Callable[[Any], float] | None = None,
+        rebatch: bool = False,
+        max_tokens: float | None = None,
+        max_rows: int | None = None,
+        multiple: int = 1,
         backup: bool = False,
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
-        self._cost = cost
+        self._balancing = {
+            "cost": cost,
+            "rebatch": rebatch,
+            "max_tokens": max_tokens,
+            "max_rows": max_rows,
+            "multiple": multiple,
+        }
         self._has_backups = backup
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
@@ -73,20 +88,20 @@ class BalancedTrainer(transformers.Trainer):
         return batches.training_step(model, inputs, *args, **kwargs)
 
     def _choose_batches(self, inherited: Any, backups: TrainerReplica | None) -> TrainerBatches:
-        for name in ("deepspeed", "fsdp", "auto_find_batch_size"):
-            if getattr(self.args, name, None):
-                raise LoopError(f"{name} is not supported by BalancedTrainer. Remove it.")
+        if self.args.auto_find_batch_size:
+            raise LoopError("auto_find_batch_size is not supported by BalancedTrainer. Remove it.")
         for name in ("training_step", "get_batch_samples"):
             if getattr(type(self), name) is not getattr(BalancedTrainer, name):
                 raise LoopError(
                     f"{type(self).__name__}.{name} would get placeholders instead of batches. Define it in a subclass "
                     "of Trainer, and use `class Balanced(BalancedTrainer, YourTrainer)`."
                 )
-        if backups is None:
+        if backups is not None:
+            return RepeatedBatches(self, inherited, self._balancing, backups)
+        if not self._balancing["rebatch"]:
             accumulate = self.args.gradient_accumulation_steps
             warn_without_accumulation("gradient_accumulation_steps", accumulate, self.args.world_size)
-            return MovedBatches(self, inherited, self._cost)
-        return RepeatedBatches(self, inherited, self._cost, backups)
+        return MovedBatches(self, inherited, self._balancing)
 
 
 class BackupWorkersTrainer(BalancedTrainer):

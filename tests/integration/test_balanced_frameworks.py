@@ -13,6 +13,7 @@ EQUAL = {  # a case that resumes reads the checkpoints of the one before it
     "transformers, mean over batches": {"per_batch": True, "max_steps": 6},
     "transformers, slow rank": {"is_slow": True, "num_train_epochs": 3},
     "lightning": {},
+    "lightning, synchronized in each step": {"misuse": "collective"},
     "lightning, resumed": {"resume": 5},
     "lightning, limited": {"limit_train_batches": 9, "val_check_interval": 3},
     "lightning, slow rank": {"is_slow": True, "max_epochs": 3},
@@ -21,7 +22,7 @@ EQUAL = {  # a case that resumes reads the checkpoints of the one before it
     "accelerate, slow rank": {"is_slow": True, "cost": None, "epochs": 3},
     "accelerate, bf16": {"mixed_precision": "bf16", "loading": {"split_batches": True}, "epochs": 1},
 }
-PINNED = {"lightning, collective": {"misuse": "collective"}, "accelerate, collective": {"misuse": "collective"}}
+PINNED = {"accelerate, collective": {"misuse": "collective"}}
 REFUSED = {
     "transformers, own counts": ({"average_tokens_across_devices": False}, "average_tokens_across_devices"),
     "transformers, stream": ({"misuse": "stream", "max_steps": 2}, "IterableDataset"),

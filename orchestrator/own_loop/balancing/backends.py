@@ -51,12 +51,14 @@ class Backend:
 
     Attributes:
         is_sharded: Its collectives depend on the layers that a pass uses.
-        defers_reduction: See `LayerOrder`.
+        defers_reduction: It adds up the flat gradients of a step's passes before it reduces them, as HSDP does.
+        reduces_in_order: It lays out gradients in the order in which they are computed.
         weight_scale: The factor by which the library itself divides each loss.
     """
 
     is_sharded = False
     defers_reduction = False
+    reduces_in_order = False
     weight_scale = 1.0
 
     def __init__(self, model: nn.Module) -> None:
@@ -243,6 +245,8 @@ class FsdpBackend(Backend):
 
 class DeepSpeedBackend(Backend):
     """ZeRO. From stage 2 on, every pass reduces its gradients, so all ranks are in lockstep."""
+
+    reduces_in_order = True
 
     def __init__(self, model: nn.Module, engine: Any, accumulate: int) -> None:
         super().__init__(model)

@@ -101,9 +101,10 @@ class BackupSteps(StepSource, Loop):
     def has_met_all(self, work: Work) -> bool:
         return not self._replica.is_open
 
-    def pin(self, obstacle: str) -> None:
+    def pin(self, obstacle: str, *, even_if_stalled: bool = True) -> None:
         super().pin(obstacle)
-        self._replica.skipping.forbid(obstacle)
+        if even_if_stalled:
+            self._replica.skipping.forbid(obstacle)
 
     def describe_part(self, *, is_streamed: bool) -> Mapping[str, float]:
         totals = self.totals.encode()
@@ -231,7 +232,7 @@ class FixedSteps(BackupSteps):
     def _plan(self, dealt: list[list[Batch]]) -> Division:
         state = self.state
         present = set(self._replica.dealer.ranks)
-        if state.keeps_plan and len(present) == state.world_size:
+        if state.keeps_plan and len(present) == state.world_size and not state.findings.behind:
             return keep_step(dealt, state.layout)
         available = present.difference(state.findings.behind) or present
         return state.divide(dealt, self.options, absent=set(range(state.world_size)) - available)
@@ -275,11 +276,14 @@ class SkippingSteps(BackupSteps):
         replica = self._replica
         if replica.begin_batch(self._drawn.block, len(self._drawn.indices)):
             yield self._begin_pass(Work(self.planned[0], weight=1.0, following=0, is_plain=False))
+        elif self.state.findings.has_collectives and not replica.has_result:  # the others wait for it in their pass
+            spare = Batch([], (), mass=0.0)
+            yield self._begin_pass(Work(spare, weight=1.0, following=0, is_plain=False))
         if replica.is_open:
             replica.finish_step()
 
     def load(self, batch: Batch) -> Any:
-        return self._drawn.load(True)
+        return self._drawn.load(bool(batch.indices))
 
 
 def _read_timing(step: int, metrics: Mapping[str, float]) -> Timing:

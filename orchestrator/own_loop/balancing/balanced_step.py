@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals, compute_means
+from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
 
 
 class Step:
@@ -80,4 +80,4 @@ class Step:
         Raises:
             LoopError: It is read before the end of `for batch in step`.
         """
-        return compute_means(self._totals.read())
+        return self._totals.read_means()

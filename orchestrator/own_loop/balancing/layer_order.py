@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator
 from contextlib import contextmanager
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.balancing.backends import Work
+from ripieno.orchestrator.own_loop.balancing.backends import Backend, Work
 from ripieno.orchestrator.own_loop.balancing.rank_exchange import StoreExchange
 
 OBSTACLE = "the batches of a step use different layers of the sharded model"
@@ -28,7 +28,6 @@ class LayerOrder:
         group: The ranks that shard one copy of the model.
         pin: Keeps the sampler's plan in later steps.
         previous: The events of the latest pass that was a step's last (True), and that was not. Modified in place.
-        defers_reduction: The vectors of a step's passes are added up before they are reduced, as under HSDP.
     """
 
     def __init__(
@@ -37,13 +36,12 @@ class LayerOrder:
         group: Collection[int],
         pin: Callable[[str], None],
         previous: dict[bool, list[int]],
-        *,
-        defers_reduction: bool,
+        backend: Backend,
     ) -> None:
         self._exchange = exchange
         self._group = group
         self._pin = pin
-        self._defers_reduction = defers_reduction
+        self._backend = backend
         self._previous = previous
         self._events: list[int] = []  # each is the hash of all up to it
         self._gradients: list[int] = []  # since the latest reduction
@@ -79,7 +77,7 @@ class LayerOrder:
 
     def note_reduction(self) -> None:
         if self._gradients:
-            self._add_event(tuple(self._gradients))
+            self._add_event(tuple(self._gradients if self._backend.reduces_in_order else sorted(self._gradients)))
             self._gradients = []
 
     def _use(self, number: int) -> None:
@@ -89,7 +87,7 @@ class LayerOrder:
 
     def _note_difference(self) -> None:
         assert self._work is not None
-        if self._defers_reduction and not self._work.is_plain:
+        if self._backend.defers_reduction and not self._work.is_plain:
             raise LoopError(f"{OBSTACLE}, unlike those of the first step, so their gradients would be mixed. {REMEDY}.")
         self._pin(f"{OBSTACLE}. {REMEDY}")
 

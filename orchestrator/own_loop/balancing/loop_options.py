@@ -34,6 +34,7 @@ class Options:
     Attributes:
         max_batches: The number of this rank's batches after which the epoch ends.
         first_batch: The number of the sampler's first batch. Steps end at multiples of `accumulate`.
+        numbers_batches: A pass is told its batch's number, so passes that run together may take other branches.
         keeps_global_batch: `BackupWorkers` skips no gradient, even without accumulation.
         last_pass_ends_step: What follows a step, such as the optimizer's update, runs within its last pass.
         check_loss: Gets a batch and its two parts, and their indices. Tells whether `rebatch` keeps the gradient.
@@ -47,6 +48,7 @@ class Options:
     start_step: int = 0
     max_batches: int | None = None
     first_batch: int = 0
+    numbers_batches: bool = False
     keeps_global_batch: bool = False
     last_pass_ends_step: bool = False
     whole_epochs: bool = True

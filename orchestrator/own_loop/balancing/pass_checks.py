@@ -24,10 +24,7 @@ from ripieno.orchestrator.own_loop.script_lines import describe_caller
 from ripieno.orchestrator.own_loop.untrained_tensors import ChangeWatch, list_frozen_parameters, list_training_buffers
 
 FROZEN_TRIAL_STEPS = 3  # by the last, a moving average differs from the weights that it follows
-MOVE_IT = (
-    "If it is your own call and only feeds a log, move it after the step, or use `log` and `metrics`; in Lightning, "
-    "log with on_step=False"
-)
+MOVE_IT = "If it is your own call and only feeds a log, move it after the step, or use `log` and `metrics`"
 
 
 class PassChecks:
@@ -40,6 +37,7 @@ class PassChecks:
         self._order: LayerOrder | None = None
         self._work: Work | None = None
         self._has_backward = False
+        self._after_backward: tuple[Collective, str] | None = None  # a collective of this pass, and its caller
         self._has_checked_norms = False
         self._watched_step = 0
 
@@ -62,6 +60,7 @@ class PassChecks:
         state = self._state
         self._work = work
         self._has_backward = False
+        self._after_backward = None
         if source.regroups and not self._has_checked_norms:
             check_batch_norms(self._model, splits=bool(source.options.split))
             self._has_checked_norms = True
@@ -74,8 +73,11 @@ class PassChecks:
                     stack.enter_context(self._watch_first_pass())
             if self._order is not None and not state.findings.is_pinned:
                 stack.enter_context(self._order.watch_pass(work, is_moved=source.division.is_changed))
-            if state.findings.steps == self._watched_step and self._may_run_more and self._is_watched(work):
-                stack.enter_context(self._watch_untrained_tensors())
+            may_update = work.is_last and source.options.last_pass_ends_step
+            if state.findings.steps == self._watched_step and self._may_run_more and not may_update:
+                stack.enter_context(
+                    self._watch_untrained_tensors(may_fill_caches=not (state.is_checked or work.is_last))
+                )
             yield
         self._work = None
         state.is_checked = True
@@ -86,18 +88,18 @@ class PassChecks:
         if self._work is not None and not self._has_backward:
             self._has_backward = True
             self._source.note_backward(self._work)
+        if self._work is not None and (earlier := self._after_backward) is not None:  # it precedes another loss
+            self._after_backward = None
+            self._judge_collective(*earlier, may_enter_loss=True)
 
     @property
     def _may_run_more(self) -> bool:
         """True if a rank may run another number of passes than in the plain script."""
         layout = self._state.layout
         options = self._source.options
-        return options.rebatch or (options.accumulate > 1 and layout.lockstep < len(layout.replicas))
-
-    def _is_watched(self, work: Work) -> bool:
-        """Choose a pass after the first, which may fill caches, and before the last, which may include the update."""
-        is_alone = len(self._source.planned) == 1 and not self._source.options.last_pass_ends_step
-        return work.following == 1 or is_alone
+        if options.rebatch or self._source.may_take_over:
+            return True
+        return options.accumulate > 1 and layout.lockstep < len(layout.replicas)
 
     @property
     def _is_even(self) -> bool:
@@ -112,12 +114,30 @@ class PassChecks:
             if self._order is not None and "reduce" in collective.name:
                 self._order.note_reduction()
             return
-        source = self._source
-        may_enter_loss = not (self._has_backward or collective.name == "barrier")
-        if not source.regroups or self._list_partners(may_enter_loss=may_enter_loss).issuperset(collective.ranks):
+        self._state.findings.has_collectives = True
+        is_own_replicas = self._list_partners(may_enter_loss=True).issuperset(collective.ranks)
+        if is_own_replicas or not self._source.regroups or self._is_once_per_step:
             return
-        call = f"a pass calls the collective `{collective.name}`, by way of {describe_caller()}"
-        if self._is_even and not (may_enter_loss and source.division.is_changed):
+        has_values = collective.name != "barrier"
+        self._judge_collective(collective, describe_caller(), may_enter_loss=has_values and not self._has_backward)
+        if has_values and self._has_backward and not collective.is_in_backward:
+            self._after_backward = collective, describe_caller()
+
+    @property
+    def _is_once_per_step(self) -> bool:
+        """True under Accelerate's `if sync_gradients`. A call for each batch would show in an earlier pass."""
+        assert self._work is not None
+        options = self._source.options
+        has_earlier = len(self._source.division.dealt[0]) > 1 and not options.rebatch
+        return options.last_pass_ends_step and self._work.is_last and has_earlier
+
+    def _judge_collective(self, collective: Collective, caller: str, *, may_enter_loss: bool) -> None:
+        source = self._source
+        if self._list_partners(may_enter_loss=may_enter_loss).issuperset(collective.ranks or ()):
+            return
+        call = f"a pass calls the collective `{collective.name}`, by way of {caller}"
+        may_differ = may_enter_loss or source.options.rebatch or source.options.numbers_batches
+        if self._is_even and not (may_differ and source.division.is_changed):
             source.pin(f"{call}. {MOVE_IT}")
             return
         if self._state.keeps_plan:
@@ -171,16 +191,15 @@ class PassChecks:
             )
 
     @contextmanager
-    def _watch_untrained_tensors(self) -> Iterator[None]:
+    def _watch_untrained_tensors(self, *, may_fill_caches: bool) -> Iterator[None]:
         frozen = ChangeWatch(self._model, list_frozen_parameters)
         buffers = ChangeWatch(self._model, list_training_buffers)
         yield
-        remedy = "Update it after `optimizer.step()`"
         if name := frozen.find_changed():
-            self._source.pin(f"a pass changes the frozen parameter {name!r}. {remedy}")
+            self._source.pin(f"a pass changes the frozen parameter {name!r}. Update it after `optimizer.step()`")
             self._state.changes_frozen = True
-        elif name := buffers.find_changed():
-            self._source.pin(f"a pass changes the buffer {name!r}, which later passes may read. {remedy}")
+        elif (name := buffers.find_changed()) and not may_fill_caches:
+            self._source.pin(f"a pass changes the buffer {name!r}, which later passes may read", even_if_stalled=False)
 
 
 def check_batch_norms(model: nn.Module, *, splits: bool) -> None:

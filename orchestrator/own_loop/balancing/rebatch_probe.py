@@ -71,7 +71,10 @@ def probe_rebatching(
     kind = LossKind(_find_obstacle(model, options, [*shapes, pair]))
     if options.check_loss is not None and not kind.obstacle:
         divisions = choose_divisions(batches)
-        kind = options.check_loss(read_seeded(loader, divisions, loader.collate_fn), divisions)
+        try:
+            kind = options.check_loss(read_seeded(loader, divisions, loader.collate_fn), divisions)
+        except Exception as error:  # if the sampler's batches cause it too, the first step raises it
+            kind = LossKind(f"the loss fails on other batches than the sampler's ({type(error).__name__}: {error})")
     found.whole_because = kind.obstacle
     found.is_loss_summed = kind.is_summed
     return found

@@ -33,6 +33,7 @@ class StepSource(ABC):
     """
 
     division: Division
+    may_take_over = False
 
     def __init__(self, loader: DataLoader[Any], backend: Backend, options: Options, state: ModelState) -> None:
         self.loader = loader
@@ -99,7 +100,7 @@ class StepSource(ABC):
         """Learn that a pass has begun its backward."""
         self.backend.note_backward()
 
-    def pin(self, obstacle: str) -> None:
+    def pin(self, obstacle: str, *, even_if_stalled: bool = True) -> None:
         """Ask all ranks to keep the sampler's plan from the next step on."""
         if not self.state.obstacle:
             self.state.obstacle = obstacle

@@ -12,6 +12,7 @@ from ripieno.orchestrator.errors import LoopError
 TOTAL = "total."
 WEIGHTED = "weighted."
 MASS = "mass."
+SCRIPTS = "log."
 
 
 class StepTotals:
@@ -52,10 +53,12 @@ class StepTotals:
         if self._mass is None or self.is_sent:
             raise LoopError("`log` is called too late for its batch. Call it in the batch's pass, before `backward`.")
         for name, value in values.items():
-            number = _read_number(name, value)
-            if self._mass:  # the loss of a batch without tokens is NaN
-                self.add(WEIGHTED + name, number * self._mass)
-                self.add(MASS + name, self._mass)
+            self.add_mean(SCRIPTS + name, _read_number(name, value), self._mass)
+
+    def add_mean(self, name: str, value: float | Tensor, mass: float) -> None:
+        if mass:  # the mean over a batch without tokens is NaN
+            self.add(WEIGHTED + name, value * mass)
+            self.add(MASS + name, mass)
 
     def encode(self) -> dict[str, float]:
         """Return this rank's sums, to be sent to the others."""
@@ -74,6 +77,9 @@ class StepTotals:
             self._sums = add_totals(self._collect())
         return self._sums
 
+    def read_means(self, prefix: str = SCRIPTS) -> dict[str, float]:
+        return compute_means(self.read(), prefix)
+
 
 def add_totals(messages: Iterable[Mapping[str, float]]) -> dict[str, float]:
     sums = defaultdict[str, float](float)
@@ -84,9 +90,10 @@ def add_totals(messages: Iterable[Mapping[str, float]]) -> dict[str, float]:
     return dict(sums)
 
 
-def compute_means(sums: Mapping[str, float]) -> dict[str, float]:
-    names = [name.removeprefix(WEIGHTED) for name in sums if name.startswith(WEIGHTED)]
-    return {name: sums[WEIGHTED + name] / sums[MASS + name] for name in names}
+def compute_means(sums: Mapping[str, float], prefix: str = SCRIPTS) -> dict[str, float]:
+    """Return the means whose names start with the prefix, without it."""
+    names = [name.removeprefix(WEIGHTED) for name in sums if name.startswith(WEIGHTED + prefix)]
+    return {name.removeprefix(prefix): sums[WEIGHTED + name] / sums[MASS + name] for name in names}
 
 
 def _read_number(name: str, value: float | Tensor) -> float | Tensor:

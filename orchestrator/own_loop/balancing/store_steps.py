@@ -88,9 +88,7 @@ class StoreSteps(StepSource):
         if not ((is_reordered or self.options.rebatch) and self.backend.is_sharded):
             return None
         group = [rank for replica in layout.find_group(self._replica) for rank in layout.replicas[replica]]
-        return LayerOrder(
-            self._exchange, group, self.pin, self.state.layer_events, defers_reduction=self.backend.defers_reduction
-        )
+        return LayerOrder(self._exchange, group, self.pin, self.state.layer_events, self.backend)
 
     def plan_steps(self) -> Iterator[None]:
         while self._following:

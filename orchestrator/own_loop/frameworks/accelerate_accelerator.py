@@ -64,7 +64,16 @@ class BalancedAccelerator(Accelerator):  # type: ignore[misc]
             self._use_backup_workers()
 
     def balance(
-        self, loader: DataLoader[Any], model: nn.Module, *, cost: Sequence[float] | Callable[[Any], float] | None = None
+        self,
+        loader: DataLoader[Any],
+        model: nn.Module,
+        *,
+        cost: Sequence[float] | Callable[[Any], float] | None = None,
+        tokens: Sequence[float] | Callable[[Any], float] | None = None,
+        rebatch: bool = False,
+        max_tokens: float | None = None,
+        max_rows: int | None = None,
+        multiple: int = 1,
     ) -> BalancedBatches:
         """Divide an epoch's batches among the ranks, for a loop whose body uses `accumulate`.
 
@@ -72,6 +81,11 @@ class BalancedAccelerator(Accelerator):  # type: ignore[misc]
             loader: The loader that `prepare` or `skip_first_batches` returned.
             model: The model that `prepare` returned.
             cost: Each sample's cost in any unit, such as its length, as a sequence or a function of its index.
+            tokens: As for `ripieno.distributed.balance`. `accelerator.backward` applies the weights.
+            rebatch: Form each step's batches again from its samples; see `ripieno.distributed.check_rebatch`.
+            max_tokens: As for `ripieno.distributed.balance`.
+            max_rows: As for `ripieno.distributed.balance`.
+            multiple: As for `ripieno.distributed.balance`.
 
         Returns:
             This rank's batches. Their number differs between ranks, so count steps only if `sync_gradients`.
@@ -79,7 +93,20 @@ class BalancedAccelerator(Accelerator):  # type: ignore[misc]
         Raises:
             LoopError: A setting, the model or the loader is not supported.
         """
-        return cast(BalancedBatches, balance(loader, model, self, cost=cost))
+        return cast(
+            BalancedBatches,
+            balance(
+                loader,
+                model,
+                self,
+                cost=cost,
+                tokens=tokens,
+                rebatch=rebatch,
+                max_tokens=max_tokens,
+                max_rows=max_rows,
+                multiple=multiple,
+            ),
+        )
 
     @property
     def completed_steps(self) -> int:

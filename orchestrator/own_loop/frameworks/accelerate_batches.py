@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from copy import deepcopy
+from dataclasses import replace
+from functools import partial
+from itertools import islice
 from typing import Any
 
 from accelerate import Accelerator
 from accelerate.data_loader import DataLoaderShard
 from accelerate.utils import send_to_device, synchronize_rng_states
 from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import BackupWorkers
+from ripieno.orchestrator.own_loop.balancing.backends import name_wrapper
 from ripieno.orchestrator.own_loop.balancing.balanced_epoch import Epoch
 from ripieno.orchestrator.own_loop.balancing.balanced_loader import BalancedLoader
 from ripieno.orchestrator.own_loop.balancing.balanced_step import Step
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options, warn_without_accumulation
-from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals, compute_means
+from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
 from ripieno.orchestrator.own_loop.frameworks.accelerate_loader import PreparedLoader, RemainingBatches
+from ripieno.orchestrator.own_loop.frameworks.attribute_replacement import replace_attribute
 from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
 from ripieno.private_names import get_private
+
+ONE_BLOCK = "`balance` needs each batch to run in one `with accelerator.accumulate(model)` block."
 
 
 def balance(
@@ -32,6 +38,11 @@ def balance(
     accelerator: Accelerator,
     *,
     cost: Sequence[float] | Callable[[Any], float] | None = None,
+    tokens: Sequence[float] | Callable[[Any], float] | None = None,
+    rebatch: bool = False,
+    max_tokens: float | None = None,
+    max_rows: int | None = None,
+    multiple: int = 1,
 ) -> Iterable[Any]:
     """Divide each step's batches among the ranks, for a loop whose body uses `accelerator.accumulate(model)`.
 
@@ -42,6 +53,11 @@ def balance(
         model: The model that `accelerator.prepare` returned.
         accelerator: Its `gradient_accumulation_steps` is the mean number of batches per rank in a step.
         cost: Each sample's cost in any unit, such as its length, as a sequence or a function of its index.
+        tokens: As for `ripieno.distributed.balance`. `accelerator.backward` applies the weights.
+        rebatch: Form each step's batches again from its samples; see `ripieno.distributed.check_rebatch`.
+        max_tokens: As for `ripieno.distributed.balance`.
+        max_rows: As for `ripieno.distributed.balance`.
+        multiple: As for `ripieno.distributed.balance`.
 
     Returns:
         This rank's batches in one epoch, as `BalancedBatches`. With backup workers and no accumulation, the loader.
@@ -57,35 +73,55 @@ def balance(
         raise LoopError("`balance` needs the loader that `accelerator.prepare` returned.")
     if not accelerator.gradient_state.sync_with_dataloader:
         raise LoopError("sync_with_dataloader=False is not supported by `balance`, whose steps end with the epoch.")
-    options = Options(accelerator.gradient_accumulation_steps, cost, last_pass_ends_step=True)
-    warn_without_accumulation("gradient_accumulation_steps", options.accumulate, accelerator.num_processes)
+    options = Options(
+        accelerator.gradient_accumulation_steps,
+        cost,
+        tokens,
+        last_pass_ends_step=True,
+        no_sync=defers_fsdp_sync(accelerator),
+        rebatch=rebatch,
+        max_tokens=max_tokens,
+        max_rows=max_rows,
+        multiple=multiple,
+    )
+    if not rebatch:
+        warn_without_accumulation("gradient_accumulation_steps", options.accumulate, accelerator.num_processes)
     if not has_backups:
         return BalancedBatches(loader, BalancedLoader(plain, model, options), accelerator)
-    if options.accumulate == 1 and cost is None:
+    if options.accumulate == 1 and cost is None and tokens is None and not rebatch:
         return loader
     return _BackupBatches(loader, model, options, accelerator)
 
 
-def check_accelerator(accelerator: Accelerator, ddp: nn.Module | None) -> None:
+def check_accelerator(accelerator: Accelerator, wrapped: nn.Module | None) -> None:
     """Raise LoopError unless the gradients are averaged once per step, over equally many batches of each rank.
 
     Args:
-        ddp: The model that must contain a DDP, if any.
+        wrapped: The model that must contain a wrapper, if any.
     """
     kind = accelerator.distributed_type.value
     unsupported = {
-        f"Accelerate's {kind}": kind != "NO" and not kind.startswith("MULTI_"),
+        f"Accelerate's {kind}": kind not in ("NO", "FSDP", "DEEPSPEED") and not kind.startswith("MULTI_"),
         "parallelism_config": getattr(accelerator, "parallelism_config", None) is not None,
         "even_batches=False": not accelerator.even_batches,
-        "sync_each_batch=True": accelerator.gradient_state.plugin_kwargs.get("sync_each_batch"),
+        "sync_each_batch=True": kind != "FSDP" and _syncs_each_batch(accelerator),
     }
     for name, is_set in unsupported.items():
         if is_set:
             raise LoopError(f"{name} is not supported with balanced steps. Remove it.")
-    if ddp is None or accelerator.num_processes == 1:
+    if wrapped is None or accelerator.num_processes == 1:
         return
-    if not any(isinstance(part, DistributedDataParallel) for part in ddp.modules()):
-        raise LoopError("balanced steps need the DDP model that `accelerator.prepare` returns, but got another.")
+    if not any(map(name_wrapper, wrapped.modules())):
+        raise LoopError("balanced steps need the model that `accelerator.prepare` returns, but got another.")
+
+
+def defers_fsdp_sync(accelerator: Accelerator) -> bool:
+    """Return whether the plain script reduces the gradients of an FSDP2 model only in a step's last pass."""
+    return bool(accelerator.is_fsdp2) and not _syncs_each_batch(accelerator)
+
+
+def _syncs_each_batch(accelerator: Accelerator) -> bool:
+    return bool(accelerator.gradient_state.plugin_kwargs.get("sync_each_batch"))
 
 
 def unwrap_loader(loader: Any) -> Any:
@@ -114,6 +150,8 @@ class BalancedBatches:
         self._steps = steps
         self._accelerator = accelerator
         self._totals = StepTotals()
+        self._gradients: list[tuple[int, int]] | None = None  # as the step's previous pass has left them
+        self._is_weighted = True
         self._is_spare = False  # the current batch does not count
 
     def log(self, **values: float | Tensor) -> None:
@@ -135,7 +173,7 @@ class BalancedBatches:
         Raises:
             LoopError: It is read before the step's last backward pass.
         """
-        return compute_means(self._totals.read())
+        return self._totals.read_means()
 
     def __iter__(self) -> Iterator[Any]:
         loader = self._loader
@@ -151,7 +189,7 @@ class BalancedBatches:
                     for batch in step:
                         is_last = epoch.work.is_last
                         loader.end_of_dataloader = is_last and step.index + 1 == len(self._steps)
-                        yield from self._run_pass(batch, is_last=is_last)
+                        yield from self._run_pass(batch, _weigh(epoch, step), is_last=is_last)
             loader.iteration += 1
         finally:
             loader.end()
@@ -160,26 +198,65 @@ class BalancedBatches:
         if self._accelerator.step % self._accelerator.gradient_accumulation_steps:
             raise LoopError("the accelerator is within an optimizer step. Save and resume only if `sync_gradients`.")
 
-    def _run_pass(self, batch: Any, *, is_last: bool) -> Iterator[Any]:
+    def _run_pass(self, batch: Any, factor: float, *, is_last: bool) -> Iterator[Any]:
+        """Set the counter of `accelerator.accumulate`, so that it ends the step at this rank's last batch."""
         accelerator = self._accelerator
-        count = accelerator.gradient_accumulation_steps
+        usual = accelerator.gradient_accumulation_steps
+        count = usual if is_last else max(usual, 2)
         accelerator.step = count - 1 if is_last else 0
         rates = self._list_learning_rates()
         if self._loader.device is not None:
             batch = send_to_device(batch, self._loader.device, non_blocking=accelerator.non_blocking)
-        yield batch
+        if accelerator.distributed_type.value != "DEEPSPEED":  # whose engine divides by its own setting
+            factor *= count / usual
+        with ExitStack() as stack:
+            if factor != 1 or usual == 1:
+                backward = partial(self._run_backward, accelerator.backward, factor, is_last)
+                stack.enter_context(replace_attribute(accelerator, "backward", backward))
+                stack.enter_context(replace_attribute(accelerator, "gradient_accumulation_steps", count))
+                self._is_weighted = factor == 1
+            yield batch
+        if not self._is_weighted:
+            raise LoopError(
+                "with `rebatch` or `tokens`, each loss must go to `accelerator.backward`, which weights it."
+            )
+        if is_last or usual > 1:
+            self._gradients = None
         if accelerator.step % count != (0 if is_last else 1):
-            raise LoopError("`balance` needs each batch to run in one `with accelerator.accumulate(model)` block.")
+            raise LoopError(ONE_BLOCK)
         if not is_last and self._list_learning_rates() != rates:
             raise LoopError(
                 "the learning rate changed within a step, where ranks run different numbers of batches. Step the "
                 "scheduler only if `accelerator.sync_gradients`."
             )
 
+    def _run_backward(
+        self, backward: Callable[..., None], factor: float, is_last: bool, loss: Tensor, **options: Any
+    ) -> None:
+        """Weight the loss. A script that never accumulated may clip or clear the gradients in every pass."""
+        if self._accelerator.sync_gradients and not is_last:
+            raise LoopError(ONE_BLOCK)
+        if self._gradients not in (None, self._identify_gradients()) and not self._is_spare:
+            raise LoopError(
+                "the loop changes the gradients between the passes of a step. Clip them only if "
+                "`accelerator.sync_gradients`, and call `optimizer.zero_grad()` after `optimizer.step()`."
+            )
+        self._is_weighted = True
+        backward(loss * factor, **options)
+        self._gradients = None if self._accelerator.sync_gradients else self._identify_gradients()
+
+    def _identify_gradients(self) -> list[tuple[int, int]]:
+        parameters = (parameter for group in self._list_groups() for parameter in group["params"])
+        gradients = (parameter.grad for parameter in parameters if parameter.grad is not None)
+        return [(id(gradient), get_private(gradient, "_version")) for gradient in islice(gradients, 1)]
+
+    def _list_groups(self) -> list[dict[str, Any]]:
+        return [
+            group for optimizer in get_private(self._accelerator, "_optimizers") for group in optimizer.param_groups
+        ]
+
     def _list_learning_rates(self) -> list[float]:
-        optimizers = get_private(self._accelerator, "_optimizers")
-        groups = (group for optimizer in optimizers for group in optimizer.param_groups)
-        return [float(group.get("lr") or 0) for group in groups]
+        return [float(group.get("lr") or 0) for group in self._list_groups()]
 
 
 class _BackupBatches(BalancedBatches):
@@ -202,7 +279,7 @@ class _BackupBatches(BalancedBatches):
             raise LoopError(f"`balance` cannot skip {self._skipped} batches. Skip whole steps of {options.accumulate}.")
         self._replica: LoopReplica = model._replica
         self._spare: list[Any] = []
-        steps = BalancedLoader(prepared.plain, model, Options(options.accumulate, options.cost, start_step=start_step))
+        steps = BalancedLoader(prepared.plain, model, replace(options, start_step=start_step))
         super().__init__(prepared, steps, accelerator)
 
     def __iter__(self) -> Iterator[Any]:
@@ -220,7 +297,7 @@ class _BackupBatches(BalancedBatches):
         for batch in step:
             is_last = epoch.work.is_last
             self._loader.end_of_dataloader = is_last and is_final
-            yield from self._run_pass(batch, is_last=is_last)
+            yield from self._run_pass(batch, _weigh(epoch, step), is_last=is_last)
             is_updated = not replica.is_open
             if is_updated != self._accelerator.sync_gradients:
                 raise LoopError("`balance` needs one call of `accelerator.backward` for each batch.")
@@ -246,6 +323,14 @@ class _BackupBatches(BalancedBatches):
         self._is_spare = True
         try:
             with self._accelerator._replace_backward(restore):
-                yield from self._run_pass(deepcopy(self._spare[0]), is_last=True)
+                yield from self._run_pass(deepcopy(self._spare[0]), 1.0, is_last=True)
         finally:
             self._is_spare = False
+
+
+def _weigh(epoch: Epoch, step: Step) -> float:
+    """Return the factor of the current pass's loss, which Accelerate divides like a whole batch's."""
+    source = epoch.source
+    if not source.needs_weights:
+        return 1.0
+    return step.weight / source.backend.weight_scale * len(source.division.dealt[0])

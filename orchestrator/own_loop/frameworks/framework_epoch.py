@@ -15,6 +15,7 @@ from ripieno.orchestrator.own_loop.balancing.balanced_loader import BalancedLoad
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
 
 LOSS = "loss of rank "
+SHARED_LOSS = f"{LOSS}any"  # of batches that were formed again, which belong to all ranks alike
 
 
 class FrameworkEpoch:
@@ -36,12 +37,21 @@ class FrameworkEpoch:
         return len(self.source.division.dealt[self.source.state.rank])
 
     def iterate_passes(self) -> Iterator[tuple[Any, Work]]:
-        return ((batch, self.epoch.work) for batch in self._step)
+        for batch in self._step:
+            _ = self._step.weight  # `loss_factor` stands for it
+            yield batch, self.epoch.work
+
+    @property
+    def loss_factor(self) -> float:
+        """The factor of the current pass's loss, which the framework normalizes like a whole batch's."""
+        found = self.source.state.findings.rebatching
+        return 1.0 if found is None or found.is_loss_summed else self.epoch.work.batch.mass
 
     def credit_loss(self, loss: Tensor) -> None:
         """Count the current pass's loss. With backup workers, that must precede its backward."""
+        batch = self.epoch.work.batch
         if self._may_move:
-            self.source.totals.add(f"{LOSS}{self.epoch.work.batch.home}", loss)
+            self.source.totals.add(SHARED_LOSS if batch.share else f"{LOSS}{batch.home}", loss)
         else:
             self._own_loss = self._own_loss + loss.detach()
 
@@ -49,7 +59,9 @@ class FrameworkEpoch:
         """Return the sum over the step's batches of this rank's sampler, wherever they ran."""
         if not self._may_move:
             return self._own_loss
-        return self._own_loss + self.source.totals.read()[f"{LOSS}{self.source.state.rank}"]
+        state = self.source.state
+        totals = self.source.totals.read()
+        return self._own_loss + totals.get(f"{LOSS}{state.rank}", 0.0) + totals.get(SHARED_LOSS, 0.0) / state.world_size
 
     def read_mean_loss(self) -> float:
         """Return the ranks' mean of those sums, with backup workers."""

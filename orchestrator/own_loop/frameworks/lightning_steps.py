@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from inspect import signature
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
@@ -11,8 +14,13 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.balancing.loop_options import Options, warn_without_accumulation
+from ripieno.orchestrator.own_loop.balancing.loop_options import LossKind, Options, warn_without_accumulation
+from ripieno.orchestrator.own_loop.balancing.loss_check import judge_mean, run_loss
+from ripieno.orchestrator.own_loop.balancing.step_division import Batch
+from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
+from ripieno.orchestrator.own_loop.frameworks.attribute_replacement import replace_attribute
 from ripieno.orchestrator.own_loop.frameworks.framework_epoch import FrameworkEpoch
+from ripieno.orchestrator.own_loop.frameworks.lightning_logging import divert_logging, replay_logging
 from ripieno.orchestrator.own_loop.ranks.step_exchange import average_logged
 from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
 from ripieno.private_names import get_private
@@ -75,9 +83,9 @@ class LightningBatches(ABC):
 class MovedBatches(LightningBatches):
     """Balanced steps. Lightning's loop gets placeholders, of which a step's last runs all of this rank's passes."""
 
-    def __init__(self, strategy: BalancedStrategy, cost: Sequence[float] | Callable[[Any], float] | None) -> None:
+    def __init__(self, strategy: BalancedStrategy, options: Options) -> None:
         super().__init__(strategy)
-        self._cost = cost
+        self._options = options
         self._epoch: FrameworkEpoch | None = None
         self._extras: Mapping[str, Any] | None = None  # the latest outputs besides the loss, in this epoch
         self._gradients: dict[Tensor, Tensor | None] = {}  # while Lightning calls `zero_grad`
@@ -88,8 +96,8 @@ class MovedBatches(LightningBatches):
                 "on_before_batch_transfer is not supported by BalancedStrategy. Move its code to the loader's "
                 "collate_fn, or to on_after_batch_transfer."
             )
-        Options(1, self._cost).check_loader(loader)
-        if self._replica is None:
+        self._options.check_loader(loader)
+        if self._replica is None and not self._options.rebatch:
             accumulate = self._trainer.accumulate_grad_batches
             warn_without_accumulation("accumulate_grad_batches", accumulate, self._strategy.world_size)
         return _Placeholders(loader, self._iterate)
@@ -130,9 +138,11 @@ class MovedBatches(LightningBatches):
         trainer = self._trainer
         if self._replica is None or not self._replica.state.is_joining:
             self._first_batch = trainer.fit_loop.batch_idx + 1
-        options = Options(
-            trainer.accumulate_grad_batches,
-            self._cost,
+        options = replace(
+            self._options,
+            accumulate=trainer.accumulate_grad_batches,
+            check_loss=self._check_loss,
+            numbers_batches=True,
             max_batches=trainer.num_training_batches - self._first_batch,
             first_batch=self._first_batch,
             keeps_global_batch=True,
@@ -144,20 +154,49 @@ class MovedBatches(LightningBatches):
             for number in range(1, count + 1):
                 yield Placeholder(is_last=number == count)
 
+    def _check_loss(self, batches: Sequence[Any], indices: Sequence[Sequence[Any]]) -> LossKind:
+        module = self._trainer.lightning_module
+        number = [_NoNumber()] if len(signature(module.training_step).parameters) > 1 else []
+
+        def compute_loss(_: object, batch: Any) -> Any:
+            with self._strategy.precision_plugin.train_step_context():
+                outputs = module.training_step(self._transfer(batch), *number)
+            return outputs["loss"] if isinstance(outputs, Mapping) else outputs
+
+        try:
+            with replace_attribute(module, "log", lambda *args, **kwargs: None):
+                return judge_mean(run_loss(module, compute_loss, batches), list(map(len, indices[1:])), batches)
+        except TypeError as error:
+            if _NoNumber.__name__ not in str(error):
+                raise
+            return LossKind("`training_step` uses batch_idx, which a batch that is formed again does not have")
+
     def _run_passes(self, epoch: FrameworkEpoch, *, takes_number: bool) -> None:
-        for batch, work in epoch.iterate_passes():
-            loss = self._run_forward(batch, work.batch.row, takes_number=takes_number)
+        strategy = self._strategy
+        source = epoch.source
+        module = self._trainer.lightning_module
+        has_seen_mean = False
+        for content, work in epoch.iterate_passes():
+            loss = self._run_forward(content, work.batch, source.totals, takes_number=takes_number) * epoch.loss_factor
             epoch.credit_loss(loss)
-            self._strategy._run_backward(loss / self._trainer.accumulate_grad_batches, self._strategy.optimizers[0])
+            strategy._run_backward(loss / self._trainer.accumulate_grad_batches, strategy.optimizers[0])
+            has_seen_mean = self._replica is None or not self._replica.is_open
         if self._extras is None:
             self._register_metrics(epoch, takes_number=takes_number)
+        replay_logging(module, source.division.dealt[source.state.rank], source.totals)
+        if not has_seen_mean:  # `on_after_backward` may edit it, as it has on the other ranks
+            strategy.precision_plugin.post_backward(epoch.read_own_loss(), module)
 
-    def _run_forward(self, batch: Any, row: int, *, takes_number: bool) -> Tensor:
+    def _transfer(self, content: Any) -> Any:
+        return self._strategy.batch_to_device(self._strategy.precision_plugin.convert_input(content))
+
+    def _run_forward(self, content: Any, batch: Batch, totals: StepTotals, *, takes_number: bool) -> Tensor:
         strategy = self._strategy
-        batch = strategy.batch_to_device(strategy.precision_plugin.convert_input(batch))
-        get_private(self._trainer, "_logger_connector.on_batch_start")(batch)  # `self.log` weights by its size
-        arguments = (batch, self._first_batch + row) if takes_number else (batch,)
-        outputs = strategy._run_forward(*arguments)
+        content = self._transfer(content)
+        get_private(self._trainer, "_logger_connector.on_batch_start")(content)  # `self.log` weights by its size
+        arguments = (content, self._first_batch + batch.row) if takes_number else (content,)
+        with divert_logging(strategy.lightning_module, batch, totals, partial(strategy._find_batch_size, content)):
+            outputs = strategy._run_forward(*arguments)
         named = dict(outputs) if isinstance(outputs, Mapping) else {"loss": outputs}
         loss: Tensor | None = named.pop("loss", None)
         if loss is None:
@@ -168,13 +207,13 @@ class MovedBatches(LightningBatches):
     def _register_metrics(self, epoch: FrameworkEpoch, *, takes_number: bool) -> None:
         """Run a forward pass on a rank that has had no batch in this epoch.
 
-        `self.log` must have run on every rank, for the collectives at the epoch's end.
+        A `torchmetrics.Metric` must have been logged on every rank, for the collectives at the epoch's end.
         """
         assert self._replica is not None
         tensors = self._replica.tensors
         batch = epoch.source.division.dealt[epoch.source.state.rank][0]
         buffers = {name: buffer.clone() for name, buffer in tensors.get_buffers().items()}
-        self._run_forward(epoch.source.load(batch), batch.row, takes_number=takes_number)
+        self._run_forward(epoch.source.load(batch), batch, StepTotals(), takes_number=takes_number)
         tensors.set_buffers(buffers)
         self._replica.logged.clear()
 
@@ -203,6 +242,16 @@ class SkippedBatches(LightningBatches):
         outputs = self._strategy._run_forward(*args, **kwargs)
         self._returns_loss_alone = isinstance(outputs, Tensor) or list(outputs or ()) == ["loss"]
         return outputs
+
+
+class _NoNumber:
+    """Stands for `batch_idx` in the check of a loss. Any use but passing it on raises a TypeError with this name."""
+
+    def __eq__(self, other: object = None) -> NoReturn:
+        raise TypeError(type(self).__name__)
+
+    __bool__ = __eq__
+    __hash__ = __eq__
 
 
 class Placeholder:

@@ -14,6 +14,7 @@ import torch
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG, BackupWorkers
+from ripieno.orchestrator.own_loop.balancing.loop_options import Options
 from ripieno.orchestrator.own_loop.frameworks.lightning_steps import (
     LightningBatches,
     MovedBatches,
@@ -27,9 +28,11 @@ from ripieno.trainers.gradient_exchange.process_group import TIMEOUT
 
 if TYPE_CHECKING or "lightning" in sys.modules or "pytorch_lightning" not in sys.modules:
     from lightning.pytorch.strategies import DDPStrategy
+    from lightning.pytorch.utilities.data import extract_batch_size
     from lightning.pytorch.utilities.model_helpers import is_overridden
 else:
     from pytorch_lightning.strategies import DDPStrategy
+    from pytorch_lightning.utilities.data import extract_batch_size
     from pytorch_lightning.utilities.model_helpers import is_overridden
 
 BROADCASTS_SIGTERM = (2, 6)  # and some releases of 2.5
@@ -44,6 +47,10 @@ class BalancedStrategy(DDPStrategy):
 
     Args:
         cost: Each training sample's cost in any unit, such as its length, as a sequence or a function of its index.
+        rebatch: Form each step's batches again from its samples, if a check shows that this keeps the gradient.
+        max_tokens: As for `ripieno.distributed.balance`.
+        max_rows: As for `ripieno.distributed.balance`.
+        multiple: As for `ripieno.distributed.balance`.
         backup: Use `BackupWorkers` in place of DDP, so that the other ranks repeat the batches of one that stalls or is
             lost.
         **kwargs: The arguments of `DDPStrategy`, such as `find_unused_parameters`.
@@ -53,7 +60,15 @@ class BalancedStrategy(DDPStrategy):
     """
 
     def __init__(
-        self, *, cost: Sequence[float] | Callable[[Any], float] | None = None, backup: bool = False, **kwargs: Any
+        self,
+        *,
+        cost: Sequence[float] | Callable[[Any], float] | None = None,
+        rebatch: bool = False,
+        max_tokens: float | None = None,
+        max_rows: int | None = None,
+        multiple: int = 1,
+        backup: bool = False,
+        **kwargs: Any,
     ) -> None:
         if backup and (unsupported := sorted(kwargs.keys() - BACKUP_ARGUMENTS)):
             raise LoopError(f"DDP's option {unsupported[0]} is not supported with backup=True. Remove it.")
@@ -62,7 +77,9 @@ class BalancedStrategy(DDPStrategy):
         self._wait_limit = kwargs.get("timeout") or TIMEOUT
         self._worker_options: dict[str, Any] = {}
         self._workers: BackupWorkers | None = None
-        self._batches: LightningBatches = MovedBatches(self, cost)
+        self._batches: LightningBatches = MovedBatches(
+            self, Options(1, cost, rebatch=rebatch, max_tokens=max_tokens, max_rows=max_rows, multiple=multiple)
+        )
 
     @property
     def _trainer(self) -> Any:
@@ -140,6 +157,9 @@ class BalancedStrategy(DDPStrategy):
 
     def _run_backward(self, loss: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
         return super().backward(loss, *args, **kwargs)
+
+    def _find_batch_size(self, batch: Any) -> int:
+        return extract_batch_size(batch)
 
     def _overrides(self, hook: str) -> bool:
         return any(is_overridden(hook, owner) for owner in (self.lightning_module, self._trainer.datamodule))

@@ -16,6 +16,7 @@ import transformers
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import BackupWorkers
+from ripieno.orchestrator.own_loop.frameworks.attribute_replacement import replace_attribute
 from ripieno.orchestrator.own_loop.replica.loop_interface import Loop
 from ripieno.private_names import get_private, set_private
 
@@ -55,8 +56,8 @@ class TrainerReplica:
             yield checkpoint
 
     @contextmanager
-    def watch_pass(self, on_loss: Callable[[torch.Tensor], None]) -> Iterator[None]:
-        """Run `compute_loss` through the replica, and report the normalized loss before its backward pass."""
+    def watch_pass(self, on_loss: Callable[[torch.Tensor], torch.Tensor]) -> Iterator[None]:
+        """Run `compute_loss` through the replica, and the normalized loss through `on_loss` before its backward."""
         trainer = self._trainer
         compute_loss = trainer.compute_loss
         backward = trainer.accelerator.backward
@@ -65,8 +66,7 @@ class TrainerReplica:
             return self.replica.call(compute_loss, args, kwargs)
 
         def run_backward(loss: torch.Tensor, **options: Any) -> None:
-            on_loss(loss)
-            backward(loss, **options)
+            backward(on_loss(loss), **options)
 
         with (
             replace_attribute(trainer, "compute_loss", run_forward),
@@ -138,17 +138,6 @@ class Progress(transformers.TrainerCallback):
     def _list_stateful(self) -> list[Any]:
         stateful = transformers.trainer_callback.ExportableState
         return [callback for callback in self._trainer.callback_handler.callbacks if isinstance(callback, stateful)]
-
-
-@contextmanager
-def replace_attribute(owner: object, name: str, value: object) -> Iterator[Any]:
-    """Set an attribute of an instance within the block, and yield its previous value."""
-    before = get_private(owner, name)
-    setattr(owner, name, value)
-    try:
-        yield before
-    finally:
-        setattr(owner, name, before)
 
 
 def _require_supported(trainer: Any) -> None:

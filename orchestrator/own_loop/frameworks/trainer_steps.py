@@ -5,8 +5,9 @@ The loss is always normalized by the library, from the number of labels on all r
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from math import ceil
 from statistics import fmean
 from typing import Any
@@ -20,13 +21,18 @@ from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
 from ripieno.orchestrator.own_loop.frameworks.accelerate_batches import (
     check_accelerator,
+    defers_fsdp_sync,
     synchronize_sampler,
     unwrap_loader,
 )
+from ripieno.orchestrator.own_loop.frameworks.attribute_replacement import replace_attribute
 from ripieno.orchestrator.own_loop.frameworks.framework_epoch import FrameworkEpoch
-from ripieno.orchestrator.own_loop.frameworks.trainer_replica import TrainerReplica, replace_attribute
+from ripieno.orchestrator.own_loop.frameworks.trainer_inspection import check_loss, find_lengths, find_override
+from ripieno.orchestrator.own_loop.frameworks.trainer_replica import TrainerReplica
+from ripieno.orchestrator.own_loop.frameworks.trl_metrics import divert_metrics, has_trl_metrics, record_metrics
 from ripieno.orchestrator.own_loop.kept_loop.shared_loader import SharedLoader
 from ripieno.orchestrator.own_loop.loading.batch_loading import has_own_iteration
+from ripieno.orchestrator.own_loop.replica.loop_interface import Loop
 
 COUNT_PATIENCE_S = 0.25
 """The wait for another rank's number of labels. After that, it is counted here or estimated."""
@@ -72,13 +78,14 @@ class TrainerBatches:
 
 
 class MovedBatches(TrainerBatches):
-    """Balanced steps under DDP. The library's loop gets placeholders, of which a step's last runs all the passes."""
+    """Balanced steps. The library's loop gets placeholders, of which a step's last runs all the passes."""
 
     _epoch: FrameworkEpoch
 
-    def __init__(self, trainer: Any, inherited: Any, cost: Sequence[float] | Callable[[Any], float] | None) -> None:
+    def __init__(self, trainer: Any, inherited: Any, arguments: Mapping[str, Any]) -> None:
         super().__init__(trainer, inherited)
-        self._cost = cost
+        self._arguments = arguments  # those of `balance`
+        self._has_trl_metrics = has_trl_metrics(trainer)
         self._labels: Any = None
         self._last_placeholder: dict[str, Tensor] = {}
 
@@ -101,7 +108,11 @@ class MovedBatches(TrainerBatches):
     def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
         if inputs is not self._last_placeholder:
             return torch.zeros((), device=self._args.device)
-        return self._run_passes(model)
+        with replace_attribute(self._trainer, "compute_loss", partial(self._compute_loss, self._trainer.compute_loss)):
+            loss = self._run_passes(model)
+        if self._has_trl_metrics:
+            record_metrics(self._trainer, self._epoch.source.totals, len(self._epoch.source.division.dealt[0]))
+        return loss
 
     def end_epoch(self) -> None:
         if self._epoch_iterator is not None:
@@ -114,9 +125,20 @@ class MovedBatches(TrainerBatches):
         accumulate = self._args.gradient_accumulation_steps
         Options(accumulate).check_loader(loader)
         epoch, start_step = self._find_position(len(loader))
-        cost = self._find_lengths(loader.dataset) if self._cost is None else self._cost
-        options = Options(accumulate, cost, start_step=start_step, keeps_global_batch=True)
-        self._epoch = FrameworkEpoch(loader, self._enter_epoch(epoch, prepared), options)
+        model = self._enter_epoch(epoch, prepared)
+        model.train()
+        arguments = dict(self._arguments)
+        if arguments["cost"] is None:
+            arguments["cost"] = find_lengths(self._trainer, loader.dataset, may_compute=arguments["rebatch"])
+        options = Options(
+            accumulate,
+            start_step=start_step,
+            keeps_global_batch=True,
+            no_sync=defers_fsdp_sync(self._trainer.accelerator),
+            check_loss=partial(check_loss, self._trainer, model, self._take_one),
+            **arguments,
+        )
+        self._epoch = FrameworkEpoch(loader, model, options)
 
     def _enter_epoch(self, epoch: int, prepared: Any) -> nn.Module:
         """Return the model to balance."""
@@ -125,17 +147,18 @@ class MovedBatches(TrainerBatches):
         synchronize_sampler(prepared)
         return model
 
-    def _find_lengths(self, dataset: Any) -> Callable[[int], float] | None:
-        """Return the default cost, if the samples are stored and thus cheap to read twice."""
-        rows: Any = self._trainer.train_dataset
-        is_table = hasattr(rows, "column_names") and getattr(rows, "format", {}).get("type") != "custom"
-        if not (is_table or isinstance(rows, list)) or len(rows) != len(dataset) or not isinstance(rows[0], Mapping):
-            return None
-        if (column := self._args.length_column_name) in rows[0]:
-            return lambda index: rows[index][column]
-        if "input_ids" in rows[0]:
-            return lambda index: len(rows[index]["input_ids"])
-        return None
+    def _take_one(self, batch: Any) -> tuple[Any, Any]:
+        batches, labels = self._take_alone(iter([batch]), 1)
+        return batches[0], labels
+
+    def _compute_loss(
+        self, compute_loss: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        epoch = self._epoch
+        metrics = divert_metrics(self._trainer, inputs, epoch.epoch.work.batch, epoch.source.totals)
+        with metrics if self._has_trl_metrics else nullcontext():
+            loss = compute_loss(model, inputs, *args, **kwargs)
+        return loss if epoch.loss_factor == 1 else loss * epoch.loss_factor
 
     def _count_labels(self, batches: list[Any]) -> list[Any]:
         """Let transformers count the step's labels on all ranks, and its inputs in the last placeholder."""
@@ -157,8 +180,8 @@ class MovedBatches(TrainerBatches):
 class RepeatedBatches(MovedBatches):
     """Balanced steps with backup workers. The totals travel with the gradients, so each batch counts once."""
 
-    def __init__(self, trainer: Any, inherited: Any, cost: Any, backups: TrainerReplica) -> None:
-        super().__init__(trainer, inherited, cost)
+    def __init__(self, trainer: Any, inherited: Any, arguments: Mapping[str, Any], backups: TrainerReplica) -> None:
+        super().__init__(trainer, inherited, arguments)
         self._backups = backups
         self._track_tokens: Callable[[Any], None] = lambda batch: None
         self._has_loss = False
@@ -180,16 +203,21 @@ class RepeatedBatches(MovedBatches):
     def _count_labels(self, batches: list[Any]) -> list[Any]:
         batches, own = self._take_alone(iter(batches), len(batches))
         self._labels = None if own is None else self._add_others_labels(float(own))
+        if not batches:
+            self._gather_counts(0.0)  # starting the step would end the others' exchange
         return batches
+
+    def _gather_counts(self, own: float) -> dict[int, float]:
+        working = [rank for rank, part in enumerate(self._epoch.source.division.parts) if part]
+        return self._backups.replica.rank.steps.gather_counts(own, working, COUNT_PATIENCE_S)
 
     def _add_others_labels(self, own: float) -> Tensor:
         """Return the labels of the global batch. This rank loads the batches of those that do not answer in time."""
         source = self._epoch.source
-        parts = {rank: part for rank, part in enumerate(source.division.parts) if part}
-        counts = self._backups.replica.rank.steps.gather_counts(own, parts, COUNT_PATIENCE_S)
-        missing = [batch for rank, part in parts.items() if rank not in counts for batch in part]
+        counts = self._gather_counts(own)
+        missing = [batch for rank, part in enumerate(source.division.parts) if rank not in counts for batch in part]
         for batch in () if self._backups.replica.has_result else missing:
-            own += float(self._take_alone(iter([source.load(batch)]), 1)[1])
+            own += float(self._take_one(source.load(batch))[1])
         counts[source.state.rank] = own
         return torch.tensor(sum(counts.values()), device=self._args.device)
 
@@ -205,7 +233,7 @@ class RepeatedBatches(MovedBatches):
         return self._backups.progress.count_loss(self._epoch.read_mean_loss(), float(self._epoch.read_own_loss()))
 
     def _take_over(self, batch: Any) -> Any:
-        (batch,), labels = self._take_alone(iter([batch]), 1)
+        batch, labels = self._take_one(batch)
         if labels is not None and self._labels is None:  # the plan gave this rank nothing to count
             self._labels = self._add_others_labels(0.0)
         return batch
@@ -220,10 +248,11 @@ class RepeatedBatches(MovedBatches):
         if not self._has_loss:
             raise LoopError("with backup=True, `training_step` must call `self.accelerator.backward` for its loss.")
 
-    def _note_loss(self, loss: Tensor) -> None:
+    def _note_loss(self, loss: Tensor) -> Tensor:
         self._has_loss = True
         self._epoch.credit_loss(loss)
-        self._backups.workers.log(loss=loss * len(self._epoch.source.division.dealt[0]))
+        self._epoch.source.totals.log({"loss": loss / self._epoch.epoch.work.weight})  # for the run's own record
+        return loss
 
     def _count_tokens(self, batch: Any) -> int:
         """Let the library count a batch's tokens, without its collective."""
@@ -236,8 +265,12 @@ class RepeatedBatches(MovedBatches):
             return int(state.num_input_tokens_seen)
 
 
-class SkippedBatches(TrainerBatches):
-    """The library's loop over a shared loader. A step's gradient and loss are the means over the counted ranks."""
+class SkippedBatches(TrainerBatches, Loop):
+    """The library's loop over a shared loader. A step's gradient and loss are the means over the counted ranks.
+
+    The library's own loss is scaled to a mean over this rank's labels, and the ranks are weighted by theirs. That is
+    the mean over the counted labels. If all ranks count, the two factors cancel, whatever the loss is.
+    """
 
     def __init__(self, trainer: Any, inherited: Any, backups: TrainerReplica) -> None:
         super().__init__(trainer, inherited)
@@ -245,6 +278,14 @@ class SkippedBatches(TrainerBatches):
         self._replica = backups.replica
         self._loader: SharedLoader | None = None
         self._count = 0
+        self._weight = 1.0
+        self._scale = 1.0
+
+    def run_training(self) -> AbstractContextManager[None]:
+        return self._replica.driven_by(self)
+
+    def describe_part(self, *, is_streamed: bool) -> Mapping[str, float]:
+        return {"weight": self._weight}
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: torch.device) -> Any:
         if epoch_iterator is not self._epoch_iterator:
@@ -263,12 +304,16 @@ class SkippedBatches(TrainerBatches):
         replica.set_syncs(ends_step)
         replica.open_step()
         if not (replica.is_missed and replica.has_result):
-            with self._backups.watch_pass(lambda loss: self._backups.workers.log(loss=loss * self._count)):
+            with self._backups.watch_pass(self._scale_loss):
                 super().training_step(model, inputs, *args, **kwargs)
         elif ends_step:
             replica.finish_step()
         mean = replica.metrics.get("loss", 0.0) if ends_step else 0.0
         return self._backups.progress.count_loss(mean, mean)
+
+    def _scale_loss(self, loss: Tensor) -> Tensor:
+        self._backups.workers.log(loss=loss * self._scale * self._count)
+        return loss * self._scale
 
     def _begin_epoch(self) -> Iterator[Any] | None:
         """Return the epoch's batches, unless each rank has to read its own."""
@@ -292,4 +337,8 @@ class SkippedBatches(TrainerBatches):
         self._replica.prepare_step()
         awaited = list(map(int, dealer.in_time)) or dealer.ranks
         counts = self._replica.rank.steps.gather_counts(own, awaited, COUNT_PATIENCE_S)
-        return torch.tensor(max(fmean(counts.values()) * dealer.world_size, 1.0), device=self._args.device)
+        mean = fmean(counts.values()) or 1.0
+        if not (find_override(self._trainer, "compute_loss") or self._trainer.compute_loss_func):
+            self._weight = own
+            self._scale = mean / (own or mean)
+        return torch.tensor(mean * dealer.world_size, device=self._args.device)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import suppress
 from copy import copy
 from functools import partial
 from typing import Any, TypeAlias
@@ -102,11 +103,15 @@ class BatchLoader(BatchReader):
 
     def list_shards(self, epoch: int, seed: int) -> Shards:
         """Return the batches that each rank would get under DDP."""
+        seeded = self._find_seeded()
+        if not (epoch or hasattr(seeded, "epoch")):  # keep the one that the script has set, unless `set_epoch` reseeds
+            with suppress(LoopError):
+                return self._list_shards(epoch, seed, bool)
+        return self._list_shards(epoch, seed, getattr(seeded, "set_epoch", bool))
+
+    def _list_shards(self, epoch: int, seed: int, set_epoch: Callable[[int], object]) -> Shards:
         shards = []
         size = self._world_size
-        seeded = self._find_seeded()
-        is_known = epoch or hasattr(seeded, "epoch")  # otherwise the sampler keeps the one that the script has set
-        set_epoch = getattr(seeded, "set_epoch", bool) if is_known else bool
         set_epoch(epoch)
         if type(self._sharded) is DistributedSampler and type(self._batches) is BatchSampler:  # shuffle only once
             whole, step = copy(self._sharded), self._batches.batch_size * size

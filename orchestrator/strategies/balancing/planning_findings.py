@@ -17,6 +17,7 @@ class Findings:
         measured_with: The arguments to which the speeds refer.
         steps: Those that have run with these arguments.
         is_pinned: A check has found that batches must stay on the ranks that the sampler gave them to.
+        has_collectives: A pass has called a collective, so a rank without a batch must run one that does not count.
         behind: The ranks to which the next plan gives nothing, because they were not in time for the latest step.
     """
 
@@ -24,6 +25,7 @@ class Findings:
     estimate: SpeedEstimate = field(default_factory=lambda: SpeedEstimate.start(0))
     steps: int = 0
     is_pinned: bool = False
+    has_collectives: bool = False
     behind: Collection[int] = ()
     rebatching: Rebatching | None = None
 

@@ -1,0 +1,105 @@
+"""`rebatch` in the frameworks' usual settings. The oracle is the same script without Ripieno."""
+
+from functools import cache
+
+import pytest
+import torch
+
+from tests.support.own_loops.launch import train
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+ENTRY = "fine_tuning:run_cases"
+CHECK_CALLS = 5  # of the model, before training
+TOKEN_RATIOS = ("entropy", "mean_token_accuracy", "logits/chosen", "logits/rejected")
+
+
+def combine(wrappers, **options):
+    name = options.get("library", options["framework"])
+    return {
+        f"{name}, {wrapper}, {accumulate}": {"wrapper": wrapper, "accumulate": accumulate, **options}
+        for wrapper in wrappers
+        for accumulate in (1, 4)
+    }
+
+
+SHARDED = ("fsdp", "zero2", "zero3")
+LAUNCHES = {
+    "ddp": {
+        **combine(["ddp"], framework="trainer"),
+        **combine(["ddp"], framework="accelerate"),
+        **combine(["ddp"], framework="lightning"),
+        "trainer, own mean": {"framework": "trainer", "loss": "samples"},
+        "trainer, negatives": {"framework": "trainer", "loss": "negatives"},
+        "trainer, batch tokens": {"framework": "trainer", "loss": "batch tokens"},
+        "accelerate, batch tokens": {"framework": "accelerate", "loss": "batch tokens"},
+        "lightning, batch tokens": {"framework": "lightning", "loss": "batch tokens"},
+        "lightning, numbered": {"framework": "lightning", "loss": "numbered"},
+        "trainer, fsdp": {"framework": "trainer", "wrapper": "fsdp"},
+    },
+    "sharded": combine(SHARDED, framework="trainer") | combine(SHARDED, framework="accelerate"),
+    "backup": {
+        "trainer, stall": {"framework": "trainer", "accumulate": 1, "stall": 10},
+        "lightning, stall": {"framework": "lightning", "accumulate": 1, "stall": 10},
+    },
+    "trl": {
+        **combine(("ddp", *SHARDED), framework="trainer", library="sft"),
+        **combine(("ddp", *SHARDED), framework="trainer", library="dpo"),
+    },
+}
+WHOLE_BATCHES = {"negatives": "in-batch negatives", "batch tokens": "tokens", "numbered": "batch_idx"}
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    @cache
+    def run_both(launch):
+        balancing = {"rebatch": True} | ({"backup": True} if launch == "backup" else {})
+        folder = tmp_path_factory.mktemp(launch)
+        return [train(folder, ENTRY, cases=LAUNCHES[launch], balancing=given) for given in ({}, balancing)]
+
+    return run_both
+
+
+def assert_same_training(plain, ours, options):
+    assert isinstance(plain, dict), plain
+    assert isinstance(ours, dict), ours
+    torch.testing.assert_close(ours["weights"], plain["weights"], rtol=1e-4, atol=1e-5)
+    assert ours["logged"].keys() == plain["logged"].keys()
+    for name, values in plain["logged"].items():
+        is_regrouped = name in TOKEN_RATIOS and options.get("accumulate") != 1  # a mean over the step's tokens
+        assert ours["logged"][name] == pytest.approx(values, rel=1e-4, abs=0.05 if is_regrouped else 1e-5), name
+
+
+@pytest.mark.parametrize(
+    ("launch", "case"),
+    [
+        pytest.param(launch, case, id=case, marks=[pytest.mark.soak] * (launch in ("sharded", "backup")))
+        for launch, cases in LAUNCHES.items()
+        for case in cases
+    ],
+)
+def test_rebatched_steps_give_the_plain_weights_and_logs_within_its_memory(run, launch, case):
+    if launch == "trl":
+        pytest.importorskip("trl")
+    options = LAUNCHES[launch][case]
+    plain, ours = ([rank[case] for rank in ranks] for ranks in run(launch))
+    for pair in zip(plain, ours, strict=True):
+        assert_same_training(*pair, options)
+    before, after = (ranks[0]["shapes"] + ranks[1]["shapes"] for ranks in (plain, ours))
+    assert max(after) <= max(before)
+    reason = ours[0]["output"].partition("only whole batches are moved")[2]
+    if cause := WHOLE_BATCHES.get(options.get("loss")):
+        assert cause in reason.splitlines()[0]
+    else:
+        assert not reason
+        assert "no work is moved" not in ours[0]["output"]
+        checked = 0 if options["framework"] == "accelerate" else CHECK_CALLS
+        assert {shape for rank in ours for shape in rank["shapes"][checked:]} - set(before)
+
+
+@pytest.mark.soak
+def test_a_loop_that_clips_in_every_pass_is_refused(tmp_path):
+    cases = {"clips": {"framework": "accelerate", "accumulate": 1, "clips_always": True}}
+    results = train(tmp_path, ENTRY, 1, cases=cases, balancing={"rebatch": True})
+    assert "sync_gradients" in results[0]["clips"]
