@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import os
-import secrets
 import select
 import signal
-import socket
-import struct
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
@@ -17,7 +13,8 @@ from threading import Thread
 from time import monotonic
 from typing import TypeAlias
 
-from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
+from ripieno.cluster.child_process_entry_points import make_pythonpath_env
+from ripieno.cluster.connected_command import start_connected
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.runtime_environment import build_search_path
 from ripieno.cluster.subprocess_supervision import CommandExit, SupervisedCommand
@@ -41,7 +38,6 @@ from ripieno.orchestrator.search_objectives.trial_api import (
 Message: TypeAlias = Report | Restored | Details | ToAdvisor | Returned | Failed
 
 FUNCTION_MODULE = "ripieno.orchestrator.workers.search_trial_process"
-FORK_ENTRY = f"{FUNCTION_MODULE}:run_in_fork"
 
 GRACE_S = 5.0
 """Time for a stopped function to return, and from SIGTERM to SIGKILL."""
@@ -50,7 +46,6 @@ LOAD_S = 600.0
 """Time for importing a function."""
 
 EXIT_S = 1.0  # time that an idle process gets to exit by itself
-POLL_S = 0.1
 
 
 class LoadFailed(Exception):
@@ -152,26 +147,14 @@ class FunctionProcess:
             self._connection.send(message)
 
     def _spawn(self, seed: int | None) -> Connection:
-        address = f"ripieno-{secrets.token_hex(16)}"
-        with socket.socket(socket.AF_UNIX) as listener:
-            listener.bind(f"\0{address}")
-            listener.listen()
-            listener.settimeout(POLL_S)
-            variables = {**os.environ, "PATH": build_search_path(), "PYTHONUNBUFFERED": "1", **make_pythonpath_env()}
-            variables |= self.environment
-            if seed is not None:  # the order of a set of strings is the same on all workers
-                variables.setdefault("PYTHONHASHSEED", str(seed % 2**32))
-            server = _find_fork_server(variables)
-            command = [FORK_ENTRY, address] if server else make_python_command(FUNCTION_MODULE, address)
-            self._command = SupervisedCommand(
-                command, env=variables, grace_s=GRACE_S, on_line=_print_line, fork_server=server
-            )
-            while (end := self._command.wait(0)) is None:
-                with suppress(TimeoutError), listener.accept()[0] as peer:
-                    _, user, _ = struct.unpack("iII", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-                    if user == os.getuid():  # any user can connect to an abstract socket
-                        return Connection(peer.detach())
-        raise LoadFailed(_describe_exit(end))
+        variables = {**os.environ, "PATH": build_search_path(), "PYTHONUNBUFFERED": "1", **make_pythonpath_env()}
+        variables |= self.environment
+        if seed is not None:  # the order of a set of strings is the same on all workers
+            variables.setdefault("PYTHONHASHSEED", str(seed % 2**32))
+        self._command, connection = start_connected(FUNCTION_MODULE, variables, GRACE_S, _find_fork_server(variables))
+        if connection is None:
+            raise LoadFailed(_describe_exit(self._command.wait(0)))
+        return connection
 
 
 def _find_fork_server(variables: Mapping[str, str]) -> ForkServer | None:
@@ -180,12 +163,6 @@ def _find_fork_server(variables: Mapping[str, str]) -> ForkServer | None:
     if server is None or FUNCTION_MODULE not in server.modules:
         return None
     return server if server.environment.items() <= variables.items() else None
-
-
-def _print_line(stream: str, line: str) -> None:
-    """Pass on a line of output. It goes to stderr, because a command's stdout may be reserved for JSON."""
-    with suppress(OSError, ValueError):
-        sys.stderr.write(f"{line}\n")
 
 
 def _describe_exit(end: CommandExit | None) -> Failed:
