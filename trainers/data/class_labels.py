@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
@@ -12,6 +13,9 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 from ripieno.trainers.errors import LabelsMissing
 
 LABEL_ATTRIBUTES = ("labels", "targets")
+
+ReadClass: TypeAlias = Callable[[Mapping[str, Any], str], Any]
+"""A function like `Task._read_class`."""
 
 
 def read_labels(dataset: Dataset[Any], binary: bool = False) -> Tensor:
@@ -53,18 +57,40 @@ def list_classes(dataset: Dataset[Any], readable: int) -> set[int]:
     return set(labels[labels >= 0].unique().tolist())
 
 
-def read_classes(dataset: Dataset[Any], by: str = "") -> Tensor:
+def read_classes(dataset: Dataset[Any], by: str = "", read_class: ReadClass | None = None) -> Tensor:
     """Return each sample's class, int64 [samples]: its label, or the index of its value in column `by`.
 
-    The column is `dataset.column(by)` or the attribute named `by`, with one value per sample.
+    The column is `dataset.column(by)` or the attribute named `by`, with one value per sample. Otherwise samples that
+    are mappings are each passed to `read_class`, and class names are numbered in sorted order.
 
     Raises:
         LabelsMissing: The labels or the column do not exist.
     """
+    try:
+        return _read_class_column(dataset, by)
+    except LabelsMissing:
+        count = len(dataset)  # type: ignore[arg-type]  # torch's Dataset does not declare __len__
+        if not (read_class and count and isinstance(dataset[0], Mapping)):
+            raise
+    values = np.asarray([_read_row_class(dataset[index], index, by, read_class) for index in range(count)])
+    return torch.from_numpy(values if values.dtype == np.int64 else np.unique(values, return_inverse=True)[1])
+
+
+def _read_row_class(row: Mapping[str, Any], index: int, by: str, read_class: ReadClass) -> Any:
+    value = read_class(row, by)
+    value = value.tolist() if hasattr(value, "tolist") else value
+    if isinstance(value, str | int) or (isinstance(value, float) and (by or value.is_integer())):
+        return value
+    subject = f"value in the column {by!r}" if by else "label"
+    problem = f"no {subject}" if value is None else f"a {type(value).__name__} as its {subject}, which is not one class"
+    raise LabelsMissing(f"row {index + 1:,} has {problem}; the partition's `by` can name one of {[*row]}")
+
+
+def _read_class_column(dataset: Dataset[Any], by: str) -> Tensor:
     if not by:
         return read_labels(dataset)
     if isinstance(dataset, Subset):
-        return read_classes(dataset.dataset, by)[torch.as_tensor(dataset.indices)]
+        return _read_class_column(dataset.dataset, by)[torch.as_tensor(dataset.indices)]
     count = len(dataset)  # type: ignore[arg-type]  # torch's Dataset does not declare __len__
     found = dataset.column(by) if hasattr(dataset, "column") else getattr(dataset, by, None)
     values = np.asarray(found)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, Subset
 
-from ripieno.trainers.data.class_labels import read_classes
+from ripieno.trainers.data.class_labels import ReadClass, read_classes
 from ripieno.trainers.errors import ClientIdsMissing, PartitionImpossible
 from ripieno.trainers.rng_seeding import derive_seed
 
@@ -98,7 +98,9 @@ class Natural(msgspec.Struct, frozen=True, tag_field="kind", tag="natural"):
 Partition: TypeAlias = Iid | Dirichlet | Shards | Quantity | Drawn | Natural
 
 
-def partition_dataset(description: Partition, dataset: Dataset[Any]) -> ClientIndices:
+def partition_dataset(
+    description: Partition, dataset: Dataset[Any], read_class: ReadClass | None = None
+) -> ClientIndices:
     """Partition a dataset. The result is the same on every machine with the same data.
 
     Except with `Drawn`, each sample belongs to exactly one client. A client below the minimum gets random samples from
@@ -116,7 +118,7 @@ def partition_dataset(description: Partition, dataset: Dataset[Any]) -> ClientIn
     if isinstance(description, Drawn):
         classes = [np.arange(samples)]
         if description.alpha is not None:
-            classes = _group_by_class(read_classes(dataset, description.by).numpy())
+            classes = _group_by_class(read_classes(dataset, description.by, read_class).numpy())
         return SampledClients(description.clients, description.seed, description.samples, classes, description.alpha)
     if samples < description.clients * description.minimum:
         raise PartitionImpossible(samples, description.clients, description.minimum)
@@ -126,10 +128,10 @@ def partition_dataset(description: Partition, dataset: Dataset[Any]) -> ClientIn
             return DisjointClients.from_parts(np.array_split(random.permutation(samples), clients))
         case Dirichlet(clients=clients, alpha=alpha, by=by):
             parts = _split_by_class(
-                read_classes(dataset, by).numpy(), random, lambda: random.dirichlet([alpha] * clients)
+                read_classes(dataset, by, read_class).numpy(), random, lambda: random.dirichlet([alpha] * clients)
             )
         case Shards(clients=clients, each=each, by=by):
-            parts = _split_into_shards(read_classes(dataset, by).numpy(), random, clients, each)
+            parts = _split_into_shards(read_classes(dataset, by, read_class).numpy(), random, clients, each)
         case Quantity(clients=clients, alpha=alpha):
             parts = _cut(random.permutation(samples), random.dirichlet([alpha] * clients))
     return DisjointClients.from_parts(_enforce_minimum(parts, description.minimum, random))

@@ -435,6 +435,12 @@ class HuggingFaceTask(Task):
                 f"classes = {given} in the task"
             )
 
+    def _read_class(self, row: Mapping[str, Any], by: str) -> Any:
+        if by and by in row:
+            return row[by]
+        prepared = read_row(self, row)
+        return prepared.get(by) if by else self._get_label(prepared)
+
     def _get_label(self, row: Mapping[str, Any]) -> Any:
         """Return a row's label as Python values, or None."""
         label = next((row[name] for name in self._label_columns if name in row), None)

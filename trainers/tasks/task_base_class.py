@@ -338,6 +338,10 @@ class Task(ABC):
     def _warn_of_differences(self, model: nn.Module) -> None:  # noqa: B027
         """Warn where training would surprise a user of another library. Called by the dry run, on a spare model."""
 
+    def _read_class(self, row: Mapping[str, Any], by: str) -> Any:
+        """Return, for a partition, a row's value in the column `by` or else its label. None if it has none."""
+        return row.get(by) if by else row.get("label", row.get("labels"))
+
     def _warn_once(self, message: str) -> None:
         if message not in (logged := vars(self).setdefault("_ripieno_warnings", set())):
             logged.add(message)

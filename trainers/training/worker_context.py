@@ -285,7 +285,8 @@ class Context:
 
     def clients(self, description: Partition) -> ClientIndices:
         """Return the training samples of each simulated client; see `partition_dataset`. The last result is cached."""
-        return self._partitions.get(description, lambda: partition_dataset(description, self.dataset(Split.TRAIN)))
+        train = self.dataset(Split.TRAIN)
+        return self._partitions.get(description, lambda: partition_dataset(description, train, self.task._read_class))
 
     def labels(self, split: Split) -> Tensor:
         """Return the class of each sample, int64 [samples]. Raises LabelsMissing; see `read_labels`."""

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -51,6 +52,8 @@ def check_federate(spec: Spec, context: Context | None) -> Iterator[Violation]:
 
 def _check_data(context: Context, federate: Federate) -> Iterator[Violation]:
     """Check the partition and the proxy set, loading only the splits that they need."""
+    from ripieno.trainers.data.class_labels import read_classes, read_labels
+
     train = None if federate.has_real_sites else _load_split(context, Split.TRAIN)
     if train is not None and (_count_samples(train) or not federate.own_training):
         samples = _count_samples(train)
@@ -63,13 +66,13 @@ def _check_data(context: Context, federate: Federate) -> Iterator[Violation]:
             )
             yield reject(("federate", "clients"), why, ("federate", "partition"), ("task",))
         if federate.partition.needs_labels:
-            column = federate.partition.options.by
-            yield from _check_labels(("federate", "partition"), train, "iid", needed=True, by=column)
+            read = partial(read_classes, train, federate.partition.options.by, context.task._read_class)
+            yield from _check_labels(("federate", "partition"), read, "iid", needed=True)
         if federate.partition.natural is not None:
             yield from _check_client_ids(train, federate.population)
     validation = _load_split(context, Split.VALIDATION) if federate.aggregation.rule.uses_proxy else None
     if validation is not None:
-        yield from _check_labels(("federate", "aggregation"), validation, "fedavg", needed=False)
+        yield from _check_labels(("federate", "aggregation"), partial(read_labels, validation), "fedavg", needed=False)
         if _count_samples(validation) and train is not None:  # an empty split is reported elsewhere
             yield from _check_proxy_disjoint(context, federate.proxy.samples)
 
@@ -254,14 +257,13 @@ def _count_samples_per_client(context: Context | None, federate: Federate) -> in
     return 0 if train is None else federate.count_client_samples(_count_samples(train))
 
 
-def _check_labels(keys: Keys, dataset: Dataset[Any], fix: str, *, needed: bool, by: str = "") -> Iterator[Violation]:
-    """Check that the labels can be read. Missing labels are an error only if `needed`. For `by`, see `read_classes`."""
-    from ripieno.trainers.data.class_labels import read_classes
+def _check_labels(keys: Keys, read: Callable[[], object], fix: str, *, needed: bool) -> Iterator[Violation]:
+    """Check that the labels can be read. Missing labels are an error only if `needed`."""
     from ripieno.trainers.dry_run import describe_user_error
     from ripieno.trainers.errors import LabelsMissing
 
     try:
-        read_classes(dataset, by)
+        read()
     except LabelsMissing as error:
         if needed:
             yield reject(keys, f"needs class labels, but {error.problem}. Use {fix}.", ("task",))

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 import msgspec
 import torch
 
-from ripieno.trainers.data.client_partition import Partition, count_client_labels
+from ripieno.trainers.data.class_labels import read_classes
+from ripieno.trainers.data.client_partition import Dirichlet, Partition, Shards, count_client_labels
 from ripieno.trainers.errors import LabelsMissing
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -46,7 +47,7 @@ def describe_partition(inputs: Mapping[str, Tensors], params: Mapping[str, Json]
     sizes = torch.tensor([len(part) for part in parts])
     value = {"indices": torch.cat(parts), "sizes": sizes}
     try:
-        labels = context.labels(Split.TRAIN)
+        labels = _read_labels(request.partition, context)
         value |= {"labels": torch.unique(labels), "histogram": count_client_labels(parts, labels)}
     except LabelsMissing:
         pass
@@ -54,3 +55,10 @@ def describe_partition(inputs: Mapping[str, Tensors], params: Mapping[str, Json]
     if request.sizes:
         metrics |= {f"samples.{number}": size for number, size in enumerate(sizes.tolist())}
     return {"partition": value}, {name: float(metric) for name, metric in metrics.items()}
+
+
+def _read_labels(partition: Partition, context: Context) -> torch.Tensor:
+    """Return the training labels. Those of mappings take a pass over the data, so only a skew by label reads them."""
+    if isinstance(partition, Dirichlet | Shards) and not partition.by:
+        return read_classes(context.dataset(Split.TRAIN), read_class=context.task._read_class)
+    return context.labels(Split.TRAIN)
