@@ -421,6 +421,17 @@ class NonFinite(TrainersError):
         )
 
 
+class AggregationDiverged(TrainersError):
+    """The scalars that a rule learns on the proxy set became NaN or Inf."""
+
+    def __init__(self, rule: str) -> None:
+        super().__init__(rule)
+        self.rule = rule
+
+    def __str__(self) -> str:
+        return f"the weights that {self.rule} learns became NaN or Inf. Lower its lr, or check the validation samples."
+
+
 class ClientDiverged(NonFinite):
     """A client's local training produced NaN or Inf.
 

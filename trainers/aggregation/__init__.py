@@ -27,7 +27,8 @@ from ripieno.trainers.aggregation.fedavg import FedAvg, FedProx
 from ripieno.trainers.aggregation.fedawa import FedAwa
 from ripieno.trainers.aggregation.fedbuff import FedBuff
 from ripieno.trainers.aggregation.feddyn import FedDyn
-from ripieno.trainers.aggregation.fedlaw import FedLaw
+from ripieno.trainers.aggregation.fedlaw import FedLaw, FedLawChecked
+from ripieno.trainers.aggregation.fedlaw_paper import FedLawPaper
 from ripieno.trainers.aggregation.fednova import FedNova
 from ripieno.trainers.aggregation.scaffold import Scaffold
 from ripieno.trainers.aggregation.server_fine_tuning import FineTuning, ServerSteps
@@ -62,7 +63,12 @@ RULES: Mapping[str, type[Rule]] = Registry(
         "scaffold": Scaffold,
         "fedbuff": FedBuff,
     },
-    replaceable={"fedprox": FedProx, "server_steps": ServerSteps},
+    replaceable={
+        "fedprox": FedProx,
+        "server_steps": ServerSteps,
+        "fedlaw_checked": FedLawChecked,
+        "fedlaw_paper": FedLawPaper,
+    },
 )
 """Aggregation rules, by their name in a spec."""
 

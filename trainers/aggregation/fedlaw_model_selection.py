@@ -46,7 +46,7 @@ class Candidate(NamedTuple):
 
 
 def select_model(rule: FedLaw, cohort: Cohort, proxy: Proxy) -> AggregationResult:
-    """Return the round's model, with the metrics that `FedLaw` lists."""
+    """Return the round's model, with the metrics that `FedLawChecked` lists."""
     samples = [update.weight for update in cohort.updates]
     fedavg = Candidate(average_cohort(cohort), Mixture(1.0, [count / sum(samples) for count in samples]))
     if not rule.epochs:
@@ -73,7 +73,7 @@ def select_model(rule: FedLaw, cohort: Cohort, proxy: Proxy) -> AggregationResul
 
 
 def _select_unchecked(rule: FedLaw, cohort: Cohort, proxy: Proxy, fedavg: Candidate) -> Candidate:
-    """Learn on all samples, as the paper does. FedAvg's model stays only if learning failed."""
+    """Learn on all samples. FedAvg's model stays only if learning failed."""
     kept = _mix(cohort, learn_mixture(rule, cohort, proxy, fedavg.weights, rule.learn))
     if not proxy.compute_loss(kept.weights) < proxy.compute_loss(fedavg.weights):
         kept = fedavg

@@ -23,7 +23,7 @@ from ripieno.trainers.training.subset_loader import SubsetLoader
 from ripieno.trainers.training.training_loop_options import TrainOptions
 from ripieno.trainers.training.training_step import Batch, TrainingStep, combine_results
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
+from ripieno.trainers.weights.flat_parameter_layout import BUFFER, PARAMETERS
 
 FOLDS = 10
 
@@ -84,6 +84,15 @@ class Proxy:
             if weight:
                 loss.backward()
         return loss.item(), model.take_gradient()[PARAMETERS]
+
+    def run_training_pass(self, weights: Tensors, batch: Any) -> tuple[Tensor, Tensors]:
+        """Return the flat gradient [P] in training mode, and the buffers after that pass. Uses the global RNGs."""
+        model = self._load_model(weights)
+        loss, weight = compute_loss(self.context.task, model.module, batch)
+        if weight:
+            loss.backward()
+        taken = model.take_gradient()
+        return taken[PARAMETERS], {name: tensor for name, tensor in taken.items() if name.startswith(BUFFER)}
 
     def judge(self, weights: Tensors) -> ProxyScore:
         """Evaluate the weights on all samples."""
