@@ -52,6 +52,8 @@ def format_task(spec: Mapping[str, Any]) -> str:
     search = spec.get("search") or {}
     if objective := search.get("objective"):
         return re.sub(r"[^\w.:]", "?", str(objective).rpartition("/")[2].removesuffix(".pkl"))
+    if (flower := spec.get("flower")) is not None:
+        return re.sub(r"[^\w ./+-]", "?", f"flower {flower.get('project', '.')}")
     if not (command := spec.get("command") or search.get("command")):
         return str(spec.get("task", "?"))
     program, *rest = map(str, command["args"] if isinstance(command, Mapping) else command)

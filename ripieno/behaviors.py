@@ -313,3 +313,15 @@ adds_class_columns_for_logits = _since(5)
 
 compares_classes_by_logits = _since(5)
 """A merge of such classifiers computes their accuracy by class and their negative flips."""
+
+records_proxy_use_of_trials = _since(5)
+"""A federated trial counts the rounds in which its server trained, and reports FedLAW's γ and λ to its table."""
+
+gives_flower_true_partitions = _since(5)
+"""The Flower client that provides the initial parameters gets the run's number of partitions, instead of 1."""
+
+isolates_flower_trials = _since(5)
+"""Each trial over a Flower app has its own process and working directory, and its files are in its checkpoints."""
+
+counts_trained_clients = _since(5)
+"""A federation whose clients train themselves records which of them have ever contributed an update."""

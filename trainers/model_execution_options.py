@@ -187,6 +187,7 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
         predicts: The run is a prediction, which passes its model on unchanged.
         shards_weights: The run trains with FSDP or ZeRO-3, so the model may not fit in one process.
         keyed_shuffle: Compute the order of a large dataset per index. See `behaviors.shuffles_by_key`.
+        clients: The number of federated clients, which a Flower app needs to build its model.
         behavior: The run's behavior version.
     """
 
@@ -203,4 +204,5 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
     hooks: HookOptions = HookOptions()
     shards_weights: bool = False
     keyed_shuffle: bool = False
+    clients: int = 1
     behavior: int = behaviors.BEHAVIOR

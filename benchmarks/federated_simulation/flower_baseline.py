@@ -1,4 +1,4 @@
-"""The federation in Flower's simulation engine, with one Ray actor per core."""
+"""The federation's ServerApp. As a script, it runs in Flower's simulation engine, with one Ray actor per core."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import model_and_data
 from flwr.app import ArrayRecord
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg
-from flwr.simulation import run_simulation
 
 
 def main(grid: Any, context: Any) -> None:
@@ -30,8 +29,11 @@ def main(grid: Any, context: Any) -> None:
     strategy.start(grid=grid, initial_arrays=first, num_rounds=model_and_data.rounds())
 
 
+server = ServerApp()
+server.main()(main)
+
 if __name__ == "__main__":
-    server = ServerApp()
-    server.main()(main)
+    from flwr.simulation import run_simulation
+
     resources = {"client_resources": {"num_cpus": 1, "num_gpus": 0}, "init_args": {"num_cpus": model_and_data.cores()}}
     run_simulation(server, flower_app.app, model_and_data.CLIENTS, backend_config=resources)

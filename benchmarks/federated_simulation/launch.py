@@ -26,6 +26,7 @@ TOGETHER = "ripieno, together"
 ALONE = "ripieno, unbundled"
 """Each client is a work item of its own."""
 FLOWER_APP = "ripieno, Flower app"
+FLOWER_PROJECT = "ripieno, Flower project"
 FLOWER_LOOPS = "plain loops, Flower app"
 FLOWER_APART = ("--no-deps", "flwr==1.42.0", "grpcio-health-checking", "httpcore", "httpx", "iterators", "pycryptodome")
 """Flower and its dependencies that Ripieno's environment lacks."""
@@ -53,10 +54,7 @@ class SystemFailed(Exception):
 def run(system: str, model: str, rounds: int, cores: int, folder: Path) -> Timing:
     """Run one simulation in its own process. Raises NeverDone."""
     environment = {
-        **{name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"},
-        "PYTHONPATH": ":".join(map(str, _list_import_paths(system))),
-        "FLWR_TELEMETRY_ENABLED": "0",
-        "OMP_NUM_THREADS": "1",
+        **build_environment(system),
         model_and_data.MODEL: model,
         model_and_data.ROUNDS: str(rounds),
         model_and_data.CORES: str(cores),
@@ -68,14 +66,34 @@ def run(system: str, model: str, rounds: int, cores: int, folder: Path) -> Timin
     return Timing(clients / (logged_s[rounds] - logged_s[WARM_UP_ROUNDS]), whole_s)
 
 
+def build_environment(system: str) -> dict[str, str]:
+    """Return the variables of a system's process."""
+    return {
+        **{name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"},
+        "PYTHONPATH": ":".join(map(str, _list_import_paths(system))),
+        "FLWR_TELEMETRY_ENABLED": "0",
+        "OMP_NUM_THREADS": "1",
+    }
+
+
+def write_project(folder: Path, server: str, client: str, clients: int) -> list[str]:
+    """Make a folder a Flower project, and return the command with which Ripieno runs it."""
+    components = f'[tool.flwr.app.components]\nserverapp = "{server}"\nclientapp = "{client}"\n'
+    (folder / "pyproject.toml").write_text(components)
+    options = ["--set", f"flower.clients={clients}", "--set", "tracking.enabled=false", "--json"]
+    return [sys.executable, "-m", "ripieno", "run", str(folder), *options]
+
+
 def _list_import_paths(system: str) -> Sequence[Path]:
-    if system in (FLOWER_APP, FLOWER_LOOPS):
+    if system in (FLOWER_APP, FLOWER_PROJECT, FLOWER_LOOPS):
         return [HERE, ROOT, *ensure_environment("flower-apart", *FLOWER_APART).parent.glob("lib/*/site-packages")]
     return [HERE, ROOT] if system.startswith("ripieno") else [HERE]
 
 
 def _build_command(system: str, model: str, rounds: int, cores: int, folder: Path) -> Sequence[str]:
     match system:
+        case _ if system == FLOWER_PROJECT:
+            return write_project(folder, "flower_baseline:server", "flower_app:app", model_and_data.CLIENTS)
         case _ if system.startswith("ripieno"):
             spec = _write_spec(system, model, rounds, cores, folder)
             return [sys.executable, "-m", "ripieno", "run", str(spec), "--json"]

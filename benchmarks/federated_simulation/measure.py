@@ -24,11 +24,13 @@ from statistics import median
 from typing import Any
 
 from benchmarks.federated_simulation import model_and_data
+from benchmarks.federated_simulation.client_state import measure_client_state
 from benchmarks.federated_simulation.launch import (
     ALONE,
     FLOWER,
     FLOWER_APP,
     FLOWER_LOOPS,
+    FLOWER_PROJECT,
     PFL,
     TOGETHER,
     SystemFailed,
@@ -55,27 +57,42 @@ TARGETS: Mapping[str, tuple[str, str, float]] = {
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
-    """Run the benchmark. `part` is "mlp", "cnn", "small", or "" for all."""
+    """Run the benchmark. `part` is "mlp", "cnn", "small", "project", "state", or "" for all."""
     repetitions, cores = QUICK if quick else REPETITIONS, len(os.sched_getaffinity(0))
     settings: dict[str, Any] = {"quick": quick, "repetitions": repetitions, "processes": cores, "part": part}
     peers = {"pfl-research": " ".join(PFL), "Flower": " ".join(FLOWER)}
     report = Report("federated_simulation", {**settings, **peers})
-    for model in [part] if part else MODELS:
+    if part not in (*MODELS, "project", "state", ""):
+        raise SystemExit(f"--part is {part}, but must be one of {', '.join(MODELS)}, project and state")
+    if part in ("project", ""):
+        _measure_project(report, MODELS["mlp"]["quick" if quick else "rounds"], cores, repetitions)
+    if part == "state" or not (part or quick):
+        measure_client_state(report, cores)
+    for model in (model for model in MODELS if part in (model, "")):
         rounds = MODELS[model]["quick" if quick else "rounds"]
-        timings = _measure_systems(report, model, rounds, cores, repetitions)
+        systems = SMALL_SYSTEMS if model == "small" else SYSTEMS
+        repeated = ("ripieno", ALONE, *TARGETS[model])
+        counts = {system: repetitions if system in repeated else 1 for system in systems}
+        timings = _measure_systems(report, model, rounds, cores, counts)
         ours, peer, target = TARGETS[model]
         name = f"{model}: clients/s of {ours} / those of {peer}"
         report.targets.append(Target(name, _ratio(timings[ours], timings[peer]), target, "higher"))
     return report
 
 
+def _measure_project(report: Report, rounds: int, cores: int, repetitions: int) -> None:
+    """Time the MLP's ServerApp and ClientApp from start to exit, under Ripieno and under Flower."""
+    timings = _measure_systems(report, "mlp", rounds, cores, dict.fromkeys((FLOWER_PROJECT, "Flower"), repetitions))
+    whole_s = {system: median([one.whole_s for one in runs] or [float("nan")]) for system, runs in timings.items()}
+    speedup = whole_s["Flower"] / whole_s[FLOWER_PROJECT]
+    report.targets.append(Target("a whole Flower project: Flower's seconds / Ripieno's", speedup, 1.4, "higher"))
+
+
 def _measure_systems(
-    report: Report, model: str, rounds: int, cores: int, repetitions: int
+    report: Report, model: str, rounds: int, cores: int, systems: Mapping[str, int]
 ) -> Mapping[str, Sequence[Timing]]:
-    """Measure every system and add its row."""
-    systems = SMALL_SYSTEMS if model == "small" else SYSTEMS
-    repeated = ("ripieno", ALONE, *TARGETS[model])
-    order = [system for system in systems for _ in range(repetitions if system in repeated else 1)]
+    """Measure each system this many times, and add its row."""
+    order = [system for system in systems for _ in range(systems[system])]
     random.Random(0).shuffle(order)
     timings: dict[str, list[Timing]] = {system: [] for system in systems}
     failed: dict[str, str] = {}

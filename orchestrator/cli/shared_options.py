@@ -47,8 +47,8 @@ SpecOrTask = Annotated[
     Path | None,
     typer.Argument(
         metavar="SPEC",
-        help="Spec file (YAML or JSON), or a Python file with a Task class to train with default settings. To run a "
-        "program instead, write -- followed by its command line.",
+        help="Spec file (YAML or JSON), a Flower project's folder, or a Python file with a Task class to train with "
+        "default settings. To run a program instead, write -- followed by its command line.",
     ),
 ]
 Overrides = Annotated[

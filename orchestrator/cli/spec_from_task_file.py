@@ -1,9 +1,10 @@
-"""The default spec for `ripieno run task.py`."""
+"""The default spec for `ripieno run task.py` and `ripieno run FLOWER_PROJECT`."""
 
 from __future__ import annotations
 
 import ast
 import json
+import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -13,6 +14,9 @@ import yaml
 from ripieno.orchestrator.cli.new_project import FILES
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.flower_section import build_project_spec, is_project_folder
+
+MAX_CLIENT_PROCESSES = 8  # each loads the project's data
 
 DATA_MEMBERS = frozenset(("data", "data_module"))
 """Members that identify a task class. `data_module` is the one of a Lightning task."""
@@ -39,10 +43,13 @@ class DefaultSpec(NamedTuple):
 
 
 def build_default_spec(path: Path) -> DefaultSpec | None:
-    """Return the default spec for FILE.py or FILE.py:Class, or None if `path` is neither.
+    """Return the default spec for FILE.py, FILE.py:Class or a Flower project, or else None.
 
     The file is parsed, not imported, so that workers can start while its imports load. Raises TaskNotUnique.
     """
+    if is_project_folder(path):
+        cores = 1 if os.environ.get("RAY_ADDRESS") else min(len(os.sched_getaffinity(0)), MAX_CLIENT_PROCESSES)
+        return DefaultSpec({**build_project_spec(path), "resources": {"per_worker": {"cpu": cores}}}, path.resolve())
     name, _, task = path.name.partition(":")
     file = path.with_name(name)
     if file.suffix != ".py" or not file.is_file():

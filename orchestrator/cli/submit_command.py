@@ -39,7 +39,8 @@ Specs = Annotated[
     list[Path] | None,
     typer.Argument(
         metavar="SPEC",
-        help="One or more spec files, YAML or JSON. To run a program instead, write -- followed by its command line.",
+        help="One or more spec files, YAML or JSON, or folders of Flower projects. To run a program instead, write -- "
+        "followed by its command line.",
     ),
 ]
 After = Annotated[

@@ -112,7 +112,7 @@ def draft_runs(
             spec = check_statically(source)
         if names:
             _reject_last(source)
-        folder = Path.cwd() if isinstance(given, Mapping) else Path(given).absolute().parent
+        folder = Path.cwd() if isinstance(given, Mapping) or spec.flower else Path(given).absolute().parent
         return Draft(names.get(label, name), source, spec, folder)
 
     return _validate_each(draft, specs)
@@ -175,6 +175,10 @@ def prepare_submission(draft: Draft, *, upload: bool) -> tuple[pb.SubmitRequest,
     spec_folder = spec_folder.resolve()
     folder = folder if spec_folder.is_relative_to(folder) else spec_folder
     request.spec_folder, request.commit = str(spec_folder.relative_to(folder)), get_git_commit(folder)
+    if spec.flower and Path(spec.flower.project).parts[:1] == ("..",):
+        raise BadInput(
+            f"{spec.flower.project} is outside {folder}, which is uploaded. Submit the project from its folder"
+        )
     required = _list_required_files(spec, folder)
     package = pack_folder(folder, required=required, warn=lambda message: print(message, file=sys.stderr))
     if request.commit and not request.commit.endswith("-dirty") and has_untracked_files(folder, package):

@@ -80,6 +80,9 @@ metric with the number of steps done. Rerunning with that number as STOP_AFTER g
 FIND_PORT, COMMAND, TERMINATE = "find_port", "command", "terminate"
 """Operations of a command's workers. TERMINATE ends the COMMAND with the same parameter `start`."""
 
+FLOWER_ROUND = "flower_round"
+"""The operation that lets the server of a Flower project take its next round."""
+
 ON_OTHER_GPUS = "on_other_gpus"
 """A parameter of FIND_PORT: the next start is a free retry after a device error, and must not use the same GPUs."""
 

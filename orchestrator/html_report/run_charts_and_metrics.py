@@ -19,6 +19,7 @@ from ripieno.orchestrator.summary.late_worker_results import Verdict
 from ripieno.orchestrator.text_formatting import format_duration, rank_metric
 from ripieno.orchestrator.verbs.compress.charts import chart_layers, chart_sizes
 from ripieno.orchestrator.verbs.federate.results.charts import chart_client_metrics, chart_client_weights, chart_clients
+from ripieno.orchestrator.verbs.flower.results import ROUNDS, chart_project_metrics
 from ripieno.orchestrator.verbs.merge.results.charts import chart_candidates, chart_classes, chart_cosines
 from ripieno.orchestrator.verbs.search.federated.comparison_table import chart_curves
 from ripieno.orchestrator.verbs.search.results.charts import TrialCharts, chart_importance, chart_policy
@@ -72,6 +73,8 @@ def chart_results(
     has_curves = run.verb in SINGLE_MODEL_VERBS or run.verb == "command"  # a script's come from `model.log`
     yield from chart_learning({run.name: history}) if with_learning and has_curves else ()
     yield from chart_tables(tables)
+    if run.verb == "flower" and ROUNDS in tables:
+        yield from chart_project_metrics(tables[ROUNDS])
     yield from chart_hooks(history) if run.verb in SINGLE_MODEL_VERBS else ()
     yield from chart_entropy(history)
 

@@ -53,6 +53,8 @@ def check_environment(
     """
     if len(spec.given) == 1 and spec.searches_objective:
         yield from run_guarded(("search",), get_verb(spec).preflight, spec, None)
+    elif spec.given == ("flower",):
+        yield from run_guarded(("flower",), get_verb(spec).preflight, spec, None)
     elif len(spec.given) == 1 and spec.task and spec.command is None:
         yield from run_guarded(("task",), check_task or check_user_code, spec)
     elif len(spec.given) == 1 and spec.of_files:

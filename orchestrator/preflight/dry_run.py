@@ -20,6 +20,7 @@ from ripieno.orchestrator.text_formatting import did_you_mean
 from ripieno.orchestrator.verbs.common.check_optimizer import find_optimizer_error
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun
 from ripieno.orchestrator.verbs.registry import get_verb
+from ripieno.orchestrator.verbs.search.federated.client_metric_choice import choose_client_metric
 from ripieno.orchestrator.verbs.search.strategy.checkpointed_trial_training import COSTS, SECONDS
 from ripieno.trainers import Context, Split
 from ripieno.trainers.dry_run import DryRunPlan, Finding, FindingTopic, describe_user_error, run_dry_run
@@ -111,8 +112,12 @@ def _dry_run_stage(stage: _Stage, planned: StageDryRun, context: Context) -> Ite
     known = metrics.get(split)
     federate = stage.spec.federate
     clients_validate = federate and federate.own_training and federate.evaluate_clients
-    if known is None and not findings and not context.samples(split) and not clients_validate:
-        known = frozenset()
+    if known is None and not findings and not context.samples(split):
+        if clients_validate:
+            for found in choose_client_metric(stage.spec, context):
+                yield found._replace(paths=(stage.locate("metric"),))
+        else:
+            known = frozenset()
     yield from _check_metrics(stage, planned, type(context.task).__name__, known)
     for label, plan in planned.extra_plans.items() if not findings else ():
         if monotonic() - start_s > BUDGET_S:

@@ -39,7 +39,7 @@ def validate_spec(spec: Spec) -> Iterator[Violation]:
         why = f"is {slow} but {format_keys(workers)} is {n}, and workers are numbered from 0. Use a value <= {n - 1}."
         yield reject(("inject", "slow", "worker"), why, workers)
     yield from validate_resources(spec)
-    if spec.command is None:  # its own rules reject these options
+    if spec.command is None and spec.flower is None:  # their own rules reject these options
         yield from validate_compute(spec)
     verbs = {verb for stage in (spec, *spec.then) for verb in stage.given}
     for key, supported in HOOK_VERBS.items():
@@ -51,7 +51,7 @@ def validate_spec(spec: Spec) -> Iterator[Violation]:
     yield from validate_registered_name(spec)
     yield from validate_previous(spec)
     yield from validate_serve(spec)
-    if spec.command is None and not spec.searches_objective:  # their own rules reject a chain
+    if spec.has_aggregator:  # their own rules reject a chain
         yield from _validate_stages(spec)
 
 
@@ -91,6 +91,11 @@ def _reject_verbs(spec: Spec) -> Violation:
     first, *others = spec.given
     example = ", ".join(f"{verb}: …" for verb in others)
     fix = "Remove one." if spec.command else f"To run them in sequence, write {first}: …, then: [{example}]."
+    if spec.flower:
+        fix = (
+            "A Flower project takes flower.clients and flower.run_config. To compare it with other rules, write a spec "
+            "with its ClientApp as `task` and with federate.aggregation: [flower, fedavg]."
+        )
     return Violation(
         related,
         f"one run cannot do {_join_verbs(spec.given)}. {fix}",

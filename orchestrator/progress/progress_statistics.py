@@ -308,6 +308,7 @@ class ProgressTracker:
         if "loss" in row.metrics:
             self._loss = _update_moving_average(self._loss, row.metrics["loss"])
         self._doubled_speed = row.metrics.get("doubled_speed", self._doubled_speed)
+        self.goal = self.goal.update(row.metrics)
         if self.goal.metric not in row.metrics:
             return
         samples = self._done.samples + row.metrics.get("samples", 0.0)

@@ -83,7 +83,7 @@ def replay(folder: Path) -> ReplayResult:
     model = core.strategy.model
     weights_sha256, skip_reason = (
         "",
-        "" if spec.task else "the run's spec has no `task`, so Ripieno stored no weights for it",
+        "" if spec.task or model else "the run's spec has no `task`, so Ripieno stored no weights for it",
     )
     splits: Sequence[str] = ()
     other_rows: Sequence[str] = ()

@@ -49,6 +49,7 @@ class Results:
         parents: Models from which this run's model derives.
         partition_tags: See `FinalRecord`.
         metrics: Metrics of the whole run, as opposed to those of its model.
+        warnings: Reasons to doubt the result. They are logged before the summary, and repeated in it.
     """
 
     children: Sequence[ChildRun] = ()
@@ -57,3 +58,4 @@ class Results:
     parents: Sequence[ParentRun] = ()
     partition_tags: Mapping[str, str] = field(default_factory=dict)
     metrics: Mapping[str, float] = field(default_factory=dict)
+    warnings: Sequence[str] = ()

@@ -65,6 +65,8 @@ class ModelWriter:
         """Return the pieces of a safetensors file with the model's description as its metadata."""
         from ripieno.trainers.operations.model_file_export import describe_weights, fill_template
 
+        if self._executor.spec.flower is not None:  # the weights are the project's own named arrays
+            return _encode(weights, {})
         params = {"model": arguments, "omit_base": omit_base, **describe_weights(weights)}
         if self._template is None or self._template[0] != params:
             self._template = params, self._request("describe_model", params, "template")

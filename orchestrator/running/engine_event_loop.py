@@ -30,6 +30,7 @@ from ripieno.orchestrator.core.journaled_choices import REPEAT
 from ripieno.orchestrator.errors import RunFailed
 from ripieno.orchestrator.journal.records import Kept, Snapshot
 from ripieno.orchestrator.journal.snapshots import to_json
+from ripieno.orchestrator.running.client_state_spill import ClientStateSpill
 from ripieno.orchestrator.running.garbage_collection import collect_rarely
 from ripieno.orchestrator.tensor_store.garbage_collection_roots import (
     find_exported_refs,
@@ -111,6 +112,7 @@ class Engine:
     get_stop_request: Callable[[], str] = str
     drained: Callable[[], None] = lambda: None
     statistics: Statistics | None = None
+    client_states: ClientStateSpill | None = None
     _drain: Literal["", "noticed", "saving"] = ""
     _pending: _PendingSnapshot | None = None
     _deleting: Future[None] | None = None
@@ -218,7 +220,8 @@ class Engine:
 
     def _delete_unneeded(self) -> None:
         with self._storing:
-            self.values.retain(set().union(*self._kept))
+            spilled = self.client_states.stored if self.client_states else set()
+            self.values.retain(spilled.union(*self._kept))
 
     def _evict_idle(self, needed: set[Ref]) -> None:
         """Evict values that no work used since the previous snapshot, such as the state of rarely sampled clients."""
@@ -242,6 +245,15 @@ class Engine:
             self.values.get(ref)
         self._evicted -= used
         self._used |= used
+        if self.client_states:
+            self.client_states.load(used)
+
+    def _spill_client_states(self, states: ClientStateSpill) -> None:
+        """Move client state to storage, except what a worker is reading or a snapshot is writing."""
+        running = self.core.state.placement.attempts.values()
+        busy = {ref for attempt in running for ref in attempt.work.inputs.values()}
+        with self._storing:
+            states.spill(busy | (self._pending.needed - states.stored) if self._pending else busy)
 
     def _journal_and_handle(self, batch: EventBatch) -> Actions:
         shards: list[Ref] = []
@@ -304,12 +316,18 @@ class Engine:
         for event in batch.events:
             if isinstance(event, Result):
                 self._alive.update(event.outputs.values())
+                if self.client_states:
+                    self.client_states.load(event.outputs.values())
         self._advance_snapshot()
         if actions.closed and len(self._alive) > self._swept_size + self._swept_size // SWEEP_SLACK:
             needed = find_live_refs(self.core).union(self._pending.needed if self._pending else ())
             self.values.release(self._alive - needed)
+            if self.client_states:
+                self.client_states.forget(self._alive - needed)
             self._alive &= needed
             self._swept_size = len(self._alive)
+        if self.client_states and self.client_states.is_full:
+            self._spill_client_states(self.client_states)
         idle = self._pending is None and self._deleting is None
         self._drain = "noticed" if batch.drain else self._drain
         if idle and self._drain and not self.core.strategy.is_saving_worker_state:

@@ -56,6 +56,8 @@ def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelW
         raise RunFailed(f"the model cannot be saved: {type(error).__name__}: {error}", traceback=description) from error
     ending.weights_sha256, ending.final_metrics = fingerprint(weights, iter_tensor_pieces), strategy.final_metrics
     record_privacy(run.spec, strategy, run.files, ending.weights_sha256)
+    if run.spec.flower is not None:  # only the project can run its model
+        return
     if run.spec.predict is not None:  # MLflow already has the model, and the training data may be elsewhere
         return
     with ending.tolerate_failure("an example of the model's input"):
@@ -108,12 +110,13 @@ def write_timing_results(run: OpenRun, ending: RunEnd, summary: Summary) -> None
 
 
 def finish_failed_run(run: OpenRun, core: Core | None, failed: RunFailed, writer: ModelWriter) -> RunEnd:
-    """Build the end state of a failed run. Save the model if only its final evaluation failed."""
+    """Build the end state of a failed run. Save the model if it is final, or is that of a Flower project."""
     ending = RunEnd("failed", str(failed))
     if core is not None and core.strategy.model is not None and core.strategy.final_metrics is not None:
         with ending.tolerate_failure("the model"):
             write_model(run, ending, core.strategy, writer)
-            if run.spec.search is not None and core.finished:  # most of its trials failed
+            has_failed_trials = run.spec.search is not None and core.finished
+            if has_failed_trials or run.spec.flower is not None:
                 write_results(run, ending, core.strategy, writer)
             else:
                 ending.reason += f"\n{MODEL_SAVED_NOTE}"

@@ -35,6 +35,8 @@ def report_outcome(
 ) -> Outcome:
     """Finish the MLflow run and save the outcome in the run folder."""
     peak_memory_bytes = getrusage(RUSAGE_SELF).ru_maxrss * 1024
+    for warning in ending.results.warnings:
+        _log.warning("training_warning", message=warning)
     waiting = None
     with ending.tolerate_failure("the causes of the waiting time"):
         waiting = explain_waiting(run.spec, summary.waiting)
@@ -61,7 +63,7 @@ def _build_final(run: OpenRun, ending: RunEnd, summary: Summary, peak_memory_byt
         run.files.results if run.files.results.exists() else None,
         results.children,
         run.spec.section.registered_as,
-        results.tags,
+        {**results.tags, **({"ripieno.warnings": "\n".join(results.warnings)} if results.warnings else {})},
         figures={**compute_run_metrics(summary, peak_memory_bytes), **ending.training_loss(summary), **results.metrics},
         measured=summary.measured,
         splits=list_used_splits(run.spec, summary.metrics),
@@ -80,16 +82,17 @@ def _add_waiting(final: FinalRecord, waiting: Waiting) -> FinalRecord:
 def _build_outcome(
     run: OpenRun, ending: RunEnd, summary: Summary, peak_memory_bytes: int, recorded: TrackingReport | None
 ) -> Outcome:
-    goal = run.verb.goal(run.spec)
+    goal = run.verb.goal(run.spec).update(summary.metrics)
     done = summary.metrics.get(goal.metric, 0.0)
     losses = [("training loss", f"{loss:.4g} in the last round") for loss in ending.training_loss(summary).values()]
+    warnings = [("warning", text) for text in ending.results.warnings]
     return Outcome(
         run=run.files.run,
         folder=run.files.path,
         outcome=ending.outcome,
         reason=ending.reason,
         metrics={**ending.metrics(summary), **ending.training_loss(summary), **ending.results.metrics},
-        rounds=0 if run.spec.searches_objective else summary.rounds,
+        rounds=0 if run.spec.searches_objective or run.spec.flower else summary.rounds,
         done=done,
         total=goal.total_at(done) if goal.metric in summary.metrics or ending.outcome != "done" else 0.0,
         unit=goal.unit,
@@ -105,7 +108,7 @@ def _build_outcome(
         model_file=(run.files.merged if run.spec.of_files else run.files.model) if ending.weights_sha256 else None,
         tracking_uri=redact_credentials(run.spec.tracking_uri(run.files.state)) if recorded else "",
         tags=ending.results.tags,
-        rows=(*losses, *describe_selection_metrics(run.spec), *ending.results.rows, *ending.missing),
+        rows=(*warnings, *losses, *describe_selection_metrics(run.spec), *ending.results.rows, *ending.missing),
     )
 
 

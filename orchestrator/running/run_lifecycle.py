@@ -27,6 +27,7 @@ from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_repl
 from ripieno.orchestrator.running.advisor_attachment import attach_advisor
 from ripieno.orchestrator.running.callback_runner import CallbackRunner
 from ripieno.orchestrator.running.checkpoint_writing import CheckpointFiles, ModelWriter
+from ripieno.orchestrator.running.client_state_spill import ClientStateSpill
 from ripieno.orchestrator.running.engine_event_loop import Engine, freeze_gc, reconcile, run_now
 from ripieno.orchestrator.running.existing_run_detection import clean_up_failed_start
 from ripieno.orchestrator.running.final_artifacts import (
@@ -246,6 +247,8 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
         hooks.fork_server.name if hooks.fork_server else None, get_shared_memory_path(run.files.path)
     )
     with memory, RunOutput(run.files), ExitStack() as workers:
+        for notice in run.verb.notices(run.spec):
+            _log.warning("training_warning", message=notice)
         try:
             with keep_missed_calls():
                 restored, lost = (core, None) if core else restore_core(run, tracker)
@@ -381,6 +384,8 @@ def _drive_core(
             core, pool, run.journal, run.values, run.snapshots, interval.is_due, watching, on_snapshot, background
         )
         engine.statistics = statistics
+        if federate and federate.own_training:
+            engine.client_states = ClientStateSpill(run.values)
         engine.get_stop_request, callbacks.wake_engine = lambda: callbacks.stop_request, pool.interrupt
         if isinstance(pool, RemotePool):
             engine.drained = pool.drain_saved.set

@@ -65,6 +65,7 @@ def _make_plan(spec: Spec, address: str | None, cluster: Prestart | None) -> Pla
         rows=[
             *rows,
             *verb.describe(spec),
+            *(("warning", notice) for notice in verb.notices(spec)),
             *_describe_frozen(spec),
             *_describe_stages(spec),
         ],

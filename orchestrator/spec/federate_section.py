@@ -23,6 +23,7 @@ from ripieno.orchestrator.spec.shared_sections import (
 )
 from ripieno.orchestrator.spec.train_section import Schedule
 from ripieno.trainers.aggregation import RULES, Rule, make_rule
+from ripieno.trainers.aggregation.flower_server import FlowerServer
 from ripieno.trainers.training.privacy_accounting import compute_sampling
 
 Sites: TypeAlias = Annotated[Literal["sites"], WithJsonSchema({"enum": ["sites"]})]
@@ -198,13 +199,27 @@ class Local(TrainSection):  # type: ignore[misc]
     )
 
 
-@add_choices(RULES)
+AGGREGATIONS = {**RULES, "flower": RULES.get("flower", FlowerServer)}
+
+
+@add_choices(AGGREGATIONS)
 class Aggregation(OneOf):
     """The rule that combines the clients' models."""
 
     @property
     def rule(self) -> type[Rule]:
-        return RULES[self.name]
+        return AGGREGATIONS[self.name]
+
+    @property
+    def is_flower_server(self) -> bool:
+        return self.rule is FlowerServer
+
+    @property
+    def method(self) -> str:
+        """The rule's name in results. `fedlaw` has the name of a paper, but stands for one of two other methods."""
+        if self.name != "fedlaw":
+            return self.name
+        return "fedlaw_checked" if self.options.guard else "unchecked variant of fedlaw"
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -214,11 +229,11 @@ class Aggregation(OneOf):
     @property
     def proximal(self) -> float:
         """Weight of the rule's own proximal term, or 0."""
-        return make_rule(self.settings).get_proximal()
+        return 0.0 if self.is_flower_server else make_rule(self.settings).get_proximal()
 
     def check_cohort_size(self, clients: int) -> str:
         """Return the rule's warning for a round with so few updates, if it has one."""
-        return make_rule(self.settings).check_cohort_size(clients)
+        return "" if self.is_flower_server else make_rule(self.settings).check_cohort_size(clients)
 
 
 Round: TypeAlias = Annotated[int, Field(ge=0, le=1_000_000_000)]
@@ -283,8 +298,8 @@ class Proxy(Section):
     )
     balanced: bool = Field(
         default=False,
-        description="if true, all classes count equally in the server's own samples, as in the FedLAW paper. If "
-        "false, each class counts by its share of the validation split",
+        description="if true, all classes count equally in the server's own samples, as they always do for "
+        "fedlaw_paper. If false, each class counts by its share of the validation split",
     )
 
 
@@ -391,7 +406,8 @@ class Federate(VerbSection):
         "that method",
     )
     aggregation: Aggregation = Field(
-        default=Aggregation.model_validate("fedlaw"), description="rule that combines the clients' models"
+        default=Aggregation.model_validate("fedlaw"),
+        description="rule that combines the clients' models. The default is fedlaw_checked, under its earlier name",
     )
     secure_aggregation: bool = Field(
         default=False,

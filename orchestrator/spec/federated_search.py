@@ -62,3 +62,11 @@ def configure_federation(base: Federate, config: Mapping[str, Any]) -> dict[str,
                     del node[option]
             node[last] = deepcopy(value)
     return section
+
+
+def count_first_population(base: Federate, space: Mapping[str, Any]) -> int:
+    """Return the number of clients or, if the space has a choice of numbers, the first one."""
+    match space.get(f"{PREFIX}clients"):
+        case {"choice": [int(first), *_]}:
+            return first
+    return base.population

@@ -22,8 +22,9 @@ from ripieno.orchestrator.spec.distributed_backend_options import Trainer, count
 from ripieno.orchestrator.spec.environment_section import Environment
 from ripieno.orchestrator.spec.external_program_section import Command
 from ripieno.orchestrator.spec.federate_section import Federate
-from ripieno.orchestrator.spec.federated_search import expand_federated_search
+from ripieno.orchestrator.spec.federated_search import count_first_population, expand_federated_search
 from ripieno.orchestrator.spec.federated_server_section import Serve
+from ripieno.orchestrator.spec.flower_section import WORKER_TASK, Flower
 from ripieno.orchestrator.spec.merge_section import Merge
 from ripieno.orchestrator.spec.performance_options import Compile, Loader, Profile, Sparse, Watch, read_switch
 from ripieno.orchestrator.spec.predict_section import Predict
@@ -35,7 +36,7 @@ from ripieno.trainers.model_execution_options import ComputeOptions
 VERBS = ("train", "federate", "search", "merge", "compress", "predict")
 """Names of the verbs that can be stages of a chain."""
 
-SECTIONS = (*VERBS, "command")
+SECTIONS = (*VERBS, "command", "flower")
 """Names of all verb sections. A spec has exactly one."""
 
 SPARSE_EVERY_LOCAL = 5
@@ -111,6 +112,8 @@ class Stage(OneVerb):
 
 def _compute_default_threads(values: Mapping[str, Any]) -> int:
     """Compute the default of `threads` from the fields validated so far."""
+    if values.get("flower") is not None:  # each core runs a client
+        return 1
     per_worker = values.get("resources", Resources()).per_worker
     first = (section.trainer for verb in MULTI_PROCESS_VERBS if (section := values.get(verb)))
     processes = count_ranks(per_worker) if any((*first, *(stage.trainer for stage in values.get("then", ())))) else 1
@@ -125,7 +128,7 @@ class Spec(OneVerb):
     task: str = Field(
         default="",
         description="your ripieno.Task subclass, written as package.module:Class. It can be omitted if the run only "
-        "merges model files, runs a command or searches a function",
+        "merges model files, runs a command or a Flower project, or searches a function",
     )
     train: Train | None = TRAIN
     federate: Federate | None = FEDERATE
@@ -136,6 +139,7 @@ class Spec(OneVerb):
     command: Command | None = Field(
         default=None, description="an external program to run without changes, such as an existing training script"
     )
+    flower: Flower | None = Field(default=None, description="a Flower project to run without changes")
     then: list[Stage] = Field(
         default=[],
         max_length=20,
@@ -189,7 +193,7 @@ class Spec(OneVerb):
         ge=1,
         le=1_024,
         description="number of torch threads in each worker process. Default: the number of cores in "
-        "resources.per_worker, rounded down",
+        "resources.per_worker, rounded down, or 1 for a Flower project",
         json_schema_extra={"default": 1},
     )
     deterministic: Literal["strict", "warn", "off"] = Field(
@@ -286,6 +290,8 @@ class Spec(OneVerb):
         options["keyed_shuffle"] = behaviors.shuffles_by_key(self.behavior)
         if self.predict:
             options |= {"labels": self.predict.labels, "interface": self.predict.interface, "predicts": True}
+        if self.federate and behaviors.gives_flower_true_partitions(self.behavior):
+            options["clients"] = count_first_population(self.federate, self.search.space if self.search else {})
         options["shards_weights"] = bool(self.train and self.train.trainer and self.train.trainer.shards_weights)
         return msgspec.convert({**options, "hooks": self._encode_hooks()}, ComputeOptions)
 
@@ -324,9 +330,14 @@ class Spec(OneVerb):
         return "" if self.command else self.task
 
     @property
+    def worker_task(self) -> str:
+        """The Task that a worker loads."""
+        return self.task if self.flower is None else WORKER_TASK
+
+    @property
     def has_aggregator(self) -> bool:
         """True if the run launches an aggregator beside its workers."""
-        return self.command is None and not self.searches_objective
+        return self.command is None and self.flower is None and not self.searches_objective
 
     @property
     def served(self) -> Serve | None:

@@ -10,6 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from ripieno.orchestrator.spec.flower_section import build_project_spec, is_project_folder
 from ripieno.orchestrator.spec.validation_errors import (
     Keys,
     Problem,
@@ -64,13 +65,15 @@ class Source:
 
 
 def read_file(file: Path) -> Source:
-    """Read a spec from a YAML or JSON file, which may be a W&B sweep configuration.
+    """Read a spec from a YAML or JSON file, which may be a W&B sweep configuration, or from a Flower project.
 
     Raises:
         SpecInvalid: The file cannot be read or parsed.
     """
     if why := describe_uri(file):
         raise _make_read_error("spec:", f"{why}.")
+    if is_project_folder(file):
+        return Source(build_project_spec(file), {(): f"{file}:"})
     try:
         text = read_text(file)
     except UnreadableYaml as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 NODES_FINISHED = "nodes finished"
@@ -21,6 +22,7 @@ class Goal(NamedTuple):
         next_phase: Description of the phase after the target is reached, or "".
         extra_metrics: Additional metrics to display.
         rounds: True if work items are awaited in rounds. Otherwise each counts on arrival.
+        total_metric: The metric that replaces `total`, if only the running code knows it.
     """
 
     metric: str
@@ -29,6 +31,11 @@ class Goal(NamedTuple):
     next_phase: str = "evaluating the model"
     extra_metrics: tuple[str, ...] = ()
     rounds: bool = True
+    total_metric: str = ""
+
+    def update(self, metrics: Mapping[str, float]) -> Goal:
+        """Return the goal with the total that these metrics report, if any."""
+        return self._replace(total=total) if (total := metrics.get(self.total_metric)) else self
 
     def total_at(self, done: float) -> float:
         """Return the total, given the progress so far. Without rounds it is an estimate that may be exceeded."""

@@ -10,6 +10,7 @@ from ripieno.orchestrator.verbs.command.verb_definition import COMMAND
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.compress.verb_definition import COMPRESS
 from ripieno.orchestrator.verbs.federate.verb_definition import FEDERATE
+from ripieno.orchestrator.verbs.flower.verb_definition import FLOWER
 from ripieno.orchestrator.verbs.merge.verb_definition import MERGE
 from ripieno.orchestrator.verbs.predict.verb_definition import PREDICT
 from ripieno.orchestrator.verbs.search.objective_function_search_definition import OBJECTIVE_SEARCH
@@ -26,6 +27,7 @@ VERBS: Mapping[str, Verb] = {
     "merge": MERGE,
     "predict": PREDICT,
     "command": COMMAND,
+    "flower": FLOWER,
     "compress": COMPRESS,
 }
 

@@ -13,7 +13,7 @@ from ripieno.orchestrator.verbs.registry import get_verb
 
 def summarize_spec(spec: Spec) -> str:
     """Summarize a spec in one line."""
-    if spec.command is not None:
+    if spec.command is not None or spec.flower is not None:
         return format_task(spec.model_dump())
     if spec.searches_objective:
         return f"search {format_task(spec.model_dump())} · {dict(get_verb(spec).describe(spec))['search']}"

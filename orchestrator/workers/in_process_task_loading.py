@@ -36,7 +36,7 @@ class LocalTask:
         make_deterministic(spec.threads, spec.deterministic)
         self._spec, self._paths, self._device = spec, tuple(paths), device
         add_import_paths(*paths)
-        task = load_task(spec.task, compute=spec.compute)
+        task = load_task(spec.worker_task, compute=spec.compute)
         batch, precision = spec.evaluation_batch_size, spec.evaluation_precision
         self._context = Context(task, spec.seed, evaluation_batch=batch, evaluation_precision=precision)
 

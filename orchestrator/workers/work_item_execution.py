@@ -21,6 +21,7 @@ from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import (
     AUDIT,
     AUDIT_MACHINE,
+    FLOWER_ROUND,
     PREVIOUS,
     Cause,
     Failure,
@@ -36,6 +37,7 @@ from ripieno.run_logging import log_scope, mute_logging
 from ripieno.trainers import Context, Tensors, run_kind
 from ripieno.trainers.determinism import explain_nondeterminism, get_determinism, machine
 from ripieno.trainers.errors import (
+    AggregationDiverged,
     BackwardTimeout,
     ClientCannotEvaluate,
     ClientResultInvalid,
@@ -48,7 +50,7 @@ from ripieno.trainers.errors import (
     ValueDamaged,
     WeightsMismatch,
 )
-from ripieno.trainers.operations.operation_interface import Outputs
+from ripieno.trainers.operations.operation_interface import Kind, Outputs
 from ripieno.trainers.rng_seeding import keep_draws_secret
 from ripieno.trainers.tasks.previous_stage_outputs import Previous
 from ripieno.trainers.tensors.safetensors_encoding import view_bytes
@@ -58,17 +60,21 @@ from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
 OWN_PACKAGES = ("ripieno.orchestrator.", "ripieno.trainers.", "ripieno.cluster.")
 
-FEDERATED_TRIALS = "ripieno.orchestrator.verbs.search.federated.trial_execution"
+FEDERATED_TRIALS = "ripieno.orchestrator.verbs.search.federated.trial_isolation"
+FLOWER_PROJECTS = "ripieno.orchestrator.verbs.flower.simulation.project_session"
 
 RunOperation: TypeAlias = Callable[[str, Mapping[str, Tensors], Mapping[str, Json], Context], Outputs]
 
 
 def run_operation(kind: str, inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
-    """Run an operation of `trainers`, or a federated trial, which needs its verb's strategy."""
+    """Run an operation of `trainers`, or one that needs its verb's code."""
     if kind == "trial" and "federate" in params:
-        outputs: Outputs = import_module(FEDERATED_TRIALS).run_federated_trial(inputs, params, context)
-        return outputs
-    return run_kind(kind, inputs, params, context)
+        operation: Kind = import_module(FEDERATED_TRIALS).run_federated_trial
+    elif kind == FLOWER_ROUND:
+        operation = import_module(FLOWER_PROJECTS).run_project_round
+    else:
+        return run_kind(kind, inputs, params, context)
+    return operation(inputs, params, context)
 
 
 def make_executor(values: Values, context: Context, run: RunOperation = run_operation) -> Execute:
@@ -152,7 +158,7 @@ def _match_error(error: BaseException) -> Failure:
             if is_out_of_memory(device_error):
                 return Failure(Cause.OUT_OF_MEMORY, device_error)
             return Failure(Cause.DEVICE_ERROR, device_error, _format_user_traceback(error))
-        case NonFinite():
+        case NonFinite() | AggregationDiverged():
             return Failure(Cause.NON_FINITE, str(error))
         case ExchangeAborted():
             return Failure(Cause.NETWORK, str(error))

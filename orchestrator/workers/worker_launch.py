@@ -240,7 +240,7 @@ def _describe_member(
         return replace(member, peer_entry=peer_entry, evictable=True, independent=True, grace_s=grace_s)
     device = GPU if needs.gpu else "cpu"
     training = TaskSettings(
-        spec.task,
+        spec.worker_task,
         spec.seed,
         spec.threads,
         device,

@@ -225,6 +225,23 @@ def test_a_run_says_in_how_many_rounds_fedlaws_weights_were_kept(run):
     assert "warning" not in dict(outcome.rows)
 
 
+@pytest.mark.slow
+def test_results_name_the_fedlaw_rule_and_count_the_servers_training(run):
+    single = run(DIGITS, {**SMALL, "aggregation": "fedlaw"})
+    rounds = read_rows(single, "rounds.arrow")
+    trained = sum(row["fine_tuned"] for row in rounds)
+    assert single.tags["ripieno.aggregation"] == "fedlaw_checked"
+    assert int(single.tags["ripieno.server_trained_rounds"]) == trained > 0
+    table = run(DIGITS, {**SMALL, "aggregation": ["fedlaw", "fedlaw_paper"]})
+    found = [(row["method"], row["server_trained_rounds_mean"]) for row in read_rows(table, "table.csv")]
+    assert found == [("fedlaw_checked", str(trained)), ("fedlaw_paper", "")]
+    for name in ("table.md", "table.tex"):
+        assert r"fedlaw\_checked" in (table.folder / "results" / name).read_text()
+    points = [point for point in read_rows(table, "fedlaw.arrow") if point["row"] == "fedlaw"]
+    assert len(points) == 9
+    assert all(point["lambda"] == rounds[point["round"] - 1][f"lambda.{point['client']}"] for point in points)
+
+
 @pytest.mark.parametrize(
     ("task", "samples", "cause"), [(DIGITS, 10, "fewer than 20"), (TASKS + "OtherProxy", 100, "another distribution")]
 )

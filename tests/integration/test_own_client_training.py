@@ -10,9 +10,10 @@ import ripieno
 from ripieno import Split
 from ripieno.errors import SpecInvalid
 from ripieno.orchestrator.preflight import check
-from ripieno.orchestrator.running.run_lifecycle import start
+from ripieno.orchestrator.running import client_state_spill
+from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.trainers import Context, run_kind
-from tests.support.digits_runs import open_inline_pool
+from tests.support.digits_runs import StopAfter, open_inline_pool
 from tests.support.own_training_tasks import OneStep
 
 pytestmark = pytest.mark.slow
@@ -49,6 +50,19 @@ def test_one_full_step_per_client_is_gradient_descent_on_all_data(describe, tmp_
     last = pa.ipc.open_file(outcome.folder / "results" / "rounds.arrow").read_all().to_pylist()[-1]
     assert last["loss"] == pytest.approx(loss.item())
     assert last["fit_visits"] == 2
+
+
+def test_client_state_that_leaves_memory_comes_back_also_after_a_resume(describe, monkeypatch):
+    spec = check(describe(aggregation="fedavg", rounds=6))
+    expected = start(spec, open_pool=open_inline_pool)
+    monkeypatch.setattr(client_state_spill, "MAX_BYTES", 0)
+    stop = StopAfter(25)
+    cut = start(spec, open_pool=open_inline_pool, stop=stop, observers=[stop])
+    assert len([*(cut.folder / "values").glob("*.own*")]) > 4  # more than its one snapshot has
+    outcome = resume(cut.folder, open_pool=open_inline_pool)
+    assert outcome.weights_sha256 == expected.weights_sha256
+    rounds = pa.ipc.open_file(outcome.folder / "results" / "rounds.arrow").read_all()
+    assert rounds["fit_visits"].to_pylist() == pytest.approx([1, 2, 3, 4, 5, 6])
 
 
 def test_a_run_whose_clients_all_raise_fails_with_their_error(describe):

@@ -28,7 +28,7 @@ class ServerTraining(Rule, frozen=True):
     SGD starts from the mean, with fresh optimizer state each round. If it diverges, or if the proxy set lacks a class,
     FedAvg is used.
 
-    Metrics: proxy_loss_before (FedAvg's) and proxy_loss_after (the result's).
+    Metrics: proxy_loss_before (FedAvg's), proxy_loss_after (the result's) and fine_tuned (the training was kept).
     """
 
     of_mean: ClassVar[bool] = True
@@ -48,7 +48,8 @@ class ServerTraining(Rule, frozen=True):
         after = proxy.judge(tuned).loss
         if not isfinite(after):
             tuned, after = mean, before
-        return AggregationResult(tuned, {}, {"proxy_loss_before": before, "proxy_loss_after": after})
+        metrics = {"proxy_loss_before": before, "proxy_loss_after": after, "fine_tuned": float(tuned is not mean)}
+        return AggregationResult(tuned, {}, metrics)
 
     def fine_tune(self, weights: Tensors, proxy: ProxyData) -> Tensors:
         """Fine-tune weights on the proxy set. The result may not be finite."""

@@ -15,7 +15,7 @@ from ripieno.trainers.model_execution_options import ComputeOptions
 from ripieno.trainers.model_interface import ModelInterface
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tasks.class_import_by_name import CPU, PATH_SEPARATOR, ImportPathError, import_object
-from ripieno.trainers.tasks.flower.flower_task import is_flower_app, wrap_flower_app
+from ripieno.trainers.tasks.flower.flower_task import FlowerTask, is_flower_app, wrap_flower_app
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.user_code_exit_guard import intercept_exits
 
@@ -53,6 +53,8 @@ def load_task(given: str, folders: Sequence[Path] = (), compute: ComputeOptions 
         )
     with seed_rngs(0, CPU), intercept_exits():  # the same RNG state whether or not the module was already imported
         task: Task = task_class()
+    if isinstance(task, FlowerTask):
+        task._import_path = given
     if compute is not None:
         task._compute = compute
         task._restore(json.loads(compute.labels or "null"), ModelInterface.from_json(compute.interface))

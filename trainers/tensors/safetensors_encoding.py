@@ -126,6 +126,11 @@ def fingerprint(tensors: Tensors, split: Callable[[memoryview], Iterable[memoryv
     return digest.hexdigest()
 
 
+def wrap_bytes(data: bytes) -> Tensor:
+    """Return a copy of the bytes as a uint8 tensor."""
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else torch.empty(0, dtype=torch.uint8)
+
+
 def view_bytes(tensor: Tensor) -> memoryview:
     """Return a tensor's raw bytes: a view if it is contiguous and on the CPU, otherwise a copy."""
     return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data

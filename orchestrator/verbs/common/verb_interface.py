@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -51,6 +51,10 @@ def _no_children(spec: Spec, strategy: Strategy) -> None:
 
 
 def _no_warnings(strategy: Strategy) -> Sequence[str]:
+    return ()
+
+
+def _no_notices(spec: Spec) -> Iterable[str]:
     return ()
 
 
@@ -103,6 +107,7 @@ class Verb:
         warnings: The strategy's latest warnings, oldest first.
         children: The source of nested MLflow runs that are logged during the run, if any.
         result_modules: Slow imports of `results`, which an idle engine makes in advance.
+        notices: Warnings about the spec, for `--check` and the start of the run.
         validate: Finds conflicts between the verb's options, without I/O.
         preflight: Checks the options against the task, which is None if it failed to load, and against files.
         dry_run: Plans the dry run; None if `preflight` runs the model itself.
@@ -124,6 +129,7 @@ class Verb:
     children: Callable[[Spec, Strategy], ChildSource | None] = _no_children
     result_modules: Sequence[str] = ()
     _: KW_ONLY
+    notices: Callable[[Spec], Iterable[str]] = _no_notices
     validate: Callable[[Spec], Iterator[Violation]]
     preflight: Callable[[Spec, Context | None], Iterator[Violation]]
     dry_run: Callable[[Spec], StageDryRun | None]

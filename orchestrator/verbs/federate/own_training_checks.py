@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from ripieno import behaviors
@@ -12,6 +12,7 @@ from ripieno.orchestrator.spec.quorum_options import list_quorums_without
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.flower.project_file import find_server_of_task, flatten_table
 
 if TYPE_CHECKING:
     from ripieno.trainers import Context, Task
@@ -68,6 +69,20 @@ def check_own_training(spec: Spec, context: Context) -> Iterator[Violation]:
     yield from _check_rule(context, federate)
     if not _count_samples(context, Split.TRAIN):
         yield from _check_without_data(federate, task)
+
+
+def describe_unused_server(spec: Spec) -> Iterator[str]:
+    """Yield a warning if the task's clients belong to a Flower project that has a server of its own."""
+    if not (spec.federate and spec.federate.own_training and (server := find_server_of_task(spec.task))):
+        return
+    overrides = spec.section.pick_example_model().get("run_config")
+    keys = ", ".join(dict(flatten_table(overrides))) if isinstance(overrides, Mapping) else ""
+    unread = f" The run_config overrides ({keys}) have no effect unless a client reads them." if keys else ""
+    fix = "add `flower` to the compared rules" if spec.search else "use: ripieno run PROJECT_FOLDER"
+    yield (
+        f"the project's ServerApp {server} is not used: the spec replaces its strategy, rounds and configs.{unread} "
+        f"To run that server, {fix}"
+    )
 
 
 def _check_rule(context: Context, federate: Federate) -> Iterator[Violation]:

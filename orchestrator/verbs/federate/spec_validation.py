@@ -20,6 +20,17 @@ MIN_PRIVATE_CLIENTS = 20
 """Minimum expected clients of a private round. An empty round then has probability e^-20, far below any delta."""
 
 
+def validate_single_federation(spec: Spec) -> Iterator[Violation]:
+    """Yield the conflicts of a federation that is not a trial."""
+    if spec.federate and spec.federate.aggregation.is_flower_server:
+        why = (
+            "is flower, which is a row of a comparison table, as in [flower, fedavg]. To run the project by itself, "
+            "use: ripieno run PROJECT_FOLDER"
+        )
+        yield reject(("federate", "aggregation"), why)
+    yield from validate_federate(spec)
+
+
 def validate_federate(spec: Spec) -> Iterator[Violation]:
     federate = spec.federate
     assert federate is not None
@@ -78,6 +89,8 @@ def _validate_weighting(federate: Federate) -> Iterator[Violation]:
             ("privacy", "federate.privacy") if federate.privacy else ("aggregation", federate.aggregation.name)
         )
         why = f"is `samples`, but {name} does not average the clients by size. Remove it, or set it to `equal`."
+        if name == "fedlaw_paper":
+            why = "is `samples`, but fedlaw_paper weights by size only within each round. Remove it, or use `cohort`."
         yield reject(keys, why, ("federate", other))
     if federate.weighting == "equal" and federate.secure_aggregation:
         why = "is `equal`, but sites weight their masked updates by size. Remove it."

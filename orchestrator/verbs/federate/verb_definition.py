@@ -23,6 +23,7 @@ from ripieno.orchestrator.verbs.federate.inherited_privacy_loss import (
     load_prior_record,
     save_privacy_events,
 )
+from ripieno.orchestrator.verbs.federate.own_training_checks import describe_unused_server
 from ripieno.orchestrator.verbs.federate.preflight_checks import check_federate, plan_dry_run
 from ripieno.orchestrator.verbs.federate.privacy_report import (
     EXAMPLE_SITE_SAMPLES,
@@ -31,9 +32,11 @@ from ripieno.orchestrator.verbs.federate.privacy_report import (
     report_sample_privacy,
     report_sample_privacy_bound,
 )
-from ripieno.orchestrator.verbs.federate.spec_validation import validate_federate
+from ripieno.orchestrator.verbs.federate.spec_validation import validate_single_federation
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import ClientSampling
+from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import describe_untrained
 from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
+from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import FederatedStrategy
 from ripieno.orchestrator.verbs.federate.strategy.secure_aggregation import SecureFederation
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
     ClientEvaluationSettings,
@@ -41,6 +44,7 @@ from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
     Rounds,
 )
 from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
+from ripieno.trainers.aggregation.fedlaw_paper import FedLawPaper
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.training.training_loop_options import LoopOptions, encode_options
 
@@ -105,6 +109,7 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
         client_evaluation=_build_client_evaluation(spec, federate),
         bundles=behaviors.bundles_clients(spec.behavior) and _may_bundle(federate),
         own_training=bool(federate.own_training),
+        counts_trained=bool(federate.own_training) and behaviors.counts_trained_clients(spec.behavior),
         sites=spec.served.sites if spec.served else (),
     )
     if aggregation.rule.is_buffered:
@@ -146,7 +151,8 @@ def _needs_correction(federate: Federate) -> bool:
 def _encode_proxy(spec: Spec, federate: Federate) -> Mapping[str, Json]:
     if not behaviors.matches_proxy_to_split(spec.behavior):
         return federate.proxy.model_dump(exclude={"balanced"})
-    return {**federate.proxy.model_dump(), "simulated": not federate.has_real_sites}
+    is_balanced = federate.proxy.balanced or federate.aggregation.rule is FedLawPaper
+    return {**federate.proxy.model_dump(), "balanced": is_balanced, "simulated": not federate.has_real_sites}
 
 
 def _encode_sample_privacy(privacy: SamplePrivacy) -> Mapping[str, Json]:
@@ -220,7 +226,7 @@ def _describe(spec: Spec) -> Pairs:
         ("clients", _describe_clients(federate)),
         ("rounds", f"{federate.rounds}, {_describe_quorum(federate)}"),
         ("client", "trains with the task's own code" if federate.own_training else local),
-        ("aggregation", f"{federate.aggregation.name} ({rule})" if rule else federate.aggregation.name),
+        ("aggregation", f"{federate.aggregation.method} ({rule})" if rule else federate.aggregation.method),
         *(
             [("warning", warning)]
             if (warning := federate.aggregation.check_cohort_size(federate.updates_per_round))
@@ -306,13 +312,23 @@ def _write_results(finished: FinishedRun) -> Results:
     rows = [*write_client_metrics(finished.strategy.state.versions, finished.files.results), *written.rows]
     rows = [*_describe_personal(finished), *rows, *finished.strategy.state.versions.weighting.list_warnings()]
     rows = [*rows, *private, *finished.strategy.excluded.rows(), *finished.strategy.state.traffic.rows()]
+    rows += [("warning", notice) for notice in describe_unused_server(finished.spec)]
     tags = {**lineage.tags, **written.tags, **{f"ripieno.{name}": text for name, text in private}}
     return Results(
         tags=tags,
         rows=rows,
         parents=lineage.parents,
         partition_tags=_make_partition_tags(_get_section(finished.spec)),
+        warnings=_warn_of_untrained_clients(finished.strategy),
     )
+
+
+def _warn_of_untrained_clients(strategy: FederatedStrategy) -> list[str]:
+    if not (trained := strategy.state.versions.trained):
+        return []
+    failures = sum(strategy.excluded.times.values()) + strategy.excluded.others
+    warning = describe_untrained(len(trained), strategy.settings.population, failures)
+    return [warning] if warning else []
 
 
 def _describe_personal(finished: FinishedRun) -> Pairs:
@@ -358,7 +374,8 @@ FEDERATE = Verb(
     _write_results,
     _build_preparation,
     resolved=_resolve,
-    validate=validate_federate,
+    notices=describe_unused_server,
+    validate=validate_single_federation,
     preflight=check_federate,
     dry_run=plan_dry_run,
 )

@@ -39,6 +39,8 @@ from ripieno.orchestrator.verbs.search.failed_leaders import (
     summarize_failed_leaders,
     tag_failed_leaders,
 )
+from ripieno.orchestrator.verbs.search.federated.spec_validation import has_proxy_rule, list_federated_notices
+from ripieno.orchestrator.verbs.search.federated.table_notes import list_trial_warnings
 from ripieno.orchestrator.verbs.search.preflight_checks import check_search, get_trial_defaults, plan_dry_run
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import TrialRow, format_config_value
 from ripieno.orchestrator.verbs.search.spec_validation import uses_supernet, validate_search
@@ -182,6 +184,7 @@ def _write_results(finished: FinishedRun) -> Results:
             *_write_table(finished, trials),
         ],
         parents=lineage.parents,
+        warnings=[*list_trial_warnings([*trials.table.trials.values()])],
     )
 
 
@@ -199,7 +202,6 @@ def _find_failed_leaders(trials: TrialSearch) -> dict[int, str]:
 
 def _write_table(finished: FinishedRun, trials: TrialSearch) -> Pairs:
     from ripieno.orchestrator.verbs.search.federated.comparison_table import write_comparison
-    from ripieno.orchestrator.verbs.search.federated.spec_validation import has_proxy_rule
 
     search = get_search_section(finished.spec)
     if (federate := finished.spec.federate) is None:
@@ -207,7 +209,7 @@ def _write_table(finished: FinishedRun, trials: TrialSearch) -> Pairs:
     rows: list[tuple[str, str]] = []
     if search.method.name == "grid":
         uses_proxy = has_proxy_rule(finished.spec) and not federate.personal  # personal models validate on clients
-        rows += write_comparison(search, [*trials.table.trials.values()], finished.files.results, uses_proxy)
+        rows += write_comparison(finished.spec, [*trials.table.trials.values()], finished.files.results, uses_proxy)
     if trials.chosen.config.get("federate.personal", federate.personal):
         note = "the saved model and its metrics lack them. To get them, run the chosen configuration without `search`"
         rows.append(("personal models", note))
@@ -362,6 +364,7 @@ SEARCH = Verb(
     tables=build_live_tables,
     preparation=_build_preparation,
     resolved=lambda spec: resolve_earlier_search(resolve_start(spec)),
+    notices=list_federated_notices,
     validate=validate_search,
     preflight=_check,
     dry_run=plan_dry_run,

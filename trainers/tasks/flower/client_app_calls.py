@@ -27,6 +27,7 @@ from torch import Tensor
 
 from ripieno.trainers.errors import ClientCannotEvaluate, ClientResultInvalid
 from ripieno.trainers.tasks.flower.npy_encoding import decode_npy, encode_npy
+from ripieno.trainers.tensors.safetensors_encoding import wrap_bytes
 
 EXAMPLES = "num-examples"
 NPY = "numpy.ndarray"  # Flower's name for that format
@@ -46,7 +47,8 @@ class FlowerNode:
         self, app: Any, index: int, node_config: Mapping[str, Any], run_config: Mapping[str, Any], state: Tensor | None
     ) -> None:
         self._app = app if isinstance(app, ClientApp) else ClientApp(client_fn=app)
-        self._context = Context(1, index, dict(node_config), _decode_state(state), dict(run_config))
+        encoded = b"" if state is None else state.numpy(force=True).tobytes()
+        self._context = Context(1, index, dict(node_config), decode_state(encoded), dict(run_config))
 
     @property
     def has_client_fn(self) -> bool:
@@ -98,10 +100,8 @@ class FlowerNode:
 
     def export_state(self) -> Tensor | None:
         """Return `Context.state` as bytes, or None if it is empty."""
-        state = self._context.state
-        records = [(name, *_encode_record(record)) for name, record in state.items()]
-        encoded = msgspec.msgpack.encode(records, enc_hook=lambda scalar: scalar.item())  # NumPy's
-        return torch.frombuffer(bytearray(encoded), dtype=torch.uint8) if records else None
+        encoded = encode_state(self._context.state)
+        return wrap_bytes(encoded) if encoded else None
 
     def _send(self, kind: str, content: Any, round_: int) -> Any:
         metadata = Metadata(1, "", 0, self._context.node_id, "", str(round_), time.time(), DEFAULT_TTL, kind)
@@ -166,9 +166,16 @@ def _encode_record(record: Any) -> tuple[str, Mapping[str, Any]]:
     return kind, dict(record)
 
 
-def _decode_state(encoded: Tensor | None) -> Any:
+def encode_state(state: Any) -> bytes:
+    """Serialize a `Context.state`. An empty one has no bytes."""
+    records = [(name, *_encode_record(record)) for name, record in state.items()]
+    return msgspec.msgpack.encode(records, enc_hook=lambda scalar: scalar.item()) if records else b""  # NumPy's scalars
+
+
+def decode_state(encoded: bytes) -> Any:
+    """Rebuild the argument of `encode_state`."""
     state = RecordDict()
-    for name, kind, values in () if encoded is None else msgspec.msgpack.decode(encoded.numpy(force=True).tobytes()):
+    for name, kind, values in msgspec.msgpack.decode(encoded) if encoded else ():
         if kind == "arrays":
             values = {key: Array(dtype, tuple(shape), *rest) for key, (dtype, shape, *rest) in values.items()}
         state[name] = RECORD_TYPES[kind](values)

@@ -16,7 +16,7 @@ from ripieno.trainers.errors import FlowerAppInvalid
 from ripieno.trainers.tasks.client_place import get_client_place
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.federated_client import FederatedClient, get_federated_client
-from ripieno.trainers.tasks.flower.app_project import build_run_config, import_from_app, read_node_config
+from ripieno.trainers.tasks.flower.app_project import find_project, import_from_app, read_node_config
 from ripieno.trainers.tasks.flower.array_module import ArrayModule, read_arrays
 from ripieno.trainers.tasks.task_base_class import Task
 
@@ -38,6 +38,8 @@ class FlowerTask(Task):
 
     folder: Path | None = None
     """A real site's `--data`."""
+
+    _import_path = ""  # the spec's `task`, from which a trial's process loads it again
 
     def model(
         self,
@@ -65,7 +67,7 @@ class FlowerTask(Task):
 
         for name, config in (("fit_config", fit_config), ("evaluate_config", evaluate_config)):
             self._build_config(name, config, 1)
-        node = self._make_node(0, 1, run_config, None)
+        node = self._make_node(0, self._compute.clients, run_config, None)
         if initial_parameters:
             initial = import_from_app(type(self).__module__, "initial_parameters", str(initial_parameters))()
         else:
@@ -144,7 +146,8 @@ class FlowerTask(Task):
         node_config: dict[str, Any] = {"partition-id": index, "num-partitions": population}
         if self.folder is not None:
             node_config = read_node_config(self.folder) or {**node_config, "data-path": str(self.folder)}
-        return FlowerNode(app, index, node_config, build_run_config(type(self).__module__, overrides or {}), state)
+        run_config = find_project(type(self).__module__).build_run_config(overrides or {})
+        return FlowerNode(app, index, node_config, run_config, state)
 
     def _build_config(self, argument: str, given: Any, round_: int) -> Mapping[str, Any]:
         config = import_from_app(type(self).__module__, argument, given)(round_) if isinstance(given, str) else given

@@ -25,11 +25,16 @@ def encode_npy(array: NDArray[Any]) -> bytes:
     return _write_header(array.dtype, array.shape) + array.tobytes()
 
 
+def count_header_bytes(data: bytes) -> int:
+    """Return the number of bytes before the elements; 0 for another format."""
+    return LENGTH_END + int.from_bytes(data[len(MAGIC) : LENGTH_END], "little") if data.startswith(MAGIC) else 0
+
+
 def decode_npy(data: bytes) -> NDArray[Any]:
     """Return the array of `numpy.load`, in C order. Raises ValueError for pickled objects and truncated data."""
     if not data.startswith(MAGIC):
         return np.asarray(np.load(BytesIO(data), allow_pickle=False), order="C")
-    start = LENGTH_END + int.from_bytes(data[len(MAGIC) : LENGTH_END], "little")
+    start = count_header_bytes(data)
     shape, is_fortran, dtype = _read_header(data[len(MAGIC) : start])
     elements = np.frombuffer(data, dtype, prod(shape), start)
     return elements.reshape(shape, order="F" if is_fortran else "C").copy()

@@ -8,6 +8,10 @@ from ripieno.orchestrator.result_files.result_writer_interface import Pairs
 
 KEPT = "fedlaw_kept"
 KEPT_ROUNDS = "fedlaw_kept_rounds"
+TRAINED = "fine_tuned"
+TRAINED_ROUNDS = "server_trained_rounds"
+GAMMA = "gamma"
+LAMBDA = "lambda."  # prefix of a client's aggregation weight
 LACKS = "proxy_lacks."  # prefix of a class without proxy samples
 
 PROBLEMS = {
@@ -30,18 +34,24 @@ def describe_proxy_problems(metrics: Collection[str]) -> Iterator[str]:
         yield f"federate.proxy has no sample of the classes {lacking}; by default, built-in rules then use FedAvg"
 
 
-def count_kept_rounds(rounds: Sequence[Mapping[str, float]]) -> int | None:
-    """Return the number of rounds that kept FedLAW's weights, or None for another rule."""
-    flags = [metrics[KEPT] for metrics in rounds if KEPT in metrics]
-    return int(sum(flags)) if flags else None
+def count_proxy_use(rounds: Sequence[Mapping[str, float]]) -> dict[str, int]:
+    """Count the rounds that kept FedLAW's weights, and those that kept the server's training, if the rule has them."""
+    return {
+        name: int(sum(flags))
+        for name, flag in ((KEPT_ROUNDS, KEPT), (TRAINED_ROUNDS, TRAINED))
+        if (flags := [metrics[flag] for metrics in rounds if flag in metrics])
+    }
 
 
 def summarize_proxy_use(rounds: Sequence[Mapping[str, float]]) -> Pairs:
-    """Return summary rows from the metrics of all rounds: whose model FedLAW kept, and the warnings."""
+    """Return summary rows from the metrics of all rounds: whose model the server kept, and the warnings."""
     rows = []
-    if (kept := count_kept_rounds(rounds)) is not None:
-        tuned = sum(bool(metrics.get("fine_tuned")) and not metrics[KEPT] for metrics in rounds)
+    counts = count_proxy_use(rounds)
+    if (kept := counts.get(KEPT_ROUNDS)) is not None:
+        tuned = sum(bool(metrics.get(TRAINED)) and not metrics[KEPT] for metrics in rounds)
         others = f"a fine-tuned FedAvg in {tuned:,}, plain FedAvg in {len(rounds) - kept - tuned:,}"
         rows.append((KEPT_ROUNDS.replace("_", " "), f"{kept:,} of {len(rounds):,}; {others}"))
+    if TRAINED_ROUNDS in counts:
+        rows.append(("server trained", f"on the proxy set in {counts[TRAINED_ROUNDS]:,} of {len(rounds):,} rounds"))
     names = dict.fromkeys(name for metrics in rounds for name in metrics if is_proxy_problem(name))
     return [*rows, *(("warning", text) for text in describe_proxy_problems(names))]

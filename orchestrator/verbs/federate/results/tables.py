@@ -22,11 +22,8 @@ from ripieno.orchestrator.verbs.federate.results.charts import (
     chart_clients,
     chart_evaluations,
 )
-from ripieno.orchestrator.verbs.federate.results.proxy_summary import (
-    KEPT_ROUNDS,
-    count_kept_rounds,
-    summarize_proxy_use,
-)
+from ripieno.orchestrator.verbs.federate.results.method_names import METHOD_TAG, describe_departure
+from ripieno.orchestrator.verbs.federate.results.proxy_summary import LAMBDA, count_proxy_use, summarize_proxy_use
 from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import GlobalModel
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import METRIC
 
@@ -34,7 +31,6 @@ if TYPE_CHECKING:
     from ripieno.trainers import Tensors
 
 WORST = "_worst"  # suffix of the worst tenth's mean; see `client_metrics`
-LAMBDA = "lambda."  # prefix of a client's aggregation weight
 MAX_WEIGHT_COLUMNS = 1000
 
 MAX_LISTED, MAX_REASON_CHARACTERS = 3, 200
@@ -50,7 +46,11 @@ def write_federation(finished: FinishedRun, partition: Tensors) -> Results:
     rounds = [row for row in rows if "round" in row.metrics]
     write_rounds(rows, folder)
     pairs = [("client updates", f"{int(sum(row.metrics['counted'] for row in rounds)):,} in {len(rounds)} rounds")]
+    tags = {f"ripieno.{name}": str(count) for name, count in count_proxy_use([row.metrics for row in rounds]).items()}
     if rounds and (federate := finished.spec.federate):
+        tags[METHOD_TAG] = federate.aggregation.method
+        if departure := describe_departure(federate, finished.spec.behavior):
+            pairs.append(("aggregation", f"{federate.aggregation.method}, {departure}"))
         warning = federate.aggregation.check_cohort_size(int(min(row.metrics["counted"] for row in rounds)))
         pairs += [("warning", warning)] if warning else []
     pairs += summarize_proxy_use([row.metrics for row in rounds])
@@ -65,8 +65,7 @@ def write_federation(finished: FinishedRun, partition: Tensors) -> Results:
         pairs.append(("clients", f"{population:,} with {samples}{listed}"))
     if "histogram" in partition:
         draw_histogram(partition["histogram"], partition["labels"], folder / "partition.png")
-    kept = count_kept_rounds([row.metrics for row in rounds])
-    return Results(rows=pairs, tags={} if kept is None else {f"ripieno.{KEPT_ROUNDS}": str(kept)})
+    return Results(rows=pairs, tags=tags)
 
 
 def _summarize_client_spread(last: Mapping[str, float]) -> Pairs:

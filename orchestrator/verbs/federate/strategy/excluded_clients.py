@@ -42,5 +42,13 @@ class ExcludedClients(Struct):
         return [("" if number else "left out", row) for number, row in enumerate(rows)]
 
 
+def describe_untrained(trained: int, population: int, failures: int) -> str:
+    """Return a warning if fewer than half of the clients ever contributed an update, or else ""."""
+    if 2 * trained >= population:
+        return ""
+    cause = f"training failed {_format_count(failures)}" if failures else "the others were never sampled or counted"
+    return f"only {trained:,} of {population:,} clients ever trained; {cause}"
+
+
 def _format_count(count: int) -> str:
     return "once" if count == 1 else f"{count:,} times"

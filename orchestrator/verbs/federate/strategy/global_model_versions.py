@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from enum import StrEnum
 from typing import Protocol
 
-from msgspec import Struct, field
+from msgspec import UNSET, Struct, UnsetType, field
 
 from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.core.event_and_action_types import (
@@ -66,6 +66,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
         stopping: The run was asked to end early.
         on_clients: The latest federated evaluation; at most one runs at a time.
         client_metrics: The names of the metrics that clients have reported.
+        trained: With `counts_trained`, the clients that have contributed an update.
     """
 
     phase: Phase = Phase.BEGIN
@@ -84,6 +85,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
     on_clients: ClientEvaluation | None = None
     client_metrics: list[str] = []
     weighting: ClientWeighting = field(default_factory=ClientWeighting)
+    trained: dict[str, None] | UnsetType = UNSET
 
     def take_requests(
         self, settings: FederationSettings, sites: Set[str] = frozenset(), own: Mapping[str, Ref] = {}
@@ -171,6 +173,9 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
         self.record_version(completed, settings)
         for update in updates:
             self.private_steps.add(update.client, update.metrics)
+        if settings.counts_trained:
+            self.trained = self.trained or {}
+            self.trained.update(dict.fromkeys(update.client for update in updates))
         if settings.unbiased:
             metrics = {**metrics, "step_scale": float(str(completed.work.params.get("scale", 1)))}
         return Row(self.number, summarize_round(self.number, updates, metrics))

@@ -117,6 +117,7 @@ class FederationSettings:
         send_group_progress: `send_progress` also applies to a work item that trains a group of clients.
         bundles: A work item may train several clients; see `client_bundling`.
         own_training: `Task.fit_client` replaces the local training.
+        counts_trained: Record which clients have ever contributed an update.
         sites: The names of the sites that may connect.
     """
 
@@ -155,6 +156,7 @@ class FederationSettings:
     send_group_progress: bool = False
     bundles: bool = False
     own_training: bool = False
+    counts_trained: bool = False
     sites: Sequence[str] = ()
 
     def encode_own_training(self, client: str) -> Mapping[str, Json]:

@@ -21,20 +21,25 @@ from ripieno.orchestrator.result_files.result_writer_interface import Pairs
 from ripieno.orchestrator.searching.search_space import Choice
 from ripieno.orchestrator.searching.space_parsing import read_space, walk_parameters
 from ripieno.orchestrator.searching.trial_score import infer_direction, to_score
-from ripieno.orchestrator.spec import Search
+from ripieno.orchestrator.spec import Federate, Search, Spec
 from ripieno.orchestrator.spec.federated_search import PREFIX, SEED
-from ripieno.orchestrator.verbs.federate.results.proxy_summary import describe_proxy_problems
+from ripieno.orchestrator.verbs.federate.results.method_names import describe_departure
+from ripieno.orchestrator.verbs.federate.results.proxy_summary import TRAINED_ROUNDS, describe_proxy_problems
 from ripieno.orchestrator.verbs.federate.results.tables import WORST, describe_worst_clients
-from ripieno.orchestrator.verbs.search.strategy.trial_records import Status, Trial
+from ripieno.orchestrator.verbs.search.federated.fedlaw_curves import write_fedlaw_curves
+from ripieno.orchestrator.verbs.search.federated.table_notes import find_federation, list_trial_warnings
+from ripieno.orchestrator.verbs.search.strategy.trial_records import UNTRAINED, Status, Trial
 
 CURVES = "curves.arrow"
 ROUNDS, BYTES = "rounds_to_target", "bytes_to_target"
 MAX_PANELS, MAX_PRINTED = 12, 40
+MAX_CLIENT_METRICS = 3
 
 CLIENT_PROBLEMS = {
     "unusable_clients": "clients with too few usable samples",
     "diverged_updates": "client updates that became NaN or Inf",
     "failed_updates": "client updates that failed",
+    UNTRAINED: "clients that never trained",
 }
 
 LATEX = {
@@ -43,6 +48,7 @@ LATEX = {
     "~": r"\textasciitilde{}",
     "^": r"\textasciicircum{}",
     "±": r"$\pm$",
+    "γ": r"$\gamma$",
     "–": "--",
     "<": r"\textless{}",
     ">": r"\textgreater{}",
@@ -54,14 +60,31 @@ LATEX = {
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """One configuration's label for each searched key, and its trials."""
+    """One configuration's label for each searched key, its trials, and its `federate` section if that is valid."""
 
     labels: Sequence[str]
     trials: list[Trial]
+    federate: Federate | None
 
     @property
     def finished(self) -> list[Trial]:
         return [trial for trial in self.trials if trial.status is Status.DONE]
+
+    @property
+    def method(self) -> str:
+        return self.federate.aggregation.method if self.federate else ""
+
+    def describe_method(self, behavior: int) -> str:
+        """Say what the row's name does not: how its rule differs from a paper's, and how often its server trained."""
+        if self.federate is None:
+            return ""
+        notes = []
+        if departure := describe_departure(self.federate, behavior):
+            notes.append(departure if self.method in self.labels else f"{self.method}, {departure}")
+        if counts := [trial.final[TRAINED_ROUNDS] for trial in self.finished if TRAINED_ROUNDS in trial.final]:
+            rounds = f"{round(fmean(counts), 1):g} of {self.federate.rounds:,} rounds"
+            notes.append(f"the server trained on the proxy set in {rounds}")
+        return "; ".join(notes)
 
     def describe_problems(self) -> str:
         """Name the seeds that are not in the statistics, and the client updates that the others lost."""
@@ -74,12 +97,14 @@ class Cell:
         return "; ".join(notes)
 
 
-def write_comparison(search: Search, trials: Sequence[Trial], folder: Path, uses_proxy: bool) -> Pairs:
+def write_comparison(spec: Spec, trials: Sequence[Trial], folder: Path, uses_proxy: bool) -> Pairs:
     """Write table.csv, table.md, table.tex and the curves. Return the table as rows of the summary.
 
     `uses_proxy` says that the server of some trial trained on validation samples.
     """
-    names, cells = _group_trials(search, trials)
+    search = spec.search
+    assert search is not None and spec.federate is not None  # noqa: PT018
+    names, cells = _group_trials(search, spec.federate, trials)
     split = "test" if any(trial.tested for trial in trials) else "validation"
     target = _choose_target(search, cells)
     listed = search.space.get(SEED)
@@ -88,19 +113,19 @@ def write_comparison(search: Search, trials: Sequence[Trial], folder: Path, uses
     columns = [*dict.fromkeys(name for found in samples for name in found)]
     statistics = [f"{name}_{part}" for name in columns for part in ("mean", "sd")]
     records: list[Sequence[object]] = [
-        [*names, "seeds", "finished", "target", "reached_target", *statistics, "problems"]
+        [*names, "seeds", "finished", "target", "reached_target", *statistics, "problems", "method"]
     ]
     for cell, found in zip(cells, samples, strict=True):
         counts = [seeds, len(cell.finished), target, len(found[ROUNDS])]
         numbers = [number for name in columns for number in _compute_statistics(found.get(name, []))]
-        records.append([*cell.labels, *counts, *numbers, cell.describe_problems()])
+        records.append([*cell.labels, *counts, *numbers, cell.describe_problems(), cell.method])
     formatter = CsvFormatter()
     (folder / "table.csv").write_text(formatter.format_rows(records), encoding="utf-8", newline="")
     metric = search.metric
     # the clients choose the worst end by the name, which may contradict `search.mode`
     worst = [f"personal_{metric}{WORST}"] if infer_direction(metric) == search.direction else []
     shown = [name for name in (f"test_{metric}", f"personal_{metric}", *worst) if name in columns]
-    shown = shown or [f"validation_{metric}"]
+    shown = shown or _list_client_columns(metric, columns) or [f"validation_{metric}"]
     rows = [[*names, *(name.replace("_", " ") for name in shown), f"rounds to {target:.4g}", f"MB to {target:.4g}"]]
     for cell, found in zip(cells, samples, strict=True):
         entries = [
@@ -110,16 +135,24 @@ def write_comparison(search: Search, trials: Sequence[Trial], folder: Path, uses
         ]
         rows.append([*cell.labels, *(_format_entry(values, digits, seeds) for values, digits in entries)])
     notes = [f"{', '.join(cell.labels)}: {text}" for cell in cells if (text := cell.describe_problems())]
+    caveats = [
+        f"{', '.join(cell.labels) or 'all seeds'}: {text}"
+        for cell in cells
+        if (text := cell.describe_method(spec.behavior))
+    ]
+    notes += caveats
+    warnings = [*list_trial_warnings(trials)]  # the summary starts with them
     bound = "at least" if search.direction == "max" else "at most"
     reached = f"rounds and MB until the {split} {metric} is {bound} {target:.4g}"
     if split == "validation" and uses_proxy:
         notes.append("some servers trained on the validation split, which flatters their rounds and curves")
-    (folder / "table.md").write_text(_format_markdown(rows, len(names), notes), encoding="utf-8")
-    (folder / "table.tex").write_text(_format_latex(rows, len(names)), encoding="utf-8")
+    (folder / "table.md").write_text(_format_markdown(rows, len(names), [*warnings, *notes]), encoding="utf-8")
+    (folder / "table.tex").write_text(_format_latex(rows, len(names), [*warnings, *caveats]), encoding="utf-8")
     curves = pa.Table.from_pylist([*_iter_curve_points(names, cells)])
     curves = curves.replace_schema_metadata({"metric": metric, "split": split})
     write_arrow(curves, folder / CURVES)
     draw_charts(chart_curves(curves), folder / "curves.png")
+    write_fedlaw_curves({", ".join(cell.labels): cell.finished for cell in cells}, folder)
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     printed = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows[:MAX_PRINTED]]
     where = "mean ± standard deviation over the seeds; see results/table.{csv,md,tex} and curves.png"
@@ -129,13 +162,21 @@ def write_comparison(search: Search, trials: Sequence[Trial], folder: Path, uses
     return [*best, ("target", reached), *describe_worst_clients(_list_worst_metrics(columns)), ("table", where), *lines]
 
 
+def _list_client_columns(metric: str, columns: Sequence[str]) -> list[str]:
+    """Return the columns of the clients' mean metrics, starting with the search's, if only the clients evaluate."""
+    if f"validation_{metric}" in columns:
+        return []
+    means = [name for name in columns if name.startswith("clients_") and f"{name}_median" in columns]
+    return sorted(means, key=lambda name: name != f"clients_{metric}")[:MAX_CLIENT_METRICS]
+
+
 def _list_worst_metrics(columns: Sequence[str]) -> list[str]:
     """Return the task's metrics for which there is a column of the worst clients."""
     found = (re.fullmatch(f"(?:clients|personal)_(.+){WORST}", name) for name in columns)
     return [*dict.fromkeys(match[1] for match in found if match)]
 
 
-def _group_trials(search: Search, trials: Sequence[Trial]) -> tuple[list[str], list[Cell]]:
+def _group_trials(search: Search, base: Federate, trials: Sequence[Trial]) -> tuple[list[str], list[Cell]]:
     """Return the searched keys, with the aggregation rule last, and the cells in the order of the space's options."""
     domains = {parameter.name: parameter.domain for _, parameter in walk_parameters(read_space(search.space)[0])}
     names = sorted(domains.keys() - {SEED}, key=lambda name: (name.startswith(f"{PREFIX}aggregation"), name))
@@ -148,7 +189,9 @@ def _group_trials(search: Search, trials: Sequence[Trial]) -> tuple[list[str], l
     cells: dict[str, Cell] = {}
     for trial in sorted(trials, key=lambda t: [find_position(name, t.config.get(name)) for name in (*names, SEED)]):
         values = [trial.config.get(name, "") for name in names]
-        cells.setdefault(json.dumps(values), Cell([*map(_format_label, values)], [])).trials.append(trial)
+        if (key := json.dumps(values)) not in cells:
+            cells[key] = Cell([*map(_format_label, values)], [], find_federation(base, trial.config))
+        cells[key].trials.append(trial)
     return [name.removeprefix(PREFIX) for name in names], [*cells.values()]
 
 
@@ -216,11 +259,12 @@ def _format_markdown(rows: Sequence[Sequence[str]], labels: int, notes: Sequence
     return "".join([head, rule, *body, *(f"\n- {escape(note)}\n" for note in notes)])
 
 
-def _format_latex(rows: Sequence[Sequence[str]], labels: int) -> str:
+def _format_latex(rows: Sequence[Sequence[str]], labels: int, notes: Sequence[str]) -> str:
     signs = str.maketrans(LATEX)
     head, *body = (" & ".join(" ".join(text.split()).translate(signs) for text in row) + r" \\" for row in rows)
     begin = r"\begin{tabular}{" + "l" * labels + "r" * (len(rows[0]) - labels) + r"} % needs \usepackage{booktabs}"
-    return "\n".join([begin, r"\toprule", head, r"\midrule", *body, r"\bottomrule", r"\end{tabular}", ""])
+    below = [r"\par{\footnotesize " + " ".join(note.split()).translate(signs) + "}" for note in notes]
+    return "\n".join([begin, r"\toprule", head, r"\midrule", *body, r"\bottomrule", r"\end{tabular}", *below, ""])
 
 
 def _iter_curve_points(names: Sequence[str], cells: Sequence[Cell]) -> Iterator[dict[str, Any]]:

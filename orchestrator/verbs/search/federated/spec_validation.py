@@ -22,8 +22,12 @@ from ripieno.orchestrator.spec.validation.performance_options import validate_co
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
 from ripieno.orchestrator.spec.yaml_loading import Source
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun
+from ripieno.orchestrator.verbs.federate.own_training_checks import describe_unused_server
+from ripieno.orchestrator.verbs.federate.spec_validation import validate_federate
 from ripieno.orchestrator.verbs.federate.verb_definition import FEDERATE
+from ripieno.orchestrator.verbs.flower.verb_definition import UNSAVED_STATE
 from ripieno.orchestrator.verbs.search.constraint_validation import apply_constraints
+from ripieno.trainers.errors import FlowerAppInvalid
 from ripieno.trainers.training.training_loop_options import TrainOptions
 
 if TYPE_CHECKING:
@@ -99,7 +103,7 @@ def _validate_trial(spec: Spec) -> Iterator[Violation]:
     for keys, (is_set, why) in conflicts.items():
         if is_set:
             yield reject(("federate", *keys), f"cannot have this value in a search: {why}. Remove it.")
-    yield from FEDERATE.validate(spec)
+    yield from validate_federate(spec)
     yield from validate_compute(spec)
 
 
@@ -107,6 +111,33 @@ def check_federated_search(spec: Spec, context: Context | None) -> Iterator[Viol
     """Run the preflight checks of `federate` once for each choice and each end of a range."""
     if not any(validate_federated_search(spec)):
         yield from _check_trials(spec, lambda trial: _check_trial(trial, context), combined=False)
+        if context is not None and _has_flower_row(spec):
+            yield from _check_flower_row(spec, context)
+
+
+def _check_flower_row(spec: Spec, context: Context) -> Iterator[Violation]:
+    from ripieno.trainers.tasks.flower.app_project import find_project
+    from ripieno.trainers.tasks.flower.flower_task import FlowerTask
+
+    keys: Keys = ("federate", "aggregation")
+    search, _ = _get_sections(spec)
+    if search.start is not None or search.method.name == "pbt":
+        why = "has flower, whose server cannot start from other weights. Use neither `start` nor the method pbt."
+        yield reject(keys, why)
+    if not isinstance(context.task, FlowerTask):
+        yield reject(keys, f"has flower, but the task {spec.task} is not a Flower app. Set `task` to a ClientApp.")
+        return
+    try:
+        find_project(type(context.task).__module__).require_apps()
+    except FlowerAppInvalid as error:
+        yield reject(keys, f"has flower, but {error}.")
+
+
+def list_federated_notices(spec: Spec) -> list[str]:
+    """Return the warnings about a Flower project's server, for any search."""
+    if spec.federate is None or not spec.federate.own_training:
+        return []
+    return [UNSAVED_STATE] if _has_flower_row(spec) else [*describe_unused_server(spec)]
 
 
 def _check_trial(spec: Spec, context: Context | None) -> Iterator[Violation]:
@@ -134,15 +165,28 @@ def _check_trial(spec: Spec, context: Context | None) -> Iterator[Violation]:
 def plan_federated_dry_run(spec: Spec) -> StageDryRun | None:
     """Plan the dry run of the first configuration."""
     search, _ = _get_sections(spec)
-    trial = next((trial for trial in _iter_trials(spec, combined=False) if isinstance(trial, Spec)), None)
+    trial = find_first_trial(spec)
     stage = trial and FEDERATE.dry_run(trial)
     return replace(stage, metrics=((("search",), search),), objectives=tuple(search.objectives)) if stage else None
 
 
 def has_proxy_rule(spec: Spec) -> bool:
     """Return whether the server of some trial trains on a proxy set."""
-    trials = (trial.federate for trial in _iter_trials(spec, combined=False) if isinstance(trial, Spec))
-    return any(federate is not None and federate.aggregation.rule.uses_proxy for federate in trials)
+    return any(federate.aggregation.rule.uses_proxy for federate in _iter_federations(spec))
+
+
+def find_first_trial(spec: Spec) -> Spec | None:
+    """Return the first valid configuration as the spec of a single federation."""
+    return next((trial for trial in _iter_trials(spec, combined=False) if isinstance(trial, Spec)), None)
+
+
+def _has_flower_row(spec: Spec) -> bool:
+    return any(federate.aggregation.is_flower_server for federate in _iter_federations(spec))
+
+
+def _iter_federations(spec: Spec) -> Iterator[Federate]:
+    trials = _iter_trials(spec, combined=False)
+    return (trial.federate for trial in trials if isinstance(trial, Spec) and trial.federate)
 
 
 def _check_trials(spec: Spec, check: Callable[[Spec], Iterable[Violation]], *, combined: bool) -> Iterator[Violation]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pyarrow as pa
+from msgspec import structs
 
 from ripieno.orchestrator.core.event_and_action_types import Json, Ref
 from ripieno.orchestrator.result_files.arrow_tables import write_arrow
@@ -18,8 +19,10 @@ from ripieno.orchestrator.searching.hyperparameter_importance import Importance,
 from ripieno.orchestrator.searching.search_space import Space
 from ripieno.orchestrator.searching.searcher_interface import TrialRecord
 from ripieno.orchestrator.searching.trial_score import WORST
-from ripieno.orchestrator.spec import Search
+from ripieno.orchestrator.spec import Federate, Search
 from ripieno.orchestrator.tracking import ChildRun, ModelFiles
+from ripieno.orchestrator.verbs.federate.results.method_names import METHOD_TAG
+from ripieno.orchestrator.verbs.search.federated.table_notes import find_federation
 from ripieno.orchestrator.verbs.search.results.charts import TrialCharts, chart_importance
 from ripieno.orchestrator.verbs.search.results.optuna_study import infer_space
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import (
@@ -75,7 +78,16 @@ def write_search(
     write_trial_files(rows, objectives, chosen, files.results)
     saved = {trial.row.trial for trial in best}
     others = [row for row in rows if row.trial not in saved] if finished.spec.federate else []
-    return replace(kept, children=[*kept.children, *(_build_child_run(row, objectives) for row in others)])
+    children = [*kept.children, *(_build_child_run(row, objectives) for row in others)]
+    if base := finished.spec.federate:
+        described = [*(trial.row for trial in best), *others]
+        children = [_tag_method(child, base, row) for child, row in zip(children, described, strict=True)]
+    return replace(kept, children=children)
+
+
+def _tag_method(child: ChildRun, base: Federate, row: TrialRow) -> ChildRun:
+    federate = find_federation(base, row.config)
+    return structs.replace(child, tags={METHOD_TAG: federate.aggregation.method}) if federate else child
 
 
 def write_trial_files(rows: Sequence[TrialRow], objectives: SearchObjectives, chosen: int, folder: Path) -> None:

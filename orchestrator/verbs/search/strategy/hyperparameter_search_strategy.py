@@ -405,11 +405,12 @@ class TrialSearch(Strategy):
             reason = f"none of the {trials} trials is usable: {state.failed} failed{others}"
             if state.metric_error:
                 raise RunFailed(f"{reason}: {state.metric_error}")
-            if state.traceback:
+            is_federated = "federate" in self.settings.plan.training.options
+            if state.traceback or (is_federated and state.failed):
                 raise RunFailed(f"{reason}: {'; '.join(self.table.causes())}", traceback=state.traceback)
             if not state.failed and not state.stepped:
                 raise RunFailed(f"{reason}: {NON_FINITE_DATA_HINT}")
-            key = "federate.local" if "federate" in self.settings.plan.training.options else "search"
+            key = "federate.local" if is_federated else "search"
             raise RunFailed(f"{reason}. Use smaller learning rates or models in search.space, or set {key}.clip_norm")
 
     def _choose(self) -> Sequence[Row]:

@@ -24,6 +24,15 @@ TRAFFIC, DIVERGED_IN, FINAL = "traffic_bytes", "diverged_in", "final."
 TESTED = "tested"
 """Metrics of a federated trial: its bytes so far, the round of its divergence, and the prefix of its last metrics."""
 
+UNTRAINED = "untrained_clients"
+"""A last metric of a federated trial in which most clients never trained."""
+
+WROTE = "wrote."
+"""The prefix of a path outside its own folder that a federated trial has written."""
+
+MIXTURE = "mixture."
+"""The prefix of FedLAW's γ and λ in a federated trial's latest round."""
+
 
 class Status(StrEnum):
     RUNNING = "running"
@@ -54,6 +63,8 @@ class Trial(Struct, omit_defaults=True):
         is_infeasible: It violates a constraint, which `cause` names, and so cannot win.
         traffic, final: For a federation, the bytes sent up to each point, and the metrics after the last round.
         tested: For a federation, the test metric at each point, if it is measured; None where it is not finite.
+        mixtures: For a federation with FedLAW, the round of each point with its γ and λ.
+        written: For a Flower app, the files that it wrote where other trials can see them.
         continued_at: The highest step or epoch after which it was promoted or started again, and its score there.
     """
 
@@ -77,6 +88,8 @@ class Trial(Struct, omit_defaults=True):
     is_infeasible: bool = False
     continued_at: tuple[float, float] | None = None
     tested: list[float | None] = []
+    mixtures: list[tuple[int, dict[str, float]]] = []
+    written: list[str] = []
 
     def add_details(self, details: TrialDetails) -> None:
         """Record what the objective or an advisor has chosen for this trial."""
@@ -184,6 +197,10 @@ class TrialTable(
             trial.final = {n.removeprefix(FINAL): v for n, v in metrics.items() if n.startswith(FINAL) and isfinite(v)}
         if TESTED in metrics and value is not None:
             trial.tested.append(metrics[TESTED] if isfinite(metrics[TESTED]) else None)
+        if mixture := {name.removeprefix(MIXTURE): metrics[name] for name in metrics if name.startswith(MIXTURE)}:
+            trial.mixtures.append((round(chain.at), mixture))
+        if written := {name.removeprefix(WROTE) for name in metrics if name.startswith(WROTE)}:
+            trial.written = sorted(written.union(trial.written))
         if DIVERGED_IN in metrics:
             trial.cause = f"diverged in round {metrics[DIVERGED_IN]:.0f}: the loss or the weights became NaN or Inf"
 

@@ -1,0 +1,44 @@
+"""A record of the files that user code writes, in this process and in its forks."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+from ripieno.run_logging.script_startup.ripieno_script_writes import WriteRecorder
+
+SHOWN = 3
+
+
+class WrittenFiles:
+    """Records writes for the rest of the process's life, apart from hidden files.
+
+    Of the writes that native code makes, only those of `torch.save` and SQLite are seen.
+    """
+
+    def __init__(self) -> None:
+        self._record = Path(f"/proc/self/fd/{os.memfd_create('written files')}")
+        self._recorder = WriteRecorder(str(self._record), 0, ())
+        self._recorder.wrap_torch_save()
+        sys.addaudithook(self._audit)
+
+    def list_paths(self) -> list[str]:
+        """Return the real paths of those files that still exist."""
+        lines = self._record.read_text().split("\n")[:-1]
+        paths = {Path(json.loads(line)[1]).resolve() for line in lines}
+        return sorted(str(path) for path in paths if path.is_file())
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "sqlite3.connect" or (event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)):
+            self._recorder.record(arguments[0])
+        else:
+            self._recorder.audit(event, arguments)
+
+
+def format_paths(paths: list[str]) -> str:
+    """Name the first few paths, and count the others."""
+    others = f" and {len(paths) - SHOWN:,} more" if len(paths) > SHOWN else ""
+    return ", ".join(paths[:SHOWN]) + others

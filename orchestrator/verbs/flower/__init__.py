@@ -1,0 +1,1 @@
+"""The `flower` verb, which runs a Flower project with its own server."""
