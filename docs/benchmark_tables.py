@@ -33,6 +33,9 @@ DELAYS = {
 LABELS = {
     "scaffold": "scaffold, no momentum",
     "scaffold, momentum": "scaffold",
+    "fedlaw": "fedlaw_checked",
+    "fedlaw, balanced: true": "fedlaw_checked, balanced: true",
+    "fedlaw, guard: false": "fedlaw, guard: false, lr: 0.005",
     "fedlaw, learn: lambda": "fedlaw, guard: false, learn: lambda",
     "fedlaw, learn: lambda, fine_tune": "fedlaw, guard: false, learn: lambda, fine_tune",
     "four": "4 tasks, MLP",
@@ -419,7 +422,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "codec",
     ),
     "federated_simulation": Table(
-        "federated_simulation", "federated_simulation*", {"System": "system"},
+        "federated_simulation", "federated_simulation federated_simulation_cnn federated_simulation_small",
+        {"System": "system"},
         pivot=("model", lambda row: f"{format_value(row['clients/s'])} ({row['whole, s']:.0f})"),
     ),
     "rules_one_epoch": compare_rules(1),

@@ -56,6 +56,7 @@ nav:
       - federated-experiments.md
       - differential-privacy.md
       - cross-silo.md
+      - federated-lora.md
       - flower.md
   - Search:
       - search.md

@@ -33,7 +33,7 @@ TYPED = (
 )
 """Pages, and the READMEs of examples."""
 
-TUTORIALS = ("tutorial-script.md", "tutorial-federated.md", "tutorial-search.md")
+TUTORIALS = ("tutorial-script.md", "tutorial-federated.md", "tutorial-search.md", "federated-lora.md")
 """Pages with a test of their own below."""
 
 COVERED_BY = {
@@ -113,17 +113,29 @@ def test_the_federated_tutorial_supports_its_conclusions(tmp_path: Path) -> None
     follow_tutorial("tutorial-federated.md", tmp_path)
     rows = list(csv.DictReader((tmp_path / "runs/rules/results/table.csv").read_text().splitlines()))
     accuracy, loss, rounds, traffic = (
-        {row["aggregation"].split()[0]: float(row[f"{column}_mean"]) for row in rows}
+        {row["aggregation"]: float(row[f"{column}_mean"]) for row in rows}
         for column in ("test_accuracy", "test_loss", "rounds_to_target", "bytes_to_target")
     )
     assert accuracy["scaffold"] == max(accuracy.values())
     assert traffic["scaffold"] / rounds["scaffold"] == pytest.approx(2 * traffic["fedavg"] / rounds["fedavg"], rel=0.1)
-    assert accuracy["fedprox"] == pytest.approx(accuracy["fedavg"], abs=0.01)
-    assert rounds["fedlaw"] == min(rounds.values())
-    assert loss["fedlaw"] < loss["fedavg"]
-    assert rounds["fedlaw"] < rounds["server_steps"] < rounds["fedavg"]
-    assert accuracy["server_steps"] == pytest.approx(accuracy["fedlaw"], abs=0.01)
+    assert accuracy["fedprox mu=0.1"] == pytest.approx(accuracy["fedavg"], abs=0.01)
+    assert rounds["fedlaw_checked"] == min(rounds.values())
+    assert loss["fedlaw_checked"] < loss["fedavg"]
+    assert rounds["fedlaw_checked"] < rounds["server_steps"] < rounds["fedavg"]
+    assert accuracy["server_steps"] == pytest.approx(accuracy["fedlaw_checked"], abs=0.01)
+    assert rounds["fedlaw_checked lr=1e-14 epochs=1"] == rounds["fedlaw_checked"]
+    assert rounds["server_steps"] < rounds["fedlaw_paper"]
     assert read_status(tmp_path / "runs/scaffold").metrics["clients_evaluated"] == 20
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_federated_lora_learns_from_skewed_rows_and_saves_only_the_adapter(tmp_path: Path) -> None:
+    follow_tutorial("federated-lora.md", tmp_path)
+    for run in ("lora", "frozen-a"):
+        assert read_status(tmp_path / "runs" / run).metrics["test_accuracy"] > 0.8
+    assert (tmp_path / "runs/lora/model.safetensors").stat().st_size < 1e6
+    assert (tmp_path / "runs/lora/results/partition.png").exists()
 
 
 @pytest.mark.soak
