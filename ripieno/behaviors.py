@@ -287,6 +287,9 @@ follows_optuna_sequence = _since(4)
 outlasts_failed_replacements = _since(5)
 """A command's nodes learn whether they join ranks that already train, and whether the script needs rank 0."""
 
+forgets_first_step_time = _since(5)
+"""The stall limit leaves out a long first step, which may have compiled the model, once there is a second."""
+
 restarts_after_any_lost_rank = _since(5)
 """A script's error soon after the loss of any rank restarts it, and not only after the loss of rank 0."""
 

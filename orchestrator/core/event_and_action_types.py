@@ -391,6 +391,7 @@ class Evidence(NamedTuple):
         tails_s: For the last 9 rounds, the time from the quorum until the next round opened (exchange and optimizer
             step). Empty in runs of behavior 1.
         retries: The latest batches that were computed twice. None unless rounds wait for discarded batches.
+        forgets_first_step: Deadlines should not rest on the first step, which may compile. False before behavior 5.
     """
 
     round: int
@@ -407,6 +408,7 @@ class Evidence(NamedTuple):
     seed: int
     tails_s: Sequence[float] = ()
     retries: Sequence[Retry] | None = None
+    forgets_first_step: bool = False
 
 
 class Decision(NamedTuple):

@@ -69,6 +69,7 @@ class Core:
         preparation: Parameters of the PREPARE work item, by role. Other roles are ready at once.
         independent: See `FailureTracker`.
         whole_rounds: Measure `Evidence.tails_s` for the quorum.
+        forgets_first_step: See `Evidence`.
         common_inputs: Inputs that are added to all work but control work when it is sent. The strategy never sees them.
     """
 
@@ -84,6 +85,7 @@ class Core:
         preparation: Mapping[str, Mapping[str, Json]] | None = None,
         independent: bool = False,
         whole_rounds: bool = True,
+        forgets_first_step: bool = True,
         common_inputs: Mapping[str, Ref] | None = None,
     ) -> None:
         self.common_inputs, self.choices = common_inputs or {}, Choices()
@@ -91,6 +93,7 @@ class Core:
         tracker = FailureTracker(independent)
         self.state = State(seed, min_workers, workers, patience_s, patience_ends_s=patience_s, failure_tracker=tracker)
         self.state.history.tails_s = [] if whole_rounds else None
+        self.state.history.forgets_first_step = forgets_first_step
         self.state.history.retries = [] if strategy.waits_for_retries else None
 
     def handle(self, batch: EventBatch) -> Actions:

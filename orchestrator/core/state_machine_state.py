@@ -59,6 +59,7 @@ class History(Struct):
     met_s: float | None = None  # when the latest quorum was met, until the next round opens
     retries: list[Retry] | None = None  # see `Evidence`
     unpaired: dict[int, tuple[str, float]] = {}  # the one finished computation of recently discarded batches
+    forgets_first_step: bool = False  # see `Evidence`
 
     def time_discarded(self, key: int, worker: str, duration_s: float, *, is_retry: bool) -> None:
         """Record one of the two computations of a discarded batch, which have the same key and end in any order."""

@@ -29,6 +29,9 @@ MIN_SPEEDUP = 1.03
 MIN_DEADLINE_S = 0.5
 DRAWS = 256
 
+WARM_UP_RATIO = 3.0
+"""A first step that took this many times as long as the later ones has compiled the model, or filled caches."""
+
 
 class Causes(NamedTuple):
     """The causes of long gradient times.
@@ -53,6 +56,8 @@ def find_causes(evidence: Evidence) -> Causes | None:
     }
     if not any(times_s.values()):
         return None
+    if evidence.forgets_first_step:
+        times_s = _drop_warm_up(times_s)
     typical_s, deviation = _estimate_speeds(times_s, evidence.in_flight_s)
     shares, confirmed, stalls = [], [], set()
     for first, first_s, second, second_s in retries:
@@ -76,6 +81,14 @@ def choose_deadline_s(times_s: NDArray[np.float64], longest_s: float = 0.0) -> f
     headroom = max(2.0, float(times_s.max() / np.quantile(times_s, 0.75)))  # a heavy tail breaks its records by more
     deadline_s = max(MIN_DEADLINE_S, headroom * max(float(times_s.max()), longest_s))
     return float(f"{deadline_s:.3g}")  # equal on every machine
+
+
+def _drop_warm_up(times_s: dict[str, list[float]]) -> dict[str, list[float]]:
+    """Leave out each worker's first time, if it was long on all that have a second."""
+    repeated = [all_s for all_s in times_s.values() if len(all_s) > 1]
+    if repeated and all(first_s > WARM_UP_RATIO * max(later_s) for first_s, *later_s in repeated):
+        return {worker: all_s[1:] or all_s for worker, all_s in times_s.items()}
+    return times_s
 
 
 def _estimate_speeds(

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from ripieno import behaviors
 from ripieno.ballots import Ballot, Counted, Rule, Votes
 from ripieno.orchestrator.core.event_and_action_types import (
     FASTEST,
@@ -381,4 +382,5 @@ def _make_driver(terms: Terms) -> StepDriver:
         waits_for_retries=terms.settings.waits_for_retries,
         skips_stalled=collective.skips_stalled,
         is_batch_fixed=terms.settings.shared is not None,
+        forgets_first_step=behaviors.forgets_first_step_time(terms.settings.behavior),
     )

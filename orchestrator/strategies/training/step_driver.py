@@ -79,6 +79,7 @@ class StepDriver:
         waits_for_retries: A step waits for a batch whose gradient was dropped before.
         skips_stalled: A step goes on without a counted gradient whose backward pass stalls.
         is_batch_fixed: Other members compute the gradients that miss the rule, so a step counts them all.
+        forgets_first_step: See `Evidence`.
 
     Attributes:
         note: Must go into this member's ballots. `decide` and `record` change it.
@@ -94,6 +95,7 @@ class StepDriver:
         waits_for_retries: bool,
         skips_stalled: bool,
         is_batch_fixed: bool = False,
+        forgets_first_step: bool = True,
     ) -> None:
         self.quorum = quorum
         self.note = Note()
@@ -108,6 +110,7 @@ class StepDriver:
         self._keeps_decisions = self._predicts_arrivals and waits_for_retries
         # The quorum's evidence.
         self._history = History({worker: deque(maxlen=ROUND_TRIPS) for worker in members})
+        self._history.forgets_first_step = forgets_first_step
         self._history.retries = [] if waits_for_retries else None
         self._tails_s: deque[float] = deque(maxlen=TAILS)
         self._memory: Json = None
@@ -196,6 +199,7 @@ class StepDriver:
             seed=self._seed,
             tails_s=list(self._tails_s),
             retries=self._history.retries,
+            forgets_first_step=self._history.forgets_first_step,
         )
         decision = self.quorum.decide(evidence)
         if not 1 <= decision.wait_for <= active:

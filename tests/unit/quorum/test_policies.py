@@ -10,6 +10,8 @@ import pytest
 from ripieno.orchestrator import quorum
 from ripieno.orchestrator.core.event_and_action_types import Arrivals, Decision, Evidence, RoundTrip
 from ripieno.orchestrator.quorum import QUORUMS, AdaSync, Dbw, Dynamic, First, Full, Rate, Static, make_quorum
+from ripieno.orchestrator.quorum.fixed_batch_deadline import FixedBatchDeadline
+from ripieno.orchestrator.quorum.worker_speed_and_batch_cost import find_causes
 
 STEP = {"loss": 1.0, "sum_norm2": 20.0, "norm2": 1.0, "k": 4, "learning_rate": 0.1, "momentum": 0.0}
 
@@ -143,3 +145,14 @@ def test_invalid_options_are_rejected_by_name(name: str, options: dict[str, Any]
 def test_all_exported_names_exist() -> None:
     assert all(hasattr(quorum, name) for name in quorum.__all__)
     assert {quorum_class.__name__ for quorum_class in QUORUMS.values()} < set(quorum.__all__)
+
+
+@pytest.mark.parametrize(("forgets", "limit_s"), [(True, 2), (False, 3600)])
+def test_a_first_step_that_compiles_does_not_set_the_stall_limit(forgets: bool, limit_s: float) -> None:
+    trips = [RoundTrip(60.0 + step, 1.0 if step else 60.0, True) for step in range(10)]
+    shown = evidence(2, round_trips={"w0": trips, "w1": trips}, forgets_first_step=forgets)
+    assert find_causes(shown).deadline_s == limit_s
+    decision = FixedBatchDeadline().decide(shown)
+    for trip in trips:
+        decision = FixedBatchDeadline().decide(shown._replace(opened_s=trip.ended_s, memory=decision.memory))
+    assert decision.deadline_s == trips[-1].ended_s + limit_s
