@@ -284,6 +284,9 @@ follows_optuna_sequence = _since(4)
 
 # -- Version 5 ---------------------------------------------------------------------------------------------------------
 
+observes_weight_casts = _since(5)
+"""Under FSDP with mixed precision, autocast casts a weight for each use, and no function mode surrounds the task."""
+
 outlasts_failed_replacements = _since(5)
 """A command's nodes learn whether they join ranks that already train, and whether the script needs rank 0."""
 

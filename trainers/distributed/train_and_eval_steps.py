@@ -20,7 +20,7 @@ from ripieno.trainers.distributed.ddp_and_fsdp import FsdpBackend
 from ripieno.trainers.distributed.deepspeed_zero import ZeroBackend
 from ripieno.trainers.distributed.distributed_model import GangModel
 from ripieno.trainers.distributed.rank_collectives import Ranks
-from ripieno.trainers.distributed.weight_recasting import recast_weights
+from ripieno.trainers.distributed.weight_recasting import recast_products, recast_weights
 from ripieno.trainers.hooks.task_hooks import has_hook
 from ripieno.trainers.operations.evaluate import collect_metrics
 from ripieno.trainers.operations.operation_interface import Json
@@ -62,11 +62,15 @@ def compute_gang_norm2(value: Tensors, ranks: Ranks) -> float:
     return float(ranks.broadcast_object(squared_norm(value[PARAMETERS]) if ranks.rank == 0 else None))
 
 
-def _free_casts(model: GangModel, precision: str, context: Context) -> AbstractContextManager[None]:
+def _free_casts(
+    model: GangModel, precision: str, context: Context, *, is_training: bool
+) -> AbstractContextManager[None]:
     """Return `recast_weights` where it is needed. It changes the rounding of a weight that is used twice."""
     is_needed = precision != "float32" and isinstance(model.engine, FsdpBackend)
-    recasts = is_needed and behaviors.recasts_fsdp_weights(context.task._compute.behavior)
-    return recast_weights() if recasts else nullcontext()
+    behavior = context.task._compute.behavior
+    if not (is_needed and behaviors.recasts_fsdp_weights(behavior)):
+        return nullcontext()
+    return recast_weights(is_training=is_training) if behaviors.observes_weight_casts(behavior) else recast_products()
 
 
 class GangStep(TrainingStep):
@@ -98,7 +102,7 @@ class GangStep(TrainingStep):
 
     def _forward(self, indices: Tensor) -> tuple[Tensor, Scalar]:
         is_compiled = self.context.task._compute.compile is not None  # the compiler chooses what to save
-        with nullcontext() if is_compiled else _free_casts(self.model, self.precision, self.context):
+        with nullcontext() if is_compiled else _free_casts(self.model, self.precision, self.context, is_training=True):
             loss, weight = self.model.engine.model(partial(super()._forward, indices))
         return loss, weight
 
@@ -159,7 +163,7 @@ class _GangShares(Shares):
 def collect_across_ranks(model: GangModel, split: Split, samples: range, context: Context, ranks: Ranks) -> MetricState:
     """Run `collect_metrics` with the samples split among the ranks. Every rank gets the combined result."""
     own, size = ranks.select_samples(torch.tensor(samples)).tolist(), context.evaluation_batch
-    with _free_casts(model, context.evaluation_precision, context):
+    with _free_casts(model, context.evaluation_precision, context, is_training=False):
         collected = collect_metrics(
             model, split, range(own[0], own[-1] + 1) if own else range(0), context, within=model.loss_module
         )

@@ -9,7 +9,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 
-from ripieno.trainers.distributed.weight_recasting import recast_weights
+from ripieno.trainers.distributed.weight_recasting import recast_products, recast_weights
 
 
 class Transposed(nn.Linear):
@@ -43,11 +43,12 @@ MODELS = {
 }
 
 
+@pytest.mark.parametrize("recast", [recast_weights, recast_products])
 @pytest.mark.parametrize("frozen", [False, True])
 @pytest.mark.parametrize("name", MODELS)
-def test_gradients_equal_those_of_autocast_and_no_cast_is_kept(name, frozen):
+def test_gradients_equal_those_of_autocast_and_no_cast_is_kept(name, frozen, recast):
     model, inputs, found = MODELS[name]().requires_grad_(not frozen), torch.randn(2, 3, 8, requires_grad=True), []
-    for context in (nullcontext, recast_weights):
+    for context in (nullcontext, recast):
         with context(), torch.autocast("cpu", torch.bfloat16), WeightCopies(model) as seen:
             loss = model(inputs).float().sin().sum()
             freed = [copy.expired() for copy in seen.copies]
@@ -61,3 +62,48 @@ def test_a_saved_tensor_that_was_modified_is_still_an_error():
         loss = torch.ones(2, requires_grad=True).exp().add_(1).sum()
     with pytest.raises(RuntimeError, match="inplace"):
         loss.backward()
+
+
+@pytest.mark.parametrize("change", ["edited", "freed"])
+def test_a_cast_that_cannot_be_repeated_is_kept(change):
+    weight = nn.Parameter(torch.rand(4))
+    inputs = torch.ones(4, dtype=torch.bfloat16, requires_grad=True)
+    with recast_weights():
+        cast = weight.bfloat16()
+        if change == "edited":
+            cast.data.mul_(2)
+        else:
+            weight.untyped_storage().resize_(0)
+        loss = (inputs * cast).sum()
+    assert torch.equal(torch.autograd.grad(loss, inputs)[0], cast)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_break", [False, True])
+def test_code_that_compiles_itself_is_compiled_and_keeps_its_values(has_break):
+    layer = nn.Linear(8, 8)
+    inputs = torch.randn(3, 8)
+    kernel = torch.compiler.disable(lambda hidden: hidden.tanh()) if has_break else torch.tanh
+    graphs = []
+
+    def gate(hidden):
+        return hidden.unflatten(1, (2, 4)).flatten(1) * hidden.sigmoid()
+
+    def run(hidden):
+        for _ in range(2):
+            hidden = kernel(layer(hidden))
+            hidden = gate(hidden) + hidden.tanh() * hidden.sigmoid()
+        return hidden.float().sum()
+
+    def note_graph(graph, examples):
+        graphs.append(graph)
+        return graph
+
+    torch.compiler.reset()
+    with torch.autocast("cpu", torch.bfloat16, cache_enabled=False):
+        right = run(inputs)
+    with recast_weights(), torch.autocast("cpu", torch.bfloat16):
+        found = torch.compile(run, backend=note_graph, fullgraph=not has_break)(inputs)
+    assert graphs
+    assert found == right
+    torch.testing.assert_close(*(torch.autograd.grad(loss, layer.weight) for loss in (found, right)))

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import pickle
 import random
+import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
 import numpy as np
@@ -51,7 +52,7 @@ def get_rng_states() -> bytes:
 def _record_steps(transform: Callable[..., Any], data: ArrowData, rows: Sequence[Tensor], count: int) -> list[Any]:
     recordings = []
     for columns in map(data._gather, rows):
-        with _Recorder(columns[:count]) as recorder:
+        with _suspend_compiler(), _Recorder(columns[:count]) as recorder:
             batch = transform(*columns)
         if not isinstance(batch, tuple | list):
             raise ValueError("the batch is not a tuple")
@@ -62,6 +63,11 @@ def _record_steps(transform: Callable[..., Any], data: ArrowData, rows: Sequence
         found = run_steps(steps, data._gather(rows[-1][some])[:count])
         torch.testing.assert_close(found, [part[some] for part in inputs], rtol=1e-4, atol=1e-5, equal_nan=True)
     return steps
+
+
+def _suspend_compiler() -> AbstractContextManager[Any]:
+    """Keep a compiled transform from compiling the recorder too. Importing the compiler would take seconds."""
+    return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
 
 
 def _probe(transform: Callable[..., Any], columns: Sequence[Tensor], count: int) -> list[float]:
