@@ -5,12 +5,12 @@ from __future__ import annotations
 import gc
 import random
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from importlib.machinery import ModuleSpec
-from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
+
+from ripieno.run_logging.script_startup.ripieno_import_hook import call_after_import
 
 
 class ImportGenerators:
@@ -35,14 +35,8 @@ class ImportGenerators:
         with ExitStack() as stack:
             random.seed(self._make_source("python").getrandbits(128))
             _replace(stack, random, "seed", self._seed_python)
-            hook = _ImportHook(
-                {
-                    "numpy.random": lambda module: self._seed_numpy(module, stack),
-                    "torch": lambda module: module.default_generator.manual_seed(self._torch_seed),
-                }
-            )
-            sys.meta_path.insert(0, hook)
-            stack.callback(hook.remove)
+            stack.callback(call_after_import("numpy.random", lambda: self._seed_numpy(stack)))
+            stack.callback(call_after_import("torch", self._seed_torch))
             yield
         self._python_state = random.getstate() if self._has_python_seed else None
         if numpy_random := sys.modules.get("numpy.random"):
@@ -67,7 +61,11 @@ class ImportGenerators:
         self._has_python_seed = a is not None
         _seed(a, version)
 
-    def _seed_numpy(self, numpy_random: ModuleType, stack: ExitStack) -> None:
+    def _seed_torch(self) -> None:
+        sys.modules["torch"].default_generator.manual_seed(self._torch_seed)
+
+    def _seed_numpy(self, stack: ExitStack) -> None:
+        numpy_random = sys.modules["numpy.random"]
         _replace(stack, numpy_random.bit_generator, "randbits", self._draw_numpy_seed)  # for `default_rng()`
         numpy_random.set_bit_generator(numpy_random.MT19937(self._draw_numpy_seed(128)))
 
@@ -79,36 +77,6 @@ class ImportGenerators:
     def _lacks_own_seed(self, generator: Any) -> bool:
         entropy = getattr(generator.seed_seq, "entropy", None)
         return isinstance(entropy, int) and entropy in self._numpy_seeds
-
-
-class _ImportHook:
-    """Calls a function with each of some modules: at once if it is imported, and otherwise right after its import."""
-
-    def __init__(self, functions: Mapping[str, Callable[[ModuleType], object]]) -> None:
-        self._waiting = dict(functions)
-        for name in functions.keys() & sys.modules.keys():
-            self._waiting.pop(name)(sys.modules[name])
-
-    def remove(self) -> None:
-        sys.meta_path.remove(self)
-        self._waiting.clear()
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if (function := self._waiting.pop(name, None)) is None:
-            return None
-        spec = find_spec(name)
-        self._waiting[name] = function  # the caller may only be checking that the module exists
-        if spec is None or spec.loader is None:
-            return None
-        execute = spec.loader.exec_module
-
-        def execute_and_call(module: ModuleType) -> None:
-            execute(module)
-            if module.__name__ == name and name in self._waiting:
-                self._waiting.pop(name)(module)
-
-        spec.loader.exec_module = execute_and_call  # type: ignore[method-assign]
-        return spec
 
 
 def _replace(stack: ExitStack, module: ModuleType, name: str, value: object) -> None:

@@ -8,20 +8,27 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 
-def call_after_import(name: str, callback: Callable[[], None]) -> None:
-    """Call `callback` now if the module is imported, or else as the last step of its import."""
+def call_after_import(name: str, callback: Callable[[], object]) -> Callable[[], None]:
+    """Call `callback` now if the module is imported, or else at the end of its import. Return a function to cancel."""
+    finder = _Finder(name, callback)
     if name in sys.modules:
         callback()
     else:
-        sys.meta_path.insert(0, _Finder(name, callback))
+        sys.meta_path.insert(0, finder)
+    return finder.cancel
 
 
 class _Finder:
     """An import finder that lets the later finders find one module, and extends its loader."""
 
-    def __init__(self, name: str, callback: Callable[[], None]) -> None:
+    def __init__(self, name: str, callback: Callable[[], object]) -> None:
         self._name = name
         self._callback = callback
+
+    def cancel(self) -> None:
+        self._callback = lambda: None  # a loader may have been extended already
+        if self in sys.meta_path:
+            sys.meta_path.remove(self)
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
