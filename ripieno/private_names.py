@@ -1,4 +1,7 @@
-"""The only route to other libraries' private names, which any of their releases may rename."""
+"""The route to other libraries' private names, which any of their releases may rename.
+
+The hooks in `run_logging/script_startup` import it through a link, in a Python that may be older and lack Ripieno.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ def _list_modules(owner: object) -> list[str]:
     """Return the names of the modules that define the owner, or its class and that class's bases."""
     if isinstance(owner, ModuleType):
         return [owner.__name__]
-    if isinstance(owner, FunctionType | MethodType):
+    if isinstance(owner, (FunctionType, MethodType)):
         return [owner.__module__]
     kind = owner if isinstance(owner, type) else type(owner)
     return [base.__module__ for base in kind.__mro__]
@@ -60,7 +63,8 @@ def _list_modules(owner: object) -> list[str]:
 def _list_libraries(modules: list[str]) -> list[str]:
     """Return the name and version of the modules' packages. A user's own module has no version, and is left out."""
     packages = dict.fromkeys(module.partition(".")[0] for module in modules)
-    foreign = [package for package in packages if package not in {"ripieno", "__main__", *sys.stdlib_module_names}]
+    ignored = {"ripieno", "__main__", *getattr(sys, "stdlib_module_names", ())}
+    foreign = [package for package in packages if package not in ignored]
     return [f"{package} {version}" for package in foreign if (version := _find_version(package))]
 
 

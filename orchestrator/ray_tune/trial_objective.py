@@ -12,12 +12,11 @@ from dataclasses import dataclass
 from itertools import count
 from numbers import Number
 from tempfile import TemporaryDirectory
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 from ray import tune
-from ray.tune.result import DEFAULT_METRIC, SHOULD_CHECKPOINT, TRIAL_INFO
+from ray.tune.result import DEFAULT_METRIC, SHOULD_CHECKPOINT
 from ray.tune.schedulers.pbt import _explore
 from ray.tune.search.variant_generator import generate_variants
 
@@ -25,7 +24,8 @@ from ripieno.orchestrator.ray_tune.experiment import ERROR, ITERATION, TIME_TOTA
 from ripieno.orchestrator.ray_tune.trial_session import Progress, TrialEnded, TrialSession, read_progress
 from ripieno.orchestrator.search_objectives.objective_pickling import dump_text
 from ripieno.orchestrator.search_objectives.trial_api import TrialLink, TrialStopped, find_link
-from ripieno.orchestrator.search_objectives.tune_session import sessions
+from ripieno.orchestrator.search_objectives.tune_session import build_trainable, sessions
+from ripieno.private_names import get_private, set_private
 
 MAX_ERROR_CHARS = 1 << 16
 
@@ -87,7 +87,7 @@ def _suggest_values(space: Any, trial: Any) -> Values:
         constants = space(trial) or {}
         named = {**trial.params, **constants}
     else:
-        named = {name: trial._suggest(name, distribution) for name, distribution in space.items()}
+        named = {name: get_private(trial, "_suggest")(name, distribution) for name, distribution in space.items()}
     return {tuple(name.split("/")): value for name, value in named.items()}
 
 
@@ -155,14 +155,10 @@ def _step_class(session: TrialSession) -> None:
 
 def _build_trainable(session: TrialSession) -> Any:
     kind = session.experiment.trainable
-    trainable = kind.__new__(kind)
-    trainable._setup_logdir = lambda: setattr(trainable, "_logdir", session.trial_dir)
-    names = ("trial_id", "trial_name", "trial_resources", "experiment_name")
-    info = SimpleNamespace(**{name: getattr(session, name) for name in names})
-    trainable.__init__({**session.build_config(), TRIAL_INFO: info})
+    trainable = build_trainable(kind, session.build_config(), session)
     if checkpoint := session.loaded_checkpoint:
         trainable.restore(checkpoint)
-        trainable._iteration = session.progress.iteration
+        set_private(trainable, "_iteration", session.progress.iteration)
     return trainable
 
 

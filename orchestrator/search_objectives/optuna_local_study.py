@@ -17,6 +17,7 @@ from ripieno.orchestrator.search_objectives.objective_pickling import dump_text,
 from ripieno.orchestrator.search_objectives.optuna_user_study import StudyObjective, apply_record
 from ripieno.orchestrator.searching.nsga2_sampler import SteadyStateNsga2
 from ripieno.orchestrator.searching.optuna_adapter import HistoryStorage, silence_optuna
+from ripieno.private_names import get_private, set_private
 
 MAX_SAMPLER_CHARS = 1 << 20
 """Size of a pickled sampler above which the next trial gets a newly seeded one instead."""
@@ -38,7 +39,7 @@ class LocalStudy:
         self._sequence: Mapping[str, Any] = described.get("sequence", {})
         earlier = copy.deepcopy(given.earlier) if given else []
         for index, trial in enumerate(earlier):
-            trial._trial_id = index + 1
+            set_private(trial, "_trial_id", index + 1)
         self.history = [*earlier, *_build_history(described, len(earlier))]
         pruner = self._make_pruner(given)
         self.has_pruner = pruner is not None
@@ -52,10 +53,10 @@ class LocalStudy:
                 directions=described["directions"],
             )
         for key, text in self._sequence.get("system_attrs", {}).items():
-            storage.set_study_system_attr(self.study._study_id, key, json.loads(text))
+            storage.set_study_system_attr(get_private(self.study, "_study_id"), key, json.loads(text))
         for key, value in given.attributes.items() if given else ():
             self.study.set_user_attr(key, value)
-        self.trial_id = storage.create_new_trial(self.study._study_id)
+        self.trial_id = storage.create_new_trial(get_private(self.study, "_study_id"))
         storage.get_trial(self.trial_id).number = len(earlier) + number
         if (earlier or not self._sequence.get("is_unbroken")) and isinstance(
             self.study.sampler, optuna.samplers.QMCSampler
@@ -66,7 +67,7 @@ class LocalStudy:
     def describe_changes(self) -> dict[str, dict[str, str]]:
         """Return the fields of `TrialDetails` with what the sampler has learned from the ended trial."""
         known = self._sequence["system_attrs"]
-        attributes = self.study._storage.get_study_system_attrs(self.study._study_id)
+        attributes = get_private(self.study, "_storage").get_study_system_attrs(get_private(self.study, "_study_id"))
         texts = {key: json.dumps(value) for key, value in attributes.items()}
         changes = {"study_attrs": {key: text for key, text in texts.items() if known.get(key) != text}}
         if self._sequence["is_sequential"]:

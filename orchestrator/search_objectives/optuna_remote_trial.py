@@ -17,6 +17,7 @@ from ripieno.orchestrator.search_objectives.optuna_trial import name_values
 from ripieno.orchestrator.search_objectives.python_values import PythonValues, to_plain
 from ripieno.orchestrator.search_objectives.trial_api import UNNAMED, Report, TrialLink, find_link
 from ripieno.orchestrator.searching.optuna_adapter import to_scalar
+from ripieno.private_names import get_private
 
 
 @dataclass
@@ -74,9 +75,9 @@ class RemoteTrial(optuna.Trial):
         self._link = link
         self._labels = PythonValues()
         self._cached_frozen_trial, study_attributes = load_text(link.ask(""))
-        self._trial_id = self._cached_frozen_trial._trial_id
+        self._trial_id = get_private(self._cached_frozen_trial, "_trial_id")
         self.study = _RemoteStudy(link, study_attributes)
-        self.storage = self.study._storage
+        self.storage = get_private(self.study, "_storage")
 
     def report(self, value: float, step: int) -> None:
         is_new = int(step) not in self._cached_frozen_trial.intermediate_values

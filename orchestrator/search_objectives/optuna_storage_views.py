@@ -13,6 +13,8 @@ import optuna
 import structlog
 from optuna.trial import FrozenTrial, TrialState
 
+from ripieno.private_names import get_private, set_private
+
 OUTAGE_S, RETRY_S = 600.0, 1.0
 EXHAUSTIVE_SAMPLERS = (optuna.samplers.GridSampler, optuna.samplers.BruteForceSampler)
 
@@ -67,20 +69,20 @@ def _describe_outage(error: Exception) -> str | None:
 def replace_storage(study: optuna.Study, storage: Any) -> optuna.Study:
     """Return a study with the same sampler and pruner, in which `stop` works as it does inside `optimize`."""
     study = copy(study)
-    study._storage = storage
-    study._stop_flag = False
-    study._thread_local.in_optimize_loop = True
+    set_private(study, "_storage", storage)
+    set_private(study, "_stop_flag", False)
+    set_private(study, "_thread_local.in_optimize_loop", True)
     return study
 
 
 def has_unclaimed_points(study: optuna.Study, running: list[int], last_id: int) -> bool:
     """Ask an exhaustive sampler whether it would go on if these trials ended now. False while that is unclear."""
-    storage = study._storage
+    storage = get_private(study, "_storage")
 
     def get_all_trials(*arguments: Any, **options: Any) -> list[FrozenTrial]:
         trials = [*map(copy, storage.get_all_trials(*arguments, **options))]
         for trial in trials:
-            trial.state = TrialState.FAIL if trial._trial_id in running else trial.state
+            trial.state = TrialState.FAIL if get_private(trial, "_trial_id") in running else trial.state
         return trials
 
     view = SimpleNamespace(get_all_trials=get_all_trials, get_trial_system_attrs=lambda _: {"grid_id": -1})
@@ -89,4 +91,4 @@ def has_unclaimed_points(study: optuna.Study, running: list[int], last_id: int) 
         study.sampler.after_trial(probe, storage.get_trial(last_id), TrialState.FAIL, None)
     except ValueError:  # a trial has not yet drawn all its values
         return not running
-    return not probe._stop_flag
+    return not get_private(probe, "_stop_flag")

@@ -29,6 +29,7 @@ from ripieno.orchestrator.search_objectives.optuna_storage_views import (
 )
 from ripieno.orchestrator.search_objectives.python_values import to_json_value, to_plain
 from ripieno.orchestrator.searching.advisor_interface import Advice, AdvisedRun, Request
+from ripieno.private_names import get_private, set_private
 
 STATES = {"done": TrialState.COMPLETE, "stopped": TrialState.PRUNED, "failed": TrialState.FAIL}
 
@@ -73,16 +74,16 @@ class StudyAdvisor:
             self._given.sampler = pickle.loads(sampler)
         elif self._progress.trials:
             self._given.sampler.reseed_rng()  # it would repeat its draws
-        self._study = replace_storage(self._given, RetryingStorage(self._given._storage, bool))
+        self._study = replace_storage(self._given, RetryingStorage(_get_storage(self._given), bool))
         stored = self._study.get_trials(deepcopy=False)
         for number, trial in self._progress.trials.items():
             _store_trial(self._study, trial, stored[trial.number] if trial.number < len(stored) else None)
-            self._last_id = trial._trial_id
+            self._last_id = _get_id(trial)
             if not trial.state.is_finished():
                 self._unfinished.add(number)
 
     def open(self, run: AdvisedRun) -> None:
-        self._study = replace_storage(self._given, RetryingStorage(self._given._storage, run.is_stopped))
+        self._study = replace_storage(self._given, RetryingStorage(_get_storage(self._given), run.is_stopped))
         for trial in self._study.get_trials(deepcopy=False):
             self._choices = trial.distributions | self._choices
 
@@ -95,7 +96,7 @@ class StudyAdvisor:
     def close(self, *, is_finished: bool) -> None:
         for trial in self._running.values():  # as after Ctrl-C in `optimize`
             with suppress(StorageUnavailable, RuntimeError):
-                self._study._storage.set_trial_state_values(trial._trial_id, TrialState.FAIL)
+                _get_storage(self._study).set_trial_state_values(_get_id(trial), TrialState.FAIL)
 
     def answer(self, request: Request) -> Advice:
         progress = self._progress
@@ -120,7 +121,7 @@ class StudyAdvisor:
         if self.failure or not self._progress.left:
             return Advice()
         if isinstance(study.sampler, EXHAUSTIVE_SAMPLERS) and self._last_id is not None:
-            running = [trial._trial_id for trial in self._running.values()]
+            running = [_get_id(trial) for trial in self._running.values()]
             if not has_unclaimed_points(study, running, self._last_id):
                 self._progress.left = self._progress.left if running else 0
                 return Advice()
@@ -132,18 +133,22 @@ class StudyAdvisor:
         self._note_trial(number, trial)
         self._running[number] = trial
         self._unfinished.add(number)
-        self._last_id = trial._trial_id
+        self._last_id = _get_id(trial)
 
     def _note_trial(self, number: int, trial: optuna.Trial) -> None:
-        self._progress.trials[number] = deepcopy(self._study._storage.get_trial(trial._trial_id))
+        self._progress.trials[number] = _copy_stored(self._study, trial)
 
     def _start(self, request: Request) -> Advice:
         study = self._study
         if request.trial not in self._running:  # an earlier engine started it
-            self._add_running(request.trial, optuna.Trial(study, self._progress.trials[request.trial]._trial_id))
+            self._add_running(request.trial, optuna.Trial(study, _get_id(self._progress.trials[request.trial])))
         trial = deepcopy(self._progress.trials[request.trial])
         trial.intermediate_values = {}
-        attributes = {"study_name": study.study_name, "_study_id": study._study_id, "_directions": study.directions}
+        attributes = {
+            "study_name": study.study_name,
+            "_study_id": get_private(study, "_study_id"),
+            "_directions": study.directions,
+        }
         return Advice(reply=dump_text((trial, attributes)), checkpoint=request.checkpoint)
 
     def _receive(self, request: Request) -> Advice:
@@ -165,14 +170,14 @@ class StudyAdvisor:
                 self._note_trial(number, trial)
                 return value
             case "should_prune":
-                trial._cached_frozen_trial = deepcopy(study._storage.get_trial(trial._trial_id))
+                set_private(trial, "_cached_frozen_trial", _copy_stored(study, trial))
                 return trial.should_prune()
             case "stop":
                 self._progress.left = 0
                 return None
             case "sampler" | "pruner":
                 return getattr(study, name)
-        return getattr(study._storage, name)(*arguments, **options)
+        return getattr(_get_storage(study), name)(*arguments, **options)
 
     def _suggest(self, trial: optuna.Trial, name: str, distribution: BaseDistribution) -> Any:
         """Return a number, or the index of a choice. Unpickled choices equal earlier ones only by their labels."""
@@ -184,8 +189,8 @@ class StudyAdvisor:
             )
             return self._suggest(trial, alias, distribution)
         if isinstance(first, CategoricalDistribution):
-            return int(first.to_internal_repr(trial._suggest(name, first)))
-        return trial._suggest(name, distribution)
+            return int(first.to_internal_repr(get_private(trial, "_suggest")(name, first)))
+        return get_private(trial, "_suggest")(name, distribution)
 
     def _end(self, request: Request) -> Advice:
         study = self._study
@@ -199,7 +204,8 @@ class StudyAdvisor:
         self._unfinished.discard(request.trial)
         ended = study.tell(self._running.pop(request.trial, ended.number), values, state, skip_if_finished=True)
         self._progress.trials[request.trial] = ended
-        if study._stop_flag and not isinstance(study.sampler, EXHAUSTIVE_SAMPLERS):  # `_choose` asks those
+        is_exhaustive = isinstance(study.sampler, EXHAUSTIVE_SAMPLERS)  # `_choose` asks those
+        if get_private(study, "_stop_flag") and not is_exhaustive:
             self._progress.left = 0
         return Advice(details=_describe_ended(ended))
 
@@ -232,17 +238,30 @@ def _describe_ended(trial: FrozenTrial) -> TrialDetails:
     return details
 
 
+def _get_id(trial: optuna.Trial | FrozenTrial) -> int:
+    return int(get_private(trial, "_trial_id"))
+
+
+def _get_storage(study: optuna.Study) -> Any:
+    return get_private(study, "_storage")
+
+
+def _copy_stored(study: optuna.Study, trial: optuna.Trial) -> Any:
+    return deepcopy(_get_storage(study).get_trial(_get_id(trial)))
+
+
 def _store_trial(study: optuna.Study, trial: FrozenTrial, stored: FrozenTrial | None) -> None:
     """Give a study a journaled trial that it lacks. `stored` is its trial of the same number."""
-    storage = study._storage
+    storage = _get_storage(study)
     is_same = stored is not None and stored.datetime_start == trial.datetime_start
     if stored is not None and is_same and stored.state is trial.state:
         return
     if stored is None or not (stored.state is TrialState.WAITING or (is_same and not stored.state.is_finished())):
-        trial._trial_id = storage.create_new_trial(study._study_id, trial)
-        trial.number = storage.get_trial_number_from_id(trial._trial_id)
+        set_private(trial, "_trial_id", storage.create_new_trial(get_private(study, "_study_id"), trial))
+        trial.number = storage.get_trial_number_from_id(_get_id(trial))
         return
-    trial_id = trial._trial_id = stored._trial_id
+    trial_id = _get_id(stored)
+    set_private(trial, "_trial_id", trial_id)
     storage.set_trial_state_values(trial_id, TrialState.RUNNING)
     for name in trial.params.keys() - stored.params.keys():
         distribution = trial.distributions[name]

@@ -24,6 +24,7 @@ from ripieno.orchestrator.search_objectives.optuna_user_study import StudyObject
 from ripieno.orchestrator.search_objectives.python_values import PythonValues, to_plain
 from ripieno.orchestrator.search_objectives.trial_api import UNNAMED, Report, TrialLink, parse_report
 from ripieno.orchestrator.searching.optuna_adapter import to_scalar, use_scipy_cdfs
+from ripieno.private_names import get_private
 
 MAX_ATTRIBUTE_CHARS = 1 << 20
 MAX_INTERMEDIATE_VALUES = 10_000  # of a trial, for the pruner of later ones
@@ -82,7 +83,8 @@ class LinkedTrial(optuna.Trial):
         self._local = LocalStudy(study, link.trial.number, user_study)
         self._local.study.stop = lambda: link.record({"requests": {"stop": True}})  # type: ignore[method-assign]
         if queued := {name: to_scalar(given[name]) for name in self._sequence.get("queued", ()) if name in given}:
-            self._local.study._storage.set_trial_system_attr(self._local.trial_id, "fixed_params", queued)
+            storage = get_private(self._local.study, "_storage")
+            storage.set_trial_system_attr(self._local.trial_id, "fixed_params", queued)
         super().__init__(self._local.study, self._local.trial_id)
         if user_study and link.trial.number < len(user_study.queued_attributes):
             for key, value in user_study.queued_attributes[link.trial.number].items():
@@ -154,13 +156,13 @@ class LinkedTrial(optuna.Trial):
         if isinstance(distribution, CategoricalDistribution):
             distribution = self._label_choices(name, distribution.choices)
         if name in self._cached_frozen_trial.params:
-            return self._decode(name, super()._suggest(name, distribution))
+            return self._decode(name, get_private(optuna.Trial, "_suggest")(self, name, distribution))
         self._adapt_history(name, distribution)
         if name in self._given and name not in self._fixed_params:
             self._repeat_draw(name, distribution)
             self._fixed_params = {**self._fixed_params, name: to_scalar(self._given[name])}
         with nullcontext() if self._sequence else use_scipy_cdfs():
-            value = super()._suggest(name, distribution)
+            value = get_private(optuna.Trial, "_suggest")(self, name, distribution)
         plain = value.item() if hasattr(value, "item") else value
         self._record({"config": {name: plain}, "distributions": {name: distribution_to_json(distribution)}})
         return self._decode(name, value)
@@ -191,5 +193,5 @@ class LinkedTrial(optuna.Trial):
                 value = trial.params.pop(name)
                 del trial.distributions[name]
                 with suppress(ValueError):
-                    if distribution._contains(distribution.to_internal_repr(value)):
+                    if get_private(distribution, "_contains")(distribution.to_internal_repr(value)):
                         trial.params[name], trial.distributions[name] = value, distribution

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from ripieno.orchestrator.search_objectives.trial_api import Trial, TrialLink, find_link, report
+from ripieno.private_names import get_private, set_private
 
 SESSION_MODULE = "ray.train._internal.session"  # Ray has no public way to receive a report
 
@@ -53,7 +56,25 @@ class _CurrentSession:
 def connect_tune() -> None:
     """Let Tune's functions reach this process's trials, if the objective has imported Tune."""
     if "ray.tune" in sys.modules and SESSION_MODULE in sys.modules:
-        vars(sys.modules[SESSION_MODULE])["_session"] = _CurrentSession()
+        set_private(sys.modules[SESSION_MODULE], "_session", _CurrentSession())
+
+
+def build_trainable(kind: Any, config: Mapping[str, Any], session: TuneSession) -> Any:
+    """Return an instance of a `Trainable` class whose `logdir` is the trial's folder."""
+    from ray import tune
+    from ray.tune.result import TRIAL_INFO
+
+    trainable = kind.__new__(kind)
+    if hasattr(tune.Trainable, "_setup_logdir"):
+        set_private(trainable, "_setup_logdir", partial(set_private, trainable, "_logdir", session.trial_dir))
+    else:  # as in Ray 2.53
+        create_logger = get_private(trainable, "_create_logger")
+        creator = partial(get_private(tune, "logger.NoopLogger"), logdir=session.trial_dir)
+        set_private(trainable, "_create_logger", lambda config, *_: create_logger(config, creator))
+    names = ("trial_id", "trial_name", "trial_resources", "experiment_name")
+    info = SimpleNamespace(**{name: getattr(session, name) for name in names})
+    trainable.__init__({**config, TRIAL_INFO: info})
+    return trainable
 
 
 def format_trial_id(number: int) -> str:

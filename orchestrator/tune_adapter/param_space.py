@@ -14,6 +14,8 @@ from ray.tune.search import Searcher
 from ray.tune.search.sample import Categorical, Domain, Function
 from ray.tune.search.variant_generator import assign_value, generate_variants, parse_spec_vars
 
+from ripieno.private_names import get_private
+
 LONGEST_LIST = 1000  # a longer constant is data, which is not copied for each trial
 
 Values = dict[tuple[Any, ...], Any]
@@ -111,11 +113,11 @@ class VariantSearcher(Searcher):  # type: ignore[misc]
     def __init__(self, generator: Any, space: Mapping[str, Any], samples: int) -> None:
         super().__init__()
         self._space = space
-        self._points = deque(generator._points_to_evaluate)
+        self._points = deque(get_private(generator, "_points_to_evaluate"))
         self._samples = max(0, samples - len(self._points))
         self._options = {
-            "constant_grid_search": generator._constant_grid_search,
-            "random_state": generator._random_state._rng,
+            "constant_grid_search": get_private(generator, "_constant_grid_search"),
+            "random_state": get_private(generator, "_random_state._rng"),
         }
         self._variants: deque[Any] = deque()
         self.values: Values = {}

@@ -10,16 +10,15 @@ from contextlib import ExitStack, chdir, redirect_stderr, redirect_stdout, suppr
 from dataclasses import dataclass
 from numbers import Number
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from ray.train._internal.session import _TrainingResult
-from ray.tune.result import DEFAULT_METRIC, TRAINING_ITERATION, TRIAL_INFO
+from ray.tune.result import DEFAULT_METRIC, TRAINING_ITERATION
 from ray.tune.utils.util import Tee
 
 from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes, dump_text, load_text
 from ripieno.orchestrator.search_objectives.trial_api import TrialLink, find_link
-from ripieno.orchestrator.search_objectives.tune_session import sessions
+from ripieno.orchestrator.search_objectives.tune_session import build_trainable, sessions
 from ripieno.orchestrator.tune_adapter.messages import END, SAVE, Raised
 from ripieno.orchestrator.tune_adapter.trial_parameters import TrialParameters
 from ripieno.orchestrator.tune_adapter.trial_session import TrialEnded, TrialSession
@@ -102,11 +101,7 @@ def _call_function(function: Any, session: TrialSession) -> None:
 
 
 def _step_class(kind: Any, session: TrialSession) -> None:
-    trainable = kind.__new__(kind)
-    trainable._setup_logdir = lambda: setattr(trainable, "_logdir", session.trial_dir)
-    names = ("trial_id", "trial_name", "trial_resources", "experiment_name")
-    info = SimpleNamespace(**{name: getattr(session, name) for name in names})
-    trainable.__init__({**session.start.config, TRIAL_INFO: info})
+    trainable = build_trainable(kind, session.start.config, session)
     try:
         if checkpoint := session.loaded_checkpoint:
             trainable.restore(_TrainingResult(checkpoint, session.start.metrics))

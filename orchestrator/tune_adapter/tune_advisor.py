@@ -30,6 +30,7 @@ from ripieno.orchestrator.tune_adapter.trial_index_writing import write_trial_in
 from ripieno.orchestrator.tune_adapter.trial_lifecycle import TrialLifecycle
 from ripieno.orchestrator.tune_adapter.tune_trial import StoredCheckpoint, TuneTrial
 from ripieno.orchestrator.tune_adapter.tuner_settings import Experiment
+from ripieno.private_names import get_private
 
 MAX_IDLE_S = 600.0  # as in Tune, for a searcher that has no suggestion
 
@@ -339,10 +340,11 @@ def _label_values(trial: TuneTrial) -> dict[str, Any]:
 
 def _may_copy_checkpoint(scheduler: Any, trial: TuneTrial, result: dict[str, Any]) -> bool:
     """Return True if the scheduler may need the checkpoint of this result before it answers."""
-    if not isinstance(scheduler, PopulationBasedTraining | PopulationBasedTrainingReplay):
-        return False
+    if not isinstance(scheduler, PopulationBasedTraining):
+        return isinstance(scheduler, PopulationBasedTrainingReplay)
     try:
-        since = result[scheduler._time_attr] - scheduler._trial_state[trial].last_perturbation_time
-        return bool(since >= scheduler._perturbation_interval)
-    except (AttributeError, KeyError):  # the private names only save time
+        state = get_private(scheduler, "_trial_state")[trial]
+        since = result[get_private(scheduler, "_time_attr")] - get_private(state, "last_perturbation_time")
+        return bool(since >= get_private(scheduler, "_perturbation_interval"))
+    except KeyError:  # the result lacks the time, or the trial is new
         return True

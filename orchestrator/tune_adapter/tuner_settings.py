@@ -30,6 +30,7 @@ from ripieno.orchestrator.tune_adapter.param_space import ParamSpace, VariantSea
 from ripieno.orchestrator.tune_adapter.trial_lifecycle import TrialLifecycle, TrialPlan
 from ripieno.orchestrator.tune_adapter.trial_objective import TrialSettings
 from ripieno.orchestrator.tune_adapter.user_objects import UserObjects
+from ripieno.private_names import get_private
 
 UNSUPPORTED = ("storage_filesystem",)
 PENDING_VARIANTS = 200  # as in Tune; HyperBand and PBT plan with the trials that exist
@@ -281,10 +282,21 @@ def _find_resources(trainable: Any, param_space: Mapping[str, Any]) -> Any:
         resources, *others = map(trainable.default_resource_request, configs)  # type: ignore[attr-defined]
         resources = resources if all(other == resources for other in others) else others
     else:
-        resources = getattr(trainable, "_resources", None)
+        resources = _read_attached_resources(trainable)
     if resources is not None and not isinstance(resources, tune.PlacementGroupFactory):
         refuse("resources that depend on the config", "Pass a dict to tune.with_resources")
     return resources or tune.PlacementGroupFactory([{"CPU": 1}])
+
+
+def _read_attached_resources(function: object) -> Any:
+    """Return what `tune.with_resources` has attached, or None. A probe tells that apart from a renamed attribute."""
+
+    def trainable(config: object) -> None:
+        pass
+
+    trainable.__module__ = tune.__name__  # so that an error names Ray
+    get_private(tune.with_resources(trainable, {"cpu": 1}), "_resources")
+    return getattr(function, "_resources", None)
 
 
 def _draw_examples(param_space: Mapping[str, Any]) -> list[dict[str, Any]]:

@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import ray.tune
@@ -14,6 +15,7 @@ import ripieno
 from ripieno import tune
 from ripieno.errors import BadInput
 from ripieno.orchestrator.replay.weight_verification import replay
+from ripieno.orchestrator.search_objectives.tune_session import build_trainable
 from tests.integration.test_search_api import addresses  # noqa: F401
 from tests.support import tune_script
 from tests.support.ray_environment import make_ray_home
@@ -139,3 +141,15 @@ def test_the_mlflow_callback_chooses_the_store_and_its_runs_are_nested(monkeypat
     nested = [run for run in runs if run.data.tags.get("mlflow.parentRunId") == parent.info.run_id]
     assert sorted(run.data.metrics["x"] for run in nested) == [1, 2]
     assert parent.data.tags["owner"] == "vision"
+
+
+def test_a_class_has_its_trials_folder_as_its_logdir(tmp_path):
+    class Steps(tune.Trainable):
+        def step(self):
+            return {"score": 1}
+
+    names = dict.fromkeys(("trial_id", "trial_name", "trial_resources", "experiment_name"))
+    trainable = build_trainable(Steps, {}, SimpleNamespace(trial_dir=str(tmp_path), **names))
+    assert Path(trainable.logdir) == tmp_path
+    assert trainable.train()["score"] == 1
+    trainable.stop()

@@ -1,8 +1,13 @@
 """Access to other libraries' private names."""
 
+import json
+import subprocess
+import sys
+
 import pytest
 import torch
 
+from ripieno.orchestrator.external_programs.script_hooks import HOOKS, add_script_hooks
 from ripieno.private_names import PrivateNameMissing, get_private, set_private
 
 
@@ -25,3 +30,12 @@ def test_a_missing_name_gives_the_library_and_its_version_and_is_not_created(own
         assert f"torch {torch.__version__}" in str(raised.value)
         assert name in str(raised.value)
     assert not hasattr(owner, "_renamed")
+
+
+def test_a_script_without_ripieno_learns_which_wandb_lacks_a_hooked_name(tmp_path):
+    (tmp_path / "wandb.py").write_text("__version__ = '9.9'")
+    environment = add_script_hooks({HOOKS: json.dumps({"wandb": {"metric": "loss", "mode": "offline"}})}, {})
+    command = [sys.executable, "-S", "-c", "import sitecustomize, wandb"]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.returncode
+    assert "wandb 9.9" in done.stderr

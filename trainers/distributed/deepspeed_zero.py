@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ripieno.private_names import get_private, set_private
 from ripieno.trainers.distributed.backend_config import TrainerSettings, build_deepspeed_config
 from ripieno.trainers.distributed.backend_interface import Backend
 from ripieno.trainers.distributed.cross_host_tensor_transfer import Owner, Range, VectorTransfer
@@ -52,7 +53,8 @@ class ZeroBackend(Backend):
         self.model, *_ = deepspeed.initialize(model=module, optimizer=optimizer, config=config)
         self._zero = self.model.optimizer
         # Or stages 1 and 2 would keep views of the first step's optimizer state, long after it has been replaced.
-        self._zero._hp_optimizer_states_linked = True
+        if training.options["stage"] in (1, 2):
+            set_private(self._zero, "_hp_optimizer_states_linked", True)
         for parameter in trained:
             parameter.register_hook(self._check_gradient)
         self._summed_at_the_end = [] if training.reduces_during_backward else trained
@@ -125,7 +127,7 @@ class ZeroBackend(Backend):
         zero = self._zero
         for seen, written in zip(zero.fp16_partitioned_groups_flat, zero.fp32_partitioned_groups_flat, strict=True):
             seen.data.copy_(written.data)
-        zero._partition_all_parameters()
+        get_private(zero, "_partition_all_parameters")()
         for parameter in zero.persistent_parameters:
             parameter.partition(has_been_updated=False)
         if zero.persistent_parameters:

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import PrefixStore, Store
 
+from ripieno.private_names import get_private, set_private
 from ripieno.trainers.errors import ExchangeAborted
 from ripieno.trainers.gradient_exchange import nccl_backend
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
@@ -311,9 +312,10 @@ class Group:
 
 def _make_gloo(store: Store, rank: int, size: int, address: str, timeout: timedelta) -> Any:
     gloo: Any = dist.ProcessGroupGloo
-    options = gloo._Options()  # the only way to choose the address without the environment
+    options = get_private(gloo, "_Options")()  # the only way to choose the address without the environment
     with ThreadPoolExecutor(1, initializer=_stop_preempting) as thread:  # the device's I/O thread inherits the policy
-        options._devices, options._timeout = [thread.submit(gloo.create_device, address).result()], timeout
+        set_private(options, "_devices", [thread.submit(gloo.create_device, address).result()])
+    set_private(options, "_timeout", timeout)
     return gloo(store, rank, size, options)
 
 

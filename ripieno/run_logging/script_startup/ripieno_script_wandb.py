@@ -102,26 +102,29 @@ class _Reporter:
 def install(metric: str, mode: str) -> None:
     """Wrap W&B's public functions, and keep runs offline if `mode` is. Another package of that name is left alone."""
     wandb: Any = sys.modules["wandb"]
+    if not hasattr(wandb, "__version__"):
+        return
+    names = import_module("ripieno_private_names")
     reporter = _Reporter(metric)
+
+    def follow(name: str, after: Callable[..., None]) -> None:
+        names.set_private(wandb, name, _follow(names.get_private(wandb, name), after))
 
     def note_summary(run: Any, name: str, *arguments: Any, summary: str | None = None, **keywords: Any) -> None:
         if summary:
             reporter.summaries[name] = [kind.strip() for kind in summary.lower().split(",")]
 
-    with suppress(AttributeError):
-        run = wandb.sdk.wandb_run.Run
-        run.log = _follow(run.log, lambda run, data, *arguments, **keywords: reporter.add(data))
-        run.define_metric = _follow(run.define_metric, note_summary)
-        run.finish = _follow(run.finish, lambda *arguments, **keywords: reporter.flush())
-        summary = wandb.sdk.wandb_summary.Summary
-        summary.update = _follow(summary.update, lambda summary, d: reporter.add(d))
-        atexit.register(reporter.flush)
-        wandb.init = _wrap_init(wandb.init, mode, reporter)
-        wandb.sweep = wandb.agent = _refuse_own_sweep
-        for module in ("torch.utils.tensorboard", "tensorboardX"):
-            import_module("ripieno_import_hook").call_after_import(module, partial(_wrap_add_scalar, module, reporter))
-        if mode == "offline":
-            wandb.login = lambda *arguments, **keywords: True
+    follow("sdk.wandb_run.Run.log", lambda run, data, *arguments, **keywords: reporter.add(data))
+    follow("sdk.wandb_run.Run.define_metric", note_summary)
+    follow("sdk.wandb_run.Run.finish", lambda *arguments, **keywords: reporter.flush())
+    follow("sdk.wandb_summary.Summary.update", lambda summary, d: reporter.add(d))
+    atexit.register(reporter.flush)
+    wandb.init = _wrap_init(wandb.init, mode, reporter)
+    wandb.sweep = wandb.agent = _refuse_own_sweep
+    for module in ("torch.utils.tensorboard", "tensorboardX"):
+        import_module("ripieno_import_hook").call_after_import(module, partial(_wrap_add_scalar, module, reporter))
+    if mode == "offline":
+        wandb.login = lambda *arguments, **keywords: True
 
 
 def _follow(original: Callable[..., Any], after: Callable[..., None]) -> Callable[..., Any]:

@@ -24,6 +24,7 @@ from safetensors.torch import load, save
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
+from ripieno.private_names import get_private, set_private
 from ripieno.trainers.tasks.example_model_inputs import describe_structure, iter_tensors, rebuild_argument
 from ripieno.trainers.tasks.metrics import Each, MetricValue, Total, Weighted
 
@@ -66,7 +67,7 @@ class Logs:
                 return
             raise ValueError(f"{first_name!r} and {full_name!r} would both be reported as {name!r}; rename one")
         for path, metric in find_metrics(self._module).items():
-            computed = value is metric._computed and value is not None and not self.at_epoch_end
+            computed = value is get_private(metric, "_computed") and value is not None and not self.at_epoch_end
             if value is metric or computed:
                 self.objects[name] = path
                 return
@@ -185,7 +186,7 @@ def export_state(module: nn.Module, record: Mapping[str, Any]) -> dict[str, Metr
         if metric.update_called:
             states[path] = {}
             for name, value in metric.metric_state.items():
-                if metric._reductions[name] is summed and isinstance(value, Tensor):
+                if get_private(metric, "_reductions")[name] is summed and isinstance(value, Tensor):
                     totals[f"{STATE}{path}.{name}"] = Total(value.clone())
                 else:
                     states[path][name] = value
@@ -199,7 +200,7 @@ def restore_state(module: nn.Module, records: Sequence[Mapping[str, Any]], metri
             vars(module).setdefault(name, []).extend(items)
     for path, metric in find_metrics(module).items():
         states = [record["states"][path] for record in records if path in record["states"]]
-        for name, reduce in metric._reductions.items() if states else ():
+        for name, reduce in get_private(metric, "_reductions").items() if states else ():
             if (total := metrics.get(f"{STATE}{path}.{name}")) is not None:
                 value = total
             elif isinstance(states[0][name], list):
@@ -208,7 +209,8 @@ def restore_state(module: nn.Module, records: Sequence[Mapping[str, Any]], metri
                 stacked = torch.stack([state[name] for state in states])
                 value = stacked if reduce is None else reduce(stacked)
             setattr(metric, name, value)
-        metric._update_count, metric._computed = len(states), None
+        set_private(metric, "_update_count", len(states))
+        set_private(metric, "_computed", None)
 
 
 def reduce_logs(module: nn.Module, records: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

@@ -1,0 +1,1 @@
+../../private_names.py
