@@ -12,6 +12,7 @@ DIMENSIONS = {
     "wrapper": ("ddp", "fsdp", "hsdp", "zero", "backup", "share"),
     "framework": ("own", "trainer", "lightning", "accelerate"),
     "event": ("none", "uneven", "stall", "kill", "restart", "resume"),
+    "level": ("whole", "rebatch"),
 }
 """All wrappers are balanced, except "share": the `BackupWorkers…` classes and `share`, with a full quorum."""
 
@@ -23,6 +24,7 @@ class Combination(NamedTuple):
     wrapper: str = "ddp"
     framework: str = "own"
     event: str = "none"
+    level: str = "whole"
 
     def __str__(self):
         return "-".join(self)
@@ -45,11 +47,13 @@ class Combination(NamedTuple):
     def oracle(self):
         """The combination that runs without Ripieno."""
         wrapper = "ddp" if self.has_backups else self.wrapper
-        return self._replace(wrapper=wrapper, event="resume" if self.starts == 2 else "none")
+        return self._replace(wrapper=wrapper, event="resume" if self.starts == 2 else "none", level="whole")
 
     @property
     def is_possible(self):
-        if self.wrapper in ("fsdp", "hsdp", "zero") and self.framework != "own":  # these shard only on GPUs
+        if self.wrapper in ("fsdp", "hsdp", "zero") and self.framework != "own":  # see test_rebatched_frameworks.py
+            return False
+        if self.level == "rebatch" and self.wrapper == "share":
             return False
         if self.event == "kill":  # DDP's kill is a restart, and `share` goes on with a smaller global batch
             return self.wrapper == "backup"

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 from ripieno.distributed import balance
 from tests.support import standin
 from tests.support.own_loops import balanced as scripts
-from tests.support.own_loops.launch import launch, load_results
+from tests.support.own_loops.launch import launch, load_results, train
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -47,6 +47,11 @@ EQUAL = {  # by launch: its ranks, and its cases
         "zero 3, rebatched": {"backend": "zero3", "samples": 30, "rebatch": True},
         "zero 3": {"backend": "zero3", "samples": 30},
         "zero 3, split": {"backend": "zero3", "samples": 30, "split": 1.5, "accumulate": 1, "batch_size": 4},
+    }),
+    "teams": (4, {
+        "teams, tokens": {"per_token": True, "padded": False, "samples": 73},
+        "teams, rebatched": {"rebatch": True},
+        "teams, fsdp": {"backend": "fsdp", "rebatch": True, "padded": False, "samples": 81},
     }),
     "extra": (4, {
         "compiled": {"backend": "compiled", "samples": 96},
@@ -107,7 +112,8 @@ def run(tmp_path_factory):
             ranks, equal = EQUAL.get(name, (2, {}))
             cases = {case: ("compare", options) for case, options in equal.items()} or OTHER_CASES
             folder = tmp_path_factory.mktemp(name)
-            launches[name] = folder, ranks, *launch(folder, "balanced:run_cases", ranks, cases=cases)
+            ended = launch(folder, "balanced:run_cases", ranks, cases=cases, has_teams=name == "teams")
+            launches[name] = folder, ranks, *ended
         folder, ranks, codes, output = launches[name]
         assert not any(codes), output
         return output if case == "log" else [results[case] for results in load_results(folder, ranks)]
@@ -179,6 +185,14 @@ def test_backup_workers_have_the_same_checks(tmp_path, case):
         assert load_results(tmp_path, 2) == [[8] * 6] * 2
     else:
         assert all(codes)
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_steps_use_the_rendezvous_store_only_if_a_rank_cannot_reach_another(tmp_path, is_reachable):
+    sizes, keys = zip(*train(tmp_path, "balanced:measure_file_store", is_reachable=is_reachable)[0], strict=True)
+    assert len(sizes) == 12
+    assert (sizes[0] == sizes[-1]) == is_reachable
+    assert max(keys) < 40
 
 
 def test_the_others_learn_that_a_rank_has_left(run):

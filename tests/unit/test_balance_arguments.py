@@ -88,3 +88,15 @@ def test_bad_arguments_are_refused_by_name(arguments, cause):
 def test_replicas_in_lockstep_are_consecutive_in_any_mesh():
     links = [Links(frozenset({rank ^ 1}), frozenset({rank ^ 4})) for rank in range(8)]
     assert build_layout(links) == Layout([[0, 1], [4, 5], [2, 3], [6, 7]], 2)
+
+
+@pytest.mark.parametrize(("ranks", "lockstep"), [(33, 1), (100, 1), (40, 8), (48, 4), (50, 50), (72, 36)])
+def test_the_teams_of_a_large_job_divide_its_ranks(ranks, lockstep):
+    links = [Links(same_passes=frozenset(range(rank - rank % lockstep, rank + 1))).shorten() for rank in range(ranks)]
+    layout = build_layout(links)
+    teams = [layout.find_team(rank) for rank in range(ranks)]
+    for rank, team in enumerate(teams):
+        assert [rank] in team.replicas
+        assert 4 <= len(team.replicas) <= 24
+        assert all(teams[other] == team for (other,) in team.replicas)
+        assert team.is_tied == (team.lockstep < lockstep)

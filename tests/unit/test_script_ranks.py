@@ -48,8 +48,8 @@ SAMPLES = {
 @pytest.mark.parametrize("kind", SAMPLES)
 def test_samples_that_are_objects_are_compared_by_their_contents(kind):
     first, same, other = (take_fingerprint(DataLoader([SAMPLES[kind](number)]), [0]) for number in (1, 1, 2))
-    assert not compare_fingerprints([first, same], [0])
-    assert compare_fingerprints([first, other], [0])
+    assert not compare_fingerprints({0: first, 1: same}, [0])
+    assert compare_fingerprints({0: first, 1: other}, [0])
 
 
 def test_a_call_from_an_installed_package_is_traced_to_the_script(tmp_path):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Mapping, Sized
+from collections.abc import Mapping, Sequence, Sized
 from typing import Any
 
 from torch import nn
@@ -37,6 +37,12 @@ def describe_arguments(loader: DataLoader[Any], model: nn.Module, options: Optio
         "max_rows": options.max_rows,
         "no_sync": options.no_sync,
     }
+
+
+def keep_differing(parts: Sequence[Mapping[int, Mapping[str, object]]]) -> Mapping[int, Mapping[str, object]]:
+    """Return the first rank's arguments, and those of the first that differs."""
+    first, *others = (item for part in parts for item in part.items())
+    return dict([first, *[other for other in others if other[1] != first[1]][:1]])
 
 
 def require_same_arguments(described: Mapping[int, Mapping[str, object]]) -> None:

@@ -15,8 +15,10 @@ from __future__ import annotations
 import os
 import pickle
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import cache, partial
 from typing import Any
 
 from torch.utils.data import DataLoader
@@ -43,6 +45,8 @@ from ripieno.orchestrator.quorum import Full, Static
 from ripieno.orchestrator.strategies.training.batch_coverage import ExtraWork
 
 PASS = "pass_s."
+
+_planner = ThreadPoolExecutor(1, "planning")
 
 
 class BackupSteps(StepSource, Loop):
@@ -85,7 +89,8 @@ class BackupSteps(StepSource, Loop):
             self._compare_ranks()
         if self._shards:
             self.state.findings = replica.dealer.findings
-        self.state.adopt(Layout([[rank] for rank in range(self.state.world_size)], 1), options, self.loader)
+        layout = Layout([[rank] for rank in range(self.state.world_size)], 1)
+        self.state.adopt(layout, layout, options, self.loader)
         try:
             with replica.driven_by(self):
                 yield
@@ -139,6 +144,9 @@ class BackupSteps(StepSource, Loop):
         messages = self._replica.rank.collectives.gather("balance", pickle.dumps(own))
         return {rank: pickle.loads(message) for rank, message in messages.items()}
 
+    def _reduce(self, own: Any, merge: Callable[[list[Any]], Any]) -> Any:
+        return merge(list(self._gather(own).values()))
+
     def _compare_ranks(self) -> None:
         """Raise LoopError unless all ranks have the same arguments, and an index means the same sample on each."""
         own = describe_arguments(self.loader, self.backend.model, self.options) | {"len(loader)": len(self.loader)}
@@ -162,16 +170,18 @@ class FixedSteps(BackupSteps):
         dealer = self._replica.dealer
         self._start_reading(self._epochs.batches)
         if self.options.rebatch:
-            self._start_rebatching(self._deal(dealer.iterations), lambda own: list(self._gather(own).values()))
-        self._next: Division | None = None
-        while dealt := self._next.dealt if self._next else self._deal(dealer.iterations):
+            self._start_rebatching(self._deal(dealer.iterations), self._reduce)
+        dealt = self._deal(dealer.iterations)
+        while dealt:
             division = self._plan(dealt)
             self.index = (dealer.iterations + self.options.first_batch) // self.options.accumulate
             self._adopt(division, [] if self._replica.has_result else division.parts[self.state.rank])
-            self._next = None
+            self._get_next = self._deal_ahead(dealer.iterations + len(dealt[0]))
+            self._likely: list[Batch] | None = None
             yield
             self._end_step()
             dealer.iterations += len(dealt[0])
+            dealt = self._get_next()
         self._replica.end_epoch()
 
     def take_work(self) -> Iterator[Work]:
@@ -229,6 +239,13 @@ class FixedSteps(BackupSteps):
         shards = enumerate(self._shards if rows else ())
         return [[describe_batch(shard[row], self.options, rank, row) for row in rows] for rank, shard in shards]
 
+    def _deal_ahead(self, first_row: int) -> Callable[[], list[list[Batch]]]:
+        """Look up a step's costs on another thread, unless that would call the script's functions there."""
+        deal = partial(self._deal, first_row)
+        if callable(self.options.cost) or callable(self.options.tokens):
+            return cache(deal)
+        return _planner.submit(deal).result
+
     def _plan(self, dealt: list[list[Batch]]) -> Division:
         state = self.state
         present = set(self._replica.dealer.ranks)
@@ -249,10 +266,10 @@ class FixedSteps(BackupSteps):
         )
 
     def _list_following(self) -> Iterator[Batch]:
-        if self._next is None and (dealt := self._deal(self.division.dealt[0][-1].row + 1)):
-            self._next = self._plan(dealt)
-        if self._next is not None:
-            yield from self._next.parts[self.state.rank]
+        if self._likely is None:
+            dealt = self._get_next()
+            self._likely = self._plan(dealt).parts[self.state.rank] if dealt else []
+        yield from self._likely
 
 
 class SkippingSteps(BackupSteps):

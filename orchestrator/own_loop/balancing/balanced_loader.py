@@ -123,7 +123,10 @@ class BalancedLoader:
 
     @property
     def speeds(self) -> list[float]:
-        """Each rank's measured speed over the median rank's. It is 1 unless the rank differs lastingly."""
+        """Each rank's measured speed over the median rank's. It is 1 unless the rank differs lastingly.
+
+        Above 32 replicas, only the ranks of this one's team are measured.
+        """
         return self._state.list_speeds()
 
     def _open_epoch(self) -> tuple[Epoch, Generator[Step, None, None]]:

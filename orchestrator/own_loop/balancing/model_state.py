@@ -28,6 +28,8 @@ class ModelState:
     """One rank's planning and its measurements. It must not refer to the model, which is its weak key.
 
     Attributes:
+        team: The part of the layout within which this rank's batches move. Plans and speeds are those of the team.
+        replica: This rank's place in it.
         divider: Plans the steps with `rebatch`.
         may_advise: The report may recommend `rebatch`.
         trial_steps: The first steps, which keep the sampler's plan while the checks look at them.
@@ -42,6 +44,8 @@ class ModelState:
     world_size: int
     findings: Findings = field(default_factory=Findings)
     layout: Layout = field(default_factory=lambda: Layout([], 1))
+    team: Layout = field(default_factory=lambda: Layout([], 1))
+    replica: int = 0
     divider: SampleDivider | None = None
     may_advise: bool = False
     trial_steps: int = 0
@@ -59,9 +63,11 @@ class ModelState:
         """True if the next step must run as it would without `balance`."""
         return self.findings.is_pinned or self.findings.steps < self.trial_steps
 
-    def adopt(self, layout: Layout, options: Options, loader: DataLoader[Any]) -> None:
+    def adopt(self, layout: Layout, team: Layout, options: Options, loader: DataLoader[Any]) -> None:
         """Begin an epoch. Other arguments than before are measured and checked afresh."""
         self.layout = layout
+        self.team = team
+        self.replica = team.find_replica(self.rank)
         self.divider = None
         self.may_advise = not options.moves_samples
         data = _describe_loader(loader) if options.rebatch else None
@@ -70,13 +76,13 @@ class ModelState:
             self.obstacle = ""
             self.changes_frozen = False
             self.is_checked = False
-        self.findings.adopt_arguments(arguments, len(layout.replicas))
+        self.findings.adopt_arguments(arguments, len(team.replicas))
 
     def begin_rebatching(self, options: Options) -> None:
         """Plan the epoch with the findings of the probe, on which all ranks have agreed. Raises LoopError."""
         found = self.findings.rebatching
         assert found is not None
-        self.divider = SampleDivider(found, self.layout, replace(options, check_loss=None))
+        self.divider = SampleDivider(found, self.team, replace(options, check_loss=None))
         if found.whole_because and (options.max_tokens or options.max_rows):
             raise LoopError(f"max_tokens and max_rows cannot be kept, because {found.whole_because}. Remove them.")
         self.say(self.divider.describe_level())
@@ -84,10 +90,10 @@ class ModelState:
     def divide(self, dealt: list[list[Batch]], options: Options, absent: Collection[int] = ()) -> Division:
         """Plan a step, in which the `absent` replicas get nothing."""
         if self.findings.is_pinned and not absent:
-            return keep_step(dealt, self.layout)
+            return keep_step(dealt, self.team)
         if self.divider is not None:
             return self.divider.divide(dealt, self.findings.estimate, absent)
-        return divide_step(dealt, self.layout, self.findings.estimate, options, absent)
+        return divide_step(dealt, self.team, self.findings.estimate, options, absent)
 
     def price(self, batches: Sequence[Batch]) -> float:
         """Return the cost with which these passes were planned."""
@@ -100,7 +106,7 @@ class ModelState:
         untimed = Timing(0, 0.0, 0.0)
         slowest = [
             max((timings.get(rank, untimed) for rank in ranks), key=lambda timing: timing.busy_s)
-            for ranks in self.layout.replicas
+            for ranks in self.team.replicas
         ]
         costs = self._learn_costs(division, slowest)
         estimate = self.findings.estimate.observe([timing.busy_s for timing in slowest], *costs)
@@ -120,14 +126,14 @@ class ModelState:
                 self.report.plain.tokens += sum(costs[1])
             return costs
         if self.rank == 0 and not self.report.has_told_gain:
-            self.divider.add_up(self.report.plain, keep_step(division.dealt, self.layout).parts, estimate.speeds)
+            self.divider.add_up(self.report.plain, keep_step(division.dealt, self.team).parts, estimate.speeds)
             self.divider.add_up(self.report.planned, division.parts, estimate.speeds)
         self.divider.observe(division, timings, estimate.speeds)
         return [list(map(sum, self.divider.price(division.parts)))]
 
     def list_speeds(self) -> list[float]:
         """Return each rank's speed, which is that of its replica."""
-        replicas = zip(self.layout.replicas, self.findings.estimate.speeds, strict=True)
+        replicas = zip(self.team.replicas, self.findings.estimate.speeds, strict=True)
         speeds = {rank: speed for ranks, speed in replicas for rank in ranks}
         return [speeds.get(rank, 1.0) for rank in range(self.world_size)]
 

@@ -72,7 +72,7 @@ class PassChecks:
                 if not state.is_checked:
                     stack.enter_context(self._watch_first_pass())
             if self._order is not None and not state.findings.is_pinned:
-                stack.enter_context(self._order.watch_pass(work, is_moved=source.division.is_changed))
+                stack.enter_context(self._order.watch_pass(work, is_moved=source.is_moved))
             may_update = work.is_last and source.options.last_pass_ends_step
             if state.findings.steps == self._watched_step and self._may_run_more and not may_update:
                 stack.enter_context(
@@ -105,7 +105,7 @@ class PassChecks:
     def _is_even(self) -> bool:
         """True if every rank runs a pass at the same time as the current one."""
         assert self._work is not None
-        return self._source.division.is_even and not self._work.is_taken_over
+        return self._source.is_even and not self._work.is_taken_over
 
     def _check_collective(self, collective: Collective) -> None:
         if collective.is_in_backward:
@@ -137,7 +137,7 @@ class PassChecks:
             return
         call = f"a pass calls the collective `{collective.name}`, by way of {caller}"
         may_differ = may_enter_loss or source.options.rebatch or source.options.numbers_batches
-        if self._is_even and not (may_differ and source.division.is_changed):
+        if self._is_even and not (may_differ and source.is_moved):
             source.pin(f"{call}. {MOVE_IT}")
             return
         if self._state.keeps_plan:

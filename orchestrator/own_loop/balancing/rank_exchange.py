@@ -1,27 +1,28 @@
-"""The exchange of small messages between ranks, through the store of the script's process group.
+"""The exchange of small messages between the ranks of a balanced loop.
 
-Unlike a collective, a store lets a rank say that it leaves without waiting for the others. It also needs no device,
-and cannot be confused with the script's own collectives.
+A rank can say that it leaves without waiting for the others. The messages need no device, and cannot be confused with
+the script's own collectives. Those about batches stay within a team of ranks, and all others are merged on their way.
 """
 
 from __future__ import annotations
 
-import io
+import atexit
 import itertools
 import os
-import pickle
 import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Collection, Iterator
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any, NamedTuple, TypeVar
 
 import torch.distributed as dist
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.balancing.message_tree import MessageTree
+from ripieno.orchestrator.own_loop.balancing.step_totals import is_for_team, merge_totals
 from ripieno.orchestrator.own_loop.collective_calls import listen
 from ripieno.orchestrator.own_loop.ranks.rank_state import format_ranks
 from ripieno.orchestrator.own_loop.ranks.start_prefix import open_start_store
@@ -30,10 +31,15 @@ T = TypeVar("T")
 
 DEADLOCK_S = 30.0
 MAX_POLL_S = 0.05
+LINGER_S = 3.0
 LEAVE_TOGETHER = "Leave the loop on all ranks in the same step, and not within `for batch in step`."
 
 
+_latest: list[tuple[int, MessageTree]] = []  # the rounds that this process has left last, with its ID
+
+
 class _Departure(NamedTuple):
+    rank: int
     reason: str
 
 
@@ -45,7 +51,8 @@ class StoreExchange:
         self.world_size = dist.get_world_size() if dist.is_initialized() else 1
         self._round = 0
         self._completed = 0  # the latest round in which this rank has heard from all
-        self._deleted = 0
+        self._team: Sequence[int] = [self.rank]
+        self._trees: dict[tuple[str, Sequence[int]], MessageTree] = {}
         if self.world_size > 1:
             assert dist.group.WORLD is not None
             store: Any = dist.group.WORLD.get_group_store()
@@ -55,32 +62,50 @@ class StoreExchange:
     def _store(self) -> Any:
         return open_start_store(self._shared, "balance", self.rank, self.world_size)
 
-    def gather(self, message: T) -> list[T]:
-        """Return each rank's message. Raises LoopError if a rank has left instead."""
-        if self.world_size == 1:
-            return [message]
-        try:
-            if not self._post(message):
-                self._store.wait([f"{self._round}/all"])
-            messages = _read_records(self._store.get(f"{self._round}/records"))
-        except RuntimeError as error:
-            raise LoopError(
-                f"rank {self.rank} has lost {self._name_missing()}, which ended, or did not reach this step within "
-                f"the process group's timeout ({error}). {LEAVE_TOGETHER}"
-            ) from error
+    def reduce(self, message: T, merge: Callable[[list[T]], T]) -> T:
+        """Return the merge of all ranks' messages, which must be associative. Raises LoopError if a rank has left."""
+        self._round += 1
+        with self._name_loss():
+            tree = self._open_tree("rounds")
+        with self._name_loss(tree):
+            tree.post(self._round, message, partial(_merge_unless_left, merge))
+            merged: T = tree.fetch(self._round)
         self._completed = self._round
-        for rank, other in sorted(messages.items()):
-            if isinstance(other, _Departure):
-                raise RankLeft(f"rank {rank} has left the loop, but rank {self.rank} goes on. {other.reason}")
-        return [messages[rank] for rank in range(self.world_size)]
+        if isinstance(merged, _Departure):
+            raise RankLeft(f"rank {merged.rank} has left the loop, but rank {self.rank} goes on. {merged.reason}")
+        return merged
 
-    def publish(self, message: T) -> Callable[[], list[T]]:
-        """Send a message without waiting, once after a round. The result waits for all ranks', until the next round."""
-        if self.world_size == 1:
-            return lambda: [message]
-        with suppress(RuntimeError):  # the store ends with rank 0, which may be ahead
-            self._store.append(f"{self._round}/published", pickle.dumps((self.rank, message)))
-        return partial(self._collect, self._round)
+    def gather(self, message: T) -> list[T]:
+        """Return each rank's message, like `reduce`."""
+        return self.reduce([message], _concatenate)
+
+    def join_team(self, ranks: Sequence[int]) -> None:
+        """Connect to the ranks with which this one exchanges batches. All ranks call it right after a round."""
+        self._team = tuple(sorted(ranks))
+        with self._name_loss():
+            self._open_tree("totals")
+            self._open_tree("batches", self._team)
+            if len(self._team) < self.world_size:
+                self._open_tree("team totals", self._team)
+
+    def gather_team(self, message: T) -> dict[int, T]:
+        """Return the message of each rank of the team. Call it at most once after a round, on any thread."""
+        tree = self._open_tree("batches", self._team)
+        with self._name_loss(tree):
+            tree.post(self._round, [message], _concatenate)
+            return dict(zip(self._team, tree.fetch(self._round), strict=True))
+
+    def publish(self, totals: Mapping[str, float]) -> Callable[[], list[Mapping[str, float]]]:
+        """Send a step's totals without waiting. The result waits for the sums, until the next round."""
+        parts = {self._open_tree("totals"): totals}
+        if len(self._team) < self.world_size:
+            of_team = {name: value for name, value in totals.items() if is_for_team(name)}
+            parts[self._open_tree("totals")] = {name: value for name, value in totals.items() if name not in of_team}
+            parts[self._open_tree("team totals", self._team)] = of_team
+        with suppress(RuntimeError):  # a store ends with its rank, which may be ahead
+            for tree, part in parts.items():
+                tree.post(self._round, part, merge_totals)
+        return partial(self._collect, list(parts), self._round)
 
     def meet(self, name: str, ranks: Collection[int]) -> bool:
         """Return whether all these ranks call this with the same name, in this round and in time."""
@@ -93,55 +118,48 @@ class StoreExchange:
                 return True
         return False
 
-    def _collect(self, number: int) -> list[Any]:
-        if number < self._completed:
-            raise LoopError("`metrics` is read after a later step has begun. Read it at the end of its own step.")
-        with suppress(RuntimeError):
-            for _ in _poll(self._store.timeout.total_seconds()):
-                messages = _read_records(self._store.get(f"{number}/published"))
-                if len(messages) == self.world_size:
-                    return [messages[rank] for rank in range(self.world_size)]
-        raise LoopError(f"rank {self.rank} has lost another rank before the end of a step. {LEAVE_TOGETHER}")
-
     def leave(self, reason: str, *, within_step: bool) -> None:
         """Answer the next round without waiting. `within_step` says that the others may be in a collective."""
         if self.world_size == 1:
             return
-        with suppress(RuntimeError, LoopError):  # the store ends with rank 0, which may be ahead
-            self._post(_Departure(reason))
+        self._round += 1
+        with suppress(RuntimeError, LoopError):  # a store ends with its rank, which may be ahead
+            tree = self._open_tree("rounds")
+            tree.post(self._round, _Departure(self.rank, reason), partial(_merge_unless_left, _concatenate))
+            _latest[:] = [(os.getpid(), tree)]
             if within_step:
                 called = threading.Event()
                 listening = ExitStack()
-                arguments = (self._store.clone(), self._round, threading.get_ident(), called, listening)
+                arguments = (tree.watch_round(self._round), self._round, threading.get_ident(), called, listening)
                 listening.enter_context(listen(lambda collective: called.set()))
                 threading.Thread(target=self._end_deadlock, args=arguments, daemon=True).start()
 
-    def _name_missing(self) -> str:
-        with suppress(RuntimeError):  # the store has ended too
-            arrived = _read_records(self._store.get(f"{self._round}/records"))
-            if missing := set(range(self.world_size)) - arrived.keys():
-                return format_ranks(missing)
-        return "another rank"
+    def _open_tree(self, name: str, team: Sequence[int] = ()) -> MessageTree:
+        if (name, team) not in self._trees:
+            ranks = team or range(self.world_size)
+            store = dist.PrefixStore(f"{name}/{hash(team)}", self._store) if self.world_size > 1 else None
+            self._trees[name, team] = MessageTree(store, ranks, self.rank)
+        return self._trees[name, team]
 
-    def _post(self, message: object) -> bool:
-        """Add to the next round. The last rank to arrive wakes the others, and gets True."""
-        store = self._store
-        self._round += 1
-        record: Any = pickle.dumps((self.rank, message))
-        store.append(f"{self._round}/records", record)
-        arrived = store.add(f"{self._round}/count", 1)
-        read_by_all = range(self._deleted, self._completed)
-        self._deleted = self._completed
-        if arrived == self.world_size:
-            store.set(f"{self._round}/all", "1")
-            return True
-        if arrived == 1:  # this rank has time to spare
-            for number, name in itertools.product(read_by_all, ("records", "count", "all", "published")):
-                store.delete_key(f"{number}/{name}")
-        return False
+    def _collect(self, trees: Sequence[MessageTree], number: int) -> list[Mapping[str, float]]:
+        if number < self._completed:
+            raise LoopError("`metrics` is read after a later step has begun. Read it at the end of its own step.")
+        with self._name_loss():
+            return [tree.fetch(number) for tree in trees]
+
+    @contextmanager
+    def _name_loss(self, tree: MessageTree | None = None) -> Iterator[None]:
+        try:
+            yield
+        except RuntimeError as error:
+            missing = [] if tree is None else tree.list_missing(self._round)
+            raise LoopError(
+                f"rank {self.rank} has lost {format_ranks(missing) if missing else 'another rank'}, which ended, or "
+                f"did not reach this step within the process group's timeout ({error}). {LEAVE_TOGETHER}"
+            ) from error
 
     def _end_deadlock(
-        self, store: dist.Store, number: int, thread: int, called: threading.Event, listening: ExitStack
+        self, have_all_left: Callable[[], bool], number: int, thread: int, called: threading.Event, listening: ExitStack
     ) -> None:
         """End this process if it waits for ranks that still wait for its gradient. Nothing else would free them.
 
@@ -151,7 +169,7 @@ class StoreExchange:
         with listening, suppress(RuntimeError):
             while blocked_s < DEADLOCK_S:
                 time.sleep(0.5)
-                if self._round > number + 1 or store.check([f"{number}/all"]):
+                if self._round > number + 1 or have_all_left():
                     return
                 is_blocked = _is_communicating(thread) or called.is_set()
                 blocked_s = blocked_s + 0.5 if is_blocked else 0.0
@@ -164,13 +182,23 @@ class RankLeft(LoopError):
     """Another rank has left the loop. All ranks know that, so no further round follows."""
 
 
-def _read_records(data: bytes) -> dict[int, Any]:
-    records = io.BytesIO(data)
-    messages = {}
-    while records.tell() < len(data):
-        rank, message = pickle.load(records)
-        messages[rank] = message
-    return messages
+@atexit.register
+def _linger() -> None:
+    """Stay until the ranks whose messages this process hosts have left the loop too."""
+    for pid, tree in _latest:
+        if pid == os.getpid():
+            with suppress(RuntimeError):
+                tree.linger(time.monotonic() + LINGER_S)
+            time.sleep(MAX_POLL_S)  # the last of them is still merging
+
+
+def _merge_unless_left(merge: Callable[[list[Any]], Any], messages: list[Any]) -> Any:
+    departures = [message for message in messages if isinstance(message, _Departure)]
+    return departures[0] if departures else merge(messages)
+
+
+def _concatenate(parts: list[list[T]]) -> list[T]:
+    return list(itertools.chain.from_iterable(parts))
 
 
 def _poll(limit_s: float) -> Iterator[None]:

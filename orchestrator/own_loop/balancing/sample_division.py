@@ -56,7 +56,7 @@ class SampleDivider:
             for part, costs in zip(dealt, self.price(dealt), strict=True)
         ]
         whole = divide_step(priced, self._layout, estimate, self._options, absent)
-        if self._found.whole_because or not are_distinct(dealt):
+        if self._found.whole_because or not (are_distinct(dealt) and self._can_mix(dealt)):
             return whole
         lockstep = self._layout.lockstep
         required = (
@@ -67,7 +67,10 @@ class SampleDivider:
         speeds = {replica: speed for replica, speed in enumerate(estimate.speeds) if replica not in absent}
         lengths = [length for batch in batches for length in self.measure(batch)]
         model = self._describe_pass(batches)
-        plans = propose_plans(lengths, list(speeds.values()), model, lockstep=lockstep, multiple=self._options.multiple)
+        passes = len(dealt[0]) if self._layout.is_tied else None
+        plans = propose_plans(
+            lengths, list(speeds.values()), model, lockstep=lockstep, multiple=self._options.multiple, passes=passes
+        )
         for time, plan in plans:
             if time * (1 + MIN_GAIN) > required:
                 break
@@ -112,6 +115,11 @@ class SampleDivider:
         if not found.collation.is_known:
             return f"{level}; `cost` does not tell the batches' sizes, so no batch gets more samples than usual"
         return f"{level}; the collator {found.collation.padding}"
+
+    def _can_mix(self, dealt: Sequence[Sequence[Batch]]) -> bool:
+        """The samples of a smaller batch weigh more, which the mean over a mixed batch could not keep."""
+        sizes = {len(batch.indices) for part in dealt for batch in part}
+        return len(sizes) == 1 or self._options.tokens is not None or self._found.is_loss_summed
 
     def _find_budget(self, batches: Iterable[Batch]) -> float:
         return max(self._found.budget, *(self.count_tokens(batch, self._found.longest) for batch in batches))

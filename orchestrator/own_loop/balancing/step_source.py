@@ -72,6 +72,21 @@ class StepSource(ABC):
         """True from a step's first pass until its gradients are averaged."""
 
     @property
+    def dealt(self) -> list[Batch]:
+        """The batches that this rank's sampler has in the current step."""
+        return self.division.dealt[self.state.replica]
+
+    @property
+    def is_moved(self) -> bool:
+        """True if any rank's plan for the step differs from its sampler's."""
+        return self.division.is_changed
+
+    @property
+    def is_even(self) -> bool:
+        """True if the plans give all ranks equally many passes."""
+        return self.division.is_even
+
+    @property
     def regroups(self) -> bool:
         """True if batches that the plain script runs at the same time may be separated."""
         if self.options.rebatch:
@@ -119,7 +134,7 @@ class StepSource(ABC):
         """Yield this rank's likely batches in later steps, for the loader's workers to read ahead."""
         return iter(())
 
-    def _start_rebatching(self, dealt: list[list[Batch]], gather: Callable[[Rebatching], Sequence[Rebatching]]) -> None:
+    def _start_rebatching(self, dealt: list[list[Batch]], reduce: Callable[..., Rebatching]) -> None:
         """Probe the loader and the loss with the first step's batches, unless that has been done."""
         state = self.state
         batches = [batch for part in dealt for batch in part]
@@ -127,7 +142,7 @@ class StepSource(ABC):
             return
         if state.findings.rebatching is None:
             own = probe_rebatching(self.loader, self.backend.model, self.options, state.layout, batches)
-            state.findings.rebatching = combine_findings(gather(own))
+            state.findings.rebatching = reduce(own, combine_findings)
         state.begin_rebatching(self.options)
 
     def _start_reading(self, reader: BatchReader) -> None:

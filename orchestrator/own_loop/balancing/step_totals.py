@@ -13,6 +13,8 @@ TOTAL = "total."
 WEIGHTED = "weighted."
 MASS = "mass."
 SCRIPTS = "log."
+TEAM = "team."
+"""Starts the name of a total that only the ranks need between which batches move."""
 
 
 class StepTotals:
@@ -81,13 +83,22 @@ class StepTotals:
         return compute_means(self.read(), prefix)
 
 
-def add_totals(messages: Iterable[Mapping[str, float]]) -> dict[str, float]:
+def is_for_team(encoded_name: str) -> bool:
+    return encoded_name.removeprefix(TOTAL).removeprefix(WEIGHTED).removeprefix(MASS).startswith(TEAM)
+
+
+def merge_totals(messages: Iterable[Mapping[str, float]]) -> dict[str, float]:
+    """Add up results of `encode`, which may be mixed with other metrics."""
     sums = defaultdict[str, float](float)
     for message in messages:
         for name, value in message.items():
             if name.startswith(TOTAL):
-                sums[name.removeprefix(TOTAL)] += value
+                sums[name] += value
     return dict(sums)
+
+
+def add_totals(messages: Iterable[Mapping[str, float]]) -> dict[str, float]:
+    return {name.removeprefix(TOTAL): value for name, value in merge_totals(messages).items()}
 
 
 def compute_means(sums: Mapping[str, float], prefix: str = SCRIPTS) -> dict[str, float]:

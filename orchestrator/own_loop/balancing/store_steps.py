@@ -1,24 +1,29 @@
 """The steps of `balance` for a model whose gradients PyTorch, DeepSpeed or the script averages.
 
-At the start of each step, the ranks exchange their times of earlier steps and their samplers' batches for a later one.
-Each then makes the same plan for that step, early enough for the loader's workers to read ahead.
+At the start of each step, all ranks meet with a short summary. While its passes run, the ranks of a team exchange their
+times of earlier steps and their samplers' batches for a later one. Each then makes the same plan for that step,
+early enough for the loader's workers to read ahead.
 """
 
 from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import islice
 from math import ceil
-from typing import Any, NamedTuple
+from typing import Any
 
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.balancing.argument_comparison import describe_arguments, require_same_arguments
+from ripieno.orchestrator.own_loop.balancing.argument_comparison import (
+    describe_arguments,
+    keep_differing,
+    require_same_arguments,
+)
 from ripieno.orchestrator.own_loop.balancing.backends import Backend, Work
 from ripieno.orchestrator.own_loop.balancing.layer_order import LayerOrder
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
@@ -34,21 +39,14 @@ from ripieno.orchestrator.own_loop.balancing.step_division import (
     keep_step,
 )
 from ripieno.orchestrator.own_loop.balancing.step_source import StepSource
+from ripieno.orchestrator.own_loop.balancing.step_summary import Sampled, Summary, merge_sampled, merge_summaries
 from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
 from ripieno.orchestrator.own_loop.loading import data_comparison
 from ripieno.orchestrator.own_loop.loading.batch_loading import BatchReader
 
 
-class _Message(NamedTuple):
-    batches: list[Batch]
-    timings: list[Timing]
-    wants_collection: bool
-    skips: bool
-    obstacle: str
-
-
 class StoreSteps(StepSource):
-    """The ranks meet in the store of their process group, and a step ends with its last backward pass.
+    """The ranks meet in a `StoreExchange`, and a step ends with its last backward pass.
 
     While a step's passes run, the planning thread owns the speed estimate, the report and the earlier steps' entries
     of `_unmeasured`. The script's thread owns all else.
@@ -71,6 +69,14 @@ class StoreSteps(StepSource):
     def is_within_step(self) -> bool:
         return self._is_within_step
 
+    @property
+    def is_moved(self) -> bool:
+        return self._summary.is_moved and not self.state.keeps_plan
+
+    @property
+    def is_even(self) -> bool:
+        return self.division.is_even if self._summary.obstacle else len(self._summary.passes) == 1
+
     @contextmanager
     def run_epoch(self) -> Iterator[None]:
         try:
@@ -87,7 +93,8 @@ class StoreSteps(StepSource):
         is_reordered = self.options.accumulate > 1 and (self.backend.defers_reduction or not self.options.split)
         if not ((is_reordered or self.options.rebatch) and self.backend.is_sharded):
             return None
-        group = [rank for replica in layout.find_group(self._replica) for rank in layout.replicas[replica]]
+        own = layout.find_replica(self.state.rank)
+        group = [rank for replica in layout.find_group(own) for rank in layout.replicas[replica]]
         return LayerOrder(self._exchange, group, self.pin, self.state.layer_events, self.backend)
 
     def plan_steps(self) -> Iterator[None]:
@@ -130,11 +137,11 @@ class StoreSteps(StepSource):
 
     def _choose(self, division: Division) -> None:
         if self.state.keeps_plan or self.state.obstacle:  # the others learn of an obstacle before the first pass
-            division = keep_step(division.dealt, self.state.layout)
-        self._adopt(division, division.parts[self._replica])
+            division = keep_step(division.dealt, self.state.team)._replace(mass=division.mass)
+        self._adopt(division, division.parts[self.state.replica])
 
     def _list_following(self) -> Iterator[Batch]:
-        return (batch for division in self._following for batch in division.parts[self._replica])
+        return (batch for division in self._following for batch in division.parts[self.state.replica])
 
     def _start(self) -> None:
         loader = self.loader
@@ -145,49 +152,75 @@ class StoreSteps(StepSource):
         self._start_reading(reader)  # before the sampler draws its seed, as in DataLoader
         assert loader.batch_sampler is not None
         self._sampled: Iterator[Any] = islice(loader.batch_sampler, self._row, None)
-        first = self._exchange.gather([self._sample_step() for _ in range(steps_ahead)])
+        first = [self._gather_step() for _ in range(steps_ahead)]
+        sampled, batches = first[0]
+        dealt = self._deal(sampled, batches)
         if is_new and state.world_size > 1:
-            indices = data_comparison.select_samples([batch.indices for step in first[0] for batch in step])
-            fingerprints = self._exchange.gather(data_comparison.take_fingerprint(loader, indices))
-            if difference := data_comparison.compare_fingerprints(fingerprints, indices):
-                raise LoopError(f"{difference}. {data_comparison.SAME_DATA}")
+            self._compare_data([batch for _, team in first for batch in team[min(team)]])
         state.readers[loader] = reader
-        dealt = [first[ranks[0]][0] for ranks in state.layout.replicas]
-        self._start_rebatching(dealt, self._exchange.gather)
-        if not are_distinct(dealt):
+        self._start_rebatching(dealt, self._exchange.reduce)
+        if sampled.fewest and not are_distinct(dealt):
             state.say("several ranks get the same batches, so no work is moved; use a DistributedSampler")
-        for sampled in zip(*first, strict=True):
-            self._queue(self._plan(sampled))
+        for sampled, batches in first:
+            self._queue(self._plan(sampled, batches))
 
     def _agree(self, steps_ahead: int) -> int:
         """Compare the ranks' arguments, and find their layout. Returns the number of steps to plan ahead."""
-        own = describe_arguments(self.loader, self.backend.model, self.options)
-        messages = self._exchange.gather((own, self.backend.find_links(), steps_ahead))
-        arguments, links, depths = zip(*messages, strict=True)
-        require_same_arguments(dict(enumerate(arguments)))
-        self.state.adopt(build_layout(links), self.options, self.loader)
-        self._replica = self.state.layout.find_replica(self.state.rank)
+        state = self.state
+        own: Any = {state.rank: describe_arguments(self.loader, self.backend.model, self.options)}
+        require_same_arguments(self._exchange.reduce(own, keep_differing))
+        links, depths = zip(*self._exchange.gather((self.backend.find_links().shorten(), steps_ahead)), strict=True)
+        layout = build_layout(links)
+        state.adopt(layout, layout.find_team(state.rank), self.options, self.loader)
+        self._exchange.join_team([rank for ranks in state.team.replicas for rank in ranks])
         return int(max(depths))
+
+    def _gather_step(self) -> tuple[Sampled, dict[int, list[Batch]]]:
+        batches = self._sample_step()
+        return self._exchange.reduce(Sampled.describe(batches), merge_sampled), self._exchange.gather_team(batches)
+
+    def _compare_data(self, batches: Sequence[Batch]) -> None:
+        indices = data_comparison.select_samples([batch.indices for batch in batches])
+        own = data_comparison.take_fingerprint(self.loader, indices)
+        self._exchange.reduce(0, max)  # no rank has failed to read them
+        if difference := data_comparison.compare_fingerprints(self._exchange.gather_team(own), indices):
+            raise LoopError(f"{difference}. {data_comparison.SAME_DATA}")
 
     def _sample_step(self) -> list[Batch]:
         rows = self.options.list_rows(self._row)
         self._row += len(rows)
         pairs = zip(rows, self._sampled, strict=False)
-        return [describe_batch(indices, self.options, self._replica, row) for row, indices in pairs]
+        return [describe_batch(indices, self.options, self.state.replica, row) for row, indices in pairs]
 
-    def _plan(self, sampled: Sequence[list[Batch]]) -> Division | None:
-        """Plan a step from each rank's batches, unless the epoch has ended."""
-        if not any(sampled):
+    def _plan(self, sampled: Sampled, batches: Mapping[int, list[Batch]]) -> Division | None:
+        """Plan a step from the team's batches, unless the epoch has ended."""
+        if not sampled.most:
             return None
-        for first, *others in self.state.layout.replicas:
+        state = self.state
+        dealt = self._deal(sampled, batches)
+        if state.team is state.layout:
+            return state.divide(dealt, self.options)
+        is_full = sampled.fewest == sampled.most
+        division = state.divide(dealt, self.options) if is_full else keep_step(dealt, state.team)
+        return division._replace(mass=sampled.mass * len(dealt) / state.world_size)
+
+    def _deal(self, sampled: Sampled, batches: Mapping[int, list[Batch]]) -> list[list[Batch]]:
+        """Return each replica's batches. Several teams cannot make up for each other, so they add spare ones."""
+        team = self.state.team
+        for first, *others in team.replicas:
             for rank in others:
-                if [batch.indices for batch in sampled[rank]] != [batch.indices for batch in sampled[first]]:
+                if [batch.indices for batch in batches[rank]] != [batch.indices for batch in batches[first]]:
                     raise LoopError(
                         f"ranks {first} and {rank} divide a layer between them, but get different batches. If they "
                         "are tensor-parallel, create the DistributedSampler with the size and rank of the "
                         "data-parallel mesh. Expert parallelism is not supported by `balance`."
                     )
-        return self.state.divide([sampled[ranks[0]] for ranks in self.state.layout.replicas], self.options)
+        dealt = [batches[ranks[0]] for ranks in team.replicas]
+        if team is self.state.layout or sampled.spare is None:
+            return dealt
+        spare = sampled.spare._replace(mass=0.0, home=-1)
+        needed = sampled.most if self.state.layout.lockstep > 1 else 1
+        return [part + [spare] * (needed - len(part)) for part in dealt]
 
     def _queue(self, division: Division | None) -> None:
         if division is not None:
@@ -196,24 +229,35 @@ class StoreSteps(StepSource):
     def _meet(self, *, skips: bool) -> Future[Division | None]:
         """Meet the other ranks. This is as late as possible, so that they learn if this one leaves the loop."""
         state = self.state
-        obstacle = "" if state.findings.is_pinned else state.obstacle
-        own = _Message(self._sample_step(), self.clock.take_timings(), state.collector.is_due, skips, obstacle)
-        messages = self._exchange.gather(own)
-        skipping = [rank for rank, message in enumerate(messages) if message.skips]
-        if 0 < len(skipping) < len(messages):
-            raise LoopError(f"rank {skipping[0]} skips step {self.index}, but others do not. Skip it on all ranks.")
-        if obstacle := next((message.obstacle for message in messages if message.obstacle), ""):
-            self.pin(obstacle)
+        batches = self._sample_step()
+        own = Summary(
+            sampled=Sampled.describe(batches),
+            skipping=state.rank if skips else None,
+            running=None if skips else state.rank,
+            is_moved=self.division.is_changed,
+            passes=frozenset([len(self.planned)]),
+            wants_collection=state.collector.is_due,
+            obstacle="" if state.findings.is_pinned else state.obstacle,
+        )
+        summary = self._exchange.reduce(own, merge_summaries)
+        self._summary: Summary = summary
+        if summary.skipping is not None and summary.running is not None:
+            raise LoopError(
+                f"rank {summary.skipping} skips step {self.index}, but others do not. Skip it on all ranks."
+            )
+        if summary.obstacle:
+            self.pin(summary.obstacle)
             state.findings.is_pinned = True
-        if any(message.wants_collection for message in messages):
+        if summary.wants_collection:
             state.collector.collect()
-        return self._planner.submit(self._observe_and_plan, messages)
+        return self._planner.submit(self._observe_and_plan, summary.sampled, batches, self.clock.take_timings())
 
-    def _observe_and_plan(self, messages: Sequence[_Message]) -> Division | None:
-        for rank, message in enumerate(messages):
-            for timing in message.timings:
+    def _observe_and_plan(self, sampled: Sampled, batches: list[Batch], timings: list[Timing]) -> Division | None:
+        messages = self._exchange.gather_team((batches, timings))
+        for rank, (_, reported) in messages.items():
+            for timing in reported:
                 self._observe(rank, timing)
-        return self._plan([message.batches for message in messages])
+        return self._plan(sampled, {rank: message[0] for rank, message in messages.items()})
 
     def _observe(self, rank: int, timing: Timing) -> None:
         """Use a step's times once all ranks have reported them."""
@@ -221,7 +265,7 @@ class StoreSteps(StepSource):
             return
         division, timings = self._unmeasured[timing.step]
         timings[rank] = timing
-        if len(timings) == self.state.world_size:
+        if len(timings) == sum(map(len, self.state.team.replicas)):
             del self._unmeasured[timing.step]
             self.state.observe(division, timings)
 

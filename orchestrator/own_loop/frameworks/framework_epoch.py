@@ -13,8 +13,9 @@ from ripieno.orchestrator.own_loop.balancing.backends import Work
 from ripieno.orchestrator.own_loop.balancing.backup_steps import BackupSteps
 from ripieno.orchestrator.own_loop.balancing.balanced_loader import BalancedLoader
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
+from ripieno.orchestrator.own_loop.balancing.step_totals import TEAM
 
-LOSS = "loss of rank "
+LOSS = f"{TEAM}loss of rank "
 SHARED_LOSS = f"{LOSS}any"  # of batches that were formed again, which belong to all ranks alike
 
 
@@ -34,7 +35,7 @@ class FrameworkEpoch:
         self._step = step
         self._own_loss = torch.zeros((), device=self._device)
         self.epoch.begin_step()
-        return len(self.source.division.dealt[self.source.state.rank])
+        return len(self.source.dealt)
 
     def iterate_passes(self) -> Iterator[tuple[Any, Work]]:
         for batch in self._step:
@@ -61,7 +62,8 @@ class FrameworkEpoch:
             return self._own_loss
         state = self.source.state
         totals = self.source.totals.read()
-        return self._own_loss + totals.get(f"{LOSS}{state.rank}", 0.0) + totals.get(SHARED_LOSS, 0.0) / state.world_size
+        shared = totals.get(SHARED_LOSS, 0.0) / len(state.team.replicas)
+        return self._own_loss + totals.get(f"{LOSS}{state.replica}", 0.0) + shared
 
     def read_mean_loss(self) -> float:
         """Return the ranks' mean of those sums, with backup workers."""

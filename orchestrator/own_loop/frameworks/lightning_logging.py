@@ -10,17 +10,17 @@ import json
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from inspect import signature
-from itertools import count
+from itertools import count, product
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from ripieno.orchestrator.own_loop.balancing.step_division import Batch
-from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
+from ripieno.orchestrator.own_loop.balancing.step_totals import TEAM, StepTotals
 from ripieno.orchestrator.own_loop.frameworks.attribute_replacement import replace_attribute
 
-PREFIX = "lightning/"
+PREFIX = f"{TEAM}lightning/"
 ANY_RANK = -1
 MEANS = ("mean", "avg")
 
@@ -58,10 +58,9 @@ def replay_logging(module: Any, own: list[Batch], totals: StepTotals) -> None:
     calls = [(json.loads(key), value) for key, value in totals.read_means(f"{PREFIX}{own[0].home}/").items()]
     for (_, _, name, options), value in sorted(calls, key=lambda call: call[0][:2]):
         module.log(name, value, **options)
-    for key, value in totals.read_means(f"{PREFIX}{ANY_RANK}/").items():
+    for batch, (key, value) in product(own, totals.read_means(f"{PREFIX}{ANY_RANK}/").items()):
         _, _, name, options = json.loads(key)
-        for batch in own:
-            module.log(name, value, batch_size=len(batch.indices), **options)
+        module.log(name, value, batch_size=len(batch.indices), **options)
 
 
 def _can_travel(value: object, options: dict[str, Any], *, is_share: bool) -> bool:

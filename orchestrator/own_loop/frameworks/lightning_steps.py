@@ -183,7 +183,7 @@ class MovedBatches(LightningBatches):
             has_seen_mean = self._replica is None or not self._replica.is_open
         if self._extras is None:
             self._register_metrics(epoch, takes_number=takes_number)
-        replay_logging(module, source.division.dealt[source.state.rank], source.totals)
+        replay_logging(module, source.dealt, source.totals)
         if not has_seen_mean:  # `on_after_backward` may edit it, as it has on the other ranks
             strategy.precision_plugin.post_backward(epoch.read_own_loss(), module)
 
@@ -211,7 +211,7 @@ class MovedBatches(LightningBatches):
         """
         assert self._replica is not None
         tensors = self._replica.tensors
-        batch = epoch.source.division.dealt[epoch.source.state.rank][0]
+        batch = epoch.source.dealt[0]
         buffers = {name: buffer.clone() for name, buffer in tensors.get_buffers().items()}
         self._run_forward(epoch.source.load(batch), batch, StepTotals(), takes_number=takes_number)
         tensors.set_buffers(buffers)

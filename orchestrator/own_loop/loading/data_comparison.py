@@ -63,13 +63,14 @@ def take_fingerprint(loader: DataLoader[Any], indices: Sequence[Any]) -> Fingerp
     return Fingerprint(samples, {name for first, second in pairs for name in _list_differences(first, second)})
 
 
-def compare_fingerprints(fingerprints: Sequence[Fingerprint], indices: Sequence[Any]) -> str:
+def compare_fingerprints(fingerprints: Mapping[int, Fingerprint], indices: Sequence[Any]) -> str:
     """Return where a field that is not random differs between ranks, or ""."""
-    random_fields = {name for fingerprint in fingerprints for name in fingerprint.random_fields}
-    for rank, fingerprint in enumerate(fingerprints):
-        for index, first, other in zip(indices, fingerprints[0].samples, fingerprint.samples, strict=True):
+    random_fields = {name for fingerprint in fingerprints.values() for name in fingerprint.random_fields}
+    lowest = min(fingerprints)
+    for rank, fingerprint in fingerprints.items():
+        for index, first, other in zip(indices, fingerprints[lowest].samples, fingerprint.samples, strict=True):
             if fields := _list_differences(first, other) - random_fields:
-                return f"the data sets of ranks 0 and {rank} differ in dataset[{index}]{min(fields)}"
+                return f"the data sets of ranks {lowest} and {rank} differ in dataset[{index}]{min(fields)}"
     return ""
 
 
@@ -93,7 +94,7 @@ def find_data_difference(
         if order != described[first][1]:
             return f"the samplers of ranks {first} and {rank} shuffle with different seeds"
     fingerprints = gather("share", pickle.dumps(take_fingerprint(loader, indices)))
-    return compare_fingerprints(list(map(pickle.loads, fingerprints.values())), indices)
+    return compare_fingerprints({rank: pickle.loads(message) for rank, message in fingerprints.items()}, indices)
 
 
 def _digest_sample(batch: Any) -> dict[str, Digest]:

@@ -347,8 +347,12 @@ def misuse(name, has_backups=False):
     return counts
 
 
-def run_cases(cases):
-    """Return each case's result, or the text of its LoopError."""
+def run_cases(cases, has_teams=False):
+    """Return each case's result, or the text of its LoopError. With `has_teams`, four ranks act like thousands."""
+    if has_teams:
+        from ripieno.orchestrator.own_loop.balancing import message_tree, rank_layout
+
+        message_tree.FAN_OUT = rank_layout.MAX_SINGLE_TEAM = rank_layout.TEAM_REPLICAS = 2
     dist.init_process_group("gloo")
     results = {}
     for name, (function, options) in cases.items():
@@ -411,3 +415,20 @@ def abandon_step():
 
     run()
     dist.barrier(group)
+
+
+def measure_file_store(is_reachable):
+    """Return the size of the rendezvous file in each step."""
+    from ripieno.orchestrator.own_loop.balancing import message_tree
+
+    if not is_reachable and get_rank():
+        message_tree._is_reachable = lambda *_: False
+    file = Path("store").absolute()
+    dist.init_process_group("gloo", init_method=file.as_uri(), rank=get_rank(), world_size=2)
+    model = DistributedDataParallel(make_model())
+    sizes = []
+    for step in balance(make_loader(), model):
+        run_loop([step], model)
+        sizes.append((file.stat().st_size, 0 if get_rank() else message_tree.start_server().num_keys()))
+    dist.barrier()
+    return sizes

@@ -1,0 +1,139 @@
+"""`rebatch` and `check_rebatch` in one process. The oracle is a step's gradient, computed sample by sample."""
+
+import random
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import DataLoader
+
+from ripieno.distributed import balance, check_rebatch
+from ripieno.errors import LoopError
+
+LENGTHS = random.Random(0).choices([2, 3, 5, 9, 20, 70], k=50)
+DATA = [torch.randint(1, 9, (size,), generator=torch.Generator().manual_seed(n)) for n, size in enumerate(LENGTHS)]
+
+
+def pad(samples, multiple=1, limit=None):
+    batch = pad_sequence(samples, batch_first=True)[:, :limit]
+    return nn.functional.pad(batch, (0, -batch.shape[1] % multiple))
+
+
+def join(samples):
+    return torch.cat(samples)[None]
+
+
+def make_model(*layers):
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Embedding(9, 4), *layers)
+
+
+def average_tokens(model, batch):
+    return (model(batch).square().sum(2) * (batch > 0)).sum() / (batch > 0).sum()
+
+
+def train(collate=pad, data=DATA, batch_size=4, **options):
+    """Check each step's gradient. Return the shapes of the balanced and of the plain batches."""
+    model = make_model()
+    loader = DataLoader(data, batch_size, collate_fn=collate)
+    tokens = [int(collate([sample]).count_nonzero()) for sample in data]
+    shapes = []
+    for step in balance(loader, model, accumulate=3, tokens=tokens, rebatch=True, **{"cost": LENGTHS} | options):
+        model.zero_grad()
+        for batch in step:
+            (average_tokens(model, batch) * step.weight).backward()
+            shapes.append(batch.shape)
+        own = data[step.index * 3 * batch_size :][: 3 * batch_size]
+        loss = average_tokens(model, torch.cat([collate([sample]) for sample in own], 1))
+        torch.testing.assert_close(model[0].weight.grad, *torch.autograd.grad(loss, model[0].weight))
+    return shapes, [batch.shape for batch in loader]
+
+
+@pytest.mark.parametrize(
+    ("options", "gains"),
+    [
+        ({}, True),
+        ({"collate": partial(pad, multiple=8)}, True),
+        ({"collate": partial(pad, limit=16)}, True),
+        ({"collate": partial(pad, multiple=70)}, False),
+        ({"collate": join}, False),
+        ({"collate": torch.stack, "batch_size": 1}, False),
+        ({"cost": LENGTHS[::-1]}, False),
+        ({"cost": [0] * 50}, False),
+        ({"cost": None}, False),
+        ({"data": [sample * (len(sample) != 70 or n % 4 == 0) for n, sample in enumerate(DATA)]}, False),
+    ],
+)
+def test_the_gradient_and_the_memory_are_the_plain_scripts(options, gains):
+    ours, plain = ([shape.numel() for shape in shapes] for shapes in train(**options))
+    assert max(ours) <= max(plain)
+    assert sum(ours) < 0.9 * sum(plain) or not gains
+
+
+def test_a_sample_above_the_budget_runs_alone():
+    shapes, _ = train(max_tokens=40, max_rows=3)
+    assert all(rows == 1 or (rows <= 3 and rows * length <= 40) for rows, length in shapes)
+    assert (1, 70) in shapes
+
+
+def test_a_multiple_bounds_the_shapes():
+    assert {rows for rows, _ in train(multiple=2, max_rows=4)[0]} == {2, 4}
+
+
+def test_batch_norm_keeps_whole_batches(capsys):
+    model = make_model(nn.Flatten(0, 1), nn.BatchNorm1d(4))
+    loader = DataLoader(DATA, 5, collate_fn=pad)
+    steps = balance(loader, model, accumulate=2, cost=LENGTHS, rebatch=True)
+    assert [batch.tolist() for step in steps for batch in step if step.weight] == [batch.tolist() for batch in loader]
+    assert "BatchNorm" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("cost", "is_advised"), [(LENGTHS, True), ([7] * 50, False)])
+def test_a_loop_without_rebatch_is_told_if_it_would_pay(capsys, cost, is_advised):
+    model = make_model()
+    for step in balance(DataLoader(DATA, 4, collate_fn=pad), model, cost=cost):
+        for batch in step:
+            average_tokens(model, batch).backward()
+    assert ("rebatch=True" in capsys.readouterr().err) == is_advised
+
+
+def test_the_check_ignores_dropout_and_changes_nothing():
+    model = make_model(nn.Dropout(0.5))
+    model.register_buffer("seen", torch.zeros(()))
+    model.history = []
+    model.register_forward_pre_hook(lambda module, _: module.history.append(module.seen.add_(1)))
+    state = torch.get_rng_state()
+    check_rebatch(DataLoader(DATA, 4, collate_fn=pad), model, average_tokens, cost=LENGTHS, tokens=LENGTHS)
+    assert torch.equal(state, torch.get_rng_state())
+    assert (model.seen, model.history, model[0].weight.grad, model[1].training) == (0, [], None, True)
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        average_tokens,
+        lambda model, batch: model(batch).square().mean(),  # includes the padding
+        lambda model, batch: (model(batch[:, 0]) @ model(batch[:, 1]).T).logsumexp(1).mean(),
+    ],
+)
+def test_the_check_finds_a_loss_that_depends_on_the_division(loss):
+    with pytest.raises(LoopError, match="weighted mean"):
+        check_rebatch(DataLoader(DATA, 4, collate_fn=pad), make_model(), loss, cost=LENGTHS)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "cause"),
+    [
+        ({"split": 2}, "split"),
+        ({"max_tokens": 10}, "cost"),
+        ({"max_rows": 0}, "max_rows"),
+        ({"multiple": 3}, "multiple"),
+        ({"rebatch": False, "max_rows": 4}, "rebatch"),
+        ({"no_sync": True}, "FSDP2"),
+    ],
+)
+def test_bad_arguments_are_refused_by_name(arguments, cause):
+    with pytest.raises(LoopError, match=cause):
+        balance(DataLoader(DATA, 4), make_model(), **{"rebatch": True} | arguments)
