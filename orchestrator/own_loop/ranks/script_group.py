@@ -56,6 +56,10 @@ class ScriptGroup(dist.ProcessGroup):
     def getGroupName(self) -> str:  # noqa: N802
         return self._name
 
+    @property
+    def _device_types(self) -> list[torch.device]:
+        return [torch.device("cpu")]  # `monitored_barrier` demands it from PyTorch 2.14 on
+
     def shutdown(self) -> None:
         if self._name == DEFAULT_NAME:
             self.member.leave()
@@ -103,6 +107,9 @@ class ScriptGroup(dist.ProcessGroup):
 
     def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Any:
         return self.all_gather_single_coalesced([output], [tensor], opts)
+
+    def gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Any:
+        return self.all_gather_single_coalesced([output] if opts.rootRank == self.rank() else [], [tensor], opts)
 
     @_collective
     def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> Sequence[Tensor]:

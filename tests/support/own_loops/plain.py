@@ -203,6 +203,9 @@ def scatter_parts(group):
         assert torch.equal(torch.cat(listed), even)
     results.append(functional.reduce_scatter_tensor(own, "sum", 0, group))
     results.append(functional.all_gather_tensor(own, 0, group))
+    if group.name() != "gloo" and hasattr(dist, "gather_single"):  # from PyTorch 2.14 on
+        dist.gather_single(own, gathered := None if rank else torch.empty(8, 3), 0, group)
+        assert rank or gathered.tolist() == results[-1].tolist()
     dist.scatter_object_list(objects := [None], None if rank else ["x" * 1000, {"a": 1}], 0, group)
     return objects, [tensor.tolist() for tensor in (*results, large, even, uneven, own)]
 
