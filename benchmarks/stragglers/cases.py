@@ -1,4 +1,4 @@
-"""The cases in which ranks sleep in place of computing."""
+"""The cases in which ranks sleep in place of computing, and those in which they compute."""
 
 from __future__ import annotations
 
@@ -42,3 +42,32 @@ CASES = (
     Case("split batches, one rank 1.5 × slower", "FSDP2", 1.2, slowdown=1.5, splits=True),
     Case("split batches, one rank 1.5 × slower", "ZeRO-3", 1.2, slowdown=1.5, splits=True),
 )
+
+
+class Setting(NamedTuple):
+    """Two ranks that compute. The targets are those of `rebatch`, over the plain script and over `batch_rebalance`.
+
+    Attributes:
+        lengths: The name of a file of sample lengths, and their coefficient of variation.
+    """
+
+    name: str
+    over_plain: float
+    over_peer: float | None
+    accumulate: int = 4
+    batch_size: int = 4
+    lengths: tuple[str, float] = ("chat_mix", 1.02)
+    is_sharded: bool = False
+    has_slow_rank: bool = False
+
+
+SETTINGS = (
+    Setting("DDP, 4 batches of 4", 1.6, 0.97),
+    Setting("DDP, one batch of 16", 2.2, 1.3, accumulate=1, batch_size=16),
+    Setting(
+        "FSDP2, 8 batches of 2", 1.6, 1.25, accumulate=8, batch_size=2, lengths=("chat_glaive", 0.71), is_sharded=True
+    ),
+    Setting("DDP, 4 batches of 4, one slow rank", 2.3, 1.25, lengths=("instruction_alpaca", 0.81), has_slow_rank=True),
+    Setting("equal lengths and ranks", 0.98, None, lengths=("", 0.0)),
+)
+TRL_SETTING = Setting("TRL's SFTTrainer", 1.4, 0.97, accumulate=1, batch_size=8)

@@ -8,6 +8,7 @@ import random
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 from timeit import repeat
@@ -15,7 +16,9 @@ from typing import Any
 
 from benchmarks.harness import Report, Target
 from benchmarks.stragglers import sleeping_task
-from benchmarks.stragglers.cases import RANKS
+from benchmarks.stragglers.cases import RANKS, SETTINGS, TRL_SETTING, Setting
+from benchmarks.stragglers.emulated_ranks import measure_rank
+from benchmarks.stragglers.timed_runs import OURS, PEER, PLAIN
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
 from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
 from ripieno.orchestrator.own_loop.balancing.step_division import describe_batch, divide_step
@@ -23,17 +26,21 @@ from ripieno.orchestrator.strategies.balancing.speed_estimation import WINDOW, S
 from ripieno.orchestrator.strategies.balancing.step_planning import deal_batches, plan_step
 
 ROOT = Path(__file__).parents[2]
-PARTS = ("delays", "tasks", "stall", "text", "planning")
+PARTS = ("delays", "tasks", "stall", "compute", "trl", "planning")
+EMULATED_RANKS = (8, 32, 512, 4096)
 PLANNED_RANKS = 512
 
 
-def measure(*, quick: bool, part: str = "") -> Report:
+def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Report:
     if part not in ("", *PARTS):
         raise ValueError(f"--part must be one of {', '.join(PARTS)}, but is {part!r}")
     seed = 1 if quick else 0
     steps = 4 if quick else 20
-    text_steps = 2 if quick else 6
-    report = Report("stragglers", {"quick": quick, "seed": seed, "steps": steps, "text steps": text_steps})
+    runs = 1 if quick else 5
+    report = Report(
+        "stragglers",
+        {"quick": quick, "seed": seed, "steps": steps, "runs": runs, "lengths": "files" if traces else "drawn"},
+    )
     if part in ("", "delays"):
         report.rows += _launch("sleeping_ranks", RANKS, steps=steps, seed=seed)
     if part in ("", "tasks"):
@@ -46,19 +53,36 @@ def measure(*, quick: bool, part: str = "") -> Report:
         report.targets.append(
             Target("longest delay of a step by a 5 s stall, s", row["longest delay, s"], 1.0, "lower")
         )
-    if part in ("", "text"):
-        rows = _launch("text_ranks", min(RANKS, len(os.sched_getaffinity(0))), steps=text_steps, seed=seed)
-        report.rows += rows
-        memory = next(row["memory over unbalanced"] for row in rows if row["script"] == "balance")
-        report.targets.append(Target("peak memory over the unbalanced script's", memory, 1.05, "lower"))
+    if part in ("", "compute"):
+        folder = str(traces.absolute()) if traces else ""
+        _add_compute(report, SETTINGS, _launch("computing_ranks", 2, steps=8, runs=runs, seed=seed, folder=folder))
+    if part == "trl":
+        _add_compute(report, [TRL_SETTING], _launch("trl_ranks", 2, steps=12, runs=runs, seed=seed))
     if part in ("", "planning"):
         rows = _time_planning(seed)
         report.rows += rows
         report.targets.append(Target(f"ms to plan a step for {PLANNED_RANKS} ranks", rows[0]["ms"], 2.0, "lower"))
+        report.rows += [
+            measure_rank(ranks, seed, rebatch=rebatch) for ranks in EMULATED_RANKS for rebatch in (False, True)
+        ]
+        for row in report.rows[-2:]:
+            for name, limit in (("CPU, ms", 10.0), ("received, MB", 1.0)):
+                report.targets.append(
+                    Target(f"{name}: {row['ranks']} ranks, {row['level']}", row[name], limit, "lower")
+                )
     return report
 
 
-def _launch(module: str, ranks: int, **options: int) -> list[dict[str, Any]]:
+def _add_compute(report: Report, settings: Sequence[Setting], rows: list[dict[str, Any]]) -> None:
+    report.rows += rows
+    for setting, row in zip(settings, [row for row in rows if row["script"] == OURS], strict=True):
+        for other, least in ((PLAIN, setting.over_plain), (PEER, setting.over_peer)):
+            if least is not None:
+                report.targets.append(Target(f"over {other}: {setting.name}", row[f"over {other}"], least, "higher"))
+        report.targets.append(Target(f"peak memory: {setting.name}", row["memory over plain"], 1.05, "lower"))
+
+
+def _launch(module: str, ranks: int, **options: object) -> list[dict[str, Any]]:
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "rows.json"
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]

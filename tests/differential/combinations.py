@@ -55,6 +55,8 @@ class Combination(NamedTuple):
             return False
         if self.level == "rebatch" and self.wrapper == "share":
             return False
+        if self.level == "rebatch" and self.model == "heads" and self.framework in ("own", "accelerate"):
+            return False  # the head depends on the batch, and there only the user can call `check_rebatch`
         if self.event == "kill":  # DDP's kill is a restart, and `share` goes on with a smaller global batch
             return self.wrapper == "backup"
         return not (self.event == "uneven" and self.wrapper == "share")

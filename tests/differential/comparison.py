@@ -50,6 +50,9 @@ def _compare(combination, start, expected):
     yield _compare_values("weights", records, expected)
     if not start.is_complete:
         return
+    if combination.level == "rebatch":
+        records = list(_split_batches(records))
+        expected = list(_split_batches(expected))
     yield _compare_calls(records, expected, may_repeat=combination.wrapper == "backup")  # a busy host stalls too
     yield _compare_values("figure", records, expected)
     if _count_calls(records) == _count_calls(expected) and combination.event != "kill":
@@ -58,6 +61,16 @@ def _compare(combination, start, expected):
     if missing := _list_values(expected, absent) - _list_values(records, absent):
         name, step, rank = min(missing)
         yield f"rank {rank} lacks {name} at step {step}"
+
+
+def _split_batches(records):
+    """Replace the calls for each batch by one for each of its samples."""
+    for record in records:
+        if record.name in ("pass", "on_after_batch_transfer"):
+            numbers = record.value[0] if record.name == "pass" else record.value
+            yield from (record._replace(value=number) for number in numbers)
+        elif record.name != "on_after_backward":
+            yield record
 
 
 def _compare_calls(records, expected, *, may_repeat):

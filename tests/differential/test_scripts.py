@@ -14,6 +14,7 @@ MAIN_PATHS = (
     "heads-fsdp-own-uneven",
     "buffers-backup-own-stall",
     "tokens-backup-trainer-uneven",
+    "tokens-workers-backup-own-stall-rebatch",
     "custom-share-trainer",
     "unused-backup-lightning-uneven",
     "tied-backup-accelerate-uneven",

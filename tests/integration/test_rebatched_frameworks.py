@@ -1,7 +1,5 @@
 """`rebatch` in the frameworks' usual settings. The oracle is the same script without Ripieno."""
 
-from functools import cache
-
 import pytest
 import torch
 
@@ -10,7 +8,7 @@ from tests.support.own_loops.launch import train
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 ENTRY = "fine_tuning:run_cases"
-CHECK_CALLS = 5  # of the model, before training
+CHECK_CALLS = 10  # of the model, before training
 TOKEN_RATIOS = ("entropy", "mean_token_accuracy", "logits/chosen", "logits/rejected")
 
 
@@ -39,26 +37,14 @@ LAUNCHES = {
     },
     "sharded": combine(SHARDED, framework="trainer") | combine(SHARDED, framework="accelerate"),
     "backup": {
-        "trainer, stall": {"framework": "trainer", "accumulate": 1, "stall": 10},
-        "lightning, stall": {"framework": "lightning", "accumulate": 1, "stall": 10},
+        "trainer, stall": {"framework": "trainer", "accumulate": 1, "stall": 14},
+        "lightning, stall": {"framework": "lightning", "accumulate": 1, "stall": 14},
     },
-    "trl": {
-        **combine(("ddp", *SHARDED), framework="trainer", library="sft"),
-        **combine(("ddp", *SHARDED), framework="trainer", library="dpo"),
-    },
+    "trl": combine(["ddp"], framework="trainer", library="sft") | combine(["ddp"], framework="trainer", library="dpo"),
+    "trl-sft": combine(SHARDED, framework="trainer", library="sft"),
+    "trl-dpo": combine(SHARDED, framework="trainer", library="dpo"),
 }
 WHOLE_BATCHES = {"negatives": "in-batch negatives", "batch tokens": "tokens", "numbered": "batch_idx"}
-
-
-@pytest.fixture(scope="module")
-def run(tmp_path_factory):
-    @cache
-    def run_both(launch):
-        balancing = {"rebatch": True} | ({"backup": True} if launch == "backup" else {})
-        folder = tmp_path_factory.mktemp(launch)
-        return [train(folder, ENTRY, cases=LAUNCHES[launch], balancing=given) for given in ({}, balancing)]
-
-    return run_both
 
 
 def assert_same_training(plain, ours, options):
@@ -72,18 +58,19 @@ def assert_same_training(plain, ours, options):
 
 
 @pytest.mark.parametrize(
-    ("launch", "case"),
-    [
-        pytest.param(launch, case, id=case, marks=[pytest.mark.soak] * (launch in ("sharded", "backup")))
-        for launch, cases in LAUNCHES.items()
-        for case in cases
-    ],
+    "launch", [pytest.param(launch, marks=[pytest.mark.soak] * (launch != "ddp")) for launch in LAUNCHES]
 )
-def test_rebatched_steps_give_the_plain_weights_and_logs_within_its_memory(run, launch, case):
-    if launch == "trl":
+def test_rebatched_steps_give_the_plain_weights_and_logs_within_its_memory(tmp_path, launch):
+    if launch.startswith("trl"):
         pytest.importorskip("trl")
-    options = LAUNCHES[launch][case]
-    plain, ours = ([rank[case] for rank in ranks] for ranks in run(launch))
+    balancing = {"rebatch": True} | ({"backup": True} if launch == "backup" else {})
+    runs = [train(tmp_path, ENTRY, cases=LAUNCHES[launch], balancing=given) for given in ({}, balancing)]
+    for case, options in LAUNCHES[launch].items():
+        print(case)
+        assert_rebatched(*([rank[case] for rank in ranks] for ranks in runs), options)
+
+
+def assert_rebatched(plain, ours, options):
     for pair in zip(plain, ours, strict=True):
         assert_same_training(*pair, options)
     before, after = (ranks[0]["shapes"] + ranks[1]["shapes"] for ranks in (plain, ours))

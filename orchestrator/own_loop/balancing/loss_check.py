@@ -11,7 +11,12 @@ from torch.utils.data import DataLoader
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.balancing.backends import name_wrapper
 from ripieno.orchestrator.own_loop.balancing.loop_options import LossKind, Options
-from ripieno.orchestrator.own_loop.balancing.rebatch_probe import choose_divisions, find_batch_dependence
+from ripieno.orchestrator.own_loop.balancing.rebatch_probe import (
+    UNDECIDED,
+    choose_divisions,
+    find_batch_dependence,
+    merge_kinds,
+)
 from ripieno.orchestrator.own_loop.balancing.step_division import describe_batch
 from ripieno.orchestrator.own_loop.loading.seeded_reading import read_seeded
 from ripieno.trainers.training.division_comparison import DivisionOutcomes, run_divisions
@@ -22,7 +27,6 @@ DEPENDS = (
     "batch's tokens, unmasked padding or random collation"
 )
 TOKEN_MEAN = "the loss is a mean over each batch's own tokens, so a sample's weight depends on its batch"
-UNDECIDED = "all checked samples have the same loss, so its dependence on the batch could not be checked"
 
 
 def check_rebatch(
@@ -35,7 +39,7 @@ def check_rebatch(
 ) -> None:
     """Check that `balance` with `rebatch` or `split` keeps a loss's gradient. Call it on all ranks, before training.
 
-    It compares a batch of three samples with two parts of it, without dropout, and leaves the model and the random
+    It compares two batches of three samples with their parts, without dropout, and leaves the model and the random
     generators as they were. For a sharded model, it compares only the losses.
 
     Args:
@@ -52,13 +56,16 @@ def check_rebatch(
     options.check_loader(loader)
     size = loader.batch_size or 1
     indices = range(min(len(loader.dataset), max(SAMPLES, size)))  # type: ignore[arg-type]
-    divisions = choose_divisions([describe_batch(indices[first : first + size], options) for first in indices[::size]])
-    masses = [sum(options.look_up("tokens", part)) for part in divisions[1:]]
-    obstacle = find_batch_dependence(model)
-    if not obstacle:
+    sampled = [describe_batch(indices[first : first + size], options) for first in indices[::size]]
+
+    def compare(divisions: list[list[Any]]) -> LossKind:
+        masses = [sum(options.look_up("tokens", part)) for part in divisions[1:]]
         batches = read_seeded(loader, divisions, loader.collate_fn)
-        obstacle = judge_mean(run_loss(model, loss_fn, batches), masses, batches if tokens is None else ()).obstacle
-    if obstacle:
+        return judge_mean(run_loss(model, loss_fn, batches), masses, batches if tokens is None else ())
+
+    if not sampled:
+        raise LoopError("the loader's data set is empty. Pass the training loader.")
+    if obstacle := find_batch_dependence(model) or merge_kinds(list(map(compare, choose_divisions(sampled)))).obstacle:
         raise LoopError(f"{obstacle}. For a mean over tokens, pass `tokens`; otherwise leave out `rebatch`.")
 
 

@@ -105,10 +105,7 @@ class MessageTree:
     def open_store(self, level: int) -> Any:
         if level not in self._stores:
             host = self.nodes[level].senders[0]
-            if self._prefix:
-                store = self._connect_to(host)
-            else:
-                store = self._rendezvous.clone()  # waiting blocks a connection
+            store = self._connect_to(host) if self._prefix else self._rendezvous.clone()  # waiting blocks a connection
             self._stores[level] = dist.PrefixStore(f"{self._prefix}/{level}/{host}", store)
         return self._stores[level]
 

@@ -25,6 +25,7 @@ from ripieno.orchestrator.strategies.balancing.pass_estimation import FixedCost,
 PROBED_SAMPLES = 6
 SCANNED_SAMPLES = 1024
 SHARDED_FIXED_SHARE = 1.0  # of a mean batch. It holds until passes have been timed.
+UNDECIDED = "all checked samples have the same loss, so its dependence on the batch could not be checked"
 TOKEN_MEAN = (
     "the labels differ in length, so a mean over a batch's tokens depends on the division. Pass `tokens`, for the mean "
     "over all tokens of a step"
@@ -70,11 +71,7 @@ def probe_rebatching(
     found.fixed.tokens = share * fmean(sum(divider.measure(batch)) for batch in batches) or 1.0
     kind = LossKind(_find_obstacle(model, options, [*shapes, pair]))
     if options.check_loss is not None and not kind.obstacle:
-        divisions = choose_divisions(batches)
-        try:
-            kind = options.check_loss(read_seeded(loader, divisions, loader.collate_fn), divisions)
-        except Exception as error:  # if the sampler's batches cause it too, the first step raises it
-            kind = LossKind(f"the loss fails on other batches than the sampler's ({type(error).__name__}: {error})")
+        kind = _check_loss(loader, options.check_loss, batches)
     found.whole_because = kind.obstacle
     found.is_loss_summed = kind.is_summed
     return found
@@ -85,14 +82,20 @@ def combine_findings(findings: Sequence[Rebatching]) -> Rebatching:
     return next((found for found in findings if found.whole_because), findings[0])
 
 
-def choose_divisions(batches: Sequence[Batch]) -> list[list[Any]]:
-    """Return the indices of three unequal samples, and of two parts of them. If possible, they fit a batch's memory."""
+def choose_divisions(batches: Sequence[Batch]) -> list[list[list[Any]]]:
+    """Return two checks, each as the indices of three samples and of two parts of them.
+
+    The first's samples differ most in length. The second's come from successive batches, which may be of different
+    kinds. If possible, they need no more memory than the largest batch.
+    """
     samples = _list_samples(batches)
     budget = max(len(batch.indices) * max(batch.samples, default=(0.0,))[0] for batch in batches)
-    fitting = [sample for sample in samples[2:] if 3 * sample.cost <= budget]
-    long = [(fitting or samples[:3])[-1].key]
-    short = [sample.key for sample in samples[:2]]
-    return [long + short, long, short]
+    longest = max(budget / 3, samples[:3][-1].cost)
+    unequal = [[sample for sample in samples if sample.cost <= longest][-1], *samples[:2]]
+    shortest = (sample for batch in batches if batch.mass for sample in _list_samples([batch])[:1])
+    mixed = [*(sample for sample in shortest if sample.cost <= longest), *unequal][:3]
+    triples = [[sample.key for sample in triple] for triple in (unequal, mixed)]
+    return [[keys, keys[:1], keys[1:]] for keys in triples]
 
 
 def find_batch_dependence(model: nn.Module) -> str:
@@ -108,6 +111,20 @@ def find_batch_dependence(model: nn.Module) -> str:
 def uses_batch_statistics(module: nn.Module) -> bool:
     kinds = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
     return isinstance(module, kinds) and (module.training or module.running_mean is None)
+
+
+def _check_loss(loader: DataLoader[Any], check: Callable[..., LossKind], batches: Sequence[Batch]) -> LossKind:
+    try:
+        kinds = [check(read_seeded(loader, parts, loader.collate_fn), parts) for parts in choose_divisions(batches)]
+    except Exception as error:  # if the sampler's batches cause it too, the first step raises it
+        return LossKind(f"the loss fails on other batches than the sampler's ({type(error).__name__}: {error})")
+    return merge_kinds(kinds)
+
+
+def merge_kinds(kinds: Sequence[LossKind]) -> LossKind:
+    """Return the verdict of several checks. One that has decided outweighs one that has not."""
+    decided = [kind for kind in kinds if kind.obstacle != UNDECIDED] or kinds
+    return next((kind for kind in decided if kind.obstacle), decided[0])
 
 
 def _find_obstacle(model: nn.Module, options: Options, shapes: Sequence[_Shape]) -> str:

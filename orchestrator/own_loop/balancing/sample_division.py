@@ -91,10 +91,10 @@ class SampleDivider:
         passes = []
         for first in range(0, len(timings), self._layout.lockstep):
             group = self._layout.find_group(first)
-            for number, time_s in enumerate(timings[first].passes_s):
-                sizes = {replica: self.count_tokens(division.parts[replica][number]) for replica in group}
-                slowest = max(group, key=lambda replica: sizes[replica] / speeds[replica])
-                passes.append((sizes[slowest], time_s * speeds[slowest]))
+            for time_s, *together in zip(timings[first].passes_s, *division.parts[first : group.stop], strict=False):
+                sizes = zip(map(self.count_tokens, together), speeds[first : group.stop], strict=True)
+                tokens, speed = max(sizes, key=lambda pair: pair[0] / pair[1])
+                passes.append((tokens, time_s * speed))
         self._found.fixed.observe(passes)
 
     def add_up(self, totals: PlanTotals, parts: Sequence[Sequence[Batch]], speeds: Sequence[float]) -> None:

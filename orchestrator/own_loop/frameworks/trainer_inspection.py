@@ -10,7 +10,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from ripieno.orchestrator.own_loop.balancing.loop_options import LossKind
-from ripieno.orchestrator.own_loop.balancing.loss_check import UNDECIDED, judge_mean, run_loss
+from ripieno.orchestrator.own_loop.balancing.loss_check import judge_mean, run_loss
+from ripieno.orchestrator.own_loop.balancing.rebatch_probe import UNDECIDED
 from ripieno.orchestrator.own_loop.frameworks.attribute_replacement import replace_attribute
 from ripieno.orchestrator.own_loop.frameworks.trl_metrics import has_trl_metrics
 from ripieno.private_names import get_private

@@ -23,7 +23,9 @@ def train(script):
         if script.resumes and epoch == 0:
             batches = accelerator.skip_first_batches(loader, CHECKPOINT_STEP * ACCUMULATE)
         if script.form in ("balanced", "backup"):
-            batches = ripieno.accelerate.balance(batches, model, accelerator, cost=data.cost)
+            batches = ripieno.accelerate.balance(
+                batches, model, accelerator, tokens=script.unit_tokens, **script.balancing
+            )
         for batch in batches:
             with accelerator.accumulate(model):
                 accelerator.backward(script.compute_loss(model, batch))

@@ -14,6 +14,7 @@ BATCH_SIZE = 2
 ACCUMULATE = 3
 EPOCH_STEPS = 4
 EPOCHS = 2
+COSTS = random.Random(0).choices([1, 2, 30], [5, 2, 1], k=1000)
 
 
 @dataclass
@@ -70,8 +71,8 @@ class Data:
         samples = [_make_sample(first + index, index // row % 2) for index in range(batches * row)]
         self.dataset = list(map(Document, samples)) if self._kind == "object_shards" else samples
         self.tokens = [int(count_tokens(sample)) for sample in samples]
-        costs = random.Random(0).choices([1, 2, 30], [5, 2, 1], k=len(samples))
-        self.cost = costs if combination.event == "uneven" else None
+        is_uneven = combination.event == "uneven" or combination.level == "rebatch"
+        self.cost = COSTS[: len(samples)] if is_uneven else None
 
     def make_loader(self, *, is_divided=True):
         """Return a loader of this rank's batches, or of all batches for a library to divide."""
@@ -83,7 +84,9 @@ class Data:
 
 
 def collate(samples):
-    return default_collate([getattr(sample, "fields", sample) for sample in samples])
+    """The field "padded" gives a batch the size that the costs say."""
+    batch = default_collate([getattr(sample, "fields", sample) for sample in samples])
+    return batch | {"padded": torch.zeros(len(samples), 32, max(COSTS[number % 1000] for number in batch["number"]))}
 
 
 def count_tokens(batch):

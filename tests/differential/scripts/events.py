@@ -23,6 +23,7 @@ class Events:
             Path("replaced").touch()
 
     def enter_pass(self, step):
+        self._note_progress(step)  # Lightning counts a step only after `end_step`
         is_due = self._event in ("stall", "kill", "restart") and self._rank == VICTIM and step >= FAULT_STEP
         if not is_due or Path("struck").exists():
             return
@@ -35,8 +36,7 @@ class Events:
             signal.raise_signal(signal.SIGKILL)
 
     def end_step(self, step):
-        if step == FAULT_STEP:
-            Path(f"past-checkpoint-{self._rank}").touch()
+        self._note_progress(step)
         if self._event != "kill":
             return
         if self._is_replacement:
@@ -46,6 +46,10 @@ class Events:
         elif Path("struck").exists():  # leave some steps for the replacement
             _wait_for_file("replaced", 30.0)
             _wait_for_file("rejoined", 1.0)
+
+    def _note_progress(self, step):
+        if step >= FAULT_STEP:
+            Path(f"past-checkpoint-{self._rank}").touch()
 
 
 def _wait_for_file(name, limit_s):

@@ -34,9 +34,9 @@ def make_strategy(script):
     if script.form == "share":
         return BackupWorkersStrategy(quorum="full")
     if script.form == "backup":
-        return BalancedStrategy(cost=script.data.cost, backup=True)
+        return BalancedStrategy(**script.balancing, backup=True)
     if script.form == "balanced":
-        return BalancedStrategy(cost=script.data.cost, find_unused_parameters=script.net.has_unused)
+        return BalancedStrategy(**script.balancing, find_unused_parameters=script.net.has_unused)
     return DDPStrategy(find_unused_parameters=script.net.has_unused)
 
 

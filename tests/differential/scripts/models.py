@@ -12,6 +12,7 @@ class Net(nn.Module):
     def __init__(self, kind):
         super().__init__()
         torch.manual_seed(0)
+        self.dropout = 0.5  # unused, but 0 while Ripieno checks the loss
         self.takes_turns = kind == "heads"
         self.has_unused = kind in ("heads", "unused")
         self.embedding = nn.Embedding(VOCABULARY, WIDTH)

@@ -70,8 +70,10 @@ class Loop:
     def run_balanced_epoch(self, first):
         """Yield each step's loss when its gradient is complete."""
         data = self.script.data
-        tokens = data.tokens if self.script.combination.loss == "tokens" else None
-        steps = balance(self.loader, self.model, accumulate=ACCUMULATE, cost=data.cost, tokens=tokens, start_step=first)
+        tokens = data.tokens if self.script.combination.loss == "tokens" else self.script.unit_tokens
+        steps = balance(
+            self.loader, self.model, accumulate=ACCUMULATE, tokens=tokens, start_step=first, **self.script.balancing
+        )
         for step in steps:
             for batch in step:
                 loss = self.script.compute_loss(self.model, batch)

@@ -50,6 +50,7 @@ class Script:
         self.saves = start + 1 < combination.starts
         self.data = Data(combination, self.rank, self.ranks)
         self.net = Net(combination.model)
+        self.balancing = {"cost": self.data.cost, "rebatch": combination.level == "rebatch"}
         self.get_step = None
         self._start = start
         self._events = Events(combination.event, self.rank, self.ranks)
@@ -63,8 +64,15 @@ class Script:
         losses = cross_entropy(logits.transpose(1, 2), batch["labels"], reduction="none")
         loss = self._reduce_losses(losses, batch, tokens)
         seen = [batch["number"].tolist(), int(batch["input_ids"].sum()), batch_idx]
-        loss.register_hook(lambda _: self.record("call", "pass", seen))
+        if loss.requires_grad:
+            loss.register_hook(lambda _: self.record("call", "pass", seen))
         return loss
+
+    @property
+    def unit_tokens(self):
+        """The argument `tokens` that tells `rebatch` that the loss is a mean over samples, in spite of its labels."""
+        is_needed = self.combination.level == "rebatch" and self.combination.loss != "tokens"
+        return [1] * len(self.data.tokens) if is_needed else None
 
     def end_step(self):
         """Record the weights after an update. BatchNorm's running statistics are documented to differ."""
@@ -73,7 +81,8 @@ class Script:
         self._events.end_step(self.get_step())
 
     def record(self, kind, name, value=None):
-        write_record(self._start, Record(kind, name, self.get_step(), self.rank, value))
+        if self.net.dropout:
+            write_record(self._start, Record(kind, name, self.get_step(), self.rank, value))
 
     def _reduce_losses(self, losses, batch, tokens):
         kind = self.combination.loss

@@ -17,7 +17,7 @@ FIGURES = ("loss", "grad_norm", "learning_rate", "epoch", "num_input_tokens_seen
 
 def train(script):
     bases = {"plain": (), "share": (BackupWorkersTrainer,)}.get(script.form, (BalancedTrainer,))
-    options = {"cost": script.data.cost} if BalancedTrainer in bases else {}
+    options = dict(script.balancing) if BalancedTrainer in bases else {}
     if script.form == "backup":
         init_process_group()
         options["backup"] = True
