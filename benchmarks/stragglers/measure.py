@@ -23,7 +23,7 @@ from ripieno.orchestrator.own_loop.balancing.loop_options import Options
 from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
 from ripieno.orchestrator.own_loop.balancing.step_division import describe_batch, divide_step
 from ripieno.orchestrator.strategies.balancing.speed_estimation import WINDOW, SpeedEstimate
-from ripieno.orchestrator.strategies.balancing.step_planning import deal_batches, plan_step
+from ripieno.pass_planning.step_planning import deal_batches, plan_step
 
 ROOT = Path(__file__).parents[2]
 PARTS = ("delays", "tasks", "stall", "compute", "trl", "planning")

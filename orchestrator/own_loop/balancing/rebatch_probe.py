@@ -19,8 +19,8 @@ from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
 from ripieno.orchestrator.own_loop.balancing.sample_division import SampleDivider
 from ripieno.orchestrator.own_loop.balancing.step_division import Batch
 from ripieno.orchestrator.own_loop.loading.seeded_reading import read_seeded
-from ripieno.orchestrator.strategies.balancing.batch_splitting import FIXED_SHARE
-from ripieno.orchestrator.strategies.balancing.pass_estimation import FixedCost, Padding, Rebatching, infer_collation
+from ripieno.pass_planning.batch_splitting import FIXED_SHARE
+from ripieno.pass_planning.pass_estimation import FixedCost, Padding, Rebatching, infer_collation
 
 PROBED_SAMPLES = 6
 SCANNED_SAMPLES = 1024

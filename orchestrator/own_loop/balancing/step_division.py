@@ -11,10 +11,10 @@ import numpy as np
 
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
 from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
-from ripieno.orchestrator.strategies.balancing.batch_splitting import estimate_fixed_cost, split_batch
-from ripieno.orchestrator.strategies.balancing.rebatching import predict_time
 from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
-from ripieno.orchestrator.strategies.balancing.step_planning import MIN_GAIN, plan_step
+from ripieno.pass_planning.batch_splitting import estimate_fixed_cost, split_batch
+from ripieno.pass_planning.rebatching import predict_time
+from ripieno.pass_planning.step_planning import MIN_GAIN, plan_step
 
 # Without `cost`, most steps repeat the last one's plan.
 _plan_step = lru_cache(maxsize=1)(plan_step)

@@ -20,7 +20,7 @@ from ripieno.orchestrator.own_loop.balancing.step_clock import StepClock
 from ripieno.orchestrator.own_loop.balancing.step_division import Batch, Division
 from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
 from ripieno.orchestrator.own_loop.loading.batch_loading import BatchReader
-from ripieno.orchestrator.strategies.balancing.pass_estimation import Rebatching
+from ripieno.pass_planning.pass_estimation import Rebatching
 
 
 class StepSource(ABC):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from ripieno.orchestrator.strategies.balancing.pass_estimation import Rebatching
 from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
+from ripieno.pass_planning.pass_estimation import Rebatching
 
 
 @dataclass

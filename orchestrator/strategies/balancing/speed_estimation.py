@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec import Struct
 
-from ripieno.orchestrator.strategies.balancing.step_planning import Floats
+from ripieno.pass_planning.step_planning import Floats
 
 STORED_TYPE = "<f8"
 WINDOW = 12  # steps

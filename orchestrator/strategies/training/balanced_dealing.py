@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 from ripieno.ballots import Counted, Gradient
 from ripieno.orchestrator.core.event_and_action_types import COST
 from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
-from ripieno.orchestrator.strategies.balancing.step_planning import plan_step
 from ripieno.orchestrator.strategies.batch_assignment import Blocks
 from ripieno.orchestrator.strategies.training.block_dealing import Share
+from ripieno.pass_planning.step_planning import plan_step
 
 BLOCK_COSTS = "block_costs"
 """The operation that returns the costs of an epoch's blocks."""

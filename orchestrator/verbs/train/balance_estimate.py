@@ -9,9 +9,9 @@ from statistics import fmean
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.quorum_options import Quorum
 from ripieno.orchestrator.spec.train_section import Train
-from ripieno.orchestrator.strategies.balancing.step_planning import plan_step
 from ripieno.orchestrator.summary.waiting_statistics import WaitingStatistics
 from ripieno.orchestrator.verbs.train.spec_validation import BALANCED_PARTS, count_balanced_parts, validate_train
+from ripieno.pass_planning.step_planning import plan_step
 
 MIN_SAVING = 0.1  # of the steps' time; a smaller one is within the estimate's error
 MIN_SLOWDOWN = 1.15

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from ripieno.orchestrator.strategies.balancing.pass_estimation import FixedCost, Padding, infer_collation
-from ripieno.orchestrator.strategies.balancing.rebatching import PassModel, propose_plans
+from ripieno.pass_planning.pass_estimation import FixedCost, Padding, infer_collation
+from ripieno.pass_planning.rebatching import PassModel, propose_plans
 
 
 @pytest.mark.parametrize("seed", range(8))

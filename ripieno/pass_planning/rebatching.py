@@ -12,8 +12,8 @@ from itertools import accumulate, pairwise
 from math import ceil, inf
 from typing import NamedTuple, TypeAlias
 
-from ripieno.orchestrator.strategies.balancing.batch_splitting import fill_evenly
-from ripieno.orchestrator.strategies.balancing.step_planning import plan_step
+from ripieno.pass_planning.batch_splitting import fill_evenly
+from ripieno.pass_planning.step_planning import plan_step
 
 Passes: TypeAlias = list[list[list[int]]]
 """The samples of each pass of each rank."""

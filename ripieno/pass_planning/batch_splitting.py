@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import islice
 from math import fsum, inf
 
-from ripieno.orchestrator.strategies.balancing.step_planning import MIN_GAIN, Plan
+from ripieno.pass_planning.step_planning import MIN_GAIN, Plan
 
 FIXED_SHARE = 0.1  # of a mean batch's cost. It is not fitted: if it is wrong, measured speeds make up for it.
 BISECTIONS = 24
