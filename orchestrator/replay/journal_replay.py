@@ -156,7 +156,6 @@ def replay_metric_rows(
 
     Raises:
         JournalDamaged: The journal covers none of the points.
-        RunFailed: At the point where the run failed.
         DecisionMismatch: This code makes different decisions.
 
     Cost: one replay of the decisions.
@@ -169,7 +168,11 @@ def replay_metric_rows(
         load_snapshot(core, earliest)
     try:
         done = replay_actions(core, journal.records(earliest.since), earliest.code or code, continuing=True)
-        return earliest, [row for _, actions in done for row in actions.rows]
+        rows: list[Row] = []
+        with suppress(RunFailed):  # a failed run has the rows before its failure
+            for _, actions in done:
+                rows += actions.rows
+        return earliest, rows
     except JournalDamaged:
         if len(points) == 1:
             raise
@@ -177,9 +180,8 @@ def replay_metric_rows(
 
 
 def require_same_decisions(spec: Spec, journal: Journal, points: Sequence[RestorePoint], code: CodeVersion) -> None:
-    """Check that this code reproduces the journal's decisions. Raises as `replay_metric_rows`, except RunFailed."""
-    with suppress(RunFailed):
-        replay_metric_rows(spec, journal, points, code)
+    """Check that this code reproduces the journal's decisions. Raises as `replay_metric_rows`."""
+    replay_metric_rows(spec, journal, points, code)
 
 
 def load_snapshot(core: Core, point: RestorePoint) -> None:

@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import numpy as np
+import pyarrow as pa
 import pytest
 from safetensors.numpy import load_file
 
@@ -114,6 +115,8 @@ def test_a_failed_strategy_keeps_its_rounds_and_resumes_only_with_its_state(is_r
     assert (failed.outcome, failed.done) == ("failed", 2)
     assert "no quorum today" in failed.reason
     assert kept == failed.metrics["server_weight"]
+    rounds = pa.ipc.open_file(failed.folder / "results" / "rounds.arrow").read_all()
+    assert rounds["round"].to_pylist() == [0, 1, 2]
     Path("broken").unlink()
     outcome = resume(failed.folder, open_pool=open_inline_pool)
     assert outcome.outcome == ("done" if is_repeatable else "failed")

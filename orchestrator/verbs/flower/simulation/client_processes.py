@@ -174,6 +174,7 @@ def _serve_messages(connection: Connection, project: FlowerProject, settings: Pr
         connection.send(classify_error(error))
         return
     connection.send(None)
+    last_traceback = ""
     for client, number, message, state in iter(connection.recv, None):
         node_config = {"partition-id": client, "num-partitions": settings.clients}
         context = Context(RUN_ID, message.metadata.dst_node_id, node_config, decode_state(state), dict(run_config))
@@ -186,6 +187,8 @@ def _serve_messages(connection: Connection, project: FlowerProject, settings: Pr
             connection.send((reply, None if new_state == state else new_state))
         except (Exception, SystemExit) as error:  # as in Flower, the strategy decides what a failure means
             failure = classify_error(error)
-            print(f"client {client} failed: {failure.traceback or failure.message}", file=sys.stderr)
+            is_new = failure.traceback not in ("", last_traceback)
+            last_traceback = failure.traceback
+            print(f"client {client} failed: {failure.traceback if is_new else failure.message}", file=sys.stderr)
             reply = Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, failure.message), reply_to=message)
             connection.send((reply, None))
