@@ -28,7 +28,7 @@ BENCHMARKS = {
     "model_compression": "file size and accuracy after `compress`, for an MLP and MiniLM; --part mlp or minilm",
     "multi_node": "training across hosts in network namespaces, against DDP and torchft; needs root; --part NAME,NAME",
     "overlap": "local SGD over slow links, with and without `overlap`: time and accuracy; --part links or accuracy",
-    "stragglers": "samples/s with and without `balance`; --part delays, compute or planning, or trl, which needs TRL",
+    "stragglers": "`balance` on ranks that sleep; or --part compute, planning or trl, which needs TRL and the Hub",
     "step_hooks": "the time that an empty hook, one that uses the model, and `sparse` add to a step",
     "step_overhead": "step time beyond the forward and backward passes, against DDP over gloo; --part tasks or scripts",
     "scheduler": "Pollux and Philly workloads under each scheduling policy, and decision time; --part NAME",

@@ -57,6 +57,16 @@ ONE_EPOCH_RULES = (
 )
 """Aggregation rules that the table for five local epochs leaves out."""
 
+COMPUTE_COLUMNS = {
+    "Setting": "setting",
+    "Script": "script",
+    "Tokens/s": "tokens/s",
+    "Over plain": "over plain",
+    "Range": "range over plain",
+    "Over `batch_rebalance`": "over batch_rebalance",
+    "Peak memory over plain": "memory over plain",
+}
+
 Row: TypeAlias = Mapping[str, Any]
 Cell: TypeAlias = str | Callable[[Row], object]
 """The name of a field, or a function of the row."""
@@ -573,14 +583,15 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "take {usual step, s} s, and the longest delay is {longest delay, s} s. The other three do that rank's work, "
         "so they lose at least a quarter of the stall; under DDP, they lose all of it.",
     ),
-    "stragglers_text": Table(
-        "stragglers", "stragglers",
-        {"Script": "script", "Tokens/s": "tokens/s", "Share of the limit": "of the limit",
-         "Peak memory over unbalanced": "memory over unbalanced"},
-        having="script",
-    ),
+    "stragglers_compute": Table("stragglers --part compute --traces FOLDER", "stragglers_compute", COMPUTE_COLUMNS),
+    "stragglers_trl": Table("stragglers --part trl", "stragglers_trl", COMPUTE_COLUMNS),
     "stragglers_planning": Table(
-        "stragglers", "stragglers", {"Work": "work", "Time per step, ms": "ms"}, having="work"
+        "stragglers --part planning", "stragglers_planning", {"Work": "work", "Time per step, ms": "ms"}, having="work"
+    ),
+    "stragglers_ranks": Table(
+        "stragglers --part planning", "stragglers_planning",
+        {"Level": "level", "Ranks": "ranks", "CPU time per step, ms": "CPU, ms", "Received, MB": "received, MB"},
+        having="level",
     ),
     "gallery": Table(
         "gallery", "gallery",

@@ -21,6 +21,8 @@ nav:
       - tutorial-search.md
       - commands.md
       - balance.md
+      - rebatch.md
+      - frameworks.md
       - own-loop.md
       - porting.md
       - migrating.md

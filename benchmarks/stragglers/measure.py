@@ -53,12 +53,12 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
         report.targets.append(
             Target("longest delay of a step by a 5 s stall, s", row["longest delay, s"], 1.0, "lower")
         )
-    if part in ("", "compute"):
+    if part == "compute":
         folder = str(traces.absolute()) if traces else ""
         _add_compute(report, SETTINGS, _launch("computing_ranks", 2, steps=8, runs=runs, seed=seed, folder=folder))
     if part == "trl":
         _add_compute(report, [TRL_SETTING], _launch("trl_ranks", 2, steps=12, runs=runs, seed=seed))
-    if part in ("", "planning"):
+    if part == "planning":
         rows = _time_planning(seed)
         report.rows += rows
         report.targets.append(Target(f"ms to plan a step for {PLANNED_RANKS} ranks", rows[0]["ms"], 2.0, "lower"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import wraps
 from typing import Any
 
 import torch
@@ -77,15 +78,17 @@ class BalancedTrainer(transformers.Trainer):
             self._step_batches.end_epoch()
             self._step_batches = None
 
-    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: torch.device) -> Any:
+    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any = None, *args: Any) -> Any:
         """Return a step's batches or their placeholders, and the number of its labels on all ranks."""
         batches = self._step_batches or TrainerBatches(self, super())
-        return batches.get_batch_samples(epoch_iterator, num_batches, device)
+        return batches.get_batch_samples(epoch_iterator, num_batches, device, *args)
 
-    def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
+    def training_step(
+        self, model: Any, inputs: Any, num_items_in_batch: Any = None, *args: Any, **kwargs: Any
+    ) -> torch.Tensor:
         """Run the inherited method on a batch, or at a step's last placeholder on each of this rank's batches."""
         batches = self._step_batches or TrainerBatches(self, super())
-        return batches.training_step(model, inputs, *args, **kwargs)
+        return batches.training_step(model, inputs, num_items_in_batch, *args, **kwargs)
 
     def _choose_batches(self, inherited: Any, backups: TrainerReplica | None) -> TrainerBatches:
         if self.args.auto_find_batch_size:
@@ -116,6 +119,7 @@ class BackupWorkersTrainer(BalancedTrainer):
 
     _has_backups = True
 
+    @wraps(transformers.Trainer.__init__, assigned=())  # for its signature
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super(BalancedTrainer, self).__init__(*args, **kwargs)
 

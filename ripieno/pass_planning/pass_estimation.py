@@ -51,7 +51,9 @@ class Collation(NamedTuple):
             return [self.offset] * len(costs)
         if self.multiple > 1:
             costs = [ceil((cost + self.shift) / self.multiple) * self.multiple for cost in costs]
-        return [min(cost, self.truncation) + self.offset for cost in costs]
+        if self.truncation < inf:
+            costs = [min(cost, self.truncation) for cost in costs]
+        return [cost + self.offset for cost in costs] if self.offset else list(costs)
 
 
 def infer_collation(costs: Sequence[float], sizes: Sequence[int], pair_size: int, width: int) -> Collation:

@@ -21,6 +21,7 @@ Passes: TypeAlias = list[list[list[int]]]
 EXACT_WORK = 2048  # samples times ranks in lockstep times sizes, up to which the best cut is searched for
 BISECTIONS = 10
 MAX_MOVES = 8
+FEW_PASSES = 3  # with more for each rank, a cut is even enough that passes of equal time do not beat it
 
 
 class PassModel(NamedTuple):
@@ -49,7 +50,7 @@ def predict_time(costs: Sequence[Sequence[float]], speeds: Sequence[float], lock
     """Return a step's time, from the cost of each pass of each rank."""
     times = [[cost / speed for cost in own] for own, speed in zip(costs, speeds, strict=True)]
     groups = (times[first : first + lockstep] for first in range(0, len(times), lockstep))
-    return max(sum(map(max, zip(*group, strict=False))) for group in groups)
+    return float(max(sum(map(max, zip(*group, strict=False))) for group in groups))
 
 
 def propose_plans(
@@ -75,15 +76,17 @@ def propose_plans(
     if len(lengths) % multiple or len(lengths) < multiple * len(speeds) or not any(lengths):
         return []
     order = sorted(range(len(lengths)), key=lengths.__getitem__, reverse=True)
-    units = [order[first : first + multiple] for first in range(0, len(order), multiple)]
-    sizes = [model.count_tokens([lengths[sample] for sample in unit]) for unit in units]
+    ordered = [lengths[sample] for sample in order]
+    sizes = ordered
+    if multiple > 1:  # plan with units of that many samples
+        sizes = [model.count_tokens(ordered[first : first + multiple]) for first in range(0, len(order), multiple)]
     planner = _Planner(sizes, speeds, model._replace(max_rows=model.max_rows // multiple), lockstep)
     timed = sorted((planner.predict(plan), plan) for plan in planner.propose(passes))
-    return [(time, [[_expand(batch, units) for batch in own] for own in plan]) for time, plan in timed]
+    return [(time, [[_expand(batch, order, multiple) for batch in own] for own in plan]) for time, plan in timed]
 
 
-def _expand(batch: Sequence[int], units: Sequence[Sequence[int]]) -> list[int]:
-    return [sample for unit in batch for sample in units[unit]]
+def _expand(batch: Sequence[int], order: Sequence[int], multiple: int) -> list[int]:
+    return [order[unit * multiple + place] for place in range(multiple) for unit in batch]
 
 
 class _Planner:
@@ -99,6 +102,8 @@ class _Planner:
         ranks = len(self._speeds)
         if passes is None and self._model.is_padded and (plan := self._assign(self._cut())):
             yield self._even_out(plan) if self._lockstep == 1 else plan
+            if self._lockstep == 1 and min(map(len, plan)) > FEW_PASSES:
+                return
         fewest = ceil(self._count_fewest_passes() / ranks)
         for count in (fewest, fewest + 1) if passes is None else (passes,):
             if count * ranks <= len(self._lengths):

@@ -87,6 +87,15 @@ def test_a_balanced_loop_keeps_its_global_batch_through_a_lost_rank(tmp_path, op
     assert any(results[options["faults"]["kill"]]["own"].values())
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("form", ["while", "generator", "StopIteration"])
+def test_a_new_rank_0_joins_a_loop_without_epochs(tmp_path, form):
+    options = {"form": form, "faults": {"kill": 0, "at": 7}, "total": 18}
+    run(tmp_path, 2, *UNTRACKED, *script("backups:train_without_epochs", **options))
+    assert count_starts(tmp_path) == {0: 2, 1: 1}
+    assert_matches_ddp(load_results(tmp_path, 2), samples=48, epochs=6)
+
+
 @pytest.mark.parametrize("prefetches", [False, pytest.param(True, marks=SOAK)])
 def test_a_replacement_continues_the_scripts_position_and_its_own_state(tmp_path, prefetches):
     options = {"faults": {"kill": 1, "at": 18}, "prefetches": prefetches}

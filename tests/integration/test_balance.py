@@ -195,6 +195,16 @@ def test_steps_use_the_rendezvous_store_only_if_a_rank_cannot_reach_another(tmp_
     assert max(keys) < 40
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("has_units", [False, True])
+def test_heads_may_change_between_steps_but_not_between_moved_batches(tmp_path, has_units):
+    kept, moved = train(tmp_path / "steps", "balanced:switch_heads", by_batch=False, has_units=has_units)[0]
+    torch.testing.assert_close(moved, kept)
+    codes, output = launch(tmp_path / "batches", "balanced:switch_heads", by_batch=True, has_units=has_units)
+    assert all(codes)
+    assert "have been moved already" in output
+
+
 def test_the_others_learn_that_a_rank_has_left(run):
     staying, leaving = run("other", "one leaves")
     assert "rank 1 has left" in staying

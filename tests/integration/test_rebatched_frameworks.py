@@ -41,8 +41,8 @@ LAUNCHES = {
         "lightning, stall": {"framework": "lightning", "accumulate": 1, "stall": 14},
     },
     "trl": combine(["ddp"], framework="trainer", library="sft") | combine(["ddp"], framework="trainer", library="dpo"),
-    "trl-sft": combine(SHARDED, framework="trainer", library="sft"),
-    "trl-dpo": combine(SHARDED, framework="trainer", library="dpo"),
+    "trl-sft-sharded": combine(SHARDED, framework="trainer", library="sft"),
+    "trl-dpo-sharded": combine(SHARDED, framework="trainer", library="dpo"),
 }
 WHOLE_BATCHES = {"negatives": "in-batch negatives", "batch tokens": "tokens", "numbered": "batch_idx"}
 

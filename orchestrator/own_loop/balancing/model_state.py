@@ -22,6 +22,8 @@ from ripieno.orchestrator.own_loop.loading.batch_loading import BatchReader
 from ripieno.orchestrator.strategies.balancing.planning_findings import Findings
 from ripieno.orchestrator.strategies.balancing.waiting_causes import RankStep
 
+REPORTED_STEPS = 12
+
 
 @dataclass
 class ModelState:
@@ -125,7 +127,7 @@ class ModelState:
                 self.report.plain.padded += sum(costs[0])
                 self.report.plain.tokens += sum(costs[1])
             return costs
-        if self.rank == 0 and not self.report.has_told_gain:
+        if self.rank == 0 and self.report.planned.steps < REPORTED_STEPS:
             self.divider.add_up(self.report.plain, keep_step(division.dealt, self.team).parts, estimate.speeds)
             self.divider.add_up(self.report.planned, division.parts, estimate.speeds)
         self.divider.observe(division, timings, estimate.speeds)

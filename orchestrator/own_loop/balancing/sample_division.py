@@ -34,6 +34,8 @@ class SampleDivider:
 
     def count_tokens(self, batch: Batch, longest: float = inf) -> float:
         """Return a batch's tokens with their padding, if samples are cut at `longest`."""
+        if batch.tokens is not None and longest == inf:
+            return batch.tokens
         if self._found.collation.padding is Padding.NONE:
             return sum(min(length, longest) for length in self.measure(batch))
         (length,) = self._found.collation.measure([max(batch.samples, default=(0.0,))[0]])
@@ -51,11 +53,8 @@ class SampleDivider:
 
     def divide(self, dealt: list[list[Batch]], estimate: SpeedEstimate, absent: Collection[int]) -> Division:
         """Form new passes, unless moving whole batches is about as fast."""
-        priced = [
-            [batch._replace(costs=(cost,)) for batch, cost in zip(part, costs, strict=True)]
-            for part, costs in zip(dealt, self.price(dealt), strict=True)
-        ]
-        whole = divide_step(priced, self._layout, estimate, self._options, absent)
+        dealt = [list(map(self._label, part)) for part in dealt]
+        whole = divide_step(dealt, self._layout, estimate, self._options, absent)
         if self._found.whole_because or not (are_distinct(dealt) and self._can_mix(dealt)):
             return whole
         lockstep = self._layout.lockstep
@@ -67,6 +66,9 @@ class SampleDivider:
         speeds = {replica: speed for replica, speed in enumerate(estimate.speeds) if replica not in absent}
         lengths = [length for batch in batches for length in self.measure(batch)]
         model = self._describe_pass(batches)
+        ideal = sum(lengths) * (1 + model.fixed / max(model.budget, *lengths, 1.0)) / sum(speeds.values())
+        if ideal * (1 + MIN_GAIN) > required:
+            return whole
         passes = len(dealt[0]) if self._layout.is_tied else None
         plans = propose_plans(
             lengths, list(speeds.values()), model, lockstep=lockstep, multiple=self._options.multiple, passes=passes
@@ -75,7 +77,10 @@ class SampleDivider:
             if time * (1 + MIN_GAIN) > required:
                 break
             shares = dict(zip(speeds, plan, strict=True))
-            parts = [[samples.select(share) for share in shares.get(replica, ())] for replica in range(len(dealt))]
+            parts = [
+                [self._label(samples.select(share)) for share in shares.get(replica, ())]
+                for replica in range(len(dealt))
+            ]
             if all(batch.mass for part in parts for batch in part):  # the mean over no tokens is NaN
                 return whole._replace(parts=parts, is_changed=True)
         return whole
@@ -116,13 +121,19 @@ class SampleDivider:
             return f"{level}; `cost` does not tell the batches' sizes, so no batch gets more samples than usual"
         return f"{level}; the collator {found.collation.padding}"
 
+    def _label(self, batch: Batch) -> Batch:
+        tokens = self.count_tokens(batch)
+        return batch._replace(costs=(self._found.fixed.tokens + tokens,), tokens=tokens)
+
     def _can_mix(self, dealt: Sequence[Sequence[Batch]]) -> bool:
         """The samples of a smaller batch weigh more, which the mean over a mixed batch could not keep."""
         sizes = {len(batch.indices) for part in dealt for batch in part}
         return len(sizes) == 1 or self._options.tokens is not None or self._found.is_loss_summed
 
     def _find_budget(self, batches: Iterable[Batch]) -> float:
-        return max(self._found.budget, *(self.count_tokens(batch, self._found.longest) for batch in batches))
+        found = self._found
+        larger = (batch for batch in batches if self.count_tokens(batch) > found.budget)
+        return max([found.budget, *(self.count_tokens(batch, found.longest) for batch in larger)])
 
     def _find_rows(self, batches: Iterable[Batch]) -> int:
         return max(self._found.rows, *(len(batch.indices) for batch in batches))

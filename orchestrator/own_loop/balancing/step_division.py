@@ -32,6 +32,7 @@ class Batch(NamedTuple):
         home: The replica whose sampler has it.
         row: Its position in that sampler.
         share: For a share, its samples' positions among those that were divided.
+        tokens: Its collated size, once `rebatch` has computed it.
     """
 
     indices: list[Any]
@@ -41,6 +42,7 @@ class Batch(NamedTuple):
     home: int = 0
     row: int = 0
     share: tuple[int, ...] = ()
+    tokens: float | None = None
 
     @property
     def key(self) -> Hashable:

@@ -14,18 +14,15 @@ class Sampled(NamedTuple):
     Attributes:
         mass: Their sum over all ranks.
         fewest, most: The batches of one rank.
-        spare: One of them, for a team that has too few.
     """
 
     mass: float
     fewest: int
     most: int
-    spare: Batch | None
 
     @classmethod
     def describe(cls, batches: Sequence[Batch]) -> Sampled:
-        spare = max(batches, key=lambda batch: batch.mass > 0, default=None)
-        return cls(sum(batch.mass for batch in batches), len(batches), len(batches), spare)
+        return cls(sum(batch.mass for batch in batches), len(batches), len(batches))
 
 
 class Summary(NamedTuple):
@@ -52,7 +49,6 @@ def merge_sampled(parts: Sequence[Sampled]) -> Sampled:
         mass=sum(part.mass for part in parts),
         fewest=min(part.fewest for part in parts),
         most=max(part.most for part in parts),
-        spare=next((part.spare for part in parts if part.spare is not None), None),
     )
 
 

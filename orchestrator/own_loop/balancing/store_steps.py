@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from itertools import islice
 from math import ceil
 from typing import Any
@@ -154,6 +155,8 @@ class StoreSteps(StepSource):
         self._sampled: Iterator[Any] = islice(loader.batch_sampler, self._row, None)
         first = [self._gather_step() for _ in range(steps_ahead)]
         sampled, batches = first[0]
+        counted = [batch for batch in batches[state.rank] if batch.mass] or batches[state.rank]
+        self._spares = self._exchange.reduce(counted[:1], partial(max, key=len))
         dealt = self._deal(sampled, batches)
         if is_new and state.world_size > 1:
             self._compare_data([batch for _, team in first for batch in team[min(team)]])
@@ -216,9 +219,9 @@ class StoreSteps(StepSource):
                         "data-parallel mesh. Expert parallelism is not supported by `balance`."
                     )
         dealt = [batches[ranks[0]] for ranks in team.replicas]
-        if team is self.state.layout or sampled.spare is None:
+        if team is self.state.layout or not self._spares:
             return dealt
-        spare = sampled.spare._replace(mass=0.0, home=-1)
+        spare = self._spares[0]._replace(mass=0.0, home=-1)
         needed = sampled.most if self.state.layout.lockstep > 1 else 1
         return [part + [spare] * (needed - len(part)) for part in dealt]
 

@@ -54,7 +54,7 @@ class TimeReport:
     def __init__(self) -> None:
         self.plain = PlanTotals()
         self.planned = PlanTotals()
-        self.has_told_gain = False
+        self._has_told_gain = False
         self._chunk: list[Sequence[RankStep]] = []
         self._reported: set[str] = set()
         self._steps = 0
@@ -75,9 +75,9 @@ class TimeReport:
         """Return, once, what `rebatch` has removed, or that it would pay."""
         plain = self.plain
         planned = self.planned
-        if self.has_told_gain or not (planned.steps or (may_advise and self._steps >= MIN_STEPS)):
+        if self._has_told_gain or not (planned.steps or (may_advise and self._steps >= MIN_STEPS)):
             return []
-        self.has_told_gain = True
+        self._has_told_gain = True
         if planned.steps:
             return [
                 f"in {planned.steps:,} steps, padding went from {plain.padding:.0%} to {planned.padding:.0%} of the "

@@ -222,6 +222,10 @@ class SkippedBatches(LightningBatches):
     """Lightning's loop over a shared loader, with the mean gradient of the ranks that the quorum counts."""
 
     _returns_loss_alone = False
+    _may_skip = False
+
+    def begin_batch(self, number: int) -> None:
+        self._may_skip = number > 0  # `self.log` must run in each epoch, for the collectives at its end
 
     def wrap_loader(self, loader: Any) -> object:
         assert self._strategy._workers is not None
@@ -232,8 +236,7 @@ class SkippedBatches(LightningBatches):
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's step. In place of one that this rank has missed, return the others' mean loss."""
         replica = self._replica
-        may_skip = self._trainer.fit_loop.batch_idx > 0  # `self.log` must run in each epoch, for its last collectives
-        if replica is not None and may_skip and self._returns_loss_alone:
+        if replica is not None and self._may_skip and self._returns_loss_alone:
             replica.open_step()
             if replica.is_missed and replica.has_result:
                 means = average_logged(list(replica.rank.steps.results[0].counted.values()))

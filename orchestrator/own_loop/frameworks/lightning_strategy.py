@@ -195,7 +195,10 @@ class BackupWorkersStrategy(BalancedStrategy):
     def __init__(self, quorum: str | int = "dynamic", max_lag: int = MAX_LAG, timeout: timedelta = TIMEOUT) -> None:
         super().__init__(backup=True, timeout=timeout)
         self._worker_options = {"quorum": quorum, "max_lag": max_lag}
-        self._batches = SkippedBatches(self)
+        self._batches: SkippedBatches = SkippedBatches(self)
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        self._batches.begin_batch(batch_idx)
 
 
 def _get_version() -> tuple[int, ...]:

@@ -2,6 +2,7 @@
 
 from functools import partialmethod
 
+import transformers
 from torch import nn
 from torch.utils.data import SequentialSampler
 from transformers import Trainer, TrainerCallback, TrainingArguments
@@ -12,6 +13,7 @@ from tests.differential.scripts.data import ACCUMULATE, BATCH_SIZE, EPOCHS, coll
 from tests.differential.scripts.events import CHECKPOINT_STEP
 from tests.differential.scripts.models import make_optimizer
 
+COUNTS_TOKENS = not transformers.__version__.startswith("5.0.")  # which refuses that with backup=True
 FIGURES = ("loss", "grad_norm", "learning_rate", "epoch", "num_input_tokens_seen", "train_loss")
 
 
@@ -46,7 +48,7 @@ def make_arguments(script):
         "save_steps": CHECKPOINT_STEP,
         "dataloader_num_workers": script.data.workers,
         "ddp_find_unused_parameters": script.net.has_unused,
-        "include_num_input_tokens_seen": "all" if script.combination.loss == "tokens" else "no",
+        "include_num_input_tokens_seen": "all" if script.combination.loss == "tokens" and COUNTS_TOKENS else "no",
         "remove_unused_columns": False,
         "report_to": "none",
         "disable_tqdm": True,

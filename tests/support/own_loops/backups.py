@@ -1,6 +1,7 @@
 """A loop with `balance` and `BackupWorkers`, and the same training in one process."""
 
 import time
+from itertools import count
 
 import torch
 from torch import nn
@@ -122,3 +123,49 @@ def change_loops():
             optimizer.zero_grad()
             model(batch[:, :-1], batch[:, 1:])  # an evaluation without `no_grad`
     return {"weights": module.state_dict(), "state": model.step}
+
+
+def train_without_epochs(form, faults=(), total=16):
+    """Take the steps of `train` with 48 samples, in a loop that has no epochs."""
+    init_process_group()
+    faults = Faults(**dict(faults))
+    torch.manual_seed(0)
+    module = Gpt()
+    optimizer = make_optimizer(module)
+    history = {}
+    model = BackupWorkers(module, optimizer, history)
+    loader = make_loader(48)
+    epochs = count()
+
+    def begin_epoch():
+        loader.sampler.set_epoch(next(epochs))
+        return iter(balance(loader, model, accumulate=4))
+
+    def cycle():
+        while True:
+            yield from begin_epoch()
+
+    def take(step):
+        for batch in step:
+            loss = model(batch[:, :-1], batch[:, 1:])[1]
+            step.log(loss=loss)
+            (loss * step.weight).backward()
+        nn.utils.clip_grad_norm_(module.parameters(), 0.5)
+        optimizer.step()
+        optimizer.zero_grad()
+        history[model.step] = loader.sampler.epoch, step.index, step.metrics["loss"]
+        faults.after_step(model.step)
+
+    if form == "while":
+        while model.step < total:
+            for step in begin_epoch():
+                take(step)
+    steps = cycle() if form == "generator" else begin_epoch()
+    for _ in range(model.step, total):
+        try:
+            step = next(steps)
+        except StopIteration:
+            steps = begin_epoch()
+            step = next(steps)
+        take(step)
+    return {"weights": module.state_dict(), "state": history}

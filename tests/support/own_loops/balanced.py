@@ -432,3 +432,30 @@ def measure_file_store(is_reachable):
         sizes.append((file.stat().st_size, 0 if get_rank() else message_tree.start_server().num_keys()))
     dist.barrier()
     return sizes
+
+
+class Heads(nn.ModuleList):
+    def forward(self, inputs, head):
+        return self[head](self[2](inputs)).square().mean()
+
+
+def switch_heads(by_batch, has_units):
+    """From the second step on, a sharded model's head changes with the step or with the batch."""
+    from ripieno.orchestrator.own_loop.balancing import rank_exchange
+
+    rank_exchange.DEADLOCK_S = 2.0 if by_batch else 30.0
+    dist.init_process_group("gloo")
+    data = make_data(16)
+    loader = DataLoader(data, sampler=DistributedSampler(data, shuffle=False))
+    gradients = []
+    for cost in (None, [1, 9] * 8):  # the second pairs batches of different rows
+        torch.manual_seed(0)
+        model = Heads(nn.Linear(4, size) for size in (2, 6, 4))
+        for unit in (*model, model) if has_units else (model,):
+            fully_shard(unit)
+        for step in balance(loader, model, accumulate=2, cost=cost):
+            for inputs, _, index in step:
+                head = int(index) // 2 % 2 if by_batch and step.index else step.index % 2
+                (model(inputs, head) * step.weight).backward()
+        gradients.append([parameter.grad.full_tensor() for parameter in model.parameters()])
+    return gradients

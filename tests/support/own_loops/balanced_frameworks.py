@@ -100,7 +100,7 @@ def train_transformers(is_balanced, is_slow=False, resume=None, per_batch=False,
     return {"weights": model.state_dict(), "logged": [*logged, trainer.state.total_flos], "passes": passes.counts}
 
 
-def train_lightning(is_balanced, is_slow=False, resume=None, misuse=None, **given):
+def train_lightning(is_balanced, is_slow=False, resume=None, saves_within=False, misuse=None, **given):
     logged = []
 
     class Module(lightning.LightningModule):
@@ -121,6 +121,8 @@ def train_lightning(is_balanced, is_slow=False, resume=None, misuse=None, **give
 
         def on_train_batch_end(self, outputs, batch, batch_idx):
             self.total += outputs["loss"]
+            if saves_within and self.current_epoch == 0 and batch_idx == 5:
+                self.trainer.save_checkpoint(f"{folder}/step=within.ckpt")
             if misuse == "batch hook":
                 logged.append(len(batch[0]))
 
