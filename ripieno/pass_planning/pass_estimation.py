@@ -66,7 +66,8 @@ def infer_collation(costs: Sequence[float], sizes: Sequence[int], pair_size: int
         width: The largest one's longest dimension.
     """
     if costs[0] == costs[-1] or 0 < min(sizes) == max(sizes):
-        return Collation(Padding.FIXED, min(sizes) == max(sizes), offset=costs[-1] or 1.0)
+        length = costs[-1] if costs[0] == costs[-1] else width
+        return Collation(Padding.FIXED, min(sizes) == max(sizes), offset=length or 1.0)
     is_joined = abs(pair_size - min(sizes) - max(sizes)) < abs(pair_size - 2 * max(sizes))
     padding = Padding.NONE if is_joined else Padding.LONGEST
     forms = product((inf, width), (1,) if is_joined else PAD_MULTIPLES, SHIFTS)

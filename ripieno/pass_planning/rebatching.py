@@ -80,6 +80,8 @@ def propose_plans(
     sizes = ordered
     if multiple > 1:  # plan with units of that many samples
         sizes = [model.count_tokens(ordered[first : first + multiple]) for first in range(0, len(order), multiple)]
+        if not model.is_padded and sizes[0] > model.budget:
+            return []
     planner = _Planner(sizes, speeds, model._replace(max_rows=model.max_rows // multiple), lockstep)
     timed = sorted((planner.predict(plan), plan) for plan in planner.propose(passes))
     return [(time, [[_expand(batch, order, multiple) for batch in own] for own in plan]) for time, plan in timed]

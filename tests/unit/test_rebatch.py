@@ -78,6 +78,21 @@ def test_a_sample_above_the_budget_runs_alone():
     assert (1, 70) in shapes
 
 
+def test_the_budget_holds_for_a_fixed_length_and_for_joined_multiples():
+    assert max(shape.numel() for shape in train(partial(pad, multiple=128), max_tokens=256)[0]) == 256
+    ours, plain = train(join, multiple=4)
+    assert max(ours) <= max(plain)
+
+
+def test_a_smaller_last_batch_keeps_its_weight_and_the_budget():
+    loader = DataLoader(DATA[:10], 4, collate_fn=pad)
+    for step in balance(loader, make_model(), accumulate=3, cost=LENGTHS[:10], rebatch=True, max_rows=3):
+        passes = [(len(batch), step.weight) for batch in step]
+    assert max(passes)[0] <= 3
+    weights = sorted(weight / rows for rows, weight in passes for _ in range(rows))
+    assert weights == pytest.approx([1 / 12] * 8 + [1 / 6] * 2)
+
+
 def test_a_multiple_bounds_the_shapes():
     assert {rows for rows, _ in train(multiple=2, max_rows=4)[0]} == {2, 4}
 

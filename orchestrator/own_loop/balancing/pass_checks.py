@@ -40,6 +40,7 @@ class PassChecks:
         self._after_backward: tuple[Collective, str] | None = None  # a collective of this pass, and its caller
         self._has_checked_norms = False
         self._watched_step = 0
+        self._tensor_watch = ExitStack()
 
     @contextmanager
     def watch_epoch(self) -> Iterator[None]:
@@ -62,7 +63,9 @@ class PassChecks:
         self._has_backward = False
         self._after_backward = None
         if source.regroups and not self._has_checked_norms:
-            check_batch_norms(self._model, splits=bool(source.options.split))
+            found = state.findings.rebatching
+            splits = bool(source.options.split) or (found is not None and not found.whole_because)
+            check_batch_norms(self._model, splits=splits)
             self._has_checked_norms = True
         if state.changes_frozen and not self._is_even:
             raise LoopError(f"no rank can take over another's batches, because {state.obstacle}.")
@@ -73,11 +76,10 @@ class PassChecks:
                     stack.enter_context(self._watch_first_pass())
             if self._order is not None and not state.findings.is_pinned:
                 stack.enter_context(self._order.watch_pass(work, is_moved=source.is_moved))
-            may_update = work.is_last and source.options.last_pass_ends_step
-            if state.findings.steps == self._watched_step and self._may_run_more and not may_update:
-                stack.enter_context(
-                    self._watch_untrained_tensors(may_fill_caches=not (state.is_checked or work.is_last))
-                )
+            if state.findings.steps == self._watched_step and self._may_run_more:
+                may_fill_caches = not (state.is_checked or work.is_last)
+                self._tensor_watch = stack.enter_context(ExitStack())
+                self._tensor_watch.enter_context(self._watch_untrained_tensors(may_fill_caches=may_fill_caches))
             yield
         self._work = None
         state.is_checked = True
@@ -87,6 +89,8 @@ class PassChecks:
     def note_backward(self, *_: object) -> None:
         if self._work is not None and not self._has_backward:
             self._has_backward = True
+            if self._work.is_last and self._source.options.last_pass_ends_step:  # the update follows in this pass
+                self._tensor_watch.close()
             self._source.note_backward(self._work)
         if self._work is not None and (earlier := self._after_backward) is not None:  # it precedes another loss
             self._after_backward = None
@@ -154,6 +158,8 @@ class PassChecks:
         own = layout.find_replica(self._state.rank)
         if may_enter_loss:
             return set(layout.replicas[own])
+        if self._source.options.rebatch and self._work.is_plain and len(self._source.planned) == 1:
+            return set(layout.replicas[own])  # a lone pass cannot tell a call for each step from one for each batch
         if self._source.options.split or (self._has_backward and self._source.has_met_all(self._work)):
             return set(range(self._state.world_size))
         group = [own] if self._source.options.rebatch else layout.find_group(own)  # the tensors' shapes would differ
@@ -213,6 +219,6 @@ def check_batch_norms(model: nn.Module, *, splits: bool) -> None:
                 )
             if splits:
                 raise LoopError(
-                    f"the layer {name!r} is a BatchNorm, whose statistics depend on the batch. Leave out `split`, or "
-                    "freeze the layer with `eval()`."
+                    f"the layer {name!r} is a BatchNorm, whose statistics depend on the batch. Leave out `split` and "
+                    "`rebatch`, or freeze the layer with `eval()`."
                 )

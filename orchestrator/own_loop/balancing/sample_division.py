@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from itertools import count, islice
 from math import inf
 from statistics import fmean
 
+from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
 from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
 from ripieno.orchestrator.own_loop.balancing.step_clock import Timing
@@ -55,12 +57,14 @@ class SampleDivider:
         """Form new passes, unless moving whole batches is about as fast."""
         dealt = [list(map(self._label, part)) for part in dealt]
         whole = divide_step(dealt, self._layout, estimate, self._options, absent)
+        if self.exceeds_limits(dealt):
+            pieces = divide_step(self._cut_batches(dealt), self._layout, estimate, self._options, absent)
+            whole = whole._replace(parts=pieces.parts, is_changed=True)
         if self._found.whole_because or not (are_distinct(dealt) and self._can_mix(dealt)):
             return whole
         lockstep = self._layout.lockstep
-        required = (
-            inf if self.exceeds_limits(dealt) else predict_time(self.price(whole.parts), estimate.speeds, lockstep)
-        )
+        has_fillers = not all(batch.mass for part in whole.parts for batch in part)
+        required = inf if has_fillers else predict_time(self.price(whole.parts), estimate.speeds, lockstep)
         batches = [batch for part in dealt for batch in part]
         samples = _Samples(batches)
         speeds = {replica: speed for replica, speed in enumerate(estimate.speeds) if replica not in absent}
@@ -120,6 +124,27 @@ class SampleDivider:
         if not found.collation.is_known:
             return f"{level}; `cost` does not tell the batches' sizes, so no batch gets more samples than usual"
         return f"{level}; the collator {found.collation.padding}"
+
+    def _cut_batches(self, dealt: list[list[Batch]]) -> list[list[Batch]]:
+        """Cut each batch into pieces within the user's limits. Those that have no weight are left out."""
+        if self._layout.is_tied:
+            raise LoopError(
+                "a batch of the sampler exceeds max_tokens or max_rows, but in a job of this size, sharded ranks keep "
+                "their number of passes. Lower the batch size."
+            )
+        batches = [batch for part in dealt for batch in part]
+        samples = _Samples(batches)
+        model = self._describe_pass(batches)
+        positions = count()
+
+        def cut(batch: Batch) -> list[Batch]:
+            own = list(islice(positions, len(batch.indices)))
+            plans = propose_plans(self.measure(batch), [1.0], model, multiple=self._options.multiple)
+            shares = plans[0][1][0] if plans else [[number] for number in range(len(own))]
+            pieces = [self._label(samples.select([own[number] for number in share])) for share in shares]
+            return [piece for piece in pieces if piece.mass] or pieces
+
+        return [[piece for batch in part for piece in cut(batch)] for part in dealt]
 
     def _label(self, batch: Batch) -> Batch:
         tokens = self.count_tokens(batch)

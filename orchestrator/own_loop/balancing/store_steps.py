@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
+from hashlib import blake2b
 from itertools import islice
 from math import ceil
 from typing import Any
@@ -35,7 +36,6 @@ from ripieno.orchestrator.own_loop.balancing.step_clock import Timing
 from ripieno.orchestrator.own_loop.balancing.step_division import (
     Batch,
     Division,
-    are_distinct,
     describe_batch,
     keep_step,
 )
@@ -162,7 +162,8 @@ class StoreSteps(StepSource):
             self._compare_data([batch for _, team in first for batch in team[min(team)]])
         state.readers[loader] = reader
         self._start_rebatching(dealt, self._exchange.reduce)
-        if sampled.fewest and not are_distinct(dealt):
+        self._has_copies = self._find_copies(batches[state.rank])
+        if self._has_copies:
             state.say("several ranks get the same batches, so no work is moved; use a DistributedSampler")
         for sampled, batches in first:
             self._queue(self._plan(sampled, batches))
@@ -181,6 +182,14 @@ class StoreSteps(StepSource):
     def _gather_step(self) -> tuple[Sampled, dict[int, list[Batch]]]:
         batches = self._sample_step()
         return self._exchange.reduce(Sampled.describe(batches), merge_sampled), self._exchange.gather_team(batches)
+
+    def _find_copies(self, own: Sequence[Batch]) -> bool:
+        """Return whether replicas anywhere in the job begin with the same batch, as in context parallelism."""
+        digests = self._exchange.gather(
+            [blake2b(repr(batch.indices).encode(), digest_size=8).digest() for batch in own[:1]]
+        )
+        firsts = [digest for ranks in self.state.layout.replicas for digest in digests[ranks[0]]]
+        return len(set(firsts)) < len(firsts)
 
     def _compare_data(self, batches: Sequence[Batch]) -> None:
         indices = data_comparison.select_samples([batch.indices for batch in batches])
@@ -203,8 +212,8 @@ class StoreSteps(StepSource):
         dealt = self._deal(sampled, batches)
         if state.team is state.layout:
             return state.divide(dealt, self.options)
-        is_full = sampled.fewest == sampled.most
-        division = state.divide(dealt, self.options) if is_full else keep_step(dealt, state.team)
+        may_move = sampled.fewest == sampled.most and not self._has_copies
+        division = state.divide(dealt, self.options) if may_move else keep_step(dealt, state.team)
         return division._replace(mass=sampled.mass * len(dealt) / state.world_size)
 
     def _deal(self, sampled: Sampled, batches: Mapping[int, list[Batch]]) -> list[list[Batch]]:

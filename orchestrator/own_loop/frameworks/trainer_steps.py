@@ -96,6 +96,8 @@ class MovedBatches(TrainerBatches):
         count = self._epoch.advance()
         if not count:  # transformers 5.0 asks for a whole epoch's batches after resuming
             return [], None
+        if not all(batch.mass for batch in self._epoch.source.planned):  # the library would count its labels
+            raise LoopError("a rank has too few batches for a step. Give all ranks equally many, or raise max_tokens.")
         self._epoch.epoch.load_ahead(self._count_labels)
         if self._labels is not None and self._args.world_size > 1 and not self._args.average_tokens_across_devices:
             raise LoopError(
@@ -134,7 +136,7 @@ class MovedBatches(TrainerBatches):
             accumulate,
             start_step=start_step,
             keeps_global_batch=True,
-            no_sync=defers_fsdp_sync(self._trainer.accelerator),
+            no_sync=accumulate > 1 and defers_fsdp_sync(self._trainer.accelerator),
             check_loss=partial(check_loss, self._trainer, model, self._take_one),
             **arguments,
         )
