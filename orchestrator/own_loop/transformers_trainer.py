@@ -32,7 +32,8 @@ class BalancedTrainer(transformers.Trainer):
         *args: The arguments of `Trainer`.
         cost: Each training sample's cost, as a sequence or a function of its index. For a list or a `datasets.Dataset`,
             and with `rebatch` for any data set, it defaults to the column `length_column_name`, or else to the length
-            of `input_ids` or of TRL's preference pair.
+            of `input_ids` or of TRL's preference pair. With `rebatch`, the longest of columns such as
+            `chosen_input_ids` serves too.
         rebatch: Form each step's batches again from its samples, if a check shows that this keeps the gradient.
         max_tokens: As for `ripieno.distributed.balance`.
         max_rows: As for `ripieno.distributed.balance`.

@@ -40,7 +40,11 @@ LAUNCHES = {
         "trainer, stall": {"framework": "trainer", "accumulate": 1, "stall": 14},
         "lightning, stall": {"framework": "lightning", "accumulate": 1, "stall": 14},
     },
-    "trl": combine(["ddp"], framework="trainer", library="sft") | combine(["ddp"], framework="trainer", library="dpo"),
+    "trl": {
+        **combine(["ddp"], framework="trainer", library="sft"),
+        **combine(["ddp"], framework="trainer", library="dpo"),
+        "reward": {"framework": "trainer", "library": "reward", "accumulate": 1},
+    },
     "trl-sft-sharded": combine(SHARDED, framework="trainer", library="sft"),
     "trl-dpo-sharded": combine(SHARDED, framework="trainer", library="dpo"),
 }

@@ -114,6 +114,14 @@ def test_a_loop_without_rebatch_is_told_if_it_would_pay(capsys, cost, is_advised
     assert ("rebatch=True" in capsys.readouterr().err) == is_advised
 
 
+def test_the_check_finds_a_token_mean_when_few_samples_have_more_labels():
+    rows = [{"labels": torch.tensor([1 + number % 7, 8 if number == 13 else -100])} for number in range(32)]
+    with pytest.raises(LoopError, match="own tokens"):
+        check_rebatch(
+            DataLoader(rows, 4), make_model(), lambda model, batch: average_tokens(model, batch["labels"].relu())
+        )
+
+
 def test_the_check_ignores_dropout_and_changes_nothing():
     model = make_model(nn.Dropout(0.5))
     model.register_buffer("seen", torch.zeros(()))

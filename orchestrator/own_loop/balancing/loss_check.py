@@ -19,6 +19,7 @@ from ripieno.orchestrator.own_loop.balancing.rebatch_probe import (
 )
 from ripieno.orchestrator.own_loop.balancing.step_division import describe_batch
 from ripieno.orchestrator.own_loop.loading.seeded_reading import read_seeded
+from ripieno.pass_planning.pass_estimation import Collation, Padding
 from ripieno.trainers.training.division_comparison import DivisionOutcomes, run_divisions
 
 SAMPLES = 32
@@ -39,8 +40,8 @@ def check_rebatch(
 ) -> None:
     """Check that `balance` with `rebatch` or `split` keeps a loss's gradient. Call it on all ranks, before training.
 
-    It compares two batches of three samples with their parts, without dropout, and leaves the model and the random
-    generators as they were. For a sharded model, it compares only the losses.
+    It compares two batches of up to three samples with their parts, without dropout, and leaves the model and the
+    random generators as they were. For a sharded model, it compares only the losses.
 
     Args:
         loader: The training loader.
@@ -65,7 +66,8 @@ def check_rebatch(
 
     if not sampled:
         raise LoopError("the loader's data set is empty. Pass the training loader.")
-    if obstacle := find_batch_dependence(model) or merge_kinds(list(map(compare, choose_divisions(sampled)))).obstacle:
+    checks = choose_divisions(loader, sampled, Collation(Padding.LONGEST))
+    if obstacle := find_batch_dependence(model) or merge_kinds(list(map(compare, checks))).obstacle:
         raise LoopError(f"{obstacle}. For a mean over tokens, pass `tokens`; otherwise leave out `rebatch`.")
 
 

@@ -20,12 +20,16 @@ from ripieno.orchestrator.own_loop.balancing.sample_division import SampleDivide
 from ripieno.orchestrator.own_loop.balancing.step_division import Batch
 from ripieno.orchestrator.own_loop.loading.seeded_reading import read_seeded
 from ripieno.pass_planning.batch_splitting import FIXED_SHARE
-from ripieno.pass_planning.pass_estimation import FixedCost, Padding, Rebatching, infer_collation
+from ripieno.pass_planning.pass_estimation import Collation, FixedCost, Padding, Rebatching, infer_collation
 
 PROBED_SAMPLES = 6
+CANDIDATES = 32  # for the check of the loss
 SCANNED_SAMPLES = 1024
 SHARDED_FIXED_SHARE = 1.0  # of a mean batch. It holds until passes have been timed.
 UNDECIDED = "all checked samples have the same loss, so its dependence on the batch could not be checked"
+SINGLE_SAMPLES = (
+    "each batch is one sample of a fixed size, so a larger one would need more memory. `max_tokens` allows that"
+)
 TOKEN_MEAN = (
     "the labels differ in length, so a mean over a batch's tokens depends on the division. Pass `tokens`, for the mean "
     "over all tokens of a step"
@@ -71,7 +75,11 @@ def probe_rebatching(
     found.fixed.tokens = share * fmean(sum(divider.measure(batch)) for batch in batches) or 1.0
     kind = LossKind(_find_obstacle(model, options, [*shapes, pair]))
     if options.check_loss is not None and not kind.obstacle:
-        kind = _check_loss(loader, options.check_loss, batches)
+        is_full = collation.padding is Padding.FIXED and collation.is_known and found.rows == 1
+        if is_full and not (options.max_tokens or options.max_rows):
+            kind = LossKind(SINGLE_SAMPLES)
+        else:
+            kind = _check_loss(loader, options.check_loss, choose_divisions(loader, batches, collation))
     found.whole_because = kind.obstacle
     found.is_loss_summed = kind.is_summed
     return found
@@ -82,20 +90,27 @@ def combine_findings(findings: Sequence[Rebatching]) -> Rebatching:
     return next((found for found in findings if found.whole_because), findings[0])
 
 
-def choose_divisions(batches: Sequence[Batch]) -> list[list[list[Any]]]:
+def choose_divisions(loader: DataLoader[Any], batches: Sequence[Batch], collation: Collation) -> list[list[list[Any]]]:
     """Return two checks, each as the indices of three samples and of two parts of them.
 
-    The first's samples differ most in length. The second's come from successive batches, which may be of different
-    kinds. If possible, they need no more memory than the largest batch.
+    The first's samples differ in length and in their number of labels. The second's come from successive batches, which
+    may be of different kinds. If three samples need more memory than the largest batch, a check has two.
     """
+
+    def measure(cost: float) -> float:
+        return collation.measure([cost])[0]
+
     samples = _list_samples(batches)
-    budget = max(len(batch.indices) * max(batch.samples, default=(0.0,))[0] for batch in batches)
-    longest = max(budget / 3, samples[:3][-1].cost)
-    unequal = [[sample for sample in samples if sample.cost <= longest][-1], *samples[:2]]
+    budget = max(len(batch.indices) * measure(max(batch.samples, default=(0.0,))[0]) for batch in batches)
+    count = 3 if 3 * measure(samples[:3][-1].cost) <= budget else 2
+    longest = max(budget / count, measure(samples[:count][-1].cost))
+    fitting = [sample for sample in samples if measure(sample.cost) <= longest]
+    others = samples[: count - 1]
+    unequal = [_find_unlike(loader, fitting[::-1][:CANDIDATES], others), *others]
     shortest = (sample for batch in batches if batch.mass for sample in _list_samples([batch])[:1])
-    mixed = [*(sample for sample in shortest if sample.cost <= longest), *unequal][:3]
-    triples = [[sample.key for sample in triple] for triple in (unequal, mixed)]
-    return [[keys, keys[:1], keys[1:]] for keys in triples]
+    mixed = [*(sample for sample in shortest if measure(sample.cost) <= longest), *unequal][:count]
+    wholes = [[sample.key for sample in whole] for whole in (unequal, mixed)]
+    return [[keys, keys[:1], keys[1:]] for keys in wholes]
 
 
 def find_batch_dependence(model: nn.Module) -> str:
@@ -113,9 +128,20 @@ def uses_batch_statistics(module: nn.Module) -> bool:
     return isinstance(module, kinds) and (module.training or module.running_mean is None)
 
 
-def _check_loss(loader: DataLoader[Any], check: Callable[..., LossKind], batches: Sequence[Batch]) -> LossKind:
+def _find_unlike(loader: DataLoader[Any], candidates: Sequence[_Sample], others: Sequence[_Sample]) -> _Sample:
+    """Return the first candidate whose number of labels differs from the others'. Equal ones hide a token mean."""
+    singles = [[sample.key] for sample in (*others, *candidates)]
+    labels = [shape.labels for shape in read_seeded(loader, singles, partial(_measure_batch, loader.collate_fn))]
+    usual = fmean(labels[: len(others)])
+    counted = zip(candidates, labels[len(others) :], strict=True)
+    return next((sample for sample, count in counted if count not in (0, usual)), candidates[0])
+
+
+def _check_loss(
+    loader: DataLoader[Any], check: Callable[..., LossKind], divisions: Sequence[list[list[Any]]]
+) -> LossKind:
     try:
-        kinds = [check(read_seeded(loader, parts, loader.collate_fn), parts) for parts in choose_divisions(batches)]
+        kinds = [check(read_seeded(loader, parts, loader.collate_fn), parts) for parts in divisions]
     except Exception as error:  # if the sampler's batches cause it too, the first step raises it
         return LossKind(f"the loss fails on other batches than the sampler's ({type(error).__name__}: {error})")
     return merge_kinds(kinds)

@@ -12,6 +12,7 @@ from ripieno.orchestrator.errors import LoopError
 TOTAL = "total."
 WEIGHTED = "weighted."
 MASS = "mass."
+MAXIMUM = "maximum."
 SCRIPTS = "log."
 TEAM = "team."
 """Starts the name of a total that only the ranks need between which batches move."""
@@ -62,6 +63,9 @@ class StepTotals:
             self.add(WEIGHTED + name, value * mass)
             self.add(MASS + name, mass)
 
+    def add_maximum(self, name: str, value: float) -> None:
+        self._own[MAXIMUM + name] = max(value, float(self._own.get(MAXIMUM + name, value)))
+
     def encode(self) -> dict[str, float]:
         """Return this rank's sums, to be sent to the others."""
         self.is_sent = True
@@ -82,6 +86,10 @@ class StepTotals:
     def read_means(self, prefix: str = SCRIPTS) -> dict[str, float]:
         return compute_means(self.read(), prefix)
 
+    def read_maxima(self, prefix: str) -> dict[str, float]:
+        start = MAXIMUM + prefix
+        return {name.removeprefix(start): value for name, value in self.read().items() if name.startswith(start)}
+
 
 def is_for_team(encoded_name: str) -> bool:
     return encoded_name.removeprefix(TOTAL).removeprefix(WEIGHTED).removeprefix(MASS).startswith(TEAM)
@@ -92,7 +100,9 @@ def merge_totals(messages: Iterable[Mapping[str, float]]) -> dict[str, float]:
     sums = defaultdict[str, float](float)
     for message in messages:
         for name, value in message.items():
-            if name.startswith(TOTAL):
+            if name.startswith(TOTAL + MAXIMUM):
+                sums[name] = max(value, sums.get(name, value))
+            elif name.startswith(TOTAL):
                 sums[name] += value
     return dict(sums)
 

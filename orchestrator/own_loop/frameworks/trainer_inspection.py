@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Sized
 from functools import partial
 from math import inf
 from typing import Any
@@ -41,6 +41,9 @@ def find_lengths(trainer: Any, dataset: Any, *, may_compute: bool) -> Callable[[
         return lambda index: len(rows[index]["input_ids"])
     if all(name in first for name in PAIR):
         return lambda index: min(_measure_pair(rows[index]), getattr(trainer.args, "max_length", None) or inf)
+    sequences = [name for name in first if _holds_tokens(str(name)) and isinstance(first[name], Sized)]
+    if sequences and may_compute:
+        return lambda index: _measure_longest(rows[index], sequences)
     return None
 
 
@@ -64,6 +67,14 @@ def check_loss(
     kind = judge_mean(outcomes, counts, batches)
     is_dpo = has_trl_metrics(trainer) and not find_override(trainer, "compute_loss")  # it starts at log 2 for all
     return LossKind() if kind.obstacle == UNDECIDED and is_dpo else kind
+
+
+def _holds_tokens(column: str) -> bool:
+    return "input_ids" in column or column in PAIR
+
+
+def _measure_longest(row: Mapping[str, Any], columns: Sequence[str]) -> int:
+    return max(len(row[column]) for column in columns)
 
 
 def _measure_pair(row: Mapping[str, Any]) -> int:

@@ -1,4 +1,4 @@
-"""The metrics that TRL's SFT and DPO trainers gather in every pass, and use only for their log.
+"""The metrics that TRL's SFT, DPO and reward trainers gather in every pass, and use only for their log.
 
 Within a pass, their gathers see this rank alone. The results then travel with the step's totals.
 """
@@ -21,8 +21,9 @@ from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
 from ripieno.orchestrator.own_loop.frameworks.attribute_replacement import replace_attribute
 from ripieno.private_names import get_private, set_private
 
-MODULES = ("trl.trainer.sft_trainer", "trl.trainer.dpo_trainer")
+MODULES = ("trl.trainer.sft_trainer", "trl.trainer.dpo_trainer", "trl.trainer.reward_trainer")
 TOKEN_MEANS = ("entropy", "mean_token_accuracy", "logits/chosen", "logits/rejected")
+EXTREME_SIGNS = {"min_reward": -1, "max_reward": 1}
 TOKENS = "trl tokens"
 ALL_ROWS = -1
 
@@ -47,10 +48,12 @@ def divert_metrics(trainer: Any, inputs: Mapping[str, Any], batch: Batch, totals
         totals.add(TOKENS, get_private(trainer, "_total_train_tokens"))
     recorded.pop("num_tokens", None)
     for name, values in recorded.items():
+        key = f"trl/{ALL_ROWS if batch.share else batch.row}/{name}"
         for value in values:
-            totals.add_mean(
-                f"trl/{ALL_ROWS if batch.share else batch.row}/{name}", value, weights.get(name, batch.mass)
-            )
+            if name in EXTREME_SIGNS:
+                totals.add_maximum(key, value * EXTREME_SIGNS[name])
+            else:
+                totals.add_mean(key, value, weights.get(name, batch.mass))
 
 
 def record_metrics(trainer: Any, totals: StepTotals, rows: int) -> None:
@@ -58,9 +61,9 @@ def record_metrics(trainer: Any, totals: StepTotals, rows: int) -> None:
     metrics = get_private(trainer, "_metrics")["train"]
     tokens = get_private(trainer, "_total_train_tokens") + round(totals.read().get(TOKENS, 0))
     set_private(trainer, "_total_train_tokens", tokens)
-    for key, mean in totals.read_means("trl/").items():
+    for key, value in (totals.read_means("trl/") | totals.read_maxima("trl/")).items():
         row, _, name = key.partition("/")
-        metrics[name] += [mean] * (rows if int(row) == ALL_ROWS else 1)
+        metrics[name] += [value * EXTREME_SIGNS.get(name, 1)] * (rows if int(row) == ALL_ROWS else 1)
     if tokens:
         metrics["num_tokens"] = [tokens]
 

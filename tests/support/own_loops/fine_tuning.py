@@ -45,10 +45,11 @@ def compute_loss(model, batch, kind):
     return losses.sum() / counts.sum() if kind == "batch tokens" else (losses.sum(1) / counts).mean()
 
 
-def make_model(shapes=None, stall=0):
+def make_model(shapes=None, stall=0, library=""):
     torch.manual_seed(0)
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 2, "num_attention_heads": 2}
-    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=WORDS, initializer_range=0.3, **sizes))
+    kind = transformers.LlamaForSequenceClassification if library == "reward" else transformers.LlamaForCausalLM
+    model = kind(transformers.LlamaConfig(num_labels=1, vocab_size=WORDS, initializer_range=0.3, **sizes))
 
     def record(module, inputs):
         shapes.append(inputs[0].numel())
@@ -111,7 +112,10 @@ def prepare_trl(library, settings):
     if library == "sft":
         return trl.SFTTrainer, inputs | {"args": trl.SFTConfig("out", **settings)}
     pairs = [{"prompt": text, "chosen": " <2> <3>", "rejected": " <4>" * (1 + len(text) % 3)} for text in texts]
-    inputs |= {"train_dataset": datasets.Dataset.from_list(pairs), "ref_model": make_model()}
+    inputs["train_dataset"] = datasets.Dataset.from_list(pairs)
+    if library == "reward":
+        return trl.RewardTrainer, inputs | {"args": trl.RewardConfig("out", **settings)}
+    inputs["ref_model"] = make_model()
     return trl.DPOTrainer, inputs | {"args": trl.DPOConfig("out", **settings)}
 
 
@@ -177,7 +181,7 @@ def run_case(balancing, framework, wrapper="ddp", accumulate=4, stall=0, **optio
     accelerate.state.GradientState._reset_state()
     transformers.integrations.deepspeed.unset_hf_deepspeed_config()
     shapes = []
-    model = make_model(shapes, stall if balancing else 0)
+    model = make_model(shapes, stall if balancing else 0, options.get("library"))
     with (
         patch.dict(os.environ, ACCELERATE_TORCH_DEVICE="cpu", ACCELERATE_BYPASS_DEVICE_MAP="true"),
         patch.object(
