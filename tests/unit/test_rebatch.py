@@ -97,6 +97,21 @@ def test_a_multiple_bounds_the_shapes():
     assert {rows for rows, _ in train(multiple=2, max_rows=4)[0]} == {2, 4}
 
 
+@pytest.mark.parametrize(("side", "masked", "is_kept"), [("left", 0, True), ("left", 1, False), ("right", 0, False)])
+def test_a_label_after_left_padding_keeps_whole_batches(side, masked, is_kept):
+    def collate(samples):
+        labels = [nn.functional.pad(sample[masked:], (masked, 0), value=-100) for sample in samples]
+        mask = pad_sequence(samples, batch_first=True, padding_side=side) > 0
+        return {
+            "labels": pad_sequence(labels, batch_first=True, padding_value=-100, padding_side=side),
+            "attention_mask": mask,
+        }
+
+    steps = balance(DataLoader(DATA, 5, collate_fn=collate), make_model(), cost=LENGTHS, tokens=LENGTHS, rebatch=True)
+    sizes = {len(batch["labels"]) for step in steps for batch in step if step.weight}
+    assert (sizes == {5}) == is_kept
+
+
 def test_batch_norm_keeps_whole_batches(capsys):
     model = make_model(nn.Flatten(0, 1), nn.BatchNorm1d(4))
     loader = DataLoader(DATA, 5, collate_fn=pad)

@@ -30,6 +30,10 @@ UNDECIDED = "all checked samples have the same loss, so its dependence on the ba
 SINGLE_SAMPLES = (
     "each batch is one sample of a fixed size, so a larger one would need more memory. `max_tokens` allows that"
 )
+LEFT_PADDING = (
+    "a sample's first label follows padding, so a next-token loss counts it only if its batch pads it. Pad on the "
+    "right, or set each first label to -100"
+)
 TOKEN_MEAN = (
     "the labels differ in length, so a mean over a batch's tokens depends on the division. Pass `tokens`, for the mean "
     "over all tokens of a step"
@@ -47,6 +51,7 @@ class _Shape(NamedTuple):
     size: int = 0
     width: int = 0
     labels: int = 0
+    has_label_after_padding: bool = False
     error: str = ""
 
 
@@ -156,6 +161,9 @@ def merge_kinds(kinds: Sequence[LossKind]) -> LossKind:
 def _find_obstacle(model: nn.Module, options: Options, shapes: Sequence[_Shape]) -> str:
     if error := max(shape.error for shape in shapes):
         return f"the loader's collate_fn fails on other batches than the sampler's ({error})"
+    is_uneven = len({shape.size for shape in shapes[:-1]}) > 1
+    if is_uneven and any(shape.has_label_after_padding for shape in shapes):
+        return LEFT_PADDING
     if options.check_loss is None and options.tokens is None and len({shape.labels for shape in shapes[:-1]}) > 1:
         return TOKEN_MEAN
     return find_batch_dependence(model)
@@ -188,7 +196,16 @@ def _measure_batch(collate: Callable[[Any], Any], samples: Any) -> _Shape:
         size=sum(int(np.prod(shape)) for shape in shapes),
         width=max((size for shape in shapes for size in shape), default=0),
         labels=int(labels.ne(-100).sum()) if isinstance(labels, Tensor) else 0,
+        has_label_after_padding=isinstance(labels, Tensor) and _follows_padding(labels, batch.get("attention_mask")),
     )
+
+
+def _follows_padding(labels: Tensor, mask: object) -> bool:
+    """Tell whether the first token after left padding has a label. Its share of the loss can be too small to check."""
+    if not isinstance(mask, Tensor) or labels.is_nested or labels.ndim != 2 or mask.shape != labels.shape:
+        return False
+    is_first = mask.ne(0) & mask.ne(0).cumsum(1).eq(1)
+    return bool((is_first & labels.ne(-100))[:, 1:].any())
 
 
 def _list_shapes(value: Any) -> Iterator[Sequence[int]]:
