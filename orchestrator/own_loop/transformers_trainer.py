@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import wraps
+from functools import update_wrapper
 from typing import Any
 
 import torch
@@ -120,9 +120,10 @@ class BackupWorkersTrainer(BalancedTrainer):
 
     _has_backups = True
 
-    @wraps(transformers.Trainer.__init__, assigned=())  # for its signature
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super(BalancedTrainer, self).__init__(*args, **kwargs)
+
+    update_wrapper(__init__, transformers.Trainer.__init__, assigned=())  # for its signature
 
     def _choose_batches(self, inherited: Any, backups: TrainerReplica | None) -> TrainerBatches:
         return TrainerBatches(self, inherited) if backups is None else SkippedBatches(self, inherited, backups)

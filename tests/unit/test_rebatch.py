@@ -175,3 +175,19 @@ def test_the_check_finds_a_loss_that_depends_on_the_division(loss):
 def test_bad_arguments_are_refused_by_name(arguments, cause):
     with pytest.raises(LoopError, match=cause):
         balance(DataLoader(DATA, 4), make_model(), **{"rebatch": True} | arguments)
+
+
+def weigh_classes(model, batch):
+    """All checked samples have the frequent class."""
+    return nn.functional.cross_entropy(model(batch[:, 0]), batch[:, 0] * 0, weight=torch.tensor([1.0, 9, 9, 9]))
+
+
+def mix_in_training(model, batch):
+    hidden = model(batch[:, 0])
+    return hidden.lerp(hidden.roll(1, 0), torch.rand(()) * model.training).square().mean()
+
+
+@pytest.mark.parametrize(("loss", "cause"), [(weigh_classes, "class weights"), (mix_in_training, "random numbers")])
+def test_the_check_finds_a_dependence_that_its_samples_or_evaluation_would_hide(loss, cause):
+    with pytest.raises(LoopError, match=cause):
+        check_rebatch(DataLoader(DATA, 4, collate_fn=pad), make_model(), loss, cost=LENGTHS)

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import random
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
-from math import inf, isfinite
+from math import inf, isclose, isfinite
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
 
 KEPT_ELEMENTS = 2048  # of each gradient
-MAX_COPIED_ELEMENTS = 1 << 22
+MAX_COPIED_ELEMENTS = 1 << 24
 DROP_RATES = ("dropout", "layerdrop", "drop_prob", "pdrop", "neftune_noise_alpha")
+MEAN_REDUCTION = 1
+CLASS_WEIGHTS = "the loss has class weights, and divides by their sum over the batch"
+RANDOM = "the loss draws random numbers besides dropout, as mixup does, so it could not be checked"
 TOLERANCES = {False: (2e-5, 2e-3), True: (5e-3, 5e-2)}  # of the loss and the gradient, by `is_coarse`
 
 
@@ -27,11 +32,17 @@ class Outcome(NamedTuple):
 
 
 class DivisionOutcomes(NamedTuple):
-    """The outcomes of a batch and of its parts. `is_coarse`: some of the arithmetic has fewer than 32 bits."""
+    """The outcomes of a batch and of its parts.
+
+    Attributes:
+        is_coarse: Some of the arithmetic has fewer than 32 bits.
+        obstacle: Why no weights can be trusted, whatever these few samples show.
+    """
 
     whole: Outcome
     parts: Sequence[Outcome]
     is_coarse: bool
+    obstacle: str = ""
 
     def measure_error(self, weights: Sequence[float]) -> float:
         """Return the distance of the parts' weighted sum from the whole, over the distance that rounding explains."""
@@ -43,7 +54,7 @@ class DivisionOutcomes(NamedTuple):
         if norm := float(self.whole.gradient.norm()):
             gradient = sum((weight * part.gradient for weight, part in pairs), -self.whole.gradient)
             error = max(error, float(gradient.norm()) / norm / gradient_tolerance)
-        return error if isfinite(error) and isfinite(norm) else inf
+        return error if isfinite(error) and isfinite(norm) and not self.obstacle else inf
 
     @property
     def is_conclusive(self) -> bool:
@@ -59,7 +70,7 @@ def run_divisions(
     has_gradients: bool = True,
     owners: Sequence[object] = (),
 ) -> DivisionOutcomes:
-    """Compute the loss of a batch and of its parts, in the model's current mode unless that draws random numbers.
+    """Compute the loss of a batch and of its parts, in the model's current mode.
 
     Args:
         batches: The whole, and then the parts.
@@ -88,11 +99,25 @@ def run_divisions(
             _remove_dropout(module)
             if not isinstance(module, torch.jit.ScriptModule):
                 stack.enter_context(module.register_forward_hook(note_precision))
-        if run(batches[-1], ()).loss != run(batches[-1], ()).loss:
-            for module in model.modules():
-                module.training = False
+        with _ClassWeightWatch() as watch:
+            first = run(batches[0], ()).loss
+        is_random = isfinite(first) and not isclose(first, run(batches[0], ()).loss, rel_tol=TOLERANCES[False][0])
         whole, *parts = (run(batch, parameters) for batch in batches)
-    return DivisionOutcomes(whole, parts, is_coarse)
+    return DivisionOutcomes(whole, parts, is_coarse, RANDOM if is_random else watch.obstacle)
+
+
+class _ClassWeightWatch(TorchDispatchMode):
+    """Finds a weighted mean of cross-entropies. A few samples would not show it if they had one class."""
+
+    supports_higher_order_operators = True
+    obstacle = ""
+
+    def __torch_dispatch__(self, func: Any, types: object, args: Any = (), kwargs: Any = None) -> Any:
+        if func in (torch.ops.aten.nll_loss_forward.default, torch.ops.aten.nll_loss2d_forward.default):
+            _, _, weights, reduction, _ = args
+            if weights is not None and reduction == MEAN_REDUCTION:
+                self.obstacle = CLASS_WEIGHTS
+        return func(*args, **(kwargs or {}))
 
 
 def _uses_tf32(module: nn.Module) -> bool:
@@ -142,7 +167,12 @@ def _keep_content(value: Any, undo: ExitStack, depth: int) -> None:
     if type(value) is Tensor and value.is_leaf and not value.requires_grad:
         is_writable = value.layout == torch.strided and value.is_contiguous() and not value.is_inference()
         if is_writable and value.numel() <= MAX_COPIED_ELEMENTS:
-            undo.callback(value.data.copy_, value.clone())
+            undo.callback(value.data.copy_, value.to("cpu", copy=True))
+    elif isinstance(value, torch.Generator):
+        undo.callback(value.set_state, value.get_state())
+    elif isinstance(value, deque):
+        undo.callback(value.extend, list(value))
+        undo.callback(value.clear)
     elif isinstance(value, list) and depth:
         undo.callback(value.__setitem__, slice(None), list(value))
     elif isinstance(value, dict) and type(value).__module__ in ("builtins", "collections") and depth:

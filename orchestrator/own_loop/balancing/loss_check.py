@@ -97,6 +97,8 @@ def judge_mean(outcomes: DivisionOutcomes, masses: Sequence[float], batches: Seq
     Args:
         batches: The batch and its parts. Their labels tell a mean over tokens apart, even where rounding is coarse.
     """
+    if outcomes.obstacle:
+        return LossKind(outcomes.obstacle)
     error = outcomes.measure_error(_normalize(masses))
     labels = [batch.get("labels") if isinstance(batch, Mapping) else None for batch in batches[1:]]
     counts = [float(part.ne(-100).sum()) for part in labels if isinstance(part, Tensor)]

@@ -121,6 +121,8 @@ class SampleDivider:
         if found.whole_because:
             return f"only whole batches are moved, because {found.whole_because}"
         level = "each step's batches are formed again from its samples"
+        if self._options.cost is None:
+            return f"{level}; without `cost`, no padding is removed"
         if not found.collation.is_known:
             return f"{level}; `cost` does not tell the batches' sizes, so no batch gets more samples than usual"
         return f"{level}; the collator {found.collation.padding}"

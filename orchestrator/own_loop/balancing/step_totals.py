@@ -87,12 +87,23 @@ class StepTotals:
         return compute_means(self.read(), prefix)
 
     def read_maxima(self, prefix: str) -> dict[str, float]:
-        start = MAXIMUM + prefix
-        return {name.removeprefix(start): value for name, value in self.read().items() if name.startswith(start)}
+        return self.read_sums(MAXIMUM + prefix)
+
+    def read_masses(self, prefix: str) -> dict[str, float]:
+        return self.read_sums(MASS + prefix)
+
+    def read_sums(self, prefix: str) -> dict[str, float]:
+        return {name.removeprefix(prefix): value for name, value in self.read().items() if name.startswith(prefix)}
 
 
 def is_for_team(encoded_name: str) -> bool:
-    return encoded_name.removeprefix(TOTAL).removeprefix(WEIGHTED).removeprefix(MASS).startswith(TEAM)
+    return (
+        encoded_name.removeprefix(TOTAL)
+        .removeprefix(WEIGHTED)
+        .removeprefix(MASS)
+        .removeprefix(MAXIMUM)
+        .startswith(TEAM)
+    )
 
 
 def merge_totals(messages: Iterable[Mapping[str, float]]) -> dict[str, float]:

@@ -79,11 +79,12 @@ class TimeReport:
             return []
         self._has_told_gain = True
         if planned.steps:
-            return [
-                f"in {planned.steps:,} steps, padding went from {plain.padding:.0%} to {planned.padding:.0%} of the "
-                f"tokens, predicted waiting from {plain.waiting:.0%} to {planned.waiting:.0%} of the time, and a "
-                f"rank's passes from {plain.passes / plain.steps:.1f} to {planned.passes / planned.steps:.1f}"
+            changes = [
+                f"padding from {plain.padding:.0%} to {planned.padding:.0%} of the tokens" if plain.padding else "",
+                f"predicted waiting from {plain.waiting:.0%} to {planned.waiting:.0%} of the time",
+                f"a rank's passes from {plain.passes / plain.steps:.1f} to {planned.passes / planned.steps:.1f}",
             ]
+            return [f"in {planned.steps:,} steps, the plans changed {'; '.join(filter(None, changes))}"]
         if plain.padding >= REBATCH_PAYS:
             return [f"padding to a batch's longest sample is {plain.padding:.0%} of the tokens; try rebatch=True"]
         waiting = self._waiting + attribute_waiting(self._chunk)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -78,7 +78,7 @@ def balance(
         cost,
         tokens,
         last_pass_ends_step=True,
-        no_sync=defers_fsdp_sync(accelerator),
+        no_sync=accelerator.gradient_accumulation_steps > 1 and defers_fsdp_sync(accelerator),
         rebatch=rebatch,
         max_tokens=max_tokens,
         max_rows=max_rows,
@@ -215,6 +215,8 @@ class BalancedBatches:
                 stack.enter_context(replace_attribute(accelerator, "backward", backward))
                 stack.enter_context(replace_attribute(accelerator, "gradient_accumulation_steps", count))
                 self._is_weighted = factor == 1
+            if count != usual:  # FSDP2 would keep whole gradients, which the plain script never has
+                stack.enter_context(replace_attribute(accelerator, "no_sync", nullcontext))
             yield batch
         if not self._is_weighted:
             raise LoopError(

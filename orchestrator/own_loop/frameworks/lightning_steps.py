@@ -183,7 +183,7 @@ class MovedBatches(LightningBatches):
             has_seen_mean = self._replica is None or not self._replica.is_open
         if self._extras is None:
             self._register_metrics(epoch, takes_number=takes_number)
-        replay_logging(module, source.dealt, source.totals)
+        replay_logging(module, source.dealt, source.totals, sum(map(len, source.division.dealt)))
         if not has_seen_mean:  # `on_after_backward` may edit it, as it has on the other ranks
             strategy.precision_plugin.post_backward(epoch.read_own_loss(), module)
 
@@ -195,7 +195,9 @@ class MovedBatches(LightningBatches):
         content = self._transfer(content)
         get_private(self._trainer, "_logger_connector.on_batch_start")(content)  # `self.log` weights by its size
         arguments = (content, self._first_batch + batch.row) if takes_number else (content,)
-        with divert_logging(strategy.lightning_module, batch, totals, partial(strategy._find_batch_size, content)):
+        assert self._epoch is not None
+        find_size = partial(strategy._find_batch_size, content)
+        with divert_logging(strategy.lightning_module, batch, totals, find_size, self._epoch.source.loader.batch_size):
             outputs = strategy._run_forward(*arguments)
         named = dict(outputs) if isinstance(outputs, Mapping) else {"loss": outputs}
         loss: Tensor | None = named.pop("loss", None)

@@ -38,14 +38,18 @@ def has_trl_metrics(trainer: object) -> bool:
 def divert_metrics(trainer: Any, inputs: Mapping[str, Any], batch: Batch, totals: StepTotals) -> Iterator[None]:
     """Enclose `compute_loss`, and add what it records to the totals."""
     recorded = defaultdict[str, list[float]](list)
+    kept_local: list[str] = []
     weights = _count_loss_tokens(inputs)
     with (
-        replace_attribute(trainer.accelerator, "gather", partial(_gather_alone, trainer.accelerator.gather)),
+        replace_attribute(
+            trainer.accelerator, "gather", partial(_gather_alone, trainer.accelerator.gather, kept_local)
+        ),
         replace_attribute(trainer, "_metrics", get_private(trainer, "_metrics") | {"train": recorded}),
         replace_attribute(trainer, "_total_train_tokens", 0),
     ):
         yield
-        totals.add(TOKENS, get_private(trainer, "_total_train_tokens"))
+        copies = 1 if kept_local else trainer.accelerator.num_processes  # a subclass has gathered the count itself
+        totals.add(TOKENS, get_private(trainer, "_total_train_tokens") / copies)
     recorded.pop("num_tokens", None)
     for name, values in recorded.items():
         key = f"trl/{ALL_ROWS if batch.share else batch.row}/{name}"
@@ -68,10 +72,13 @@ def record_metrics(trainer: Any, totals: StepTotals, rows: int) -> None:
         metrics["num_tokens"] = [tokens]
 
 
-def _gather_alone(gather: Callable[[Any], Any], value: Any) -> Any:
+def _gather_alone(gather: Callable[[Any], Any], kept_local: list[str], value: Any) -> Any:
     modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(sys._getframe(1)))
     caller = next(module for module in modules if not module.startswith("accelerate."))
-    return torch.atleast_1d(value) if caller in MODULES and isinstance(value, Tensor) else gather(value)
+    if caller not in MODULES or not isinstance(value, Tensor):
+        return gather(value)
+    kept_local.append(caller)
+    return torch.atleast_1d(value)
 
 
 def _count_loss_tokens(inputs: Mapping[str, Any]) -> dict[str, float]:

@@ -161,6 +161,9 @@ def train_lightning(balancing, wrapper, accumulate, model, loss=""):
             value = compute_loss(self.model, batch, loss) * (1 + (loss == "numbered" and batch_idx % 3))
             self.log("loss", value, on_epoch=True, sync_dist=True)
             self.log("tokens", batch["attention_mask"].float().sum(), on_epoch=True, sync_dist=True, reduce_fx="sum")
+            lengths = batch["attention_mask"].float().sum(1)
+            self.log("shortest", lengths.min(), on_epoch=True, sync_dist=True, reduce_fx="min")
+            self.log("length", lengths.mean(), on_epoch=True, sync_dist=True, batch_size=STEP_SAMPLES // accumulate)
             return value
 
         def configure_optimizers(self):
