@@ -19,6 +19,9 @@ MIN_PASSES = 12
 MIN_SPREAD = 1.5
 MIN_CHANGE = 1.25
 FIXED_RANGE = (0.03, 30.0)  # over the median pass's tokens
+SHARDED_FIXED_SHARE = 1.0  # of a mean batch. It holds until passes have been timed.
+ROWS_OVER_BATCH_SIZE = 4
+"""The default cap on a pass's samples. Many short ones need more memory than their tokens suggest."""
 
 
 class Padding(StrEnum):

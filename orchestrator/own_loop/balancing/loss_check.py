@@ -14,12 +14,12 @@ from ripieno.orchestrator.own_loop.balancing.loop_options import LossKind, Optio
 from ripieno.orchestrator.own_loop.balancing.rebatch_probe import (
     UNDECIDED,
     choose_divisions,
-    find_batch_dependence,
     merge_kinds,
 )
 from ripieno.orchestrator.own_loop.balancing.step_division import describe_batch
 from ripieno.orchestrator.own_loop.loading.seeded_reading import read_seeded
 from ripieno.pass_planning.pass_estimation import Collation, Padding
+from ripieno.trainers.training.batch_inspection import find_batch_dependence
 from ripieno.trainers.training.division_comparison import DivisionOutcomes, run_divisions
 
 SAMPLES = 32

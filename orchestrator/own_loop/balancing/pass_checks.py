@@ -17,11 +17,11 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.balancing.backends import Work, name_wrapper
 from ripieno.orchestrator.own_loop.balancing.layer_order import LayerOrder
-from ripieno.orchestrator.own_loop.balancing.rebatch_probe import uses_batch_statistics
 from ripieno.orchestrator.own_loop.balancing.step_source import StepSource
 from ripieno.orchestrator.own_loop.collective_calls import Collective, listen
 from ripieno.orchestrator.own_loop.script_lines import describe_caller
 from ripieno.orchestrator.own_loop.untrained_tensors import ChangeWatch, list_frozen_parameters, list_training_buffers
+from ripieno.trainers.training.batch_inspection import uses_batch_statistics
 
 FROZEN_TRIAL_STEPS = 3  # by the last, a moving average differs from the weights that it follows
 MOVE_IT = "If it is your own call and only feeds a log, move it after the step, or use `log` and `metrics`"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from contextlib import suppress
 from functools import partial
 from numbers import Integral
@@ -20,12 +20,19 @@ from ripieno.orchestrator.own_loop.balancing.sample_division import SampleDivide
 from ripieno.orchestrator.own_loop.balancing.step_division import Batch
 from ripieno.orchestrator.own_loop.loading.seeded_reading import read_seeded
 from ripieno.pass_planning.batch_splitting import FIXED_SHARE
-from ripieno.pass_planning.pass_estimation import Collation, FixedCost, Padding, Rebatching, infer_collation
+from ripieno.pass_planning.pass_estimation import (
+    SHARDED_FIXED_SHARE,
+    Collation,
+    FixedCost,
+    Padding,
+    Rebatching,
+    infer_collation,
+)
+from ripieno.trainers.training.batch_inspection import find_batch_dependence, list_shapes
 
 PROBED_SAMPLES = 6
 CANDIDATES = 32  # for the check of the loss
 SCANNED_SAMPLES = 1024
-SHARDED_FIXED_SHARE = 1.0  # of a mean batch. It holds until passes have been timed.
 UNDECIDED = "all checked samples have the same loss, so its dependence on the batch could not be checked"
 SINGLE_SAMPLES = (
     "each batch is one sample of a fixed size, so a larger one would need more memory. `max_tokens` allows that"
@@ -118,21 +125,6 @@ def choose_divisions(loader: DataLoader[Any], batches: Sequence[Batch], collatio
     return [[keys, keys[:1], keys[1:]] for keys in wholes]
 
 
-def find_batch_dependence(model: nn.Module) -> str:
-    """Return why the model's result for a sample depends on the rest of its batch, as far as its layers tell."""
-    for name, module in model.named_modules():
-        if uses_batch_statistics(module):
-            return f"the layer {name!r} is a BatchNorm, whose statistics depend on the batch"
-        if getattr(vars(module).get("config"), "output_router_logits", False):
-            return "the experts' load-balancing loss depends on the batch"
-    return ""
-
-
-def uses_batch_statistics(module: nn.Module) -> bool:
-    kinds = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
-    return isinstance(module, kinds) and (module.training or module.running_mean is None)
-
-
 def _find_unlike(loader: DataLoader[Any], candidates: Sequence[_Sample], others: Sequence[_Sample]) -> _Sample:
     """Return the first candidate whose number of labels differs from the others'. Equal ones hide a token mean."""
     singles = [[sample.key] for sample in (*others, *candidates)]
@@ -190,7 +182,7 @@ def _measure_batch(collate: Callable[[Any], Any], samples: Any) -> _Shape:
         batch = collate(samples)
     except Exception as error:
         return _Shape(error=f"{type(error).__name__}: {error}")
-    shapes = list(_list_shapes(batch))
+    shapes = list(list_shapes(batch))
     labels = batch.get("labels") if isinstance(batch, Mapping) else None
     return _Shape(
         size=sum(int(np.prod(shape)) for shape in shapes),
@@ -206,15 +198,3 @@ def _follows_padding(labels: Tensor, mask: object) -> bool:
         return False
     is_first = mask.ne(0) & mask.ne(0).cumsum(1).eq(1)
     return bool((is_first & labels.ne(-100))[:, 1:].any())
-
-
-def _list_shapes(value: Any) -> Iterator[Sequence[int]]:
-    if isinstance(value, Tensor) and value.is_nested:
-        yield (value.numel(),)
-    elif isinstance(value, Tensor | np.ndarray):
-        yield value.shape
-    elif isinstance(value, Mapping | list | tuple):
-        for item in value.values() if isinstance(value, Mapping) else value:
-            yield from _list_shapes(item)
-    elif hasattr(value, "__dataclass_fields__"):
-        yield from _list_shapes([getattr(value, name) for name in value.__dataclass_fields__])

@@ -14,12 +14,9 @@ from ripieno.orchestrator.own_loop.balancing.step_clock import Timing
 from ripieno.orchestrator.own_loop.balancing.step_division import Batch, Division, are_distinct, divide_step
 from ripieno.orchestrator.own_loop.balancing.time_report import PlanTotals
 from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
-from ripieno.pass_planning.pass_estimation import Padding, Rebatching
+from ripieno.pass_planning.pass_estimation import ROWS_OVER_BATCH_SIZE, Padding, Rebatching
 from ripieno.pass_planning.rebatching import PassModel, predict_time, propose_plans
 from ripieno.pass_planning.step_planning import MIN_GAIN
-
-ROWS_OVER_BATCH_SIZE = 4
-"""The default cap on a pass's samples. Many short ones need more memory than their tokens suggest."""
 
 
 class SampleDivider:

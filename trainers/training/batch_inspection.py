@@ -1,0 +1,36 @@
+"""The shapes in a batch, and the layers that make its samples depend on each other."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+
+def find_batch_dependence(model: nn.Module) -> str:
+    """Return why the model's result for a sample depends on the rest of its batch, as far as its layers tell."""
+    for name, module in model.named_modules():
+        if uses_batch_statistics(module):
+            return f"the layer {name!r} is a BatchNorm, whose statistics depend on the batch"
+        if getattr(vars(module).get("config"), "output_router_logits", False):
+            return "the experts' load-balancing loss depends on the batch"
+    return ""
+
+
+def uses_batch_statistics(module: nn.Module) -> bool:
+    kinds = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+    return isinstance(module, kinds) and (module.training or module.running_mean is None)
+
+
+def list_shapes(value: Any) -> Iterator[Sequence[int]]:
+    if isinstance(value, Tensor) and value.is_nested:
+        yield (value.numel(),)
+    elif isinstance(value, Tensor | np.ndarray):
+        yield value.shape
+    elif isinstance(value, Mapping | list | tuple):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from list_shapes(item)
+    elif hasattr(value, "__dataclass_fields__"):
+        yield from list_shapes([getattr(value, name) for name in value.__dataclass_fields__])
