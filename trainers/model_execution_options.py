@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import Meta, Struct
 
@@ -173,6 +173,14 @@ class HookOptions(Struct, frozen=True, kw_only=True):
     batch_size: int = 64
 
 
+class RebatchOptions(Struct, frozen=True, kw_only=True):
+    """The model's arguments and the plain batches of a run with `train.rebatch`."""
+
+    model: dict[str, Any]
+    batch_size: int
+    micro_batch_size: int | None = None
+
+
 class ComputeOptions(Struct, frozen=True, kw_only=True):
     """A process's settings for data loading and training passes.
 
@@ -188,6 +196,7 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
         shards_weights: The run trains with FSDP or ZeRO-3, so the model may not fit in one process.
         keyed_shuffle: Compute the order of a large dataset per index. See `behaviors.shuffles_by_key`.
         clients: The number of federated clients, which a Flower app needs to build its model.
+        rebatch: If set, micro-batches are formed by `Task.sample_costs`.
         behavior: The run's behavior version.
     """
 
@@ -205,4 +214,5 @@ class ComputeOptions(Struct, frozen=True, kw_only=True):
     shards_weights: bool = False
     keyed_shuffle: bool = False
     clients: int = 1
+    rebatch: RebatchOptions | None = None
     behavior: int = behaviors.BEHAVIOR

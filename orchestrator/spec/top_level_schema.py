@@ -293,6 +293,9 @@ class Spec(OneVerb):
         if self.federate and behaviors.gives_flower_true_partitions(self.behavior):
             options["clients"] = count_first_population(self.federate, self.search.space if self.search else {})
         options["shards_weights"] = bool(self.train and self.train.trainer and self.train.trainer.shards_weights)
+        if self.train and self.train.rebatch:
+            sizes = self.train.model_dump(include={"batch_size", "micro_batch_size"})
+            options["rebatch"] = {**sizes, "model": self.train.build_arguments}
         return msgspec.convert({**options, "hooks": self._encode_hooks()}, ComputeOptions)
 
     def _encode_hooks(self) -> dict[str, Any]:

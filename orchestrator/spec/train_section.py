@@ -170,6 +170,12 @@ class Train(TrainSection, VerbSection):  # type: ignore[misc, metaclass]
         description="if true, the gradients of each step are divided among the workers by their speed and by "
         "`Task.sample_costs`, so that all end together and none is discarded. It needs train.gradients_per_round",
     )
+    rebatch: bool = Field(
+        default=False,
+        description="if true, each gradient's samples are grouped into micro-batches of similar `Task.sample_costs`, "
+        "which removes padding. No micro-batch has more padded tokens than the largest plain one. If the loss depends "
+        "on the grouping, the plain batches are kept",
+    )
     elastic_batch: ElasticBatch | None = Field(
         default=None,
         description="if set, the global batch size grows with the number of workers, and the learning rate is scaled "

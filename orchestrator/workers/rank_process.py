@@ -48,7 +48,7 @@ def serve(argument: str) -> None:
     warnings.filterwarnings("ignore", category=FutureWarning, module=r"torch\.distributed")  # triggered by DeepSpeed
     ranks = _init_process_group(settings)
     values = GangValues(SharedFolder(Path(settings.folder), create=False), ranks)
-    context = replace(init_worker_context(settings.training), device=ranks.device, split_step=ranks.split_step)
+    context = replace(init_worker_context(settings.training), device=ranks.device, ranks=ranks)
     if settings.training.is_site:
         context = replace(context, is_site=True, share_order=ranks.broadcast_object)
     gang = Gang(ranks)

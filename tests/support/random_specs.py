@@ -224,6 +224,7 @@ NOT_VARIED = {
     *("extends", "inherited_trials", "optuna_sampler", "advisor"),  # see tests/integration/test_search_api.py
     *("weighting", "client_state", "target"),  # see tests/integration/test_federated_experiments.py
     "balance",  # needs leases; see tests/simulation/test_balanced_tasks.py
+    "rebatch",  # needs Task.sample_costs; see tests/integration/test_rebatched_tasks.py
     "callbacks",  # see tests/integration/test_user_logging.py
     "exchange_dtype",  # not bit-exact
     *("secure_aggregation", "overlap", "start"),  # see SECURE, OVERLAP and `_add_pretrained_start`

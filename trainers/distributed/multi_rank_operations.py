@@ -248,6 +248,7 @@ def prepare(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: 
     for split_ in request.splits if request.same_data else ():
         metrics |= context.fingerprint_split(split_)
     assert request.model is not None, "a gang has one model"
+    context.prepare_cutter()  # its model is freed before the next is built
     model = gang.model(request.model, training, context, {})
     model.engine.allocate_weights()
     model.engine.model.train()

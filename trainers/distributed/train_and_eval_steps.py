@@ -79,7 +79,7 @@ class GangStep(TrainingStep):
     model: GangModel
 
     def __init__(self, model: GangModel, options: TrainOptions, context: Context, ranks: Ranks, **others: Any) -> None:
-        context = replace(context, split_step=ranks.split_step)
+        context = replace(context, ranks=ranks)
         super().__init__(model, options, context, model.engine.shards.optimizer, **others)
         self._ranks, self._shares = ranks, _GangShares(0, ranks, context)
 

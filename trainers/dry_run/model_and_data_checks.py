@@ -144,6 +144,11 @@ def require_costs(context: Context) -> None:
     data = context.dataset(Split.TRAIN)
     with report_user_errors(call):
         first, second = (read_sample_costs(context.task, data, context.samples(Split.TRAIN)) for _ in range(2))
+    if first is None and context.task._compute.rebatch:
+        raise CheckFailed(
+            f"{call} returns None, but train.rebatch needs each sample's length. Define that method, or remove "
+            "train.rebatch"
+        )
     if first is not None and (second is None or not torch.equal(first, second)):
         raise CheckFailed(
             f"{call} returns other costs when called again, so workers would disagree. Compute them from the data, "

@@ -74,6 +74,7 @@ def _prepare_worker(request: PrepareParams, context: Context) -> Mapping[str, fl
     if request.model is None:
         return metrics
     if request.batch_size and metrics.get("train_samples"):
+        context.prepare_cutter()  # its model is freed before the next is built
         metrics["rehearsed"] = 0.0
         with suppress(Exception), mute_logging():  # the user's code may raise anything
             metrics |= _warm_up(request, request.model, context)

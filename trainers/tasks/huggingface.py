@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import Dataset
 
 from ripieno import behaviors
 from ripieno.trainers.model_interface import ModelInterface, find_order, list_label_names
@@ -31,7 +32,15 @@ from ripieno.trainers.tasks.huggingface_labels import (
     to_python,
 )
 from ripieno.trainers.tasks.huggingface_predictions import predict_batch
-from ripieno.trainers.tasks.huggingface_rows import LABELS, MEDIA_INPUTS, SPAN, collate_rows, find_inputs, read_row
+from ripieno.trainers.tasks.huggingface_rows import (
+    LABELS,
+    MEDIA_INPUTS,
+    SPAN,
+    RowInvalid,
+    collate_rows,
+    find_inputs,
+    read_row,
+)
 from ripieno.trainers.tasks.metrics import (
     IGNORE_INDEX,
     MetricValue,
@@ -279,6 +288,30 @@ class HuggingFaceTask(Task):
         if predicts and reads_texts and behaviors.predicts_from_row_texts(self._compute.behavior):
             batch[ROWS] = [read_row(self, sample) for sample in samples]
         return batch
+
+    def sample_costs(self, data: Dataset[Any]) -> Sequence[float] | Tensor | None:
+        """Count each row's tokens if `train.rebatch` is set. That tokenizes all rows, in every worker.
+
+        Args:
+            data: The training split.
+
+        Returns:
+            The lengths, including a separate target's. None without `train.rebatch`, and for images and audio.
+        """
+        if self._compute.rebatch is None:
+            return None
+        names = ("input_ids", LABELS) if self._objective == "seq2seq" else ("input_ids",)
+        lengths = []
+        with seed_shared_rngs(0, torch.device("cpu")):  # `preprocess_row` may draw random numbers
+            for index in range(len(data)):  # type: ignore[arg-type]
+                try:
+                    batch = self.collate([data[index]])
+                except RowInvalid as error:
+                    raise RowInvalid(index, error.problem) from error
+                if not isinstance(batch, Mapping) or any(name not in batch for name in names):
+                    return None
+                lengths.append(sum(batch[name].numel() for name in names))
+        return lengths
 
     def loss(self, model: nn.Module, batch: Any) -> Weighted:
         """Compute the model's own loss.

@@ -172,7 +172,9 @@ class Task(ABC):
         return samples[torch.randperm(len(samples))]
 
     def sample_costs(self, data: Dataset[Any]) -> Sequence[float] | Tensor | None:
-        """Return the time that each training sample takes, in any unit, such as its length. `train.balance` uses it.
+        """Return the time that each training sample takes, in any unit, such as its length.
+
+        `train.balance` and `train.rebatch` use it. For `train.rebatch`, it should be the length.
 
         Args:
             data: The training split, as returned by `data`.

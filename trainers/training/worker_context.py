@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from itertools import islice
 from time import perf_counter
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import torch
 from torch import Tensor
@@ -41,6 +41,7 @@ from ripieno.trainers.tasks.sample_costs import read_sample_costs
 from ripieno.trainers.tasks.sample_order import compute_custom_order, has_custom_order
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
+from ripieno.trainers.training.batch_cutting import BatchCutter, split_plainly
 from ripieno.trainers.training.epoch_batches import (
     MAX_STORED_ORDER,
     KeyedPermutation,
@@ -48,8 +49,12 @@ from ripieno.trainers.training.epoch_batches import (
     make_permutation,
     split_into_micro_batches,
 )
+from ripieno.trainers.training.rebatch_choice import choose_cutter
 from ripieno.trainers.training.step_profiler import StepProfiler
 from ripieno.trainers.weights.model_file import require_loadable
+
+if TYPE_CHECKING:
+    from ripieno.trainers.distributed.rank_collectives import Ranks
 
 T = TypeVar("T")
 
@@ -116,7 +121,7 @@ class Context:
         room: Allocates output tensors with the names, shapes and dtypes of its argument.
         evaluation_batch: The batch size of evaluation passes.
         evaluation_precision: The autocast precision of evaluation passes.
-        split_step: Returns the micro-batches that this process loads for a step's samples and a micro-batch size.
+        ranks: This process's place in its gang, if it is in one.
         is_site: This process belongs to a real site, so its work items run within `keep_draws_secret`.
         share_order: Returns rank 0's secret order of samples in all processes of a site.
         unmasked_update: A site's update and metrics in the present round of secure aggregation.
@@ -131,7 +136,7 @@ class Context:
     room: Callable[[Tensors], Tensors] = allocate_private
     evaluation_batch: int = EVALUATION_BATCH
     evaluation_precision: Precision = "float32"
-    split_step: Callable[[Tensor, int | None], Sequence[Tensor]] = split_into_micro_batches
+    ranks: Ranks | None = None
     is_site: bool = False
     share_order: Callable[[Tensor], Tensor] = _keep_order
     parties: dict[str, Party] = field(default_factory=dict)  # secure aggregation state, by site
@@ -151,6 +156,7 @@ class Context:
         default_factory=lambda: (SingleItemCache(), SingleItemCache())
     )
     _costs: SingleItemCache[Tensor | None] = field(default_factory=SingleItemCache)
+    _cutters: SingleItemCache[BatchCutter | None] = field(default_factory=SingleItemCache)
     _partitions: SingleItemCache[ClientIndices] = field(default_factory=SingleItemCache)
     _proxies: SingleItemCache[ProxySamples] = field(default_factory=SingleItemCache)
     _drawn: SingleItemCache[Tensor] = field(default_factory=SingleItemCache)
@@ -274,6 +280,24 @@ class Context:
         """Return the cost of each training sample, float64 [samples], or None. Raises CostsInvalid."""
         data = self.dataset(Split.TRAIN)
         return self._costs.get(0, lambda: read_sample_costs(self.task, data, self.samples(Split.TRAIN)))
+
+    def prepare_cutter(self) -> BatchCutter | None:
+        """Return the cutter of `train.rebatch`, or None for plain batches. In a gang, the first call is collective."""
+        options = self.task._compute.rebatch
+        if options is None:
+            return None
+        return self._cutters.get(0, lambda: choose_cutter(self._leave_step(), options))
+
+    def _leave_step(self) -> Context:
+        return replace(self, seed=self.run_seed, loaded=LoadedBatches(), _steps=_Steps())
+
+    def split_step(self, indices: Tensor, micro_batch_size: int | None) -> Sequence[Tensor]:
+        """Return the micro-batches that this process runs for a step's samples."""
+        if cutter := self.prepare_cutter():
+            parts = cutter.cut(split_plainly(indices, micro_batch_size, self.ranks))
+            return parts[self.ranks.rank if self.ranks else 0]
+        split = self.ranks.split_step if self.ranks else split_into_micro_batches
+        return split(indices, micro_batch_size)
 
     def shuffled(self, split: Split, samples: Tensor, seed: int) -> Tensor:
         """Return the samples (int64 [N]) shuffled, or in the task's custom order. Raises OrderInvalid."""

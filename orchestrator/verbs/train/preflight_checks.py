@@ -158,7 +158,7 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
         offloaded=0 if train.trainer is None else train.trainer.offloaded_copies,
         on_disk=spec.compute.shards_weights and bool(os.environ.get(SHARED_ROOT_VARIABLE)),
         trainer=get_distributed_trainer(spec),
-        balances=train.balance,
+        balances=train.balance or train.rebatch,
         optimizers={name: optimizer.settings for name, optimizer in optimizers.items()},
     )
     return StageDryRun(plan, {name: ("train", name) for name in optimizers}, metrics)
