@@ -99,7 +99,7 @@ def run_divisions(
             _remove_dropout(module)
             if not isinstance(module, torch.jit.ScriptModule):
                 stack.enter_context(module.register_forward_hook(note_precision))
-        with _ClassWeightWatch() as watch:
+        with _ClassWeightWatch() as watch:  # type: ignore[no-untyped-call]
             first = run(batches[0], ()).loss
         is_random = isfinite(first) and not isclose(first, run(batches[0], ()).loss, rel_tol=TOLERANCES[False][0])
         whole, *parts = (run(batch, parameters) for batch in batches)
