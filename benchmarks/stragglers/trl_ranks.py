@@ -23,7 +23,7 @@ from ripieno.huggingface import BalancedTrainer
 MODEL = "EleutherAI/pythia-14m"
 MIN_TOKENS = 8
 MAX_TOKENS = 256
-SAMPLING = {PLAIN: "random", OURS: "random", PEER: "batch_rebalance", "length grouping": "group_by_length"}
+SAMPLING = {PLAIN: "random", OURS: "random", PEER: "batch_rebalance"}
 
 
 def measure_scripts(steps: int, runs: int, seed: int) -> list[dict[str, Any]]:

@@ -8,7 +8,7 @@ from tests.support.own_loops.launch import train
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 ENTRY = "fine_tuning:run_cases"
-CHECK_CALLS = 10  # of the model, before training
+CHECK_CALLS = 8  # of the model, before training
 TOKEN_RATIOS = ("entropy", "mean_token_accuracy", "logits/chosen", "logits/rejected")
 
 
@@ -37,8 +37,8 @@ LAUNCHES = {
     },
     "sharded": combine(SHARDED, framework="trainer") | combine(SHARDED, framework="accelerate"),
     "backup": {
-        "trainer, stall": {"framework": "trainer", "accumulate": 1, "stall": 14},
-        "lightning, stall": {"framework": "lightning", "accumulate": 1, "stall": 14},
+        "trainer, stall": {"framework": "trainer", "accumulate": 1, "stall": 12},
+        "lightning, stall": {"framework": "lightning", "accumulate": 1, "stall": 12},
     },
     "trl": {
         **combine(["ddp"], framework="trainer", library="sft"),

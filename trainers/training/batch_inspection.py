@@ -8,6 +8,11 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
+LEFT_PADDING = (
+    "a sample's first label follows padding, so a next-token loss counts it only if its batch pads it. Pad on the "
+    "right, or set each first label to -100"
+)
+
 
 def find_batch_dependence(model: nn.Module) -> str:
     """Return why the model's result for a sample depends on the rest of its batch, as far as its layers tell."""
@@ -34,3 +39,15 @@ def list_shapes(value: Any) -> Iterator[Sequence[int]]:
             yield from list_shapes(item)
     elif hasattr(value, "__dataclass_fields__"):
         yield from list_shapes([getattr(value, name) for name in value.__dataclass_fields__])
+
+
+def has_label_after_padding(batch: object) -> bool:
+    """Tell whether the first token after left padding has a label. Its share of the loss can be too small to check."""
+    labels = batch.get("labels") if isinstance(batch, Mapping) else None
+    mask = batch.get("attention_mask") if isinstance(batch, Mapping) else None
+    if not (isinstance(labels, Tensor) and isinstance(mask, Tensor)):
+        return False
+    if labels.is_nested or labels.ndim != 2 or mask.shape != labels.shape:
+        return False
+    is_first = mask.ne(0) & mask.ne(0).cumsum(1).eq(1)
+    return bool((is_first & labels.ne(-100))[:, 1:].any())

@@ -21,7 +21,9 @@ DROP_RATES = ("dropout", "layerdrop", "drop_prob", "pdrop", "neftune_noise_alpha
 MEAN_REDUCTION = 1
 CLASS_WEIGHTS = "the loss has class weights, and divides by their sum over the batch"
 RANDOM = "the loss draws random numbers besides dropout, as mixup does, so it could not be checked"
-TOLERANCES = {False: (2e-5, 2e-3), True: (5e-3, 5e-2)}  # of the loss and the gradient, by `is_coarse`
+LOSS_TOLERANCES = {False: 2e-5, True: 5e-3}  # by `is_coarse`
+GRADIENT_TOLERANCE = 0.1
+"""Even in 32 bits, a batch's shape changes the gradient of some pretrained models, such as Pythia, by a few percent."""
 
 
 class Outcome(NamedTuple):
@@ -47,13 +49,12 @@ class DivisionOutcomes(NamedTuple):
     def measure_error(self, weights: Sequence[float]) -> float:
         """Return the distance of the parts' weighted sum from the whole, over the distance that rounding explains."""
         pairs = list(zip(weights, self.parts, strict=True))
-        loss_tolerance, gradient_tolerance = TOLERANCES[self.is_coarse]
         scale = max(abs(self.whole.loss), sum(abs(weight * part.loss) for weight, part in pairs))
         loss = sum(weight * part.loss for weight, part in pairs)
-        error = abs(loss - self.whole.loss) / (scale or 1.0) / loss_tolerance
+        error = abs(loss - self.whole.loss) / (scale or 1.0) / LOSS_TOLERANCES[self.is_coarse]
         if norm := float(self.whole.gradient.norm()):
             gradient = sum((weight * part.gradient for weight, part in pairs), -self.whole.gradient)
-            error = max(error, float(gradient.norm()) / norm / gradient_tolerance)
+            error = max(error, float(gradient.norm()) / norm / GRADIENT_TOLERANCE)
         return error if isfinite(error) and isfinite(norm) and not self.obstacle else inf
 
     @property
@@ -101,8 +102,8 @@ def run_divisions(
                 stack.enter_context(module.register_forward_hook(note_precision))
         with _ClassWeightWatch() as watch:  # type: ignore[no-untyped-call]
             first = run(batches[0], ()).loss
-        is_random = isfinite(first) and not isclose(first, run(batches[0], ()).loss, rel_tol=TOLERANCES[False][0])
         whole, *parts = (run(batch, parameters) for batch in batches)
+    is_random = isfinite(first) and not isclose(first, whole.loss, rel_tol=LOSS_TOLERANCES[is_coarse])
     return DivisionOutcomes(whole, parts, is_coarse, RANDOM if is_random else watch.obstacle)
 
 

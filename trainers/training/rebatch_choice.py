@@ -24,7 +24,12 @@ from ripieno.trainers.rng_seeding import seed_shared_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.losses import compute_loss
 from ripieno.trainers.training.batch_cutting import BatchCutter, Parts, split_plainly
-from ripieno.trainers.training.batch_inspection import find_batch_dependence, list_shapes
+from ripieno.trainers.training.batch_inspection import (
+    LEFT_PADDING,
+    find_batch_dependence,
+    has_label_after_padding,
+    list_shapes,
+)
 from ripieno.trainers.training.division_comparison import run_divisions
 from ripieno.trainers.training.epoch_batches import count_blocks
 
@@ -46,7 +51,7 @@ def choose_cutter(context: Context, options: RebatchOptions) -> BatchCutter | No
 
     Raises:
         CostsInvalid, OrderInvalid.
-    Cost: Builds one model, and runs up to 15 passes of at most three samples.
+    Cost: Builds one model, and runs up to 12 passes of at most three samples.
     """
     ranks = context.ranks
     with seed_shared_rngs(context.seed, context.device), mute_logging():
@@ -141,6 +146,8 @@ def _compare_division(context: Context, module: nn.Module, samples: Tensor) -> b
     trained = sum(parameter.numel() for parameter in module.parameters() if parameter.requires_grad)
     has_gradients = trained <= MAX_SHARDED_GRADIENT or not context.task._compute.shards_weights
     batches = list(enumerate(context.batch(Split.TRAIN, part) for part in divisions))
+    if any(has_label_after_padding(batch) for _, batch in batches):
+        raise _Obstacle(LEFT_PADDING)
     outcomes = run_divisions(module, compute, batches, has_gradients=has_gradients, owners=[context.task])
     if outcomes.obstacle:
         raise _Obstacle(outcomes.obstacle)

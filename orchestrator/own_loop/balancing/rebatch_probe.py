@@ -28,7 +28,12 @@ from ripieno.pass_planning.pass_estimation import (
     Rebatching,
     infer_collation,
 )
-from ripieno.trainers.training.batch_inspection import find_batch_dependence, list_shapes
+from ripieno.trainers.training.batch_inspection import (
+    LEFT_PADDING,
+    find_batch_dependence,
+    has_label_after_padding,
+    list_shapes,
+)
 
 PROBED_SAMPLES = 6
 CANDIDATES = 32  # for the check of the loss
@@ -36,10 +41,6 @@ SCANNED_SAMPLES = 1024
 UNDECIDED = "all checked samples have the same loss, so its dependence on the batch could not be checked"
 SINGLE_SAMPLES = (
     "each batch is one sample of a fixed size, so a larger one would need more memory. `max_tokens` allows that"
-)
-LEFT_PADDING = (
-    "a sample's first label follows padding, so a next-token loss counts it only if its batch pads it. Pad on the "
-    "right, or set each first label to -100"
 )
 TOKEN_MEAN = (
     "the labels differ in length, so a mean over a batch's tokens depends on the division. Pass `tokens`, for the mean "
@@ -118,7 +119,8 @@ def choose_divisions(loader: DataLoader[Any], batches: Sequence[Batch], collatio
     longest = max(budget / count, measure(samples[:count][-1].cost))
     fitting = [sample for sample in samples if measure(sample.cost) <= longest]
     others = samples[: count - 1]
-    unequal = [_find_unlike(loader, fitting[::-1][:CANDIDATES], others), *others]
+    longer = [sample for sample in fitting if measure(sample.cost) >= 3 * measure(others[-1].cost)]  # yet cheap
+    unequal = [_find_unlike(loader, (longer + fitting[::-1])[:CANDIDATES], others), *others]
     shortest = (sample for batch in batches if batch.mass for sample in _list_samples([batch])[:1])
     mixed = [*(sample for sample in shortest if measure(sample.cost) <= longest), *unequal][:count]
     wholes = [[sample.key for sample in whole] for whole in (unequal, mixed)]
@@ -188,13 +190,5 @@ def _measure_batch(collate: Callable[[Any], Any], samples: Any) -> _Shape:
         size=sum(int(np.prod(shape)) for shape in shapes),
         width=max((size for shape in shapes for size in shape), default=0),
         labels=int(labels.ne(-100).sum()) if isinstance(labels, Tensor) else 0,
-        has_label_after_padding=isinstance(labels, Tensor) and _follows_padding(labels, batch.get("attention_mask")),
+        has_label_after_padding=has_label_after_padding(batch),
     )
-
-
-def _follows_padding(labels: Tensor, mask: object) -> bool:
-    """Tell whether the first token after left padding has a label. Its share of the loss can be too small to check."""
-    if not isinstance(mask, Tensor) or labels.is_nested or labels.ndim != 2 or mask.shape != labels.shape:
-        return False
-    is_first = mask.ne(0) & mask.ne(0).cumsum(1).eq(1)
-    return bool((is_first & labels.ne(-100))[:, 1:].any())
