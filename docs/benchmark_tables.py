@@ -436,6 +436,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"System": "system"},
         pivot=("model", lambda row: f"{format_value(row['clients/s'])} ({row['whole, s']:.0f})"),
     ),
+    "flower_project": Table(
+        "federated_simulation --part project", "federated_simulation_project",
+        {"System": "system", "Median, s": "whole, s", "Fastest": "whole, s: from", "Slowest": "whole, s: to"},
+    ),
     "rules_one_epoch": compare_rules(1),
     "rules_five_epochs": compare_rules(5),
     "fedlaw_default": Table(
