@@ -97,6 +97,6 @@ def measure_rank(ranks: int, seed: int, *, rebatch: bool) -> dict[str, Any]:
             for _ in step:
                 (model(torch.ones(1)) * step.weight).backward()
     dist.destroy_process_group()
-    cpu_s, size_bytes = np.median(np.diff(marks, axis=0), axis=0)
+    cpu_s, size_bytes = np.median(np.diff(marks, axis=0), axis=0).tolist()
     level = "rebatch" if rebatch else "whole batches"
     return {"ranks": ranks, "level": level, "CPU, ms": (cpu_s - plain_s) * 1000, "received, MB": size_bytes / 1e6}
