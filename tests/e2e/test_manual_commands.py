@@ -130,8 +130,9 @@ def test_the_federated_tutorial_supports_its_conclusions(tmp_path: Path) -> None
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("hub")
 def test_federated_lora_learns_from_skewed_rows_and_saves_only_the_adapter(tmp_path: Path) -> None:
-    follow_tutorial("federated-lora.md", tmp_path)
+    follow_tutorial("federated-lora.md", tmp_path, HF_HUB_OFFLINE="0")
     for run in ("lora", "frozen-a"):
         assert read_status(tmp_path / "runs" / run).metrics["test_accuracy"] > 0.8
     assert (tmp_path / "runs/lora/model.safetensors").stat().st_size < 1e6

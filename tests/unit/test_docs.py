@@ -75,7 +75,9 @@ def user_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pat
 
 @pytest.mark.parametrize(("spec", "python"), [pytest.param(spec, python, id=where) for where, spec, python in specs()])
 @pytest.mark.slow
-def test_every_spec_in_the_manual_is_valid(user_folder: Path, spec: str, python: str) -> None:
+def test_every_spec_in_the_manual_is_valid(user_folder: Path, spec: str, python: str, request) -> None:
+    if "(HuggingFaceTask)" in python:
+        request.getfixturevalue("hub")
     (user_folder / "train.yaml").write_text(spec)
     named = re.match(r"# (\w+\.py)\n", python)
     for name in {"task.py", named[1] if named else "task.py"}:

@@ -297,6 +297,9 @@ class HuggingFaceTask(Task):
 
         Returns:
             The lengths, including a separate target's. None without `train.rebatch`, and for images and audio.
+
+        Raises:
+            RowInvalid: A row cannot be tokenized.
         """
         if self._compute.rebatch is None:
             return None
