@@ -13,26 +13,25 @@ theme:
 nav:
   - Get started:
       - index.md
-      - choosing.md
       - installation.md
       - quickstart.md
+      - choosing.md
       - tutorial-script.md
       - tutorial-federated.md
       - tutorial-search.md
+  - Your own script:
       - commands.md
       - balance.md
       - rebatch.md
-      - frameworks.md
       - own-loop.md
+      - frameworks.md
       - porting.md
       - migrating.md
-      - examples.md
-      - techniques.md
-      - comparison.md
   - Concepts:
       - architecture.md
       - quorums.md
       - journal.md
+      - comparison.md
       - glossary.md
   - Training:
       - train.md
@@ -104,6 +103,10 @@ nav:
       - plugin-api.md
       - metrics.md
       - reproducibility.md
+      - unbalanced-loops.md
+      - examples.md
+      - techniques.md
+      - upgrading.md
   - Benchmarks:
       - benchmarks/index.md
       - benchmarks/stragglers.md

@@ -60,7 +60,7 @@ COVERED_BY = {
 }
 """Pages that need several processes, hosts or another environment, and the test that covers each."""
 
-OF_CI = re.compile(r"^(make (run|install|test)\b|\. \.venv|uv build|pip install dist/)")
+OF_CI = re.compile(r"^(make (run|install|test)\b|\. \.venv|uv build|pip install (dist/|\. ))")
 """Commands that CI runs in a fresh clone."""
 
 LONG = re.compile(r"^(ripieno run examples/fashion_mnist/train.yaml[^#]*)")
@@ -105,6 +105,16 @@ def test_the_commands_of_a_page_run(page: Path, tmp_path: Path) -> None:
     write_merge_inputs(tmp_path)
     typed = ["ripieno run examples/fashion_mnist/train.yaml", *list_commands(page)]  # pages assume that a run exists
     run_commands([LONG.sub(SHORT, line) for line in typed], tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_the_readmes_examples_train_compare_and_merge(tmp_path: Path) -> None:
+    output = run_commands(list_commands(ROOT / "README.md"), tmp_path, **make_ray_home(tmp_path))
+    (table,) = tmp_path.glob("runs/*/results/table.csv")
+    assert {row["aggregation"] for row in csv.DictReader(table.read_text().splitlines())} == {"fedavg", "fedlaw_paper"}
+    trained, *_, merged = map(float, re.findall(r"^test accuracy +([\d.]+)", output, re.MULTILINE))
+    assert min(trained, merged) > 0.85
 
 
 @pytest.mark.soak

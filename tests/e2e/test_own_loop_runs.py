@@ -1,4 +1,4 @@
-"""Scripts with `ripieno.distributed` under an engine and a controller, and the README's example."""
+"""Scripts with `ripieno.distributed` under an engine and a controller, and the manual's example."""
 
 import json
 import os
@@ -234,9 +234,9 @@ def test_the_controller_grows_and_shrinks_a_script(tmp_path, request):
     assert_identical(load_results(tmp_path, 2))
 
 
-def apply_readme_diff():
-    """Return the example, and the DDP script that the README's diff turns into it."""
-    (diff,) = [block.text for block in blocks(ROOT / "README.md") if block.language == "diff"]
+def apply_manual_diff():
+    """Return the example, and the DDP script that the manual's diff turns into it."""
+    (diff,) = [block.text for block in blocks(ROOT / "docs/pages/unbalanced-loops.md") if block.language == "diff"]
     before, after = ([line[1:] for line in diff.splitlines(True) if line[0] in signs] for signs in (" -", " +"))
     example = (ROOT / "examples/own_loop/train.py").read_text()
     assert len(re.findall(r"^\+", diff, re.MULTILINE)) <= 5
@@ -247,14 +247,14 @@ def apply_readme_diff():
     return example, ddp
 
 
-def test_the_readme_shows_the_whole_difference_from_ddp():
+def test_the_manual_shows_the_whole_difference_from_ddp():
     assert not re.search(
-        r"ripieno\.distributed|BackupWorkers|model\.(share|epochs|is_main|log)", apply_readme_diff()[1]
+        r"ripieno\.distributed|BackupWorkers|model\.(share|epochs|is_main|log)", apply_manual_diff()[1]
     )
 
 
-def test_both_sides_of_the_readmes_diff_train_under_torchrun(tmp_path):
-    for text in apply_readme_diff():
+def test_both_sides_of_the_manuals_diff_train_under_torchrun(tmp_path):
+    for text in apply_manual_diff():
         (tmp_path / "train.py").write_text(text)
         torchrun = [
             sys.executable,
