@@ -63,7 +63,7 @@ COMPUTE_COLUMNS = {
     "Tokens/s": "tokens/s",
     "Over plain": "over plain",
     "Range": "range over plain",
-    "Over `batch_rebalance`": "over batch_rebalance",
+    "Over `batch_rebalance`": lambda row: row.get("over batch_rebalance"),
     "Peak memory over plain": "memory over plain",
 }
 
