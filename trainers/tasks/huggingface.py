@@ -299,7 +299,7 @@ class HuggingFaceTask(Task):
             The lengths, including a separate target's. None without `train.rebatch`, and for images and audio.
 
         Raises:
-            RowInvalid: A row cannot be tokenized.
+            ValueError: A row cannot be tokenized.
         """
         if self._compute.rebatch is None:
             return None

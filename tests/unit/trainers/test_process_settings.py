@@ -53,6 +53,7 @@ EXAMPLES = [
     errors.OverlapUnsafe("layer.weight"),
     errors.Interrupted(3, 8),
     errors.NonFinite("loss", 1, 2),
+    errors.AggregationDiverged("fedlaw_paper"),
     errors.ClientDiverged("7", 1, 2),
     errors.Overflowed(),
 ]
