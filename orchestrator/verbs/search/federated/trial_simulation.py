@@ -64,8 +64,13 @@ class Simulation:
     def __init__(
         self, strategy: Federation | BufferedFederation, inputs: Mapping[str, Tensors], context: Context
     ) -> None:
-        self.strategy, self._context, self._start = strategy, context, inputs.get("weights")
-        self.progress, self.values, self.steps, self.has_trained = _Progress(), dict[str, Tensors](), 0, False
+        self.strategy = strategy
+        self._context = context
+        self._start = inputs.get("weights")
+        self.progress = _Progress()
+        self.values = dict[str, Tensors]()
+        self.steps = 0
+        self.has_trained = False
         self.metrics: dict[str, float] = {}
         if stored := dict(inputs.get("optimizer", {})):
             self.progress = msgspec.msgpack.decode(stored.pop(PROGRESS).numpy().tobytes(), type=_Progress)
@@ -74,7 +79,9 @@ class Simulation:
 
     def run_until(self, rounds: int) -> None:
         """Train until the global model has this version. Raises RunFailed, and the errors of the task."""
-        strategy, pending, versions = self.strategy, self.progress.pending, self.strategy.state.versions
+        strategy = self.strategy
+        pending = self.progress.pending
+        versions = strategy.state.versions
         while versions.number < rounds:
             for work in strategy.ask(WorkerAvailability({}, ())):
                 item = (work.id, work.kind, dict[str, str](work.inputs), dict(work.params))
