@@ -40,6 +40,7 @@ def test_only_a_complete_run_succeeds(tmp_path, shard, slow_tests, limit_s, resu
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / name).chmod(0o755)
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "LIMIT_S": str(limit_s), "SHARD": shard}
+    shutil.copy(ROOT / ".ci/version_tests.txt", tmp_path / ".ci")
     script = shutil.copy(ROOT / ".ci/run", tmp_path / ".ci")
     done = subprocess.run([script], env=environment, capture_output=True, text=True)
     assert {*re.findall(r"^(\w[\w ]+?) +\d+ s  ", done.stdout, re.MULTILINE), "passed"} == {*results, "passed"}
