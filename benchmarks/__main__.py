@@ -1,12 +1,17 @@
-"""`python -m benchmarks --list`, `python -m benchmarks NAME [--quick] [--json FILE]`."""
+"""`python -m benchmarks --list`, `python -m benchmarks NAME [--quick] [--json FILE]`, or `--stored`."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from importlib import import_module
+from inspect import signature
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NoReturn
 
 import typer
+
+from benchmarks.checks import Row, judge, load_stored_reports
+from benchmarks.limits import LIMITS
 
 BENCHMARKS = {
     "backup_workers": "time to a target loss: `dynamic` against `full`, static k and the other quorums; --part NAME",
@@ -15,14 +20,15 @@ BENCHMARKS = {
     "controller_load": "50 clients, 10,000 runs on PostgreSQL through a failover; needs root; --part memory or ui",
     "data_loading": "steps/s with samples that are slow to read, against a plain loop with a DataLoader",
     "federated_simulation": "against plain loops, pfl-research and Flower; --part mlp, cnn, small, project or state",
-    "fedlaw": "aggregation rules on Fashion-MNIST; --part 0.1-5-1, a rule, default, pfllib or imbalanced",
+    "fedlaw": "aggregation rules on Fashion-MNIST; --part 0.1-5-1, a rule, default or imbalanced",
     "fine_tuning_memory": "peak memory of fine-tuning MiniLM, by process, against a plain loop; needs the Hub",
     "gallery": "scores of the tasks in examples/gallery against plain loops, and plots of their models; --part NAME",
     "gangs": "a two-process worker against torchrun and Ray Train; --part ddp, fsdp, deepspeed, quorums or memory",
+    "regressions": "four programs under this code and under the previous release, in turn; --part NAME",
     "scalability": "cost per item of every loop whose size users control, at 100 to 10,000 items; --part NAME",
     "search_quality": "architecture search at equal cost, with real training; --part 'MNIST-1D long' or transformers",
     "search_tables": "searchers on published training results, against Optuna and Syne Tune; --part METHOD",
-    "search_throughput": "trials/s with no-op trials, against Ray Tune and Optuna; --part function, tune or NAME",
+    "search_throughput": "empty trials/s, against Ray Tune and Optuna; --part function, tune, tune_sizes or NAME",
     "merge_quality": "accuracy of each merge method on models fine-tuned for different Fashion-MNIST tasks",
     "merge_speed": "file-to-file merges against mergekit: time, memory and exactness; --part 4 (GB) or limit",
     "model_compression": "file size and accuracy after `compress`, for an MLP and MiniLM; --part mlp or minilm",
@@ -50,18 +56,34 @@ def main(
         Path | None, typer.Option("--traces", help="folder of published data, for the benchmarks that use some")
     ] = None,
     list_: Annotated[bool, typer.Option("--list", help="list the benchmarks")] = False,
+    stored: Annotated[bool, typer.Option("--stored", help="judge benchmarks/results without measuring")] = False,
 ) -> None:
-    """Run a benchmark, with its baselines in the same call."""
+    """Run a benchmark, with its baselines in the same call. Exit with 1 if it misses a claim or a regression bound."""
     name = ALIASES.get(name, name)
+    if stored and (quick or json or part or traces):
+        raise typer.BadParameter("--stored measures nothing, so it takes only a benchmark's name")
+    if stored and name in ("", *BENCHMARKS):
+        _exit_with_verdicts([report for report in load_stored_reports() if name in ("", report["benchmark"])])
     if list_ or name not in BENCHMARKS:
         for known, description in BENCHMARKS.items():
             typer.echo(f"{known:21} {description}")
         raise typer.Exit(0 if list_ else 2)
     options = {name: value for name, value in (("part", part), ("traces", traces)) if value}
-    report = import_module(f"benchmarks.{name}.measure").measure(quick=quick, **options)
+    measure = import_module(f"benchmarks.{name}.measure").measure
+    if unknown := options.keys() - signature(measure).parameters.keys():
+        raise typer.BadParameter(f"{name} has no --{min(unknown)}; leave it out")
+    report = measure(quick=quick, **options)
     report.show()
     if json is not None:
         report.write(json)
+    _exit_with_verdicts([{"benchmark": report.benchmark, "rows": report.rows}])
+
+
+def _exit_with_verdicts(reports: Sequence[Row]) -> NoReturn:
+    verdicts = judge(LIMITS, reports)
+    for verdict in verdicts:
+        typer.echo(verdict)
+    raise typer.Exit(int(any(verdict.fails for verdict in verdicts)))
 
 
 if __name__ == "__main__":

@@ -7,10 +7,12 @@ import os
 import platform
 import subprocess
 import time
-from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from math import nan
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from statistics import median
+from typing import Any
 
 from rich.console import Console
 from rich.table import Table
@@ -19,32 +21,14 @@ from ripieno.orchestrator.journal.code_version import hash_sources
 
 FILE_WIDTH = 200  # line width when the output is not a terminal
 REFERENCE_LOOPS_PER_S = 2_330.0
-"""`loops_per_s` on the idle reference machine (2 cores, AMD EPYC), for which Python targets are set."""
+"""`loops_per_s` on the idle reference machine (2 cores, AMD EPYC)."""
 
 PRODUCT = tuple(f"{package}/**/*.py" for package in ("cluster", "orchestrator", "protos", "trainers"))
-
-Kind: TypeAlias = Literal["target", "research"]
-"""The kind of a target. A research target may be missed."""
-
-
-@dataclass(frozen=True, slots=True)
-class Target:
-    """A measured value and its goal."""
-
-    name: str
-    value: float
-    target: float
-    better: Literal["lower", "higher"]
-    kind: Kind = "target"
-
-    @property
-    def met(self) -> bool:
-        return self.value <= self.target if self.better == "lower" else self.value >= self.target
 
 
 @dataclass(slots=True)
 class Report:
-    """Result rows and targets, met or not.
+    """The measurements of one call.
 
     The JSON includes the commit and a hash of the measured code, which reveals uncommitted changes.
     """
@@ -52,7 +36,6 @@ class Report:
     benchmark: str
     settings: Mapping[str, Any]
     rows: list[dict[str, Any]] = field(default_factory=list)
-    targets: list[Target] = field(default_factory=list)
 
     def as_json(self) -> dict[str, Any]:
         return {
@@ -62,7 +45,6 @@ class Report:
             "machine": machine(),
             "settings": dict(self.settings),
             "rows": [_without_nan(row) for row in self.rows],
-            "targets": [_without_nan({**asdict(target), "met": target.met}) for target in self.targets],
         }
 
     def write(self, file: Path) -> None:
@@ -80,12 +62,12 @@ class Report:
                 if tuple(row) == columns:
                     table.add_row(*(_format(row[column]) for column in columns))
             console.print(table, "")
-        for target in self.targets:
-            sign = "<=" if target.better == "lower" else ">="
-            verdict = "met" if target.met else "MISSED"
-            console.print(
-                f"{verdict:>6}  {target.name}: {_format(target.value)} (target {sign} {_format(target.target)})"
-            )
+
+
+def describe_range(name: str, values: Sequence[float]) -> dict[str, float]:
+    """Return the columns of a repeated measurement: its median, minimum and maximum. Without values, they are NaN."""
+    samples = values or [nan]
+    return {name: median(samples), f"{name}: from": min(samples), f"{name}: to": max(samples)}
 
 
 def machine() -> dict[str, Any]:

@@ -17,7 +17,6 @@ from statistics import fmean, median
 
 from ripieno.orchestrator.worker_pools.latency_models import Latency, LogNormal
 
-UNEQUAL = 0.3  # spread above which waiting for all workers should be expensive
 SOURCE = "Alibaba Group, cluster-trace-gpu-v2020, mini-batch-time, CC-BY-4.0"
 SPREAD = "coefficient_variation.csv"
 SETTINGS = ("C",)

@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from ripieno.cluster.launchers import LocalProcesses
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
@@ -31,11 +31,11 @@ GRADIENT_S = 0.04
 TARGET = 0.4  # mean loss over the last WINDOW samples that were used
 WINDOW = 1_200
 QUORUMS: Mapping[str, Any] = {"full": "full", "dynamic": {"dynamic": {"aim": "loss"}}, "k=3": {"static": {"k": 3}}}
-CASES: Mapping[str, tuple[Mapping[str, Any], float]] = {
-    "one of four five times slower": ({"slow": {"worker": 3, "factor": 5.0}}, 2.5),
-    "Pareto 1.5 for all, mean 0.2 s": ({"delay": {"pareto": 1.5, "mean_s": 0.2}}, 1.5),
+CASES: Mapping[str, Mapping[str, Any]] = {
+    "one of four five times slower": {"slow": {"worker": 3, "factor": 5.0}},
+    "Pareto 1.5 for all, mean 0.2 s": {"delay": {"pareto": 1.5, "mean_s": 0.2}},
 }
-"""The injected delays, and the target speed-up of `dynamic` over `full`."""
+"""The injected delays."""
 
 
 class Accelerated(Digits):
@@ -79,7 +79,7 @@ class TargetLossObserver:
 def measure_wall_clock(report: Report, *, quick: bool) -> None:
     """Add the wall-clock rows. `quick` uses one seed instead of five."""
     seeds = range(1 if quick else 5)
-    for case, (inject, target) in CASES.items():
+    for case, inject in CASES.items():
         timings = {name: [_run(quorum, inject, seed) for seed in seeds] for name, quorum in QUORUMS.items()}
         seconds = {name: [arrival.took_s or float("nan") for arrival in arrivals] for name, arrivals in timings.items()}
         ratios = sorted(full / dynamic for full, dynamic in zip(seconds["full"], seconds["dynamic"], strict=True))
@@ -93,7 +93,6 @@ def measure_wall_clock(report: Report, *, quick: bool) -> None:
                 "seeds": len(seeds),
             }
         )
-        report.targets.append(Target(f"full / `dynamic`, wall-clock, {case}", median(ratios), target, "higher"))
 
 
 def _mean_k(arrivals: Sequence[TargetLossObserver]) -> Sequence[float]:

@@ -14,7 +14,7 @@ from typing import Any
 from unittest.mock import patch
 
 from benchmarks.backup_workers import variable_batch_tasks as tasks
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from ripieno.cluster.forkserver import ForkServer
 from ripieno.cluster.launchers import LocalProcesses
 from ripieno.orchestrator.core.event_and_action_types import Actions, ClosedRound, EventBatch
@@ -52,7 +52,7 @@ class Record:
 
 
 def measure_variable_batches(report: Report, *, quick: bool) -> None:
-    """Add the rows and targets. `quick` uses one seed instead of three."""
+    """Add the rows. `quick` uses one seed instead of three."""
     seeds, server = range(1 if quick else 3), ForkServer.new(WORKER_MODULES, build_base_environment(1, get_hash_seed()))
     with server.acquire():
         run = partial(_run, server)
@@ -61,9 +61,7 @@ def measure_variable_batches(report: Report, *, quick: bool) -> None:
             pairs = [
                 [run("CostlySamples", seed, {}, quorum=name, **options[seed]) for name in QUORUMS] for seed in seeds
             ]
-            speedup = _compare(report, f"{costs}, equal workers", pairs)
-            goal = 0.9 if costs.startswith("Pareto") else 0.97  # there, the seeds alone differ by a tenth
-            report.targets.append(Target(f"samples/s over full's, {costs}", speedup, goal, "higher"))
+            _compare(report, f"{costs}, equal workers", pairs)
         _measure_gpt(report, run, seeds)
 
 
@@ -81,17 +79,13 @@ def _measure_gpt(report: Report, run: Callable[..., Record], seeds: range) -> No
         assert not marker.exists(), "no worker stalled"
     stall_s = max(steps_s) - median(steps_s)
     report.rows.append({"sooner": fmean(sooner), "sooner, worst seed": min(sooner), "stall, s": stall_s})
-    report.targets.append(Target("times sooner at full's validation loss", fmean(sooner), 1.3, "higher"))
-    report.targets.append(Target("delay of the others by a stall, s", stall_s, 1.0, "lower"))
 
 
-def _compare(report: Report, case: str, pairs: list[list[Record]]) -> float:
+def _compare(report: Report, case: str, pairs: list[list[Record]]) -> None:
     speedups = [ours.batches_per_s / full.batches_per_s for full, ours in pairs]
     error = max(100 * abs(ours.saved - 1 + 1 / speedup) for (_, ours), speedup in zip(pairs, speedups, strict=True))
     row = {"speed": fmean(speedups), "speed, worst seed": min(speedups), "error of time saved": error}
     report.rows.append({"batches": case, **row})
-    report.targets.append(Target(f"error of time saved in points, {case}", error, 10, "lower"))
-    return fmean(speedups)
 
 
 def _run(server: ForkServer, task: str, seed: int, inject: Mapping[str, Any] = {}, **train: Any) -> Record:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from benchmarks.harness import Kind, Report, Target
+from benchmarks.harness import Report
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.core.engine_interfaces import Pool
 from ripieno.orchestrator.journal.records import Started
@@ -35,12 +35,6 @@ NUMBERS, TIMES = 10_000_000, 9
 LAYERS = ((1000, 1000),) * 10
 SEEDS, QUICK_SEEDS = 5, 2
 STUDENT = {2: 12.71, 5: 2.776}  # Student's t for 95 %, by number of seeds
-SHARES = {"int8": 0.27, "int4": 0.14, "top_k": 0.03, "subspace": 0.03}
-LOST = 0.5
-"""Target for the accuracy lost, in points, beyond the 95 % interval of the seeds."""
-
-SPARSE = ("top_k", "subspace")
-"""These have an accuracy target only with an exchange in every step. With few, they trade accuracy for bytes."""
 
 
 class RunKind(NamedTuple):
@@ -86,7 +80,6 @@ def measure(*, quick: bool) -> Report:
     report = Report("compression", {"quick": quick, "seeds": len(seeds), "numbers": NUMBERS})
     for name in CODECS:
         _add(report, _measure_cost(name))
-        report.targets.append(Target(f"{name}: relative size", report.rows[-1]["relative size"], SHARES[name], "lower"))
     for run_kind, settings in RUN_KINDS.items():
         plain = [_measure_accuracy(settings, "", seed, quick) for seed in seeds]
         for name in ("", *CODECS, *([REFUSED] if settings.otherwise else [])):
@@ -95,10 +88,6 @@ def measure(*, quick: bool) -> Report:
             half = STUDENT[len(seeds)] * stdev(drops) / sqrt(len(seeds))
             metrics = {"accuracy %": fmean(scores), "points lost": fmean(drops), "±": half}
             _add(report, {"run": run_kind, "compression": name or "none", **metrics})
-            if name in CODECS and (name not in SPARSE or run_kind == "train"):
-                kind: Kind = "target" if name == "int8" else "research"
-                goal = LOST + half
-                report.targets.append(Target(f"{run_kind}, {name}: points lost", fmean(drops), goal, "lower", kind))
     return report
 
 

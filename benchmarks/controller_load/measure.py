@@ -18,7 +18,7 @@ import numpy as np
 
 from benchmarks.controller_load.controller_program import PORT
 from benchmarks.controller_load.memory import measure_memory
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.testbed.namespace_hosts import Host, Hosts, find_missing_requirement
 from tests.support.postgresql import find_programs
 
@@ -68,24 +68,23 @@ def measure_load(clients: int, runs: int) -> Report:
 
     submitted = {f"user{user}-{number}" for user in range(clients) for number in range(runs // clients)}
     report = Report("controller_load", {"clients": clients, "runs": runs, "engines": "simulated"})
-    p99_s, outage_s = {}, 0.0
+    outage_s = 0.0
     for kind, calls in results["calls"].items():
         began_s, took_s = np.array(calls).T
         interrupted = (began_s < ready_s) & (began_s + took_s > cut_s)
         outage_s = max([outage_s, *(began_s + took_s - cut_s)[interrupted].tolist()])
-        p50_s, p99_s[kind], max_s = np.percentile(took_s[~interrupted], [50, 99, 100]).tolist()
-        report.rows.append({"call": kind, "count": len(calls), "p50_s": p50_s, "p99_s": p99_s[kind], "max_s": max_s})
-    report.rows.append({"queued_at_end": results["queued"], "takeover_s": ready_s - cut_s, "client_outage_s": outage_s})
-    report.targets += [
-        Target("runs lost", len(submitted - (done & starts.keys())), 0, "lower"),
-        Target("runs started twice", sum(count > 1 for count in starts.values()), 0, "lower"),
-        Target("seconds until the standby leads", ready_s - cut_s, 30.0, "lower"),
-        Target("seconds for `list`, p99", p99_s["list"], 1.0, "lower"),
-        *(
-            Target(f"seconds to refuse a {request_kind}", took_s, 0.5, "lower")
-            for request_kind, took_s in results["refusals"].items()
-        ),
-    ]
+        p50_s, p99_s, max_s = np.percentile(took_s[~interrupted], [50, 99, 100]).tolist()
+        report.rows.append({"call": kind, "count": len(calls), "p50_s": p50_s, "p99_s": p99_s, "max_s": max_s})
+    report.rows += [{"refused": kind, "took_s": took_s} for kind, took_s in results["refusals"].items()]
+    report.rows.append(
+        {
+            "queued_at_end": results["queued"],
+            "takeover_s": ready_s - cut_s,
+            "client_outage_s": outage_s,
+            "runs lost": len(submitted - (done & starts.keys())),
+            "runs started twice": sum(count > 1 for count in starts.values()),
+        }
+    )
     return report
 
 

@@ -18,11 +18,11 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.testbed.namespace_hosts import Host, Hosts, find_missing_requirement
 from benchmarks.testbed.ray_cluster import RayCluster
 
-RUNS, LIMIT_GIB = 100, 8.0  # the chart's default
+RUNS = 100
 RAY_MIB = 500  # allowed for Ray's object store and spill workers, and its agents, which the testbed does not start
 DATA_BYTES = 5 << 20  # in the project's folder, which each run sends to its workers
 BATCH = 15  # runs that start together, since their workers and MLflow share this machine's cores
@@ -44,9 +44,8 @@ def measure_memory(commands: int, tasks: int) -> Report:
                 _add_runs(hosts[1], project, kind, range(start, min(start + BATCH, count)))
             after = _sample(hosts[1])
             added = {name: (after[name] - before[name]) / (count - 1) for name in after}
-            report.rows.append({"runs": f"each further {kind} run", **added})
             total_gib = (RAY_MIB + first["pss_mib"] + (RUNS - 2) * added["pss_mib"]) / 1024
-            report.targets.append(Target(f"GiB for {RUNS} {kind} runs, extrapolated", total_gib, LIMIT_GIB, "lower"))
+            report.rows.append({"runs": f"each further {kind} run", **added, f"GiB for {RUNS}": total_gib})
             before = after
     report.rows.append({"runs": f"the host with {commands} command and {tasks} Task runs", **before})
     return report

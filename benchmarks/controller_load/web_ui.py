@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 
 from playwright.sync_api import Browser
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.scalability.control_plane import StepLimit, make_spec, open_virtual_pool
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.orchestrator.client.credentials_file import FILE
@@ -74,9 +74,6 @@ def _measure_pages(states: Mapping[int, Path], repeats: int) -> Report:
             report.rows += [
                 {"page": name, "size": size * factor, **row} for size, row in zip(states, (small, large), strict=True)
             ]
-            for visit in ("first", "later"):
-                ratio = large[f"{visit}_s"] / small[f"{visit}_s"]
-                report.targets.append(Target(f"{name}: {visit} visit, 10 × the size", ratio, 2.0, "lower"))
     return report
 
 

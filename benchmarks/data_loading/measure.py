@@ -16,10 +16,9 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.data_loading.task import BATCH, WARM_UP
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 
 ROOT = Path(__file__).parents[2]
-TARGET = 0.9  # the engine adds 8 ms to any step (`step_overhead`), which leaves 0.93 of a loop with 100 ms steps
 CASES = (  # what takes the time, the step's seconds, num_workers
     ("decoding on the CPU, steps wait as for a GPU", 0.1, 2),
     ("reads wait as for a network, steps on the CPU", 0.1, 2),
@@ -44,8 +43,6 @@ def measure(*, quick: bool) -> Report:
         medians = {f"{system}, steps/s": median(values) for system, values in rates.items()}
         report.rows.append({"case": case, "step, ms": round(step_s * 1000), "num_workers": num_workers, **medians})
         report.rows[-1]["ratio"] = ratio
-        name = f"throughput / a DataLoader loop's: {case}, {step_s * 1000:.0f} ms, num_workers {num_workers}"
-        report.targets.append(Target(name, ratio, TARGET, "higher"))
     return report
 
 

@@ -9,19 +9,17 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.federated_simulation.launch import FLOWER_APP, FLOWER_PROJECT, build_environment, write_project
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 
 FEW = 1_000
 MANY = 10_000
 
 
 def measure_client_state(report: Report, cores: int) -> None:
-    """Add a row and a target for the whole project, and for a spec that names only its client."""
+    """Add a row for the whole project, and for a spec that names only its client."""
     for system in (FLOWER_PROJECT, FLOWER_APP):
         peak_mb = {clients: _measure_peak_mb(system, clients, cores) for clients in (FEW, MANY)}
         report.rows.append({"system": system, **{f"MB with {clients:,}": mb for clients, mb in peak_mb.items()}})
-        name = f"{system}: peak memory with {MANY:,} clients / with {FEW:,}"
-        report.targets.append(Target(name, peak_mb[MANY] / peak_mb[FEW], 1.5, "lower"))
 
 
 def _measure_peak_mb(system: str, clients: int, cores: int) -> float:

@@ -20,7 +20,6 @@ import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 from benchmarks.federated_simulation import model_and_data
@@ -37,7 +36,7 @@ from benchmarks.federated_simulation.launch import (
     Timing,
     run,
 )
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report, describe_range
 
 MODELS: Mapping[str, Mapping[str, int]] = {
     "mlp": {"rounds": 20, "quick": 10},
@@ -47,13 +46,12 @@ MODELS: Mapping[str, Mapping[str, int]] = {
 SYSTEMS = ("ripieno", ALONE, "plain loops", "pfl-research", "Flower")
 SMALL_SYSTEMS = (*SYSTEMS, TOGETHER, FLOWER_APP, FLOWER_LOOPS)
 REPETITIONS, QUICK = 5, 1
-"""Runs of Ripieno with and without bundles, and of the two systems that a target compares. The others run once."""
-TARGETS: Mapping[str, tuple[str, str, float]] = {
-    "mlp": ("ripieno", "pfl-research", 1.25),
-    "cnn": ("ripieno", "pfl-research", 1.05),
-    "small": (FLOWER_APP, "Flower", 2.0),
+REPEATED: Mapping[str, Sequence[str]] = {
+    "mlp": ("ripieno", ALONE, "pfl-research"),
+    "cnn": ("ripieno", ALONE, "pfl-research"),
+    "small": ("ripieno", ALONE, FLOWER_APP, "Flower"),
 }
-"""By model, two systems and the target ratio of their clients/s."""
+"""The systems whose runs are repeated, by model. The others run once."""
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
@@ -71,26 +69,19 @@ def measure(*, quick: bool, part: str = "") -> Report:
     for model in (model for model in MODELS if part in (model, "")):
         rounds = MODELS[model]["quick" if quick else "rounds"]
         systems = SMALL_SYSTEMS if model == "small" else SYSTEMS
-        repeated = ("ripieno", ALONE, *TARGETS[model])
-        counts = {system: repetitions if system in repeated else 1 for system in systems}
-        timings = _measure_systems(report, model, rounds, cores, counts)
-        ours, peer, target = TARGETS[model]
-        name = f"{model}: clients/s of {ours} / those of {peer}"
-        report.targets.append(Target(name, _ratio(timings[ours], timings[peer]), target, "higher"))
+        counts = {system: repetitions if system in REPEATED[model] else 1 for system in systems}
+        _measure_systems(report, model, rounds, cores, counts)
     return report
 
 
 def _measure_project(report: Report, rounds: int, cores: int, repetitions: int) -> None:
     """Time the MLP's ServerApp and ClientApp from start to exit, under Ripieno and under Flower."""
-    timings = _measure_systems(report, "mlp", rounds, cores, dict.fromkeys((FLOWER_PROJECT, "Flower"), repetitions))
-    whole_s = {system: median([one.whole_s for one in runs] or [float("nan")]) for system, runs in timings.items()}
-    speedup = whole_s["Flower"] / whole_s[FLOWER_PROJECT]
-    report.targets.append(Target("a whole Flower project: Flower's seconds / Ripieno's", speedup, 1.4, "higher"))
+    _measure_systems(report, "mlp", rounds, cores, dict.fromkeys((FLOWER_PROJECT, "Flower"), repetitions))
+    for row in report.rows[-2:]:
+        row["model"] = "project"
 
 
-def _measure_systems(
-    report: Report, model: str, rounds: int, cores: int, systems: Mapping[str, int]
-) -> Mapping[str, Sequence[Timing]]:
+def _measure_systems(report: Report, model: str, rounds: int, cores: int, systems: Mapping[str, int]) -> None:
     """Measure each system this many times, and add its row."""
     order = [system for system in systems for _ in range(systems[system])]
     random.Random(0).shuffle(order)
@@ -111,21 +102,9 @@ def _measure_systems(
                 "model": model,
                 "system": system,
                 "clients": rounds * model_and_data.A_ROUND[model],
-                **_spread("clients/s", [one.clients_per_s for one in runs]),
-                **_spread("whole, s", [one.whole_s for one in runs]),
+                **describe_range("clients/s", [one.clients_per_s for one in runs]),
+                **describe_range("whole, s", [one.whole_s for one in runs]),
                 "runs": len(runs),
                 "failed": failed.get(system, "-"),
             }
         )
-    return timings
-
-
-def _spread(name: str, values: Sequence[float]) -> dict[str, float]:
-    samples = values or [float("nan")]
-    return {name: median(samples), f"{name}: from": min(samples), f"{name}: to": max(samples)}
-
-
-def _ratio(ours: Sequence[Timing], baseline: Sequence[Timing]) -> float:
-    """Return the ratio of medians; NaN, which misses every target, if a system did not run."""
-    both = [[one.clients_per_s for one in timings] for timings in (ours, baseline)]
-    return median(both[0]) / median(both[1]) if all(both) else float("nan")

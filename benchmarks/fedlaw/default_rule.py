@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.fedlaw.default_federations import Federation, Setting, run_round
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from ripieno.trainers import make_deterministic
 
 PART = "default"
@@ -29,8 +29,6 @@ SEEDS = (1100, 1101, 1102, 1103, 1104)
 
 MARKS = (10, 30, 200)
 AVERAGED_ROUNDS = 3
-MAX_RATIO = 1.03
-MAX_EARLY_RATIO = 0.7
 
 SKEWED = (
     Setting("digits", 200, 5, 20, 0.1),
@@ -65,16 +63,8 @@ def compare(quick: bool) -> Report:
     spawn = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(len(os.sched_getaffinity(0)), mp_context=spawn) as processes:
         measured = list(processes.map(partial(measure_setting, seeds=seeds, marks=marks), SETTINGS))
-    for setting, rows in zip(SETTINGS, measured, strict=True):
+    for rows in measured:
         report.rows.extend(rows)
-        ratios = [rows[0][f"ratio at {mark}"] for mark in marks]
-        where = f"{setting.describe_data()}, {setting.proxy} proxy samples"
-        report.targets.append(
-            Target(f"fedlaw's test loss / fedavg's, at most, {where}", max(ratios), MAX_RATIO, "lower")
-        )
-        if setting in SKEWED:
-            name = f"fedlaw's test loss / fedavg's at round {marks[0]}, {where}"
-            report.targets.append(Target(name, ratios[0], MAX_EARLY_RATIO, "lower"))
     return report
 
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from benchmarks.method_accuracy.fedlaw import FOLDER
+from benchmarks.fedlaw.fashion_mnist_task import FOLDER
 from ripieno.trainers import Split, Task
 from ripieno.trainers.data import digits, fashion_mnist
 

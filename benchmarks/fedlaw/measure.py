@@ -4,9 +4,9 @@ Twenty clients share 10,000 Fashion-MNIST images, partitioned by Dir(α). They t
 local SGD epochs per round, using the real worker operations. All clients, or five sampled ones, take part in each
 round. The result is the mean over the last rounds. Rules that need a proxy set get the same 200 validation images.
 
-`--part` takes ALPHA-CLIENTS-EPOCHS (`0.1-5-1`), one rule (`fedawa`) or `pfllib`; `default` and `imbalanced` run only on
-request. `0.1-5-1:fedlaw+fedavg` measures only these rules, and takes the other rows from the stored result, each with
-its commit. Each part reports the targets that it can decide.
+`--part` takes ALPHA-CLIENTS-EPOCHS (`0.1-5-1`) or one rule (`fedawa`); `default` and `imbalanced` run only on request.
+`0.1-5-1:fedlaw+fedavg` measures only these rules, and takes the other rows from the stored result, each with its
+commit.
 """
 
 from __future__ import annotations
@@ -25,12 +25,11 @@ from random import Random
 from statistics import fmean, stdev
 from typing import Any, NamedTuple, TypeAlias
 
-from benchmarks.fedlaw import default_rule, imbalanced_data, pfllib_reproduction
-from benchmarks.harness import Report, Target
-from benchmarks.method_accuracy.fedlaw import CLIENTS, DECAY, LR, MLP, OPTIMIZER
+from benchmarks.fedlaw import default_rule, imbalanced_data
+from benchmarks.fedlaw.fashion_mnist_task import CLIENTS, DECAY, LR, MLP, OPTIMIZER
+from benchmarks.harness import Report
 from ripieno.testing.federated_rounds import Federation
 from ripieno.trainers import Split, make_deterministic
-from ripieno.trainers.aggregation import RULES
 from ripieno.trainers.data.image_dataset import Images
 from ripieno.trainers.errors import ClientDiverged
 
@@ -106,8 +105,6 @@ METHODS: Mapping[str, Method] = {
         {"name": "fedlaw", "guard": False, "learn": "lambda", "fine_tune": True}
     ),
 }
-LEARNED = [name for name in METHODS if name.startswith("fedlaw")]
-WITHOUT_PROXY = [name for name, method in METHODS.items() if not RULES[method.rule["name"]].uses_proxy]
 
 
 @dataclass(frozen=True)
@@ -177,13 +174,7 @@ def measure(*, quick: bool, part: str = "") -> Report:
     if part == default_rule.PART:
         return default_rule.compare(quick)
     size = QUICK if quick else WHOLE
-    parts = (
-        default_rule.PART,
-        imbalanced_data.PART,
-        pfllib_reproduction.PART,
-        *(case.part for case in PLACES),
-        *METHODS,
-    )
+    parts = (default_rule.PART, imbalanced_data.PART, *(case.part for case in PLACES), *METHODS)
     part, reuses, listed = part.partition(":")
     if part not in ("", *parts):
         raise ValueError(f"no part {part!r}: {'; '.join(parts)}")
@@ -193,15 +184,6 @@ def measure(*, quick: bool, part: str = "") -> Report:
     rows |= _measure_rows([(method, case) for method, case in cells if method in methods], size)
     report = Report("fedlaw", {"quick": quick, "part": part, "seeds": size.seeds, "rounds": dict(size.rounds)})
     report.rows.extend(rows[cell] for cell in cells if cell in rows)
-    if part not in METHODS:
-        accuracies = {cell: row["accuracy %"] for cell, row in rows.items()}
-        report.targets.extend(
-            _list_targets({cell: 0.0 if isnan(value) else value for cell, value in accuracies.items()})
-        )
-    if part in ("", pfllib_reproduction.PART):
-        reproduced, target = pfllib_reproduction.compare(quick)
-        report.rows.extend(reproduced)
-        report.targets.append(target)
     return report
 
 
@@ -240,27 +222,3 @@ def _row(method: str, case: FederationSettings, scores: Sequence[float]) -> dict
         "accuracy %": round(fmean(scores or [nan]), 1),
         "sd": round(stdev(scores), 1) if len(scores) > 1 else nan,
     }
-
-
-def _list_targets(found: Mapping[Cell, float]) -> list[Target]:
-    """Return the targets, in accuracy points, for the federations that were measured."""
-    cases = list(dict.fromkeys(case for _, case in found))
-    targets = []
-    for case in cases:
-        by_method = {method: found[method, case] for method in METHODS if (method, case) in found}
-        if case.taking_part == CLIENTS and case.epochs == 1:
-            best = max(WITHOUT_PROXY, key=lambda method: by_method[method])
-            variant = max(LEARNED, key=lambda method: by_method[method])
-            name = f"{variant}, the best FedLAW, over {best}, the best without a proxy set, {case}"
-            targets.append(Target(name, by_method[variant] - by_method[best], -1.0, "higher"))
-        if "server_steps" in by_method:
-            above = by_method["fedlaw"] - by_method["server_steps"]
-            targets.append(Target(f"fedlaw over server_steps, {case}", above, -1.0, "higher"))
-        targets.append(Target(f"fedlaw over fedavg, {case}", by_method["fedlaw"] - by_method["fedavg"], -1.0, "higher"))
-        name = f"fedawa over the equal shares that it starts from, {case}"
-        targets.append(Target(name, by_method["fedawa"] - by_method["fedawa, equal shares"], -1.0, "higher"))
-    if cases:
-        least = {method: min(found[method, case] - found["fine_tuning", case] for case in cases) for method in LEARNED}
-        best = max(least, key=lambda method: least[method])
-        targets.append(Target(f"{best} over fine_tuning, where it is worst", least[best], 0.0, "higher"))
-    return targets

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from benchmarks.fine_tuning_memory.memory_sampler import sample_memory
 from benchmarks.fine_tuning_memory.plain_loop import BATCH, CHECKPOINT, LEARNING_RATE, MAX_LENGTH
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from ripieno.orchestrator.storage.run_folder import get_shared_memory_path
 
 PACKAGE = "benchmarks.fine_tuning_memory"
@@ -28,7 +28,6 @@ def measure(*, quick: bool) -> Report:
     for part, _ in (ours | plain).most_common():
         report.rows.append({"part": part, "ripieno, MB": ours[part] // 10**6, "plain, MB": plain[part] // 10**6})
     report.rows.append({"part": "total", "ripieno, MB": ours.total() // 10**6, "plain, MB": plain.total() // 10**6})
-    report.targets.append(Target("peak memory / a plain loop's", ours.total() / plain.total(), 1.5, "lower"))
     return report
 
 

@@ -15,7 +15,7 @@ from statistics import fmean, median
 from typing import Any
 
 from benchmarks.gangs.settings import BATCH, CLIP_NORM
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from ripieno import run
 from ripieno.orchestrator.core.event_and_action_types import EventBatch
 from ripieno.orchestrator.replay.stored_run_reader import read_run
@@ -58,7 +58,6 @@ def measure(*, quick: bool) -> Report:
                 "times faster": ratio,
             }
         )
-        report.targets.append(Target(f"{name}, {mode}: times faster to the same loss", ratio, 2.0, "higher"))
     return report
 
 

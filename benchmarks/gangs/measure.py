@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import random
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from statistics import median
 from typing import Any, Literal
@@ -18,14 +18,12 @@ from typing import Any, Literal
 from benchmarks.gangs import backup_workers, memory
 from benchmarks.gangs.launch import Timing, ray_train, ripieno, time_plain_loop
 from benchmarks.gangs.settings import BATCH, LOCAL_STEPS, PROCESSES
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report, describe_range
 from examples.gpt.task import Bytes
 
 ENGINES = ("ddp", "fsdp", "deepspeed")
 SMALL = {"width": 128, "layers": 4, "heads": 4}
 OURS, PLAIN, RAY_TRAIN = "ripieno", "torchrun", "Ray Train"
-STEP_RATIOS = {"ddp": 1.3, "fsdp": 1.03, "deepspeed": 1.03}  # our DDP also looks for unused parameters
-START_UP_RATIO = 2.0  # torchrun imports torch once; a run does so for the dry run too, and starts Ray
 SYSTEMS: Mapping[tuple[str, str], Callable[[str, Mapping[str, int]], Timing]] = {
     **{(engine, OURS): ripieno for engine in ENGINES},
     **{(engine, PLAIN): partial(time_plain_loop, PLAIN) for engine in ENGINES},
@@ -54,26 +52,13 @@ def measure(*, quick: bool, part: Literal["", "ddp", "fsdp", "deepspeed", "quoru
     for (engine, system), found in timings.items():
         ours = timings[engine, OURS]
         row: dict[str, Any] = {"trainer": engine, "started by": system}
-        row |= _spread("start-up, s", [one.start_up_s for one in found])
-        row |= _spread("step, ms", [1000 * one.step_s for one in found])
+        row |= describe_range("start-up, s", [one.start_up_s for one in found])
+        row |= describe_range("step, ms", [1000 * one.step_s for one in found])
         row["tokens/s"] = BATCH * Bytes.window / median(one.step_s for one in found)
         if system != OURS:
-            row |= _spread(
+            row |= describe_range(
                 "start-up / baseline", [a.start_up_s / b.start_up_s for a, b in zip(ours, found, strict=True)]
             )
-            row |= _spread("step / baseline", [a.step_s / b.step_s for a, b in zip(ours, found, strict=True)])
+            row |= describe_range("step / baseline", [a.step_s / b.step_s for a, b in zip(ours, found, strict=True)])
         report.rows.append(row)
-    report.targets.extend(_targets(report.rows))
     return report
-
-
-def _spread(name: str, values: list[float]) -> dict[str, float]:
-    return {name: median(values), f"{name}: from": min(values), f"{name}: to": max(values)}
-
-
-def _targets(rows: list[dict[str, Any]]) -> Iterator[Target]:
-    for row in rows:
-        if row["started by"] == PLAIN:
-            trainer = row["trainer"]
-            yield Target(f"step of {trainer} / the plain loop's", row["step / baseline"], STEP_RATIOS[trainer], "lower")
-            yield Target(f"start-up of {trainer} / torchrun's", row["start-up / baseline"], START_UP_RATIO, "lower")

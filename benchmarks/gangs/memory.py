@@ -15,7 +15,7 @@ from typing import Any
 from benchmarks.gangs import memory_task
 from benchmarks.gangs.launch import make_environment
 from benchmarks.gangs.memory_task import PARAMETERS, PEAKS, STEPS
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 
 BUCKETS = {"reduce_bucket_size": 500_000, "allgather_bucket_size": 500_000}  # the defaults exceed the whole model
 PREFETCH = {"stage3_prefetch_bucket_size": 500_000, "stage3_max_live_parameters": 1_000_000}  # these too
@@ -37,7 +37,6 @@ def measure(*, quick: bool) -> Report:
     for case in CASES:
         for ranks in (2, 4) if case in ALSO_AT_4_RANKS and not quick else (2,):
             report.rows.append(row := compare(case, ranks))
-            report.targets.append(Target(f"peak / plain, {case}, {ranks} ranks", row["ratio"], 1.25, "lower"))
             print(json.dumps(row), file=sys.stderr, flush=True)
     return report
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
+from statistics import fmean
 from typing import NamedTuple
 
 SMOOTHED = 100  # steps over which the loss is averaged
+UNDISTURBED_S = 10.0
+MARGIN_S = 1.0  # the schedule of kills and the history do not start at quite the same time
 
 
 class Kill(NamedTuple):
@@ -58,6 +61,14 @@ class History:
     def work_goodput(self) -> float:
         """Applied over computed gradients. Gradients that a kill interrupts count in neither."""
         return min(1.0, self.kept[-1].gradients / self.computed)
+
+    def measure_undisturbed_per_s(self, kills: Sequence[Kill]) -> float:
+        """Return the gradients per second shortly before the kills, which follows changes in the machine's speed."""
+        ends_s = [kill.at_s - MARGIN_S for kill in kills]
+        return fmean(self._count_at(end_s) - self._count_at(end_s - UNDISTURBED_S) for end_s in ends_s) / UNDISTURBED_S
+
+    def _count_at(self, at_s: float) -> int:
+        return next((entry.gradients for entry in reversed(self.kept) if entry.at_s <= at_s), 0)
 
     def time_goodput(self, undisturbed_per_s: float) -> float:
         """Return the time that the applied gradients take without failures, over the window."""

@@ -20,7 +20,7 @@ from random import Random
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from ripieno.orchestrator.simulation.simulated_gradient_computation import TaskLearner
 from ripieno.orchestrator.simulation.simulated_training_run import VirtualRun, run_virtually
 from ripieno.orchestrator.spec import Spec
@@ -123,23 +123,7 @@ def measure(*, quick: bool) -> Report:
                 }
             )
             print(report.rows[-1], file=sys.stderr, flush=True)
-        _add_targets(report, failures, found)
     return report
-
-
-def _add_targets(report: Report, failures: str, found: dict[str, list[Row]]) -> None:
-    bell, full = (found[name] for name in ("bell", "full"))
-    possible = fmean(row.relative_goodput for row in bell)
-    report.targets.append(
-        Target(
-            f"failures {failures}: bell, relative goodput", possible, 0.9 if failures == "10 min" else 0.95, "higher"
-        )
-    )
-    loss_gap = fmean(row.loss for row in bell) - fmean(row.loss for row in full)
-    errors = sqrt(_error(bell) ** 2 + _error(full) ** 2)
-    report.targets.append(
-        Target(f"failures {failures}: loss above full's, standard errors", loss_gap / errors, 2, "lower")
-    )
 
 
 def _row(extra: dict[str, Any], failure_s: float, seed: int) -> Row:

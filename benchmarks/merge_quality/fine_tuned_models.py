@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from benchmarks.method_accuracy.merging import (
+from benchmarks.merge_quality.image_tasks import (
     BASE_EPOCHS,
     BASE_SAMPLES,
-    FINE_TUNES,
+    FINE_TUNING,
     FOLDER,
     TASKS,
     VALIDATION,
@@ -79,7 +79,7 @@ def fine_tune_all(network: Network, seed: int) -> FineTunes:
     base = train(get_state(network(seed)), data, epochs=BASE_EPOCHS, lr=1e-3, seed=seed, network=network)
     training = [task(data, 100 * seed + number) for number, task in enumerate(TASKS)]
     tuned = [
-        train(base, dataset, **FINE_TUNES["A"], seed=seed + 10 + number, frozen_head=True, network=network)
+        train(base, dataset, **FINE_TUNING, seed=seed + 10 + number, frozen_head=True, network=network)
         for number, dataset in enumerate(training)
     ]
     tests = [task(test, 1000 + number) for number, task in enumerate(TASKS)]

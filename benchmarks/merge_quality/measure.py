@@ -12,9 +12,9 @@ from itertools import combinations
 from statistics import fmean, stdev
 from typing import Any
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.merge_quality.fine_tuned_models import FineTunes, build_cnn, fine_tune_all, train_unrelated
-from benchmarks.method_accuracy.merging import FINE_TUNES, TASKS, Data, Network, Weights, accuracy, model
+from benchmarks.merge_quality.image_tasks import FINE_TUNING, TASKS, Data, Network, Weights, accuracy, model
 from ripieno.trainers import make_deterministic
 
 SEEDS, QUICK_SEEDS = 3, 1
@@ -44,7 +44,7 @@ def measure(*, quick: bool) -> Report:
     """Measure the mean accuracy over tasks, absolute and relative to each task's own fine-tune."""
     make_deterministic(1)
     seeds = range(FIRST_SEED, FIRST_SEED + (QUICK_SEEDS if quick else SEEDS))
-    report = Report("merge_quality", {"quick": quick, "seeds": len(seeds), "fine-tuned": dict(FINE_TUNES["A"])})
+    report = Report("merge_quality", {"quick": quick, "seeds": len(seeds), "fine-tuned": dict(FINE_TUNING)})
     runs = [list(_merges(seed)) for seed in seeds]
     for number, first in enumerate(runs[0]):
         shares = [run[number]["share"] for run in runs]
@@ -58,15 +58,6 @@ def measure(*, quick: bool) -> Report:
                 "alpha": ", ".join(f"{run[number]['alpha']:g}" for run in runs),
             }
         )
-    scores = {(row["tasks"], row["method"]): row["normalized accuracy"] for row in report.rows}
-    mean, *others = (row for row in report.rows if row["tasks"] == "four")
-    for row in others:  # no worse than the plain mean, within the deviation of its seeds
-        lead = row["normalized accuracy"] - mean["normalized accuracy"]
-        name = f"{row['method']} over the mean, four tasks: lead"
-        report.targets.append(Target(name, lead, -mean["deviation"], "higher"))
-    for name in ("trained apart", "trained apart, convolutions"):
-        lead = scores[name, "git_re_basin"] - scores[name, "uniform"]
-        report.targets.append(Target(f"git_re_basin over the mean, {name}: lead", lead, 0.0, "higher"))
     return report
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.merge_speed import launch, random_checkpoints
 from benchmarks.merge_speed.launch import CASES, Case, Timing
 from benchmarks.merge_speed.reference_merges import EXACT, find_inexact
@@ -30,12 +30,9 @@ SMALL_BYTES, QUICK_BYTES = 0.75 * GB, 0.2 * GB
 LOOKED_AT = ("model.layers.0.mlp.up_proj.weight", "model.layers.0.self_attn.q_proj.weight")
 """Tensors that are compared with the exact result."""
 
-FASTER = {"uniform": 2, "slerp": 3, "task_arithmetic": 1.2, "model_stock": 1.2, "ties": 5, "dare_ties": 3}
-"""Over mergekit. The part `limit` compares a uniform merge with a bare loop."""
-
 
 def measure(*, quick: bool, part: str = "0.75") -> Report:
-    """Run with models of `part` GB. Large models are also compared, per GB, with ones of SMALL_BYTES.
+    """Run with models of `part` GB.
 
     The part `limit` compares a uniform merge with a bare loop and with `cp` instead.
 
@@ -53,15 +50,7 @@ def measure(*, quick: bool, part: str = "0.75") -> Report:
         folder = Path(name)
         random_checkpoints.write(folder, size)
         os.sync()  # otherwise pending writes would slow down the first case
-        for case in CASES:
-            row = _row(case, folder, repetitions)
-            report.rows.append(row)
-            report.targets += [
-                Target(f"{case.method}: times faster", row["times faster"], FASTER[case.method], "higher"),
-                Target(f"{case.method}: private memory / mergekit's", row["memory / mergekit"], 0.5, "lower"),
-            ]
-        if size > SMALL_BYTES:
-            report.targets.extend(_compare_with_small(folder, size, repetitions, report.rows))
+        report.rows += [_row(case, folder, repetitions) for case in CASES]
     return report
 
 
@@ -84,23 +73,7 @@ def _measure_limit(*, quick: bool) -> Report:
     fastest = {program: _fastest(found) for program, found in times.items()}
     for program, timing in fastest.items():
         report.rows.append({"program": program, "s": timing.wall_s, "private, MB": timing.private_bytes // 10**6})
-    ratio = fastest["Ripieno"].wall_s / fastest["bare loop"].wall_s
-    report.targets.append(Target("uniform: time / a bare loop's", ratio, 1.25, "lower"))
     return report
-
-
-def _compare_with_small(
-    folder: Path, size: float, repetitions: int, rows: Sequence[Mapping[str, Any]]
-) -> Iterator[Target]:
-    """Compare the time per GB of a large model with that of a small one."""
-    small = folder / "small"
-    small.mkdir()
-    random_checkpoints.write(small, SMALL_BYTES)
-    os.sync()
-    for case, row in zip(CASES, rows, strict=True):
-        timing = _fastest(launch.run_ripieno(case, small, _clear(folder / "merged")) for _ in range(repetitions))
-        ratio = row["ours, s"] / size * SMALL_BYTES / timing.wall_s
-        yield Target(f"{case.method}: time per GB, large / small model", ratio, 1.25, "lower")
 
 
 def _row(case: Case, folder: Path, repetitions: int) -> dict[str, Any]:

@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 
-from benchmarks.harness import Target
 from benchmarks.method_accuracy.hyperparameter_grid import (
     EPOCHS,
     EVALUATED,
@@ -64,21 +63,13 @@ class Search:
     cost: float
 
 
-def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
+def rows(quick: bool) -> list[dict[str, Any]]:
     """Return one row per method. Costs include evaluation and are relative to training the whole grid once."""
     torch.set_num_threads(1)
     seeds = range(QUICK_SEEDS if quick else SEEDS)
     table = load_accuracies()
     searches = {name: [search(seed) for seed in seeds] for name, search in _methods(quick)}
-    method_rows = [_row(name, found, table) for name, found in searches.items()]
-    ours = method_rows[0]
-    halving = next(row for row in method_rows if row["search"] == f"successive halving from {FIRST_RUNGS[1]} steps")
-    required = 0.9 * len(seeds)
-    return method_rows, [
-        Target(f"AutoHAS's picks among the true three best, of {len(seeds)}", ours["in top 3"], required, "higher"),
-        Target("AutoHAS's cost / the grid's", ours["cost"], 0.2, "lower"),
-        Target(f"successive halving's picks among them, of {len(seeds)}", halving["in top 3"], required, "higher"),
-    ]
+    return [_row(name, found, table) for name, found in searches.items()]
 
 
 def _methods(quick: bool) -> Iterator[tuple[str, Callable[[int], Search]]]:

@@ -10,7 +10,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from benchmarks.harness import Target
 from ripieno.testing.example_tasks import Digits
 from ripieno.trainers import Context, Split, Tensors, make_deterministic, run_kind
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
@@ -83,7 +82,7 @@ def _make_params(client: int, seed: int) -> dict[str, Any]:
     }
 
 
-def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
+def rows(quick: bool) -> list[dict[str, Any]]:
     """Return accuracies in percent, averaged over seeds. `quick` uses one seed."""
     make_deterministic(1)
     seeds = range(1 if quick else SEEDS)
@@ -93,4 +92,4 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
             **{attack: round(fmean(accuracy(rule, attack, seed) for seed in seeds), 1) for attack in ATTACKS},
         }
         for rule in RULES
-    ], []
+    ]

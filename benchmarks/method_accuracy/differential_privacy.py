@@ -19,8 +19,7 @@ from typing import Any
 
 from torch import nn
 
-from benchmarks.harness import Target
-from benchmarks.method_accuracy.fedlaw import FOLDER
+from benchmarks.fedlaw.fashion_mnist_task import FOLDER
 from ripieno.trainers import Context, Split, Task, make_deterministic, run_kind
 from ripieno.trainers.data import Images, fashion_mnist
 from ripieno.trainers.training.privacy_accounting import find_noise_multiplier
@@ -108,7 +107,7 @@ def _make_params(population: Population, client: int, seed: int) -> dict[str, An
     }
 
 
-def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
+def rows(quick: bool) -> list[dict[str, Any]]:
     """Return one row per privacy level and ε. `quick` uses one seed and a tenth of the rounds, with unchanged noise."""
     seeds = 1 if quick else SEEDS
     cells = [(level, epsilon) for level in POPULATIONS for epsilon in EPSILONS]
@@ -127,4 +126,4 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
                 "noise_multiplier": POPULATIONS[level].noise(level, epsilon),
             }
             found.append({"privacy of": level, **noise, "accuracy %": round(fmean(scores), 1), **spread})
-    return found, []
+    return found

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
-from benchmarks.harness import Target
 from ripieno.orchestrator.simulation.simulated_gradient_computation import TaskLearner
 from ripieno.orchestrator.simulation.simulated_training_run import run_virtually
 from ripieno.orchestrator.spec import Spec
@@ -25,7 +24,7 @@ RUNS: Mapping[str, Mapping[str, Any]] = {
 FREE = Latency(Constant(1.0), by_kind=dict.fromkeys(("init", "aggregate", "evaluate"), Constant(0.0)))
 
 
-def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
+def rows(quick: bool) -> list[dict[str, Any]]:
     """Return the rows. A gradient takes one unit of time, and everything else none."""
     found: list[dict[str, Any]] = []
     for optimizer in OPTIMIZERS:
@@ -36,7 +35,7 @@ def rows(quick: bool) -> tuple[list[dict[str, Any]], list[Target]]:
             alone = alone or steps
             row = {"optimizer": optimizer["name"], "workers": name, "steps": round(steps), "sooner": alone / steps}
             found.append(row | {"accuracy %": 100 * accuracy, "test loss": loss})
-    return found, []
+    return found
 
 
 def _end(seed: int, optimizer: Mapping[str, Any], settings: Mapping[str, Any]) -> Sequence[float]:

@@ -1,26 +1,15 @@
-"""Small accuracy studies of individual methods. Some are compared with reference values from separate prototypes."""
+"""Small accuracy studies of individual methods."""
 
 from __future__ import annotations
 
 from benchmarks.harness import Report
-from benchmarks.method_accuracy import (
-    autohas,
-    byzantine,
-    differential_privacy,
-    elastic_batch,
-    fedlaw,
-    merging,
-    weight_signatures,
-)
+from benchmarks.method_accuracy import autohas, byzantine, differential_privacy, elastic_batch
 
 PARTS = {
     "autohas": autohas.rows,
     "byzantine": byzantine.rows,
     "elastic_batch": elastic_batch.rows,
-    "fedlaw": fedlaw.rows,
-    "merging": merging.rows,
     "privacy": differential_privacy.rows,
-    "signatures": weight_signatures.rows,
 }
 
 
@@ -30,7 +19,5 @@ def measure(*, quick: bool, part: str = "") -> Report:
         raise ValueError(f"{part!r} is not a part of method_accuracy; allowed: {', '.join(PARTS)}")
     report = Report("method_accuracy", {"quick": quick, "parts": [part] if part else [*PARTS]})
     for name in [part] if part else PARTS:
-        rows, targets = PARTS[name](quick)
-        report.rows.extend({"part": name, **row} for row in rows)
-        report.targets.extend(targets)
+        report.rows.extend({"part": name, **row} for row in PARTS[name](quick))
     return report

@@ -1,7 +1,4 @@
-"""`train → compress` on Ray, for an MLP and a fine-tuned MiniLM: file sizes, and accuracy as reported and as reloaded.
-
-`max_loss` is below the target loss, because the smallest candidate within it is likely to lose more on test data.
-"""
+"""`train → compress` on Ray, for an MLP and a fine-tuned MiniLM: file sizes, and accuracy."""
 
 from __future__ import annotations
 
@@ -16,18 +13,17 @@ import torch
 import yaml
 
 import ripieno
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from ripieno.trainers import Context, Split, load_task
 from ripieno.trainers.tasks.metric_accumulation import MetricState
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "fashion_mnist" / "compress.yaml"
-TARGETS = {"mlp": (10.0, 0.5), "minilm": (4.0, 1.0)}
-"""The required compression ratio, and the allowed loss of accuracy in points."""
+MODELS = ("mlp", "minilm")
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
     """Run both models, or only `part`. The quick version runs the MLP."""
-    names = [part] if part else ["mlp"] if quick else list(TARGETS)
+    names = [part] if part else ["mlp"] if quick else list(MODELS)
     report = Report("model_compression", {"quick": quick, "torchao": find_spec("torchao") is not None})
     for name in names:
         spec = yaml.safe_load(EXAMPLE.read_text(encoding="utf-8")) if name == "mlp" else _build_minilm_spec()
@@ -47,9 +43,9 @@ def _build_minilm_spec() -> dict[str, Any]:
 
 def _measure_chain(report: Report, name: str, spec: Mapping[str, Any], state: Path) -> None:
     outcome = ripieno.run({**spec, "state": str(state)})
-    (source_file,), (file,) = (state.glob(f"*-{verb}/model.safetensors") for verb in ("train", "compress"))
+    (file,) = state.glob("*-compress/model.safetensors")
     rows = pa.ipc.open_file(str(file.parent / "results" / "sizes.arrow")).read_all().to_pylist()
-    source, ratio = rows[0], source_file.stat().st_size / file.stat().st_size
+    source = rows[0]
     report.rows += [
         {
             "model": name,
@@ -64,13 +60,11 @@ def _measure_chain(report: Report, name: str, spec: Mapping[str, Any], state: Pa
         }
         for row in sorted(rows, key=lambda row: -row["size_bytes"])
     ]
-    report.targets.append(Target(f"{name}: times smaller", ratio, TARGETS[name][0], "higher"))
-    for split in (Split.VALIDATION, Split.TEST):
-        drop = 100 * (source[f"{split}_accuracy"] - outcome.metrics[f"{split}_accuracy"])
-        report.targets.append(Target(f"{name}: points lost on {split} data", drop, TARGETS[name][1], "lower"))
     reloaded = _compute_test_accuracy(spec["task"], ripieno.load(outcome.run, state=state))
-    difference = 100 * abs(reloaded - outcome.metrics["test_accuracy"])
-    report.targets.append(Target(f"{name}: points between reported and reloaded", difference, 1e-4, "lower"))
+    if abs(reloaded - outcome.metrics["test_accuracy"]) > 1e-6:
+        raise SystemExit(
+            f"{name} reports an accuracy of {outcome.metrics['test_accuracy']}, but its file has {reloaded}"
+        )
 
 
 @torch.no_grad()

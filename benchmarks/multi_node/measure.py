@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import random
 import sys
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -36,7 +36,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.multi_node import baselines, simulator_accuracy
 from benchmarks.multi_node.fault_scenario import (
     ENGINE,
@@ -105,7 +105,6 @@ def measure(*, quick: bool, part: str = "") -> Report:
         cluster = Cluster(hosts)
         rows = _compare(cluster, job, parts, repetitions, lengths)
         report.rows += rows.values()
-        report.targets += _list_targets(rows, _choose_phases(parts))
         if {"own_loop", "own_loop_variants"} & {*parts}:
             measure_variants(report, cluster, job, min(repetitions, 2))
         if "unlimited" in parts:
@@ -176,39 +175,6 @@ def _summarize(name: str, trials: Sequence[Metrics], phases: Sequence[str]) -> d
     return row
 
 
-def _list_targets(rows: Mapping[str, Mapping[str, Any]], phases: Collection[str]) -> Iterator[Target]:
-    def compare(name: str, column: str, baseline: str = DDP) -> float:
-        return _number(rows[name], column) / _number(rows[baseline], column)
-
-    if SCRIPT in rows and "step" in phases:
-        yield Target("own loop: step / overlapped DDP's", compare(SCRIPT, STEP, OVERLAPPED), 1.05, "lower")
-    if SCRIPT in rows and "straggler" in phases:
-        speedup = compare(SCRIPT, SLOW_SAMPLES, OVERLAPPED)
-        yield Target("own loop: samples per second / overlapped DDP's, one straggler", speedup, 1.3, "higher")
-    if SCRIPT in rows and "faults" in phases:
-        yield Target("own loop: next step after SIGKILL of a host, s", _number(rows[SCRIPT], KILL), 2.0, "lower")
-    if OURS not in rows:
-        return
-    if "step" in phases:
-        yield Target("busiest link / DDP's, 4 hosts", compare(OURS, LINK), 1.05, "lower")
-        yield Target("engine traffic per step, kB", _number(rows[OURS], ENGINE), 100, "lower")
-        yield Target(
-            "step / overlapped DDP's, no straggler, quorum full", compare(OURS_FULL, STEP, OVERLAPPED), 1.15, "lower"
-        )
-        yield Target("step / overlapped DDP's, no straggler", compare(OURS, STEP, OVERLAPPED), 1.05, "lower")
-        yield Target("peak memory of a worker / a DDP rank's", compare(OURS, MEMORY), 1.4, "lower")
-    if "straggler" in phases:
-        yield Target(
-            "samples per second / overlapped DDP's, one straggler",
-            compare(OURS, SLOW_SAMPLES, OVERLAPPED),
-            1.3,
-            "higher",
-        )
-    if "faults" in phases:
-        yield Target("next step after SIGKILL of a host, s", _number(rows[OURS], KILL), 1.5, "lower")
-        yield Target("next step after SIGSTOP of a host, s", _number(rows[OURS], FREEZE), 2.5, "lower")
-
-
 def _measure_unlimited(report: Report, cluster: Cluster, job: Job, repetitions: int, lengths: Lengths) -> None:
     for host in cluster.hosts:
         host.limit_rate(None)
@@ -218,7 +184,6 @@ def _measure_unlimited(report: Report, cluster: Cluster, job: Job, repetitions: 
         host.limit_rate(BITS_PER_S)
     ours, ddp = map(median, zip(*pairs, strict=True))
     report.rows.append({"links": "no limit", "Ripieno's step, s": ours, "overlapped DDP's step, s": ddp})
-    report.targets.append(Target("step / overlapped DDP's, no link limit", ours / ddp, 1.15, "lower"))
 
 
 def _measure_layouts(report: Report, cluster: Cluster, job: Job) -> None:
@@ -230,12 +195,9 @@ def _measure_layouts(report: Report, cluster: Cluster, job: Job) -> None:
         ours, ddp = (_number(trial, LINK) for trial in trials)
         layout = {"hosts": hosts, "workers a host": workers_per_host, "parameters": job.parameters}
         report.rows.append({**layout, f"Ripieno's {LINK}": ours, f"DDP's {LINK}": ddp, "Ripieno / DDP": ours / ddp})
-        name = f"busiest link / DDP's, {hosts} hosts" + (f", {workers_per_host} workers each" * (workers_per_host > 1))
-        report.targets.append(Target(name, ours / ddp, 1.05, "lower"))
 
 
 def _measure_engine_memory(report: Report, cluster: Cluster) -> None:
-    peaks = []
     for parameters in ENGINE_SIZES:
         try:
             training_mb, whole_mb, shared_mb = _watch_engine(cluster, Job(2, 1, parameters, 0.0, gradients=6))
@@ -244,8 +206,6 @@ def _measure_engine_memory(report: Report, cluster: Cluster) -> None:
             training_mb = whole_mb = shared_mb = nan
         row = {"engine peak until the last step, MB": training_mb, "engine peak, MB": whole_mb}
         report.rows.append({"parameters": parameters, **row, "/dev/shm of its host, MB": shared_mb})
-        peaks.append(whole_mb)
-    report.targets.append(Target("engine memory at 50M parameters / at 1M", peaks[1] / peaks[0], 1.2, "lower"))
 
 
 def _watch_engine(cluster: Cluster, job: Job) -> tuple[float, float, float]:
@@ -267,6 +227,6 @@ def _watch_engine(cluster: Cluster, job: Job) -> tuple[float, float, float]:
 
 
 def _number(row: Mapping[str, Any], column: str) -> float:
-    """Return a row's value, or NaN, which misses every target."""
+    """Return a row's value, or NaN."""
     value = row.get(column)
     return value if isinstance(value, float) else nan

@@ -8,17 +8,17 @@ from functools import partial
 from math import nan
 from statistics import median
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.multi_node.fault_scenario import LINK, STEP, Lengths, run_trial
 from benchmarks.multi_node.launch import OVERLAPPED, Cluster, Job
 
-STEP_RATIOS = {"compiled": 1.05, "bfloat16": 1.1, "accumulation": 1.05}  # the votes weigh most in the shortest step
+VARIANTS = ("compiled", "bfloat16", "accumulation")
 LENGTHS = Lengths(warm_up=4, window=12)
 
 
 def measure_variants(report: Report, cluster: Cluster, job: Job, repetitions: int) -> None:
-    """Add a row and two targets for each variant. The systems take turns."""
-    for variant in STEP_RATIOS:
+    """Add a row for each variant. The systems take turns."""
+    for variant in VARIANTS:
         varied = replace(job, variant=variant)
         starts = partial(cluster.run_ripieno, varied, own_loop=True), partial(cluster.run_peer, varied, OVERLAPPED)
         pairs = [[run_trial(start, varied, ["step"], LENGTHS) for start in starts] for _ in range(repetitions)]
@@ -27,6 +27,4 @@ def measure_variants(report: Report, cluster: Cluster, job: Job, repetitions: in
         for column, name in ((STEP, "step"), (LINK, "bytes")):
             ours, ddp = (median(float(trial.get(column, nan)) for trial in side) for side in zip(*pairs, strict=True))
             row |= {f"script's {column}": ours, f"baseline's {column}": ddp, f"{name} / DDP's": ours / ddp}
-            goal = STEP_RATIOS[variant] if column == STEP else 1.05
-            report.targets.append(Target(f"own loop, {variant}: {name} / overlapped DDP's", ours / ddp, goal, "lower"))
         report.rows.append(row)

@@ -8,7 +8,7 @@ from itertools import product
 from math import isnan, nan
 from typing import Any, NamedTuple
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.multi_node.launch import Job, make_spec
 from benchmarks.multi_node.model_and_data import BATCH_SIZE
 from ripieno.orchestrator.simulation import Assumptions, SimulationResult, simulate_quorums
@@ -35,7 +35,7 @@ class Case(NamedTuple):
 
 
 def check_agreement(report: Report, job: Job, bits_per_s: float, alone_s: float, cases: Sequence[Case]) -> None:
-    """Add a row and a target for each case.
+    """Add a row for each case.
 
     The simulation uses no network measurement. `alone_s` is the time of a plain PyTorch step without an exchange on the
     same hosts; its excess over the sleep counts as the optimizer step.
@@ -58,7 +58,6 @@ def check_agreement(report: Report, job: Job, bits_per_s: float, alone_s: float,
         error = abs(predicted / case.samples_per_s - 1)
         metrics = {"measured samples/s": case.samples_per_s, "simulated samples/s": predicted}
         report.rows.append({"case": case.name, **metrics, "relative error": error})
-        report.targets.append(Target(f"relative error of simulate: {case.name}", error, 0.15, "lower"))
 
 
 def project() -> Iterator[dict[str, Any]]:

@@ -19,7 +19,7 @@ from typing import cast
 import psutil
 import torch
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.scalability import stub_workers
 from benchmarks.scalability.member_loop import measure_member_s
 from ripieno.cluster.shared_memory import SharedFolder
@@ -78,12 +78,6 @@ def measure_control_plane(*, quick: bool) -> Report:
         _, short, long = (_measure_growth(state, steps) for steps in ((5, 500, 5000) if quick else (5, 5000, 50_000)))
         costs = [_measure_step(state, workers) for workers in ((4, 64) if quick else (4, 64, 512))]
     report.rows += [*costs, short, long]
-    largest = costs[-1]
-    report.targets += [
-        Target(f"engine CPU per step, {largest['workers']} workers, ms", largest["CPU per step, ms"], 10, "lower"),
-        Target("engine round trips inside a step", largest["round trips"], 0, "lower"),
-        *(Target(f"{name}, 10 × the steps", long[name] / short[name], 1.5, "lower") for name in list(long)[1:]),
-    ]
     return report
 
 

@@ -7,8 +7,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import optuna
-
 from benchmarks.scalability.loop_interface import Loop, Run
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.engine_interfaces import Quorum, Strategy
@@ -173,27 +171,12 @@ def _search(searcher: str, size: int, folder: Path) -> Run:
     return _trials(searcher, _count_trials(searcher, size), WORKERS)
 
 
-def _search_in_optuna(searcher: str, size: int, folder: Path) -> Run:
-    def run() -> int:
-        optuna.logging.set_verbosity(optuna.logging.ERROR)
-        study = optuna.create_study(sampler=SAMPLERS[searcher](seed=0))
-        study.optimize(score_randomly, n_trials=_count_trials(searcher, size))
-        return len(study.trials)
-
-    def score_randomly(trial: optuna.Trial) -> float:
-        trial.suggest_float("lr", 0.01, 10.0, log=True)
-        return hash_to_uniform(7, trial.number)
-
-    return run
-
-
 def _count_trials(searcher: str, size: int) -> int:
     return size // 10 if searcher == "gp" else size
 
 
 def _describe_search(searcher: str) -> Loop:
-    bare = partial(_search_in_optuna, searcher) if searcher in SAMPLERS else None
-    return Loop(f"trials, {searcher}", partial(_search, searcher), WHY.get(searcher, ""), bare)
+    return Loop(f"trials, {searcher}", partial(_search, searcher), WHY.get(searcher, ""))
 
 
 def _search_workers(size: int, folder: Path) -> Run:
@@ -213,7 +196,6 @@ def _candidates(size: int, folder: Path) -> Run:
     )
 
 
-SAMPLERS = {"tpe": optuna.samplers.TPESampler, "gp": optuna.samplers.GPSampler}
 HISTORY = "each suggestion reads the earlier trials, up to the newest 275"
 PBT = "the population is ranked for every segment; it is only as large as the pool"
 GP = "a Gaussian process is fitted to the earlier trials, so it runs a tenth of the trials"

@@ -15,11 +15,9 @@ class Loop(NamedTuple):
 
     Attributes:
         prepare: Takes a size and an empty folder. It is not timed.
-        why: Reason why the cost per item may grow; "" if it must not. It may then grow as fast as the size.
-        bare: The same loop in the library that does its work. Its growth is then the limit.
+        why: The reason why the cost per item grows, if one is known.
     """
 
     name: str
     prepare: Callable[[int, Path], Run]
     why: str = ""
-    bare: Callable[[int, Path], Run] | None = None

@@ -12,7 +12,7 @@ from math import nan
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.scalability.control_plane import measure_control_plane
 from benchmarks.scalability.controller_loops import WAITING
 from benchmarks.scalability.engine_loops import ENGINE
@@ -22,7 +22,6 @@ from benchmarks.scalability.tensor_loops import TENSORS
 
 SIZES = (100, 1_000, 10_000)
 LOOPS: Sequence[Loop] = (*ENGINE, *FILES, *TENSORS, *WAITING)
-MARGIN = 1.5
 LEAST_S = 0.2  # small sizes are repeated for this long, and the fastest time counts
 BEST_OF = 3
 
@@ -40,18 +39,8 @@ def measure(*, quick: bool, part: str = "") -> Report:
         costs = {size: _cost_us(loop, size) for size in tried}
         growth = costs[tried[-1]] / costs[tried[0]]
         cells = {f"µs at {size:,}": costs.get(size, nan) for size in sizes}
-        limit = _find_limit(loop, tried)
-        report.rows.append({"loop": loop.name, **cells, "growth": growth, "limit": limit, "why": loop.why})
-        report.targets.append(Target(loop.name, growth, MARGIN * limit, "lower"))
+        report.rows.append({"loop": loop.name, **cells, "growth": growth, "why": loop.why})
     return report
-
-
-def _find_limit(loop: Loop, sizes: Sequence[int]) -> float:
-    """Return the growth that the loop cannot avoid."""
-    if loop.bare is not None:
-        bare = Loop(loop.name, loop.bare)
-        return _cost_us(bare, sizes[-1]) / _cost_us(bare, sizes[0])
-    return sizes[-1] / sizes[0] if loop.why else 1.0
 
 
 def _cost_us(loop: Loop, size: int) -> float:

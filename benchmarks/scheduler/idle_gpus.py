@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.start_up.running_cluster import start_cluster
 from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.response_types import SubmittedRun
@@ -63,12 +63,6 @@ def measure(report: Report, *, quick: bool) -> None:
         ):
             row |= {label: median(values), f"{label}: from": min(values), f"{label}: to": max(values)}
         report.rows.append({**row, "repetitions": len(runs)})
-    fixed, elastic = (median(one.whole for one in timings[name]) for name in WORKERS)
-    waited_s = max(one.waited for one in timings["two to six"])
-    report.targets += [
-        Target("a run with idle GPUs / without", elastic / fixed, 1.0, "lower"),
-        Target("longest wait of the second run, rounds", waited_s / GRADIENT_S, 1.0, "lower"),
-    ]
 
 
 def _time_runs(client: Client, workers: Any, name: str) -> Timing:

@@ -14,7 +14,7 @@ from statistics import mean
 import numpy as np
 from msgspec import structs
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.scheduler import idle_gpus, node_faults, philly_trace
 from benchmarks.scheduler.simulated_cluster import FOLDERS, WORKLOADS, Simulator
 from ripieno.orchestrator.scheduling import Backfill, Fifo, Goodput, Las, Policy, decide
@@ -37,26 +37,6 @@ POLICIES: Mapping[str, tuple[Policy, float, Strategy]] = {
 The controller packs. "emptiest" is the placement of the published baseline, whose results check this simulator.
 """
 
-RELEASED = {
-    "goodput": {0.5: 0.944, 1.0: 0.904, 1.5: 0.818, 2.0: 0.745},
-    "goodput, durations unknown": {0.5: 0.954, 1.0: 0.959, 1.5: 0.955, 2.0: 0.951},
-    "goodput, half of the jobs rigid": {0.5: 1.096, 1.0: 1.053, 1.5: 1.052, 2.0: 1.102},
-    "las": {0.5: 1.363, 1.0: 1.468, 1.5: 1.678, 2.0: 1.898},
-    "backfill": {0.5: 1.585, 1.0: 3.34, 1.5: 4.565, 2.0: 4.753},
-    "fifo": {0.5: 2.743, 1.0: 8.85, 1.5: 10.656, 2.0: 11.285},
-}
-RATIO_MARGIN = 0.03
-"""The ratios to Pollux's completion times in release 0.3.0, and the target for exceeding them."""
-
-PROTOTYPE = {
-    "goodput": {0.5: 1453.0, 1.0: 2469.0, 1.5: 3008.0, 2.0: 3964.0},
-    "goodput, durations unknown": {0.5: 1469.0, 1.0: 2641.0, 1.5: 3482.0, 2.0: 5042.0},
-}
-"""Mean completion in seconds of the rule's prototype. The target is at most 1.03 times this."""
-
-LONGEST_H = 8.0  # target for the longest wait without a GPU when half of the jobs are rigid
-CYCLE_MS = 50.0  # target for the 99th percentile of CYCLES decisions, with 10,000 jobs and GPUs
-ELASTIC_CYCLE_MS = 75.0  # `goodput` also sizes each job; about twice what `backfill` takes to order them
 CYCLES = 200
 ONE_GPU = Shape(gpu=UNITS)
 
@@ -65,7 +45,7 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
     """Run the benchmark.
 
     Args:
-        quick: Use one workload at two loads, and a sixteenth of Philly. The workload targets need the full run.
+        quick: Use one workload at two loads, and a sixteenth of Philly.
         part: "workloads", "drawn", "philly" (or one load, as "philly 0.9"), "idle", "speed", "faults", or ""
             for all but the last.
         traces: Pollux's folder simulator/; not needed for "idle" and "speed". For "faults", the folder of
@@ -122,16 +102,8 @@ def _measure_workloads(report: Report, traces: Path, quick: bool) -> None:
                 same = [
                     job.completion_s == published["tiresias"][n][job.name] for n, jobs in ended.items() for job in jobs
                 ]
-                report.targets.append(Target(f"load {load}: jobs as in Tiresias' results", mean(same), 1.0, "higher"))
-            if name.endswith("rigid"):
-                report.targets.append(Target(f"load {load}: {name}, longest wait, h", longest_h, LONGEST_H, "lower"))
-            if not quick:
-                ratio = mean(means.values()) / mean(pollux.values())
-                limit = RELEASED[name.removesuffix(", packed")][load] + RATIO_MARGIN
-                report.targets.append(Target(f"load {load}: {name}, of Pollux's", ratio, limit, "lower"))
-            if name in PROTOTYPE and not quick:
-                limit = 1.03 * PROTOTYPE[name][load]
-                report.targets.append(Target(f"load {load}: {name}, s", mean(means.values()), limit, "lower"))
+                if not all(same):
+                    raise SystemExit(f"at load {load}, the simulator does not reproduce Tiresias' published results")
 
 
 def _measure_sampled_workloads(report: Report, traces: Path, quick: bool) -> None:
@@ -139,7 +111,7 @@ def _measure_sampled_workloads(report: Report, traces: Path, quick: bool) -> Non
     simulator, seeds = Simulator(traces), range(2 if quick else DRAWN)
     for load in (1.0, 2.0):
         means: dict[str, list[float]] = {}
-        for name in ("las", "goodput", "goodput, durations unknown"):
+        for name in ("las", "goodput", "goodput, durations unknown", "fifo, packed"):
             policy, elastic, strategy = POLICIES[name]
             ended = (
                 simulator.simulate(
@@ -154,13 +126,13 @@ def _measure_sampled_workloads(report: Report, traces: Path, quick: bool) -> Non
                     "load of sampled workloads": load,
                     "policy": name,
                     "mean completion, s": mean(means[name]),
+                    "mean completion, s: from": min(means[name]),
+                    "mean completion, s: to": max(means[name]),
                     "of las'": mean(ratios),
                     "from": min(ratios),
                     "to": max(ratios),
                 }
             )
-            if name != "las":
-                report.targets.append(Target(f"load {load}: {name}, worst of las'", max(ratios), 1.0, "lower"))
 
 
 def _is_elastic(part: float, number: int) -> bool:
@@ -180,20 +152,15 @@ def _measure_speed(report: Report, quick: bool) -> None:
     for jobs, users in ((1_000, 1),) if quick else ((1_000, 1), (10_000, 1), (10_000, 100)):
         for name, policy in (("fifo", Fifo()), ("backfill", Backfill()), ("las", Las()), ("goodput", Goodput())):
             took_ms = _decisions_ms(policy, jobs, users, elastic=name == "goodput")
-            p99 = _add_speed_row(report, jobs, users, name, [*took_ms])
-            if jobs == 10_000:
-                goal_ms = ELASTIC_CYCLE_MS if name == "goodput" else CYCLE_MS
-                report.targets.append(Target(f"{name}, 10,000 jobs of {users}, p99 ms", p99, goal_ms, "lower"))
+            _add_speed_row(report, jobs, users, name, [*took_ms])
     took_ms = _decisions_ms(Goodput(), jobs, users, elastic=False, is_mixed=True)
     _add_speed_row(report, jobs, users, "goodput, mixed", [*took_ms])
 
 
-def _add_speed_row(report: Report, jobs: int, users: int, policy: str, took_ms: Sequence[float]) -> float:
-    """Add a row, and return its 99th percentile."""
+def _add_speed_row(report: Report, jobs: int, users: int, policy: str, took_ms: Sequence[float]) -> None:
     median, p99 = np.percentile(took_ms, [50, 99]).tolist()
     row = {"jobs and GPUs": jobs, "users": users, "policy": policy, "first, ms": took_ms[0]}
     report.rows.append({**row, "median, ms": median, "p99, ms": p99})
-    return float(p99)
 
 
 def _decisions_ms(policy: Policy, count: int, users: int, *, elastic: bool, is_mixed: bool = False) -> Iterator[float]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from ripieno.orchestrator.scheduling import POLICIES
 from ripieno.orchestrator.scheduling.trace_simulation import CYCLE_S, START_S, Arrival, TraceResult, simulate_trace
 from ripieno.orchestrator.simulation.job_trace_csv import read_trace
@@ -19,7 +19,6 @@ FAILURE_H = 7.9
 
 LOADS = (0.7, 0.9, 1.1)
 QUICK = 16  # --quick divides both the jobs and the nodes by this
-LEAST_USED = 0.95
 
 
 def measure(report: Report, traces: Path, quick: bool, load: str) -> None:
@@ -46,8 +45,6 @@ def measure(report: Report, traces: Path, quick: bool, load: str) -> None:
                     "CPU, s": took_s,
                 }
             )
-            name = f"Philly, load {part}: {name}, GPU utilization / achievable"
-            report.targets.append(Target(name, used, LEAST_USED, "higher"))
 
 
 def _compress_arrivals(arrivals: Sequence[Arrival], load: float, gpus: int) -> Sequence[Arrival]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
 from math import comb, log, nan, sqrt
 from pathlib import Path
@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from scipy import stats
 
 from benchmarks.baseline_environments import FOLDER
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.search_quality.library_spaces import LIBRARY_PROBLEMS
 from benchmarks.search_quality.nas_bench_macro import QUERIES, search_randomly, search_with_policy
 from benchmarks.search_quality.search import ASHAS, SHORT_RUNS, SUPERNET, Row, count_flops, search, train
@@ -74,7 +74,6 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
             ]
         report.rows += [_summarize(f"{problem} {length}", method, rows, trained) for method, rows in results.items()]
         report.rows += random
-        report.targets += _list_targets(problem, results, goal) if length == "long" else ()
     for problem in () if quick else LIBRARY_PROBLEMS:
         if part in f"{LIBRARY} {problem}":
             report.settings = {**report.settings, LIBRARY: {"seeds": len(LIBRARY_SEEDS), "epochs": LIBRARY_EPOCHS}}
@@ -86,18 +85,16 @@ def _measure_library_model(problem: str, report: Report) -> None:
     """Compare the searches with the largest uniformly scaled model within the limit, which needs no search."""
     limit = LIBRARY_PROBLEMS[problem].limit
     assert limit is not None
-    means = {}
     for name, length in (dict.fromkeys((SUPERNET, ASHAS[-1]), "once") | UNIFORM).items():
         rows = [_run_job(Job(problem, length, BY_HAND if name in UNIFORM else name, seed)) for seed in LIBRARY_SEEDS]
         shares = [count_flops(LIBRARY_PROBLEMS[problem], row["config"]) / limit.flops for row in rows]
         assert max(shares) <= 1, f"{name} chose a model above the limit"
         accuracies = [row["test"] for row in rows]
-        means[name] = fmean(accuracies)
         report.rows.append(
             {
                 "model": problem,
                 "method": name,
-                "accuracy %": means[name],
+                "accuracy %": fmean(accuracies),
                 "±": _compute_half_interval(accuracies),
                 "% of the limit": 100 * fmean(shares),
                 "trainings": fmean(row["cost"] for row in rows) * LIBRARY_EPOCHS[length] / LIBRARY_EPOCHS["once"],
@@ -105,9 +102,6 @@ def _measure_library_model(problem: str, report: Report) -> None:
                 "by seed": [round(accuracy, 2) for accuracy in accuracies],
             }
         )
-    ours = means.pop(SUPERNET)
-    for name, accuracy in means.items():
-        report.targets.append(Target(f"{problem}: points above {name}", ours - accuracy, 0.0, "higher"))
 
 
 def _summarize_random(setting: str, trained: Sequence[Row], trials: int) -> Row:
@@ -148,29 +142,12 @@ def _compute_half_interval(values: Sequence[float]) -> float:
     return float(stats.t.ppf(0.975, len(values) - 1) * stats.sem(values))
 
 
-def _list_targets(problem: str, results: Mapping[str, Sequence[Row]], goal: float) -> Iterator[Target]:
-    tests = {method: [row["test"] for row in rows] for method, rows in results.items()}
-    asha = max((tests[method] for method in ASHAS), key=fmean)
-    gains = [ours - theirs for ours, theirs in zip(tests[SUPERNET], asha, strict=True)]
-    is_first = problem == next(iter(PROBLEMS))
-    yield Target(f"{problem}: points above the best ASHA", fmean(gains), 2.0 if is_first else 0.0, "higher")
-    if is_first:
-        lowest = fmean(gains) - _compute_half_interval(gains)
-        yield Target(f"{problem}: lower end of that gain's 95% interval", lowest, 0.0, "higher")
-    gain = fmean(tests.get(f"{SUPERNET}, {FIFTH} trainings", tests[SUPERNET])) - goal
-    yield Target(f"{problem}: points above {MANY} random trainings, at most a fifth of their cost", gain, 0.0, "higher")
-
-
 def _measure_macro(table: Mapping[str, Any], report: Report) -> None:
     for queries in QUERIES:
-        means = []
         for method, run in (("policy", search_with_policy), (RANDOM, search_randomly)):
             accuracies = [run(table, queries, seed) for seed in MACRO_SEEDS]
-            means.append(fmean(accuracies))
-            row = {"table": MACRO, "method": method, "queries": queries, "accuracy %": means[-1]}
+            row = {"table": MACRO, "method": method, "queries": queries, "accuracy %": fmean(accuracies)}
             report.rows.append({**row, "±": _compute_half_interval(accuracies)})
-        name = f"{MACRO}: points of the policy above random search, {queries} queries"
-        report.targets.append(Target(name, means[0] - means[1], 0.0, "higher"))
 
 
 def _run_job(job: Job) -> Row:

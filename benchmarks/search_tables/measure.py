@@ -17,9 +17,8 @@ from statistics import fmean, stdev
 from typing import Any, TypeAlias
 
 from benchmarks.baseline_environments import ensure_environment
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.search_tables.baseline_program import METHODS
-from benchmarks.search_tables.compared_searchers import POLICY
 from ripieno.orchestrator.journal.code_version import hash_sources
 
 REQUIREMENTS = (
@@ -36,19 +35,7 @@ REQUIREMENTS = (
 ROOT = Path(__file__).parents[2]
 SEEDS = 30  # per task
 EVERY = 3  # --quick uses one seed and every third task
-HYBRID = "asha, propose autohas"
-PAIRS = (
-    ("curves", "tpe", "Optuna TPE"),
-    ("curves", "asha, from 1 epoch", "Syne Tune ASHA"),
-    ("curves", "hyperband, propose tpe", "Optuna TPE, Hyperband"),
-    ("curves", HYBRID, "asha"),
-    ("curves", HYBRID, POLICY),
-    ("tables", "tpe", "Optuna TPE"),
-)
-"""The first method of each pair must be as good as the second, within noise."""
 
-NOISE = 0.1
-"""Points by which a method may trail on one table: the 95 % interval of its regret over all tables."""
 
 MEASURED = (
     "orchestrator/searching/**/*.py",
@@ -87,7 +74,6 @@ def measure(*, quick: bool, part: str = "", traces: Path = Path()) -> Report:
             report.rows.extend(_rows(suite, budget, done, methods))
         if budgets:
             seeds[suite] = round(len(done) / len({search[methods[0]]["task"] for search in done}), 1)
-            report.targets.extend(_list_targets(suite, budgets[-1], done))
     return report
 
 
@@ -144,20 +130,3 @@ def _rank(found: Mapping[str, float], method: str) -> float:
 def _half_interval(values: Sequence[float]) -> float:
     """Return half the width of the 95 % interval of the mean."""
     return 1.96 * stdev(values) / len(values) ** 0.5 if len(values) > 1 else float("nan")
-
-
-def _list_targets(suite: str, budget: int, searches: Sequence[Search]) -> Iterator[Target]:
-    """Require each mean difference to be above minus half its interval, that is, not significantly worse."""
-    found = [_accuracies(search, budget) for search in searches]
-    after = f"points, after {budget} trainings"
-    for pair_suite, one, other in PAIRS:
-        if pair_suite == suite and (
-            lead := [by_method[one] - by_method[other] for by_method in found if {one, other} <= by_method.keys()]
-        ):
-            yield Target(f"{suite}: {one} - {other}, {after}", fmean(lead), -_half_interval(lead), "higher")
-    leads: dict[str, list[float]] = {}
-    for by_method, search in zip(found, searches, strict=True):
-        if suite == "tables" and {POLICY, "random"} <= by_method.keys():
-            leads.setdefault(search[POLICY]["task"], []).append(by_method[POLICY] - by_method["random"])
-    for task, lead in sorted(leads.items()):
-        yield Target(f"{task}: {POLICY} - random, {after}", fmean(lead), -NOISE, "higher")

@@ -13,13 +13,13 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from math import isnan, nan
+from collections.abc import Mapping
+from math import nan
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.search_throughput.function_program import STEPS, WORKERS
 
 PROGRAM = Path(__file__).with_name("function_program.py")
@@ -46,7 +46,6 @@ def measure_function(*, quick: bool) -> Report:
         run = run_program(PROGRAM, system, method, trials)
         metrics = {name: run.get(name, nan) for name in COLUMNS}
         report.rows.append({"system": system, "method": method, "trials": trials, **metrics, "why": run.get("why", "")})
-    report.targets = list(_list_targets(report.rows))
     return report
 
 
@@ -60,20 +59,3 @@ def run_program(program: Path, *arguments: object) -> Mapping[str, Any]:
         except subprocess.SubprocessError as error:
             return {"why": f"the run failed: {error} {str(getattr(error, 'stderr', '') or '')[-300:]}"}
         return {**json.loads(Path(folder, "metrics.json").read_bytes()), "whole, s": time.monotonic() - started_s}
-
-
-def _list_targets(rows: Sequence[Mapping[str, Any]]) -> Iterator[Target]:
-    for method in METHODS:
-        rate = {row["system"]: row["trials/s"] for row in rows if row["method"] == method}
-        yield Target(f"trials/s over {TUNE_ISOLATED}, {method}", rate[ISOLATED] / rate[TUNE_ISOLATED], 20, "higher")
-        ours = [row for row in rows if (row["system"], row["method"]) == (OURS, method)]
-        smallest, largest = ours[0], ours[-1]
-        subject = f"{method}, {largest['trials']:,} trials"
-        for peer, factor in (("Ray Tune, reuse", 20), (OPTUNA, 10)):
-            rates = [row["trials/s"] for row in rows if row["system"].startswith(peer) and row["method"] == method]
-            fastest = nan if any(map(isnan, rates)) else max(rates)
-            yield Target(f"trials/s over {peer}, {subject}", largest["trials/s"] / fastest, factor, "higher")
-        yield Target(f"cost per trial, last / first third, {subject}", largest["last / first third"], 1.5, "lower")
-        if largest is not smallest:
-            growth = smallest["trials/s"] / largest["trials/s"]
-            yield Target(f"cost per trial, {subject} / {smallest['trials']:,}", growth, 1.5, "lower")

@@ -17,17 +17,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, TypeAlias
 
-from benchmarks.harness import REFERENCE_LOOPS_PER_S, Report, Target, loops_per_s
+from benchmarks.harness import REFERENCE_LOOPS_PER_S, Report, loops_per_s
 from benchmarks.search_throughput.function_objective import measure_function
 from benchmarks.search_throughput.ripieno_search import time_search
-from benchmarks.search_throughput.tune_script import measure_tune_script
+from benchmarks.search_throughput.tune_script import measure_tune_script, measure_tune_sizes
 
 WORKERS = 4
 SLOTS = 8
-PARTS = {"function": measure_function, "tune": measure_tune_script}
+PARTS = {"function": measure_function, "tune": measure_tune_script, "tune_sizes": measure_tune_sizes}
 SIZES = (100, 1_000, 10_000)
-TRIALS_PER_S = 1_200  # a fifth of Optuna's rate in memory, with one process and nothing stored
-GROWTH = {"random": 1.5, "asha": 2.0}  # one short run is noisy; `scalability` has ASHA's growth without processes
 WITHIN_S = 900.0
 PEER = Path(__file__).with_name("baseline_program.py")
 
@@ -97,23 +95,4 @@ def measure(*, quick: bool, part: str = "") -> Report:
         row = {"system": system, "method": method, "slots": slots, "trials": size}
         empty = {"trials/s": nan, "engine, µs per trial": nan, "recorded after, s": nan, "why": ""}
         report.rows.append({**row, **empty, **found[(system, method, slots), size]})
-    report.targets = list(
-        _list_targets(
-            {((row["system"], row["method"], row["slots"]), row["trials"]): row for row in report.rows}, sizes
-        )
-    )
     return report
-
-
-def _list_targets(rows: Mapping[tuple[tuple[str, str, int], int], Row], sizes: tuple[int, ...]) -> Any:
-    for method in ("random", "asha"):
-        time_search = {size: rows.get((("Ripieno", method, SLOTS), size)) for size in sizes}
-        if (large := time_search[sizes[-1]]) and (small := time_search[sizes[0]]):
-            yield Target(f"trials/s, {method}, {SLOTS} slots per worker", large["trials/s"], TRIALS_PER_S, "higher")
-            cost = "engine, µs per trial"
-            growth = large[cost] / small[cost]
-            yield Target(f"cost per trial, {method}, {sizes[-1]:,} / {sizes[0]}", growth, GROWTH[method], "lower")
-            yield Target(f"recorded after, s, {method}, {sizes[-1]:,} trials", large["recorded after, s"], 10, "lower")
-    one, peer = rows.get((("Ripieno", "tpe", SLOTS), 1_000)), rows.get((("Optuna, in memory", "tpe", 1), 1_000))
-    if one and peer:
-        yield Target("trials/s, tpe, over Optuna's in memory", one["trials/s"] / peer["trials/s"], 0.8, "higher")

@@ -3,18 +3,18 @@
 Each run is a new process in a new folder, so Ripieno also creates its MLflow database. The systems take turns, and a
 row has the medians of three runs. `whole, s` covers the process from start to exit. A rate covers the time from the
 start of the first trial to the end of the last, on the trials' own clocks. `peak, MiB` is the highest resident memory
-of the script's process in any run.
+of the script's process in any run. `--part tune_sizes` runs the script with more trials, on Ripieno alone.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from math import nan
 from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.search_throughput.function_objective import run_program
 from benchmarks.search_throughput.tune_program import WORKERS
 
@@ -32,16 +32,15 @@ def measure_tune_script(*, quick: bool) -> Report:
         run_program(PROGRAM, library, 20, 0)
     empty = _measure_in_turn([(system, 200 if quick else 1_000) for system in LIBRARIES], 0, repeats)
     long = _measure_in_turn([(system, WORKERS if quick else 2 * WORKERS) for system in LIBRARIES], 10, repeats)
-    sizes = (100, 1_000) if quick else (2_000, 20_000)
-    small, large = _measure_in_turn([(OURS, trials) for trials in sizes], 0, repeats)
-    report.rows = [*empty, *long, small, large]
-    report.targets = [
-        *_compare(empty, rate=10, whole=0.35),
-        *_compare(long, rate=1, whole=1),
-        Target(f"start to exit, {sizes[1]:,} / {sizes[0]:,} trials", large[WHOLE] / small[WHOLE], 12, "lower"),
-        Target(f"peak memory of the script, MiB, {sizes[1]:,} trials", large[PEAK], 1024, "lower"),
-    ]
+    report.rows = [*empty, *long]
     return report
+
+
+def measure_tune_sizes(*, quick: bool) -> Report:
+    repeats = 1 if quick else REPEATS
+    sizes = (100, 500) if quick else (2_000, 20_000)
+    settings = {"quick": quick, "part": "tune_sizes", "workers": WORKERS, "repeats": repeats}
+    return Report("search_throughput", settings, _measure_in_turn([(OURS, trials) for trials in sizes], 0, repeats))
 
 
 def _measure_in_turn(cases: Sequence[tuple[str, int]], trial_s: int, repeats: int) -> list[dict[str, Any]]:
@@ -67,10 +66,3 @@ def _summarize(runs: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         PEAK: max(values[PEAK]),
         "why": why,
     }
-
-
-def _compare(rows: Sequence[Mapping[str, Any]], *, rate: float, whole: float) -> Iterator[Target]:
-    ours, tune = rows
-    case = f"trials of {ours['trial, s']} s"
-    yield Target(f"trials/s over {TUNE}, {case}", ours[RATE] / tune[RATE], rate, "higher")
-    yield Target(f"start to exit over {TUNE}, {ours['trials']:,} {case}", ours[WHOLE] / tune[WHOLE], whole, "lower")

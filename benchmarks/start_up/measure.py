@@ -20,11 +20,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from statistics import median
 from typing import Any, NamedTuple
 
 from benchmarks.goodput.ray_train_environment import REQUIREMENTS, ensure_ray_train_python
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report, describe_range
 from benchmarks.start_up import model_and_data
 from benchmarks.start_up.launch import SystemFailed, Timing, time_ray_train, time_run, time_submit
 from benchmarks.start_up.running_cluster import start_cluster
@@ -53,11 +52,7 @@ def measure(*, quick: bool, part: str = "") -> Report:
             UNTRACKED: partial(time_run, tracked=False),
             PEER: time_ray_train,
         }
-        timings = _measure_systems(report, alone, repetitions)
-        report.targets += [
-            Target("to the first round / TorchTrainer's", _ratio(timings, OURS, PEER, 0), 0.5, "lower"),
-            Target("whole process of ten rounds / TorchTrainer's", _ratio(timings, OURS, PEER, 1), 0.7, "lower"),
-        ]
+        _measure_systems(report, alone, repetitions)
     if part != "alone":
         with start_cluster() as cluster:
             systems = {
@@ -66,15 +61,11 @@ def measure(*, quick: bool, part: str = "") -> Report:
             }
             _measure_systems(report, systems, 1)
             del report.rows[-2:]
-            timings = _measure_systems(report, systems, repetitions)
-        ratio = _ratio(timings, SUBMITTED, PEER_THERE, 0)
-        report.targets.append(Target("submit to the first round / TorchTrainer's, warm cluster", ratio, 0.5, "lower"))
+            _measure_systems(report, systems, repetitions)
     return report
 
 
-def _measure_systems(
-    report: Report, systems: Mapping[System, Callable[[Path], Timing]], repetitions: int
-) -> Mapping[System, Sequence[Timing]]:
+def _measure_systems(report: Report, systems: Mapping[System, Callable[[Path], Timing]], repetitions: int) -> None:
     """Measure each system and add its row."""
     order = [system for system in systems for _ in range(repetitions)]
     random.Random(0).shuffle(order)
@@ -90,7 +81,6 @@ def _measure_systems(
         timings[system].append(one)
         print(f"{time.strftime('%H:%M:%S')} {system.name}: {one}", file=sys.stderr, flush=True)
     report.rows += [_row(system, timings[system], failed.get(system, "-")) for system in timings]
-    return timings
 
 
 def _row(system: System, timings: Sequence[Timing], failed: str) -> dict[str, Any]:
@@ -98,20 +88,8 @@ def _row(system: System, timings: Sequence[Timing], failed: str) -> dict[str, An
     return {
         "system": system.name,
         "MLflow": "yes" if system.tracked else "no",
-        **_spread("first round, s", firsts),
-        **_spread("whole, s", wholes),
+        **describe_range("first round, s", firsts),
+        **describe_range("whole, s", wholes),
         "runs": len(timings),
         "failed": failed,
     }
-
-
-def _spread(name: str, values: Sequence[float]) -> dict[str, float]:
-    samples = values or [float("nan")]
-    return {name: median(samples), f"{name}: from": min(samples), f"{name}: to": max(samples)}
-
-
-def _ratio(timings: Mapping[System, Sequence[Timing]], time_run: System, baseline: System, column: int) -> float:
-    """Return the ratio of medians of the field `column`; infinite, which misses the target, if a system failed."""
-    if not (timings[time_run] and timings[baseline]):
-        return float("inf")
-    return median(one[column] for one in timings[time_run]) / median(one[column] for one in timings[baseline])

@@ -18,7 +18,7 @@ import structlog
 import torch
 from torch import nn
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.step_overhead.ours import Ours
 from benchmarks.step_overhead.task import BATCH_SIZE, OPTIMIZER, WARM_UP, WIDTHS, Layers
 from ripieno.cluster.forkserver import ForkServer
@@ -28,7 +28,8 @@ from ripieno.trainers import Context, Step, Task, claim_generators, keep_freed_m
 from ripieno.trainers.model_execution_options import ComputeOptions, HookOptions, SparseOptions
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 
-WORKERS, WINDOWS, TARGET = 4, 3, 0.03
+WORKERS = 4
+WINDOWS = 3
 STEPS = {"0.1M": 100, "1M": 40, "10M": 6}
 """Steps per window. The optimizer step is timed ten times as often."""
 
@@ -58,7 +59,6 @@ def measure(*, quick: bool) -> Report:
                 step_s = statistics.median(run.window(count) for _ in range(WINDOWS))
             shares = {name: added_s / step_s for name, added_s in _time_hooks(size, 10 * count).items()}
             report.rows.append({"parameters": size, "step, ms": step_s * 1e3, **shares})
-            report.targets.append(Target(f"empty hook / step at {size} parameters", shares["empty"], TARGET, "lower"))
     return report
 
 

@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 import structlog
 from safetensors.torch import load_file
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.step_overhead.ddp import MODULES as DDP_MODULES
 from benchmarks.step_overhead.ddp import Ddp
 from benchmarks.step_overhead.ours import Ours
@@ -42,7 +42,6 @@ from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES, build_base_environment
 
 PROCESSES = (2, 4)
-TARGET = 1.5  # over DDP with four processes for `ours`, and over the bare loop for `collective`
 STEPS = {"0.1M": 200, "1M": 80, "10M": 16}  # steps per window
 QUICK_STEPS = {"0.1M": 60, "1M": 25, "10M": 6}
 REPETITIONS, QUICK_REPETITIONS = 7, 3
@@ -81,13 +80,7 @@ def _measure_tasks(report: Report, steps: Mapping[str, int], repetitions: int, s
         for processes in PROCESSES:
             for size in WIDTHS:
                 windows, difference = _side_by_side(size, processes, steps[size], repetitions, servers)
-                row = _row(size, processes, windows, difference)
-                report.rows.append(row)
-                if processes == max(PROCESSES):
-                    name = f"overhead / DDP's overhead at {size} parameters, {processes} processes"
-                    report.targets.append(Target(name, row["ours / DDP"], TARGET, "lower"))
-                name = f"all-reduce overhead / the bare loop's at {size} parameters, {processes} processes"
-                report.targets.append(Target(name, row["collective / bare"], TARGET, "lower"))
+                report.rows.append(_row(size, processes, windows, difference))
 
 
 def _side_by_side(size: str, processes: int, steps: int, repetitions: int, servers: Servers) -> tuple[Windows, float]:

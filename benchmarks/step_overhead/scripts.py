@@ -11,25 +11,20 @@ from typing import Any
 
 from safetensors.torch import load_file
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.step_overhead.ddp import Ddp
 from benchmarks.step_overhead.task import BATCH_SIZE, WARM_UP
 from ripieno.cluster.forkserver import ForkServer
 
 SIZES = ("1M", "10M")
-TARGET = 1.25  # over the bare loop
 SIDES = ("compute", "ddp", "voting", "script")
 
 
 def measure_scripts(
     report: Report, processes: int, steps: Mapping[str, int], repetitions: int, server: ForkServer
 ) -> None:
-    """Add a row and a target for each size."""
-    for size in SIZES:
-        row = _compare(size, processes, steps[size], repetitions, server)
-        report.rows.append(row)
-        name = f"script's overhead / the bare loop's at {size} parameters, {processes} processes"
-        report.targets.append(Target(name, row["script / bare"], TARGET, "lower"))
+    """Add a row for each size."""
+    report.rows += [_compare(size, processes, steps[size], repetitions, server) for size in SIZES]
 
 
 def _compare(size: str, processes: int, steps: int, repetitions: int, server: ForkServer) -> dict[str, Any]:

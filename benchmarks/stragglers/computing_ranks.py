@@ -92,7 +92,7 @@ def measure_settings(
         lengths = _draw_lengths(setting, count, random.Random(seed), folder)
         torch.manual_seed(seed)
         samples = [torch.randint(1, WORDS, (length + 1,)).unfold(0, 2, 1) for length in lengths]
-        scripts = {name: Script(name, setting, samples) for name in (names if setting.over_peer else (PLAIN, OURS))}
+        scripts = {name: Script(name, setting, samples) for name in (names if setting.has_peers else (PLAIN, OURS))}
         start = scripts[PLAIN].copy_weights()
         with share_core() if setting.has_slow_rank and dist.get_rank() == 1 else nullcontext():
             timed = time_scripts(setting.name, scripts, sum(lengths), runs)

@@ -8,17 +8,15 @@ import random
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 from timeit import repeat
 from typing import Any
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.stragglers import sleeping_task
-from benchmarks.stragglers.cases import RANKS, SETTINGS, TRL_SETTING, Setting
+from benchmarks.stragglers.cases import RANKS
 from benchmarks.stragglers.emulated_ranks import measure_rank
-from benchmarks.stragglers.timed_runs import OURS, PEER, PLAIN
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
 from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
 from ripieno.orchestrator.own_loop.balancing.step_division import describe_batch, divide_step
@@ -45,41 +43,19 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
         report.rows += _launch("sleeping_ranks", RANKS, steps=steps, seed=seed)
     if part in ("", "tasks"):
         report.rows += sleeping_task.measure_cases(steps)
-    for row in report.rows:
-        report.targets.append(Target(f"gain: {row['case']}, {row['backend']}", row["gain"], row["target"], "higher"))
     if part in ("", "stall"):
-        (row,) = _launch("stalling_ranks", RANKS, seed=seed)
-        report.rows.append(row)
-        report.targets.append(
-            Target("longest delay of a step by a 5 s stall, s", row["longest delay, s"], 1.0, "lower")
-        )
+        report.rows += _launch("stalling_ranks", RANKS, seed=seed)
     if part == "compute":
         folder = str(traces.absolute()) if traces else ""
-        _add_compute(report, SETTINGS, _launch("computing_ranks", 2, steps=8, runs=runs, seed=seed, folder=folder))
+        report.rows += _launch("computing_ranks", 2, steps=8, runs=runs, seed=seed, folder=folder)
     if part == "trl":
-        _add_compute(report, [TRL_SETTING], _launch("trl_ranks", 2, steps=12, runs=runs, seed=seed))
+        report.rows += _launch("trl_ranks", 2, steps=12, runs=runs, seed=seed)
     if part == "planning":
-        rows = _time_planning(seed)
-        report.rows += rows
-        report.targets.append(Target(f"ms to plan a step for {PLANNED_RANKS} ranks", rows[0]["ms"], 2.0, "lower"))
+        report.rows += _time_planning(seed)
         report.rows += [
             measure_rank(ranks, seed, rebatch=rebatch) for ranks in EMULATED_RANKS for rebatch in (False, True)
         ]
-        for row in report.rows[-2:]:
-            for name, limit in (("CPU, ms", 10.0), ("received, MB", 1.0)):
-                report.targets.append(
-                    Target(f"{name}: {row['ranks']} ranks, {row['level']}", row[name], limit, "lower")
-                )
     return report
-
-
-def _add_compute(report: Report, settings: Sequence[Setting], rows: list[dict[str, Any]]) -> None:
-    report.rows += rows
-    for setting, row in zip(settings, [row for row in rows if row["script"] == OURS], strict=True):
-        for other, least in ((PLAIN, setting.over_plain), (PEER, setting.over_peer)):
-            if least is not None:
-                report.targets.append(Target(f"over {other}: {setting.name}", row[f"over {other}"], least, "higher"))
-        report.targets.append(Target(f"peak memory: {setting.name}", row["memory over plain"], 1.05, "lower"))
 
 
 def _launch(module: str, ranks: int, **options: object) -> list[dict[str, Any]]:

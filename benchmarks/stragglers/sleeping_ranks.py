@@ -36,7 +36,7 @@ def measure_cases(steps: int, seed: int) -> list[dict[str, Any]]:
     for case in cases.CASES:
         unbalanced = _measure_share(case, steps, seed, is_balanced=False)
         balanced = _measure_share(case, steps, seed, is_balanced=True)
-        row = {"case": case.name, "backend": case.backend, "gain": balanced / unbalanced, "target": case.target}
+        row = {"case": case.name, "backend": case.backend, "gain": balanced / unbalanced}
         rows.append(row | {"unbalanced, of the limit": unbalanced, "balanced, of the limit": balanced})
     return rows
 

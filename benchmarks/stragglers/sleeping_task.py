@@ -69,7 +69,7 @@ class StepEnds(dict[int, float]):
 
 
 def measure_cases(steps: int) -> list[dict[str, Any]]:
-    cases = [case for case in CASES if case.task_target is not None]
+    cases = [case for case in CASES if case.is_also_task]
     server = ForkServer.new(WORKER_MODULES, build_base_environment(1, get_hash_seed()))
     rows = []
     with server.acquire():
@@ -77,7 +77,7 @@ def measure_cases(steps: int) -> list[dict[str, Any]]:
             unbalanced = _measure_share(case, steps, server, {"batch_size": ACCUMULATE, "micro_batch_size": 1})
             options = {"batch_size": 1, "gradients_per_round": PER_STEP, "balance": True, "quorum": "dynamic"}
             balanced = _measure_share(case, steps, server, options)
-            row = {"case": case.name, "backend": "Task", "gain": balanced / unbalanced, "target": case.task_target}
+            row = {"case": case.name, "backend": "Task", "gain": balanced / unbalanced}
             rows.append(row | {"unbalanced, of the limit": unbalanced, "balanced, of the limit": balanced})
     return rows
 

@@ -60,6 +60,7 @@ def time_scripts(
     rows = []
     for name, own_s in times_s.items():
         row = {"setting": setting, "script": name, "tokens/s": tokens / median(own_s)}
+        row |= {"tokens/s: from": tokens / max(own_s), "tokens/s: to": tokens / min(own_s)}
         for other in (other for other in (PLAIN, PEER) if other in scripts):
             ratios = sorted(theirs / own for theirs, own in zip(times_s[other], own_s, strict=True))
             row |= {f"over {other}": median(ratios), f"range over {other}": f"{ratios[0]:.2f} to {ratios[-1]:.2f}"}

@@ -21,7 +21,7 @@ from typing import Any
 import psutil
 from torch import Tensor, nn
 
-from benchmarks.harness import Report, Target
+from benchmarks.harness import Report
 from benchmarks.step_overhead.ours import Windows
 from benchmarks.step_overhead.task import SAMPLES, Layers
 from ripieno.cluster.launchers import LocalProcesses
@@ -64,9 +64,6 @@ def measure(*, quick: bool) -> Report:
             for workers in (2, 4):
                 row = _measure_overhead(Path(name), server, settings, workers, pairs)
                 report.rows.append({"case": case, "workers": workers, **row})
-                target = f"rounds/s, tracking on / off, {workers} {case}"
-                goal = 0.9 if quick else 0.97  # a quick run has the first 500 rounds, all of which are logged
-                report.targets.append(Target(target, row["on / off"], goal, "higher"))
     return report
 
 

@@ -38,7 +38,9 @@ def test_an_engine_shares_most_of_its_memory(tmp_path, monkeypatch):
 def test_a_hundred_runs_fit_the_memory_of_the_helm_chart():
     if missing := find_missing_requirement():
         pytest.skip(missing)
-    assert [target for target in measure_memory(commands=4, tasks=4).targets if not target.met] == []
+    commands, tasks, _ = measure_memory(commands=4, tasks=4).rows
+    assert commands["GiB for 100"] <= 8
+    assert tasks["GiB for 100"] <= 8
 
 
 @pytest.mark.soak
@@ -46,9 +48,10 @@ def test_a_hundred_runs_fit_the_memory_of_the_helm_chart():
 def test_the_standby_takes_over_and_every_run_is_done_once():
     if missing := find_missing_requirement() or ("" if find_programs() else "PostgreSQL is not installed"):
         pytest.skip(missing)
-    targets = {target.name: target for target in measure_load(clients=4, runs=40).targets}
-    for name in ("runs lost", "runs started twice", "seconds until the standby leads"):
-        assert targets[name].met, targets[name]
+    failover = measure_load(clients=4, runs=40).rows[-1]
+    assert failover["runs lost"] == 0
+    assert failover["runs started twice"] == 0
+    assert failover["takeover_s"] <= 30
 
 
 def test_engines_that_are_forked_from_the_controllers_server_draw_different_ray_ids():

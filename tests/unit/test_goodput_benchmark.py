@@ -7,7 +7,7 @@ import math
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.goodput.gradient_accounting import SMOOTHED, AppliedGradients, History, schedule_kills
+from benchmarks.goodput.gradient_accounting import SMOOTHED, AppliedGradients, History, Kill, schedule_kills
 
 EVERY_S = st.sampled_from([15.0, 30.0, 60.0])
 
@@ -43,3 +43,11 @@ def test_lost_steps_do_not_count_toward_the_target_loss() -> None:
     assert History(kept, 200, 60.0, 1).reached_s(1.0) == low[-1].at_s
     early = [*steps(1, SMOOTHED - 1, 0.0, 0.0), AppliedGradients(20.0, 0, None), *steps(1, SMOOTHED - 1, 30.0, 0.0)]
     assert math.isnan(History(early, 2 * len(early), 60.0, 1).reached_s(1.0))
+
+
+def test_an_outage_lowers_the_goodput_but_not_the_undisturbed_rate() -> None:
+    kept = [*steps(1, 300, 0.1, 1.0), AppliedGradients(30.0, 580, None), *steps(291, 480, 41.1, 1.0)]
+    history = History(kept, 980, 60.0, killed=1)
+    undisturbed_per_s = history.measure_undisturbed_per_s([Kill(30.05, 0.0)])
+    assert undisturbed_per_s == 20
+    assert history.time_goodput(undisturbed_per_s) == 0.8  # 11 s of outage and 1 s of lost steps

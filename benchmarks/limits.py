@@ -1,0 +1,171 @@
+"""Every limit of every benchmark. docs/pages/benchmarks/index.md explains the three kinds, and shows the verdicts.
+
+A limit is never loosened after a measurement. A goal may leave this table only once it is met.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from benchmarks.checks import Check, Figure, Kind, select
+
+ACCUMULATED = "DDP, 4 batches of 4"
+ONE_BATCH = "DDP, one batch of 16"
+SHARDED = "FSDP2, 8 batches of 2"
+SLOW_RANK = "DDP, 4 batches of 4, one slow rank"
+LONG_TRAININGS = ("Fashion-MNIST long", "MNIST-1D long")
+EMPTY_TRIALS = {"trial, s": 0, "trials": 1000}
+LONG_TRIALS = {"trial, s": 10}
+
+
+def divide(column: str, key: str, ours: str, theirs: str, where: Mapping[str, object] | None = None) -> Figure:
+    """Return a column of the rows whose `key` is `ours`, over that of the rows where it is `theirs`."""
+    return select(column, where, **{key: ours}) / select(column, where, **{key: theirs})
+
+
+def subtract(column: str, key: str, ours: str, theirs: str, where: Mapping[str, object] | None = None) -> Figure:
+    """Like `divide`, for the difference."""
+    return select(column, where, **{key: ours}) - select(column, where, **{key: theirs})
+
+
+EQUAL_RANKS = select("unbalanced, of the limit", case="equal ranks")
+ONE_SLOW = {"case": "one rank 1.5 × slower", "backend": "DDP"}
+RAY_TRAIN_LOSS = select("lost, %", system="Ray Train")
+FLOWER_S = select("whole, s", model="project", system="Flower")
+TUNE_S = select("whole, s", EMPTY_TRIALS, system="Ray Tune")
+
+# fmt: off
+CLAIMS = (
+    Check("stragglers", "`rebatch` on uneven text: tokens/s over the plain script's",
+          select("over plain", script="rebatch", setting=(ACCUMULATED, ONE_BATCH, SHARDED, SLOW_RANK)), "≥", 1.6,
+          ("`rebatch=False`", select("over plain", script="balance"))),
+    Check("stragglers", "`rebatch`, sharded or without accumulation: tokens/s over `batch_rebalance`'s",
+          select("over batch_rebalance", script="rebatch", setting=(ONE_BATCH, SHARDED)), "≥", 1.25,
+          ("`rebatch=False`", select("over batch_rebalance", script="balance", setting=(ONE_BATCH, SHARDED)))),
+    Check("stragglers", "`balance` with a slow rank: share of the ranks' speed used, over DDP's with equal ranks",
+          select("balanced, of the limit", ONE_SLOW) / EQUAL_RANKS, "≥", 0.9,
+          ("without `balance`", select("unbalanced, of the limit", ONE_SLOW) / EQUAL_RANKS)),
+    Check("backup_workers", "`dynamic` with `aim: loss`: time to a loss over that of one fixed backup worker",
+          select("dynamic, s") / select("k=3, s"), "≤", 1.2,
+          ("`quorum: full`", select("full, s") / select("k=3, s"))),
+    Check("multi_node", "A Task's traffic on the busiest link, over DDP's",
+          divide("busiest link, MB", "system", "Ripieno", "DDP"), "≤", 1.05,
+          ("`exchange: central`", divide("busiest link, MB", "system", "Ripieno, central, quorum full", "DDP"))),
+    Check("goodput", "Time lost to a worker killed every minute, over Ray Train's",
+          select("lost, %", system="Ripieno") / RAY_TRAIN_LOSS, "≤", 0.5,
+          ("Ray Train's best run", select("lost, %: from", system="Ray Train") / RAY_TRAIN_LOSS)),
+    Check("scheduler", "The default policy: mean completion time over that of least attained service",
+          select("of las'", policy="goodput"), "≤", 0.8,
+          ("`--policy fifo`", select("of las'", policy="fifo, packed"))),
+    Check("federated_simulation", "A Flower project from start to exit: speed over Flower's",
+          FLOWER_S / select("whole, s", model="project", system="ripieno, Flower project"), "≥", 1.4,
+          ("Flower's best run", FLOWER_S / select("whole, s: from", model="project", system="Flower"))),
+    Check("fedlaw", "`fedlaw_checked` on skewed clients: points of accuracy above FedProx",
+          subtract("accuracy %", "rule", "fedlaw", "fedavg, proximal 0.01", {"α": 0.1}), "≥", 3,
+          ("`fedavg`", subtract("accuracy %", "rule", "fedavg", "fedavg, proximal 0.01", {"α": 0.1}))),
+    Check("method_accuracy", "`geometric_median` with scaled updates: points below FedAvg without an attack",
+          select("none", rule="fedavg") - select("x 100", rule="geometric_median"), "≤", 2,
+          ("`fedavg`", select("none", rule="fedavg") - select("x 100", rule="fedavg"))),
+    Check("search_throughput", "A Tune script with 1,000 empty trials: time to exit over Ray Tune's",
+          select("whole, s", EMPTY_TRIALS, system="Ripieno") / TUNE_S, "≤", 0.5,
+          ("Ray Tune's best run", select("fastest, s", EMPTY_TRIALS, system="Ray Tune") / TUNE_S)),
+    Check("search_quality", "A supernet, for long trainings: points above tuned ASHA at equal cost",
+          subtract("accuracy %", "method", "autohas, supernet", "asha, tuned, with tpe", {"setting": LONG_TRAININGS}),
+          "≥", 1,
+          ("random search", subtract("accuracy %", "method", "random, 2 trainings", "asha, tuned, with tpe",
+                                     {"setting": LONG_TRAININGS}))),
+    Check("merge_quality", "`regmean_plusplus` on different tasks: relative accuracy above task arithmetic",
+          subtract("normalized accuracy", "method", "regmean_plusplus", "task_arithmetic"), "≥", 0.1,
+          ("the plain mean", subtract("normalized accuracy", "method", "wise_ft", "task_arithmetic"))),
+)
+
+REGRESSION_BOUNDS = tuple(
+    Check("regressions", f"The program `{program}`: time over the previous release's",
+          select("ratio", program=program), "≤", 1.2)
+    for program in ("balance", "train", "federate", "search")
+)
+
+GOALS = (
+    # Scripts
+    Check("stragglers", "`rebatch`, DDP with accumulation: tokens/s over `batch_rebalance`'s",
+          select("over batch_rebalance", script="rebatch", setting=ACCUMULATED), "≥", 0.97),
+    Check("stragglers", "`rebatch` with a slow rank: tokens/s over the plain script's",
+          select("over plain", script="rebatch", setting=SLOW_RANK), "≥", 2.3),
+    Check("stragglers", "`rebatch` with a slow rank: tokens/s over `batch_rebalance`'s",
+          select("over batch_rebalance", script="rebatch", setting=SLOW_RANK), "≥", 1.25),
+    Check("stragglers", "`rebatch` with equal lengths and ranks: tokens/s over the plain script's",
+          select("over plain", script="rebatch", setting="equal lengths and ranks"), "≥", 0.98),
+    Check("stragglers", "`rebatch`: peak memory over the plain script's",
+          select("memory over plain", script="rebatch"), "≤", 1.05),
+    Check("stragglers", "`balance` at 4,096 ranks: CPU time per step, ms", select("CPU, ms", ranks=4096), "≤", 10),
+    Check("stragglers", "`balance` with short random pauses: speed over DDP's",
+          select("gain", case="short random pauses"), "≥", 0.98),
+    # Training
+    Check("step_overhead", "A step's overhead with four workers, over DDP's",
+          select("ours / DDP", processes=4), "≤", 0.6),
+    Check("step_overhead", "A step's overhead with two workers, over DDP's",
+          select("ours / DDP", processes=2), "≤", 1.5),
+    Check("step_overhead", "A step's overhead with an all-reduce, over DDP's", select("collective / DDP"), "≤", 1.5),
+    Check("step_overhead", "The same over a bare loop's", select("collective / bare"), "≤", 1.5),
+    Check("gangs", "A step of `trainer: ddp`, over the plain loop's",
+          select("step / baseline", {"started by": "torchrun"}, trainer="ddp"), "≤", 1.03),
+    Check("gangs", "Start-up of a worker with two processes, over Ray Train's",
+          select("start-up / baseline", {"started by": "Ray Train"}), "≤", 0.2),
+    Check("start_up", "From `submit` to the first step on a warm cluster, over Ray Train's time",
+          divide("first round, s", "system", "ripieno submit, warm cluster", "Ray Train, warm cluster"), "≤", 0.333),
+    Check("data_loading", "Steps/s with slow reads, over a DataLoader loop's", select("ratio"), "≥", 0.95),
+    Check("tracking", "Steps/s with MLflow, over those without", select("on / off"), "≥", 0.97),
+    Check("backup_workers", "The default quorum with unequal batches: samples/s over `full`'s",
+          select("speed"), "≥", 0.97),
+    Check("backup_workers", "`dynamic`: time to a loss over the best fixed k's",
+          select("ratio", setting=(*"ABCDEF", "CNN")), "≤", 1.12),
+    Check("backup_workers", "The same near the noise floor", select("ratio", setting="noise"), "≤", 1),
+    Check("backup_workers", "`dynamic` with Pareto delays: speed over `full`'s",
+          select("full", {"round trips": "Pareto"}) / select("dynamic", {"round trips": "Pareto"}), "≥", 3),
+    Check("compression", "Points of accuracy lost to a codec",
+          select("points lost", compression=("int8", "int4", "top_k", "subspace")), "≤", 0.5),
+    # Federated learning
+    Check("federated_simulation", "Clients/s with the MLP, over pfl-research's",
+          divide("clients/s", "system", "ripieno", "pfl-research", {"model": "mlp"}), "≥", 1.25),
+    Check("federated_simulation", "Clients/s with the CNN, over pfl-research's",
+          divide("clients/s", "system", "ripieno", "pfl-research", {"model": "cnn"}), "≥", 1.05),
+    Check("federated_simulation", "Clients/s of a Flower client, over Flower's",
+          divide("clients/s", "system", "ripieno, Flower app", "Flower"), "≥", 2),
+    Check("fedlaw", "`fedlaw_checked` with all clients: points above FedAvg with server momentum",
+          subtract("accuracy %", "rule", "fedlaw", "fedavg, server momentum", {"clients a round": 20}), "≥", 0),
+    Check("fedlaw", "`fedlaw_checked`: points above `server_steps`",
+          subtract("accuracy %", "rule", "fedlaw", "server_steps"), "≥", -1),
+    Check("fedlaw", "`fedlaw_checked`: test loss at round 200 over FedAvg's",
+          select("ratio at 200", rule="fedlaw"), "≤", 1.03),
+    Check("fedlaw", "`fedawa`: points above FedAvg", subtract("accuracy %", "rule", "fedawa", "fedavg"), "≥", 0),
+    # Search
+    Check("search_throughput", "A Tune script with empty trials: trials/s over Ray Tune's",
+          divide("trials/s", "system", "Ripieno", "Ray Tune", EMPTY_TRIALS), "≥", 10),
+    Check("search_throughput", "The same script: time to exit over Ray Tune's",
+          divide("whole, s", "system", "Ripieno", "Ray Tune", EMPTY_TRIALS), "≤", 0.35),
+    Check("search_throughput", "A Tune script with trials of 10 s: time to exit over Ray Tune's",
+          divide("whole, s", "system", "Ripieno", "Ray Tune", LONG_TRIALS), "≤", 1),
+    Check("search_throughput", "Empty trials per second of a Task",
+          select("trials/s", system="Ripieno", method=("random", "asha"), slots=8, trials=10_000), "≥", 5000),
+    Check("search_quality", "AutoHAS on transformers' models: points above tuned ASHA",
+          subtract("accuracy %", "method", "autohas, supernet", "asha, tuned, with tpe", {"model": ("ViT", "ResNet")}),
+          "≥", 0),
+    Check("search_quality", "The same above a uniformly scaled model at equal cost",
+          subtract("accuracy %", "method", "autohas, supernet", "uniformly scaled, trained twice as long",
+                   {"model": ("ViT", "ResNet")}), "≥", 0),
+    # Merging
+    Check("merge_speed", "`uniform`: speed over mergekit's", select("times faster", method="uniform"), "≥", 3),
+    Check("merge_speed", "`task_arithmetic` and `model_stock`: speed over mergekit's",
+          select("times faster", method=("task_arithmetic", "model_stock")), "≥", 2),
+    Check("merge_speed", "`dare_ties`: speed over mergekit's", select("times faster", method="dare_ties"), "≥", 5),
+    # Scheduling and scale
+    Check("scheduler", "A decision for 10,000 jobs: 99th percentile, ms",
+          select("p99, ms", {"jobs and GPUs": 10_000}, policy=("fifo", "backfill", "las", "goodput")), "≤", 50),
+    Check("scheduler", "`goodput` with unknown durations at load 1.5: completion time over Pollux's",
+          select("of Pollux's", load=1.5, policy="goodput, durations unknown"), "≤", 0.985),
+    Check("scalability", "Cost per item of a loop, such as a searcher's trials: at its largest size over its smallest",
+          select("growth"), "≤", 1.5),
+)
+# fmt: on
+
+LIMITS: Mapping[Kind, Sequence[Check]] = {"claim": CLAIMS, "regression bound": REGRESSION_BOUNDS, "goal": GOALS}
