@@ -13,6 +13,7 @@ USABLE := import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))
 PYTHON ?= $(shell for python in python3.11 python3.12 python3.13 python3; do \
 	$$python -c '$(USABLE)' 2>/dev/null && echo $$python && break; done)
 BIN := .venv/bin
+EDITABLE := .editable/site-packages
 RUNS := .venv/.runs
 STAMP := .venv/.installed
 PIP := $(BIN)/python -m pip install --disable-pip-version-check --no-compile --constraint constraints.txt
@@ -37,6 +38,7 @@ $(RUNS): pyproject.toml constraints.txt
 	@echo "2/3  torch"
 	@$(PIP) $(if $(TORCH_INDEX),--index-url $(TORCH_INDEX)) torch | $(BRIEFLY)
 	@echo "3/3  other dependencies: about 130 packages"
+	@mkdir -p $(EDITABLE) && ln -sfn ../../ripieno $(EDITABLE)/ripieno # for a copy that dropped its links
 	@$(call install,.)
 	@touch $@
 

@@ -12,6 +12,19 @@ from ripieno.aliases import AliasFinder
 from ripieno.lazy_exports import import_export
 
 if TYPE_CHECKING:
+    from ripieno import accelerate as accelerate
+    from ripieno import data as data
+    from ripieno import distributed as distributed
+    from ripieno import errors as errors
+    from ripieno import extending as extending
+    from ripieno import flower as flower
+    from ripieno import huggingface as huggingface
+    from ripieno import layers as layers
+    from ripieno import lightning as lightning
+    from ripieno import merging as merging
+    from ripieno import results as results
+    from ripieno import tune as tune
+    from ripieno import typing as typing
     from ripieno.merge_function import merge
     from ripieno.orchestrator.client.controller_client import Client
     from ripieno.orchestrator.search_objectives.trial_api import Trial, TrialStopped, get_checkpoint, get_trial, report
@@ -23,6 +36,8 @@ if TYPE_CHECKING:
     from ripieno.searching import SearchResult, search
     from ripieno.trainers import Each, Split, Step, Task, Total, Weighted
     from ripieno.trainers.tasks.federated_client import FederatedClient, get_federated_client
+
+__version__ = "0.4.0"
 
 if sys.platform == "win32":
     _problem = "Ripieno does not run on Windows. Use Linux, WSL 2, or the container that deploy/Dockerfile builds."
@@ -36,7 +51,7 @@ if Path(sys.base_prefix, "conda-meta").is_dir():
 
 # In a checkout the subpackages are symbolic links to the top-level folders. A copy that dropped the links still works.
 if not Path(__path__[0], "orchestrator").is_dir():
-    __path__.append(str(Path(__path__[0]).parent))
+    __path__.append(str(Path(__path__[0]).resolve().parent))
 sys.meta_path.insert(0, AliasFinder)
 
 _EXPORTS = {
@@ -132,8 +147,10 @@ _SUBMODULES = (
 )
 
 
-def __getattr__(name: str) -> Any:
-    return import_module(f"ripieno.{name}") if name in _SUBMODULES else import_export(__name__, _EXPORTS, name)
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> Any:
+        return import_module(f"ripieno.{name}") if name in _SUBMODULES else import_export(__name__, _EXPORTS, name)
 
 
 def __dir__() -> list[str]:

@@ -23,5 +23,7 @@ _EXPORTS = {
 __all__ = ["BackupWorkersAccelerator", "BalancedAccelerator", "BalancedBatches", "balance"]
 
 
-def __getattr__(name: str) -> Any:
-    return import_export(__name__, _EXPORTS, name)
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> Any:
+        return import_export(__name__, _EXPORTS, name)

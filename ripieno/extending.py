@@ -128,8 +128,10 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> Any:
-    return import_export(__name__, _EXPORTS, name)
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> Any:
+        return import_export(__name__, _EXPORTS, name)
 
 
 def __dir__() -> list[str]:

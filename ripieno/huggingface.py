@@ -23,5 +23,7 @@ _EXPORTS = {
 __all__ = ["BackupWorkersArguments", "BackupWorkersTrainer", "BalancedTrainer", "HuggingFaceTask"]
 
 
-def __getattr__(name: str) -> Any:
-    return import_export(__name__, _EXPORTS, name)
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> Any:
+        return import_export(__name__, _EXPORTS, name)

@@ -2,6 +2,7 @@
 
 Each has a table `_EXPORTS` from a public name to the module that provides it. Type checkers and the API pages cannot
 evaluate a table, so they read the same names from imports under `if TYPE_CHECKING:` and from a literal `__all__`.
+They must not see a module's `__getattr__`, which would make them accept any misspelled name.
 """
 
 from __future__ import annotations

@@ -18,5 +18,7 @@ _EXPORTS = {
 __all__ = ["BackupWorkersStrategy", "BalancedStrategy", "LightningTask"]
 
 
-def __getattr__(name: str) -> Any:
-    return import_export(__name__, _EXPORTS, name)
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> Any:
+        return import_export(__name__, _EXPORTS, name)

@@ -20,6 +20,7 @@ from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.external_programs.arguments import build_arguments
 from ripieno.orchestrator.external_programs.script_hooks import HOOKS
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_command_checkpoints
+from ripieno.orchestrator.user_code import import_path
 
 ENGINE_FILE, PROCESS_TOKEN = "RIPIENO_ENGINE_FILE", "RIPIENO_PROCESS"
 """For `ripieno.distributed`: a file with the engine's credentials, and a random ID of each process."""
@@ -189,6 +190,7 @@ def _inherit_environment(replaced: Sequence[str]) -> dict[str, str]:
     # An engine passes its whole sys.path, whose standard library would break any other Python.
     folders = [Path(folder) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder]
     libraries = [Path(prefix, sys.platlibdir) for prefix in (sys.prefix, sys.base_prefix)]
+    libraries.append(import_path.ROOT / ".editable")  # where an editable install has Ripieno
     if kept := [str(folder) for folder in folders if not any(map(folder.is_relative_to, libraries))]:
         variables["PYTHONPATH"] = os.pathsep.join(kept)
     return variables

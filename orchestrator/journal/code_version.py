@@ -10,9 +10,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
-from ripieno import behaviors
+from ripieno import __version__, behaviors
 
-VERSION = "0.4.0"
+VERSION = __version__
 
 ROOT = Path(behaviors.__file__).parent  # has the same layout in a checkout and in an installation
 DECISION_SOURCES = (

@@ -34,7 +34,8 @@ def test_the_table_agrees_with_the_imports_and_all(file: Path) -> None:
     body = ast.parse(file.read_bytes()).body
     (block,) = (node for node in body if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING")
     table = read_literal(body, "_EXPORTS")
-    assert table == read_imports(block.body)
+    submodules = read_literal(body, "_SUBMODULES") if file.stem == "__init__" else ()
+    assert table | dict.fromkeys(submodules, "ripieno") == read_imports(block.body)
     assert set(read_literal(body, "__all__")) - read_imports(body).keys() == table.keys()
 
 
