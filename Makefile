@@ -57,7 +57,7 @@ train: $(RUNS)   ## train on Fashion-MNIST (or MNIST-1D) with 4 Ray workers, one
 
 # One process more than there are cores, because tests spend a third of their time waiting for other processes.
 PYTEST := $(BIN)/python -m pytest -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --maxprocesses 4 --dist loadfile --no-loadscope-reorder
-test: $(STAMP)   ## the quick tests, including every verb and the controller on Ray
+test: $(STAMP)   ## the quick tests, including every verb, the controller on Ray and two balanced ranks
 	$(PYTEST) -m "not slow and not soak"
 
 # CI sets SHARD, such as 3/14, to leave out the tests of .ci/rotation.txt that are not due.

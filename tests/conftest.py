@@ -32,10 +32,18 @@ os.environ["HF_HUB_OFFLINE"] = "1"  # read at import; the `hub` fixture lifts it
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
-SLOW_FOLDERS = ("chaos/", "contract/", "e2e/", "integration/", "simulation/", "zoo/")
-SLOW_PREFIXES = tuple(f"tests/{prefix}" for prefix in (*SLOW_FOLDERS, "compat/test_runs_"))
+SLOW_FOLDERS = ("chaos", "compat", "contract", "e2e", "integration", "simulation", "unit/engine", "zoo")
+SLOW_PREFIXES = tuple(f"tests/{folder}/" for folder in SLOW_FOLDERS)
 SLOW_FILE_MARK = re.compile(rb"^pytestmark = .*pytest\.mark\.slow", re.MULTILINE)
-EVERY_VERB_ON_RAY = "tests/e2e/test_controller.py"
+QUICK_TESTS = (
+    "tests/e2e/test_controller.py",  # train, federate, search and merge under a controller, on Ray
+    "tests/e2e/test_command_runs.py::test_a_failing_rank_ends_all_processes",
+    "tests/integration/test_compress_run.py::test_the_smallest_candidate",
+    "tests/integration/test_predict.py::test_each_sample_has_one_row",
+    "tests/integration/test_two_balanced_ranks.py",
+    "tests/unit/engine/test_run.py",
+)
+"""The tests in the slow folders that `make test` runs, by the start of their IDs."""
 
 
 @pytest.fixture(autouse=True)
@@ -45,14 +53,16 @@ def _disable_prestart(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _is_slow(test: str) -> bool:
-    return test.startswith(SLOW_PREFIXES) and not test.startswith(EVERY_VERB_ON_RAY)
+    return test.startswith(SLOW_PREFIXES) and not test.startswith(QUICK_TESTS)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not import the slow files for `make test`, which would deselect all of their tests."""
     if config.option.markexpr == "not slow and not soak" and collection_path.is_file():
         is_marked = collection_path.suffix == ".py" and SLOW_FILE_MARK.search(collection_path.read_bytes()) is not None
-        return is_marked or _is_slow(os.path.relpath(collection_path, config.rootpath)) or None
+        file = os.path.relpath(collection_path, config.rootpath)
+        has_quick_test = any(test.startswith(file) for test in QUICK_TESTS)
+        return is_marked or (_is_slow(file) and not has_quick_test) or None
     return None
 
 

@@ -86,6 +86,7 @@ def test_a_behavior_beside_a_number_is_found(source: str, is_found: bool) -> Non
     assert bool(list(find_numbered_uses(ast.parse(source)))) == is_found
 
 
+@pytest.mark.slow
 def test_no_source_compares_a_behavior_with_a_number() -> None:
     assert [f"{file}:{line}" for file, tree in parse_sources().items() for line in find_numbered_uses(tree)] == []
 

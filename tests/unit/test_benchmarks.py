@@ -34,6 +34,7 @@ def test_every_cited_commit_is_in_the_history() -> None:
     assert sorted((name, commit) for name, commit in cited if commit not in history) == []
 
 
+@pytest.mark.slow
 def test_a_cases_code_hash_covers_core_strategy_quorum_pool_and_objective() -> None:
     behind = collect_sources("benchmarks.backup_workers.simulated_training")
     assert {

@@ -123,6 +123,7 @@ def test_a_value_that_the_script_reads_is_the_models(kind, read):
         lambda outputs: torch.compile(lambda tensor: tensor.sum(), backend="eager")(outputs).item(),
     ],
 )
+@pytest.mark.slow
 def test_a_function_that_no_tape_sees_gets_the_models_value_too(read):
     assert read(make_outputs("deferred")[1]) == read(make_outputs("plain")[1])
 

@@ -20,6 +20,7 @@ def run_python(folder, *arguments, path=""):
 
 @pytest.mark.parametrize("in_checkout", [False, True])
 @pytest.mark.parametrize("first", ["", "import ripieno; "])
+@pytest.mark.slow
 def test_old_names_give_the_same_modules(tmp_path, in_checkout, first):
     names = ["orchestrator", "trainers", "trainers.errors", "orchestrator.spec"]
     program = (
@@ -30,6 +31,7 @@ def test_old_names_give_the_same_modules(tmp_path, in_checkout, first):
 
 
 @pytest.mark.parametrize("in_checkout", [False, True])
+@pytest.mark.slow
 def test_the_old_command_runs(tmp_path, in_checkout):
     assert "train.quorum" in run_python(
         ROOT if in_checkout else tmp_path, "-m", "orchestrator", "explain", "train.quorum"

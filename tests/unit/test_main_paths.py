@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.conftest import QUICK_TESTS
 from tests.support.ci_accounting import MAIN_PATHS, ROTATION, read_entries
 
 ROOT = Path(__file__).parents[2]
@@ -26,3 +27,9 @@ def test_a_main_path_exists_and_has_no_turn(name):
     is_imported = " import *" in source  # a contract suite
     assert is_imported or not functions or f"def {functions[-1]}(" in source
     assert name not in {rotated for _, rotated in read_entries(ROOT / ROTATION)}
+
+
+@pytest.mark.parametrize("name", QUICK_TESTS)
+def test_a_quick_test_of_a_slow_folder_exists(name):
+    file, _, function = name.partition("::")
+    assert f"def {function}" in (ROOT / file).read_text()

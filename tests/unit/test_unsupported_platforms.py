@@ -49,6 +49,7 @@ def test_macos_runs_commands_that_need_no_workers(tmp_path, words):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_the_python_api_refuses_to_execute_runs_on_macos(tmp_path):
     code = "import ripieno\ntry: ripieno.run({})\nexcept ripieno.errors.BadInput as error: print(error)"
     assert "Linux" in run_on_macos(tmp_path, "-c", code).stdout

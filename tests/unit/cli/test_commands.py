@@ -205,6 +205,7 @@ def test_doctor_reports_on_every_check() -> None:
         (["run", "nowhere.yaml"], ["numpy"]),
     ],
 )
+@pytest.mark.slow
 def test_unneeded_modules_are_not_imported(arguments: list[str], needed: list[str], tmp_path: Path) -> None:
     program = f"""
 import sys
@@ -225,6 +226,7 @@ finally:
     assert done.stderr.splitlines()[-1] == str(needed)
 
 
+@pytest.mark.slow
 def test_decisions_are_replayed_and_shown_without_torch() -> None:
     program = (
         "import sys, ripieno.orchestrator.cli.foreground_run, ripieno.orchestrator.replay.journal_replay; "
@@ -233,6 +235,7 @@ def test_decisions_are_replayed_and_shown_without_torch() -> None:
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
 
 
+@pytest.mark.slow
 def test_python_m_orchestrator_is_the_same_command(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "ripieno"]
     process = subprocess.run([*command, "--version"], cwd=ROOT, capture_output=True, text=True, check=True)

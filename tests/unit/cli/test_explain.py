@@ -35,6 +35,7 @@ def test_explain_shows_a_keys_allowed_values_and_default(key: str, expected: lis
 @pytest.mark.parametrize(
     "key", [*list_child_keys(("train",)), *list_child_keys(("search",)), *list_child_keys(("federate",))]
 )
+@pytest.mark.slow
 def test_the_example_of_a_key_is_valid(key: str) -> None:
     """Each example is checked alone, not for conflicts with other keys."""
     keys = next((verb, key) for verb in ("train", "search", "federate") if key in list_child_keys((verb,)))
@@ -55,6 +56,7 @@ def test_a_key_may_be_given_by_its_last_part_and_a_wrong_one_suggests_the_neares
         resolve_key("quorm")
 
 
+@pytest.mark.slow
 def test_every_key_can_be_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(yaml, "safe_load", cache(yaml.safe_load))  # each key would parse the templates again
     assert all(len(render_text(render_explanation(keys))) > 50 for keys in walk_keys(()) if len(keys) < 4)

@@ -37,6 +37,7 @@ def project_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[
 
 
 @pytest.mark.parametrize("template", [pytest.param(name, marks=[pytest.mark.slow] * (name == "gpt")) for name in TASKS])
+@pytest.mark.slow
 def test_a_new_project_passes_its_own_test_and_runs(project_folder: Path, template: str) -> None:
     folder = project_folder / "mine"
     files = create_project(folder, template)

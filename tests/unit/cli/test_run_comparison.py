@@ -22,6 +22,7 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("metric", ["accuracy", "test_accuracy", "test_loss"])
+@pytest.mark.slow
 def test_the_best_run_is_listed_first(state: Path, metric: str) -> None:
     assert [run.name for run in rank_runs(list_all_runs(state), metric)] == ["long", "short"]
     assert rank_runs(list_all_runs(state), "f1") == []

@@ -57,6 +57,7 @@ SLOW_ONE = Latency(Constant(1.0), by_worker={3: Constant(4.0)}, by_kind={"aggreg
         ),
     ],
 )
+@pytest.mark.slow
 def test_large_time_costs_are_listed_with_advice(
     train: dict[str, object], latency: Latency, use: TimeCategory, parts: tuple[str, ...]
 ) -> None:

@@ -23,6 +23,7 @@ def spec(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return "train.yaml"
 
 
+@pytest.mark.slow
 def test_simulate_writes_a_table_and_a_plot_but_no_run(spec: str, tmp_path: Path) -> None:
     code, out, _ = ripieno(
         "simulate", spec, "--latency", "pareto:1.5", "--step-seconds", "0.1", "--price", "2", "--out", "there"
@@ -45,6 +46,7 @@ def test_simulate_writes_a_table_and_a_plot_but_no_run(spec: str, tmp_path: Path
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.slow
 def test_json_has_a_row_for_each_quorum(spec: str) -> None:
     code, out, _ = ripieno("simulate", spec, "--latency", "exponential:0.7", "--json", "--workers", "6")
     assert code == 0

@@ -22,6 +22,7 @@ print("still there", file=sys.stderr)
 
 
 @pytest.mark.parametrize("stream", ["stdout", "stderr"])
+@pytest.mark.slow
 def test_a_closed_pipe_is_not_an_error(stream: str) -> None:
     program = PROGRAM.replace("file=sys.stderr", "file=sys.stdout").replace(
         'print("line", number)', f'print("line", number, file=sys.{stream})'
@@ -49,6 +50,7 @@ def test_unencodable_characters_are_replaced(encoding: str, expected: bytes) -> 
     assert raw.getvalue() == expected
 
 
+@pytest.mark.slow
 def test_output_is_ascii_if_the_encoding_requires_it() -> None:
     poor = {"PYTHONIOENCODING": "ascii", "LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     for command in (["schema"], ["run", "--help"]):

@@ -46,6 +46,7 @@ def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[No
 
 
 @pytest.mark.parametrize(("command", "tested"), PARAMETERS)
+@pytest.mark.slow
 def test_every_parameter_rejects_a_uri(command: str, tested: Any) -> None:
     is_option = tested.opts[0].startswith("-")
     for uri in MISTYPED[:2] if tested.metavar in ("URI", "URL") else (URI, *MISTYPED[:2]):

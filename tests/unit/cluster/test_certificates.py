@@ -147,6 +147,7 @@ def test_a_ca_without_its_key_cannot_add_sites(authority: Path) -> None:
 
 
 @given(st.from_regex(NAME, fullmatch=True))
+@pytest.mark.slow
 def test_a_site_name_round_trips_through_its_uri_and_is_path_safe(name: str) -> None:
     assert check_site_name(name) == ""
     assert parse_site_uris(["spiffe://other", make_site_uri(name)]) == (name,)

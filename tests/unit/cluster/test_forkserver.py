@@ -131,6 +131,7 @@ def test_children_exit_with_a_killed_fork_server_and_a_new_one_starts(tmp_path: 
             again.wait(60)
 
 
+@pytest.mark.slow
 def test_an_unused_fork_server_exits_and_cleans_up() -> None:
     fork_server = ForkServer.new()
     with fork_server.acquire(), fork_server.fork(f"{CHILDREN}:leave", "0", path=sys.path) as child:

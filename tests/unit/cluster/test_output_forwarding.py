@@ -48,6 +48,7 @@ def launch(folder, function, argument="", host=""):
 
 
 @pytest.mark.parametrize("host", ["", "127.0.0.1"])
+@pytest.mark.slow
 def test_every_kind_of_output_survives_a_crash(tmp_path, capsys, secret, host):
     stored = launch(tmp_path, "print_and_crash", host=host)
     for text in (stored, capsys.readouterr().err):
@@ -58,6 +59,7 @@ def test_every_kind_of_output_survives_a_crash(tmp_path, capsys, secret, host):
         assert "s3cr3t" not in text
 
 
+@pytest.mark.slow
 def test_excessive_output_is_bounded_and_keeps_its_first_and_last_lines(tmp_path, capsys):
     stored, echoed = launch(tmp_path, "flood", "24"), capsys.readouterr().err
     assert stdout_forwarding.BURST_BYTES * 0.9 < len(stored) < stdout_forwarding.BURST_BYTES * 1.5

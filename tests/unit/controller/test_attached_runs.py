@@ -63,6 +63,7 @@ class Script:
     ("held", "each", "quota", "borrowed", "granted"),
     [(0, 1, 3, 0, 3), (1, 1, 1, 1, 0), (1, 0.5, 2, 2, 2), (1, 2, 4, 0, 1)],
 )
+@pytest.mark.slow
 def test_a_script_and_its_search_fill_the_quota_together(cluster, held, each, quota, borrowed, granted):
     cluster.client.set_policy({"default": {"gpus": quota}})
     script = Script(cluster, gpu=held)
@@ -124,6 +125,7 @@ def test_a_silent_script_loses_its_slots_until_it_responds(cluster):
 
 
 @pytest.mark.parametrize(("gpus", "searches", "sizes"), [(4, 2, [2, 2]), (1, 2, [1]), (2, 3, [1, 1])])
+@pytest.mark.slow
 def test_searches_share_a_pool_and_do_not_keep_displacing_each_other(tmp_path, gpus, searches, sizes):
     cluster = NodeCluster(Queue(tmp_path), gpus)
     for minute in range(20):

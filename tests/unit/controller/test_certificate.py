@@ -35,6 +35,7 @@ def aged(request, tmp_path, monkeypatch):
     controlled.goes()
 
 
+@pytest.mark.slow
 def test_old_and_new_access_files_work(aged, tmp_path):
     controlled, old, age_days = aged
     old.write(tmp_path / "old.json")

@@ -459,6 +459,7 @@ def test_a_run_may_limit_its_waiting_time(queue: Queue) -> None:
 @pytest.mark.parametrize(
     ("event", "outcome"), [("preempted", "interrupted"), ("preempted", ""), ("signal", "interrupted"), ("died", "")]
 )
+@pytest.mark.slow
 def test_a_run_without_requeue_starts_again_only_by_hand(queue: Queue, requeue: bool, event: str, outcome: str) -> None:
     cluster = Cluster(queue)
     queue.add(structs.replace(entry("low", 4), spec={"schedule": {"requeue": requeue}}))

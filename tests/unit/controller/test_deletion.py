@@ -44,6 +44,7 @@ def finish(queue, run, spec=None, **fields):
         {"command": {"arguments": ["--from=/mnt/runs/base-model/checkpoints"]}},
     ],
 )
+@pytest.mark.slow
 def test_a_run_that_a_queued_run_refers_to_is_kept(controlled, tmp_path, spec):
     folder = finish(controlled.queue, "base-model")
     (tmp_path / "link").symlink_to(folder)

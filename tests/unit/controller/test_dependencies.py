@@ -106,6 +106,7 @@ def test_no_run_starts_before_its_parents_through_failures_and_new_controllers(c
     ],
     ids=str,
 )
+@pytest.mark.slow
 def test_a_spec_waits_for_the_queued_run_that_it_names(controlled, keys):
     controlled.client.submit({**TRAIN, "then": [{"train": {"workers": 1}}]}, name="parent", local_checks=False)
     controlled.client.submit({"task": TRAIN["task"], **keys}, name="child")
@@ -172,6 +173,7 @@ def test_users_text_that_looks_like_a_reference_is_kept(controlled):
         ({"task": TRAIN["task"], "merge": {"sources": ["run:a", "run:typo"]}}, SpecInvalid, "typo"),
     ],
 )
+@pytest.mark.slow
 def test_one_bad_spec_among_four_queues_none(controlled, bad, error, cause):
     controlled.client.submit(COMMAND, name="dropped")
     controlled.queue.change("dropped", status="cancelled")

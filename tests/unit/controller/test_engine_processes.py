@@ -81,6 +81,7 @@ def test_an_engine_waits_for_temporarily_missing_nodes(monkeypatch: pytest.Monke
     require_capacity(spec, ahead)
 
 
+@pytest.mark.slow
 def test_an_engine_that_finds_no_cluster_leaves_its_run_to_be_retried(tmp_path: Path) -> None:
     (spec := tmp_path / "spec.json").write_text(digits_spec(tmp_path).model_dump_json(exclude_unset=True))
     with socket.socket() as closed:

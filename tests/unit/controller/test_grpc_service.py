@@ -305,6 +305,7 @@ def test_an_invalid_package_leaves_no_files(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_an_engine_follows_directives_despite_controller_failures(
     controlled: Controlled, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -104,6 +104,7 @@ def test_a_cordon_survives_a_failover_and_a_restart_of_ray_and_doubles_on_a_rela
 
 
 @pytest.mark.parametrize("outcome", ["hardware", "device", "error"])
+@pytest.mark.slow
 def test_scripts_that_fail_everywhere_keep_no_node_out_of_service(queue, outcome):
     cluster = NodeCluster(queue, 1, 1, 1, 1)
     for run in "123456":
@@ -197,6 +198,7 @@ def test_a_retry_waits_for_another_node_only_after_a_second_failure(queue):
 
 
 @pytest.mark.parametrize(("nodes", "cordoned"), [(1, 0), (2, 1), (4, 1), (8, 2)])
+@pytest.mark.slow
 def test_one_user_who_reports_a_hardware_error_on_every_node_cannot_empty_the_cluster(queue, nodes, cordoned):
     cluster = NodeCluster(queue, *[1] * nodes)
     for node in cluster.nodes:

@@ -82,6 +82,7 @@ def test_a_run_that_fits_on_no_node_preempts_nothing_is_not_charged_and_blocks_n
 
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("claim", [{"priority": 1}, {"account": "ben"}], ids=["priority", "share"])
+@pytest.mark.slow
 def test_a_preemption_frees_one_node_and_the_waiting_run_gets_it(queue, policy, claim):
     cluster = NodeCluster(queue, 2, 2, policy=policy)
     for run in ("a1", "b1", "a2", "b2"):

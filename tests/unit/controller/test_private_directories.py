@@ -51,6 +51,7 @@ def edit(folder, random):
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.slow
 def test_runs_of_one_upload_see_what_they_would_in_copies_of_their_own(tmp_path, seed):
     source = upload(tmp_path, FILES)
     uploaded = read_tree(source)
@@ -72,6 +73,7 @@ def test_runs_of_one_upload_see_what_they_would_in_copies_of_their_own(tmp_path,
     assert read_tree(source) == uploaded
 
 
+@pytest.mark.slow
 def test_a_hundred_idle_runs_store_their_upload_once(tmp_path):
     source = upload(tmp_path, {**FILES, "large.txt": "x" * 1_000_000})
     for number in range(100):

@@ -35,6 +35,7 @@ def submit(client, run, spec=DIGITS, **where):
 
 
 @pytest.mark.parametrize("text", ["[/data/train]", "a[red]b", ":fire:", "\x1b[2J", "\x00", "\udcff"])
+@pytest.mark.slow
 def test_list_shows_text_literally(controlled, monkeypatch, tmp_path, text):
     controlled.queue.add(structs.replace(entry("a"), user=f"<{text}>", why=f"({text})", spec={"task": text}))
     controlled.queue.change("a", status="failed")
@@ -57,6 +58,7 @@ def test_list_shows_text_literally(controlled, monkeypatch, tmp_path, text):
         "hosts = 0",
     ],
 )
+@pytest.mark.slow
 def test_a_damaged_record_fails_only_its_run(queue, damage):
     for run in "ab":
         queue.add(entry(run))

@@ -317,6 +317,7 @@ class RandomPool:
 
 @pytest.mark.parametrize("endless", [False, True], ids=["rounds", "one endless round"])
 @pytest.mark.parametrize("seed", range(25))
+@pytest.mark.slow
 def test_under_random_events_kept_results_are_delivered_once_and_snapshots_are_complete(
     seed: int, endless: bool
 ) -> None:

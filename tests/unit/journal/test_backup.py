@@ -120,6 +120,7 @@ def test_a_new_journal_never_replaces_an_existing_backup(tmp_path: Path, storage
 
 @pytest.mark.parametrize("victim", ["segment-000003.log.gz", "segment-000001.log.gz", "snapshot-000000020.json"])
 @pytest.mark.parametrize("damage", ["flipped", "cut", "missing"])
+@pytest.mark.slow
 def test_a_damaged_backup_is_reported_and_skipped(tmp_path: Path, victim: str, damage: str) -> None:
     storage = Storage(str(tmp_path / "storage"))
     Machine(tmp_path / "first", storage).run(entries=20)

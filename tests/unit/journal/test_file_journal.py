@@ -334,6 +334,7 @@ class TestForgetting:
         with pytest.raises(JournalDamaged, match=r"instead of 1\b"):
             read(tmp_path)
 
+    @pytest.mark.slow
     def test_truncation_never_deletes_needed_records(self, tmp_path: Path) -> None:
         for before in range(len(RECORDS) + 2):
             folder = tmp_path / str(before)
@@ -410,6 +411,7 @@ class TestStraySegments:
         assert everything(journal) == before
 
 
+@pytest.mark.slow
 def test_appended_records_survive_sigkill(tmp_path: Path) -> None:
     program = (
         "import sys; from pathlib import Path; from ripieno.orchestrator.journal.file_journal import FileJournal\n"

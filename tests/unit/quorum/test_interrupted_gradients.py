@@ -63,6 +63,7 @@ def seen(k: int, seed: int) -> Fixed:
 
 
 @pytest.mark.parametrize("k", [8, *soak_only(4, 12)])
+@pytest.mark.slow
 def test_a_run_at_any_k_estimates_the_times_of_every_k(k: int) -> None:
     """The true times are order statistics, 0.3 + 0.7 (H_n - H_{n-k}), whatever the run's own k.
 

@@ -71,6 +71,7 @@ def from_runs(model: RoundTripModel, k: int, *, time_late: bool = True, interrup
 
 @pytest.mark.parametrize("k", [2, 8, 16, *soak_only(4, 12)])
 @pytest.mark.parametrize("model", MODELS)
+@pytest.mark.slow
 def test_a_run_at_any_k_estimates_all_times_within_a_tenth(model: str, k: int) -> None:
     truth = true_times(MODELS[model], 16, [2, 4, 8, 12, 16])
     assert from_runs(MODELS[model], k) == pytest.approx(truth, rel=0.1)

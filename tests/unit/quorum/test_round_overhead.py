@@ -59,6 +59,7 @@ def test_an_overlapped_exchange_counts_the_remaining_backward_time(
 
 @pytest.mark.parametrize("busy_s", [0.8, 1.0, 1.2, 1.4, 1.6, 3.0])
 @pytest.mark.parametrize("retries", [False, True])
+@pytest.mark.slow
 def test_bad_rounds_with_one_result_do_not_make_dynamic_wait_for_the_straggler(busy_s: float, retries: bool) -> None:
     """For a moment the machine is busy: k = 1 looks best, but is slower than the first rounds that waited for all."""
     one, others = frozenset({0}), frozenset({1, 2})

@@ -106,6 +106,7 @@ def test_momentum_counts_as_noise() -> None:
 
 @pytest.mark.parametrize("quorum", [Dynamic(), Rate(), Dbw(), AdaSync()], ids=repr)
 @pytest.mark.parametrize("unit", [{"second_s": 1e-3}, {"loss_unit": 50.0}], ids=["milliseconds", "loss times 50"])
+@pytest.mark.slow
 def test_runs_are_invariant_to_units(quorum: Quorum, unit: dict[str, float]) -> None:
     def ks(cluster: Cluster) -> list[int]:
         return [closed.k for closed in islice(cluster.rounds(quorum), 30)]

@@ -25,6 +25,7 @@ def table(file: Path) -> list[dict[str, object]]:
 
 
 @pytest.mark.parametrize(("clients", "classes"), [(1, 1), (200, 30)])
+@pytest.mark.slow
 def test_a_histogram_is_drawn_for_few_and_many(tmp_path: Path, classes: int, clients: int) -> None:
     histogram = torch.arange(clients * classes).view(clients, classes)
     draw_histogram(histogram, torch.arange(classes), tmp_path / "partition.png")

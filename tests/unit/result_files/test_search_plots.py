@@ -46,6 +46,7 @@ def test_values_are_ordered_on_their_axis_with_missing_ones_below() -> None:
 
 
 @pytest.mark.parametrize("trials", [0, 1, 2, 30])
+@pytest.mark.slow
 def test_all_parameters_are_plotted_if_there_are_trials_to_compare(trials: int, tmp_path: Path) -> None:
     config = {"optimizer.lr": 0.1, "model.width": 8}
     rows = [replace(row(number, None, number / 9), config=config) for number in range(trials)]

@@ -376,6 +376,7 @@ def train_on_first_results(
 
 
 @pytest.mark.parametrize("late", [True, *soak_only(False)])
+@pytest.mark.slow
 def test_a_slow_option_as_good_as_the_other_does_not_die_out(late: bool) -> None:
     ends = [train_on_first_results(seed, 8, 4, {0: 0.9, 1: 0.9}, "leave_one_out", late) for seed in range(20)]
     assert abs(fmean(ends) - 0.5) < 0.1

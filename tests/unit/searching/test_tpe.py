@@ -52,6 +52,7 @@ def test_tpe_beats_random_search_in_the_median_over_seeds() -> None:
 
 
 @pytest.mark.parametrize("sampler", ["tpe", "autohas"])
+@pytest.mark.slow
 def test_model_based_asha_beats_random_sampling(sampler: str) -> None:
     found = {}
     for propose in (sampler, "evenly"):

@@ -50,6 +50,7 @@ def test_each_setting_moves_the_time_in_its_direction() -> None:
 
 @pytest.mark.parametrize("compute", [False, True])
 @pytest.mark.parametrize("exchange", ["collective", "central"])
+@pytest.mark.slow
 def test_every_round_is_longer_by_the_exchange_time(tmp_path: Path, exchange: str, compute: bool) -> None:
     spec = digits_spec(tmp_path, workers=2, batch_size=200, epochs=1, exchange=exchange)
     given: dict[str, Any] = {"latency": "constant", "step_seconds": 0.5, "link_gbps": 0.001, "compute": compute}

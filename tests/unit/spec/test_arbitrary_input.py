@@ -65,6 +65,7 @@ def list_violations(*overrides: str, **more: Any) -> list[str]:
         ("then=[" + "{}," * 30 + "]", "then … 30 … 20"),
     ],
 )
+@pytest.mark.slow
 def test_values_that_no_spec_can_hold_are_rejected(override: str, facts: str) -> None:
     assert Mentions(facts) in list_violations(override)
 

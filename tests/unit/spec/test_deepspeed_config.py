@@ -63,6 +63,7 @@ def test_deepspeeds_adam_is_adamw_unless_adam_w_mode_is_false(params, optimizer,
     assert [problem.keys for problem in caught.value.problems] == [(*CONFIG, "optimizer", "type")]
 
 
+@pytest.mark.slow
 def test_a_file_with_automatic_values_sets_the_stage_and_becomes_part_of_the_spec(tmp_path: Path) -> None:
     (file := tmp_path / "ds_config.json").write_text(json.dumps(AUTOMATIC))
     trainer = check_config(str(file)).trainer

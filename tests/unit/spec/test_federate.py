@@ -219,6 +219,7 @@ CASES: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("federate", "facts"), CASES, ids=lambda value: str(value)[:60])
+@pytest.mark.slow
 def test_invalid_options_are_rejected_with_their_message(tmp_path: Path, federate: dict[str, Any], facts: str) -> None:
     messages = [problem.message for problem in problems(tmp_path, **federate)]
     assert Mentions(facts) in messages

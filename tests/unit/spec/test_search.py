@@ -162,6 +162,7 @@ CASES: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("keys", "facts"), CASES, ids=[facts[:60] for _, facts in CASES])
+@pytest.mark.slow
 def test_invalid_options_are_rejected_with_their_message(tmp_path: Path, keys: dict[str, Any], facts: str) -> None:
     messages = problems(tmp_path, **keys)
     assert len(messages) == 1, messages

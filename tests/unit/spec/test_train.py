@@ -114,6 +114,7 @@ GOOD = {
         ),
     ],
 )
+@pytest.mark.slow
 def test_invalid_options_are_rejected(settings: list[str], facts: str) -> None:
     with pytest.raises(SpecInvalid) as caught:
         check(GOOD, [f"train.{setting}" for setting in settings])

@@ -12,6 +12,7 @@ from ripieno.orchestrator.own_loop.replica.batch_dealing import Dealer
 
 
 @pytest.mark.parametrize("is_full", [False, True])
+@pytest.mark.slow
 def test_an_epoch_uses_each_batch_once(is_full):
     for seed in range(300):
         chance = random.Random(seed)

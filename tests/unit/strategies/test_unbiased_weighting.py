@@ -67,6 +67,7 @@ CONDITIONS = {
 @pytest.mark.parametrize("weighting", ["samples", "equal"])
 @pytest.mark.parametrize("by", ["chance", "samples"])
 @pytest.mark.parametrize("sizes", [GIANT, pytest.param(GRADED, marks=pytest.mark.slow)], ids=["giant", "graded"])
+@pytest.mark.slow
 def test_the_model_converges_to_the_optimum(sizes, by, weighting, condition):
     options = CONDITIONS[condition]
     _, history = simulate(sizes, **{**options, "draw": {"by": by, **options.get("draw", {})}}, weighting=weighting)

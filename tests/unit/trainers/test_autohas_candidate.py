@@ -148,6 +148,7 @@ def test_training_stops_at_a_non_finite_loss() -> None:
     assert model.weights()[PARAMETERS].isfinite().all()
 
 
+@pytest.mark.slow
 def test_weight_sharing_works_with_the_unmodified_example_task() -> None:
     context = Context(FashionMnist(), seed=0)
     models = [{"width": width, "activation": act} for width in (16, 32, 64) for act in ("relu", "tanh")]

@@ -182,6 +182,7 @@ def assert_equals_plain_loop(model: nn.Module, settings: Mapping[str, Any]) -> N
 
 @pytest.mark.parametrize("name", [COUNTING, *map(name_of, (AdaptsItsGroup, Normalized, ManyStateTypes))])
 @pytest.mark.parametrize("groups", [[], [{"match": "0.*", "lr": 0.003}, {"match": "2.*", "lr": 0.02}]], ids=len)
+@pytest.mark.slow
 def test_a_custom_optimizer_equals_the_plain_loop_on_any_number_of_cores(
     name: str, groups: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -334,6 +335,7 @@ def test_a_schedule_scales_the_groups_of_a_class_that_sets_their_learning_rates_
 
 
 @pytest.mark.parametrize("name", ["Prodigy", "DAdaptAdam", "MADGRAD", "RAdam", "Ranger", "FAdam", "SOAP", "Muon"])
+@pytest.mark.slow
 def test_a_class_of_pytorch_optimizer_equals_the_plain_loop(name: str) -> None:
     pytest.importorskip("pytorch_optimizer")
     settings = {"name": f"pytorch_optimizer:{name}", "lr": 0.01, **REQUIRED_OPTIONS.get(name, {})}

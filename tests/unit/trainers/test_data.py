@@ -176,6 +176,7 @@ def test_nested_and_packed_batches_are_moved_to_the_device() -> None:
     assert packed.batch_sizes.device.type == "cpu"  # where torch wants them
 
 
+@pytest.mark.slow
 def test_mnist1d_is_the_same_each_time_and_its_splits_have_nothing_in_common() -> None:
     seen = set()
     for split, count in ((Split.TRAIN, 40_000), (Split.VALIDATION, 5_000), (Split.TEST, 5_000)):

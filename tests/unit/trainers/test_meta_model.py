@@ -63,6 +63,7 @@ def test_tied_weights_and_constant_buffers_are_kept(every_size):
 
 
 @pytest.mark.parametrize("name", UNSUITABLE)
+@pytest.mark.slow
 def test_an_unsuitable_model_is_rejected_and_the_task_is_unchanged(every_size, name):
     task = Built(UNSUITABLE[name])
     assert isinstance(meta_device_model.build_on_meta(task, {}, 0), str)

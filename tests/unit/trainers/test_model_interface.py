@@ -124,6 +124,7 @@ def copy_cells(*files):
     ids=str,
 )
 @pytest.mark.parametrize("parts", [1, 2])
+@pytest.mark.slow
 def test_copied_cells_are_as_they_were_written(cells, parts):
     lines = [f'1,2,"{"" if cell is None else cell}"\n' for cell in cells]
     for number, part in enumerate([lines] if parts == 1 else [lines[:1], lines[1:]]):
@@ -166,6 +167,7 @@ def make_tensors(classes):
     return data
 
 
+@pytest.mark.slow
 def test_any_dataset_with_class_names_is_matched_by_name(monkeypatch):
     classes = list(tasks.CLASSES)
     monkeypatch.setattr(tasks.Table, "data", lambda self, split: make_tensors(classes))

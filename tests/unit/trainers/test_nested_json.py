@@ -36,6 +36,7 @@ def assert_same_json(found, expected):
 
 @pytest.mark.parametrize("column", ["messages", "chosen"])
 @pytest.mark.parametrize("late", [call(a=1.5, b=2), call(b=2, a=1), call(a=None, b=2), call(a=2**70), call(), "text"])
+@pytest.mark.slow
 def test_a_late_row_or_another_file_does_not_change_earlier_rows(column, late):
     first = [{column: call(a=1, b=2)}] * CHUNK_RECORDS
     rows = [*first, {column: late}]

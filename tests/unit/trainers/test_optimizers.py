@@ -47,6 +47,7 @@ def model_for(name: str) -> nn.Module:
 
 @pytest.mark.parametrize("name", SUPPORTED)
 @given(steps=st.integers(1, 5), seed=st.integers(0, 1000), data=st.data())
+@pytest.mark.slow
 def test_functional_steps_equal_a_stateful_optimizers(name: str, steps: int, seed: int, data: st.DataObject) -> None:
     options = {"lr": 0.1, **data.draw(st.sampled_from(OPTIONS.get(name, [{}])))}
     clip_norm = data.draw(st.sampled_from([None, 0.5]))
@@ -101,6 +102,7 @@ def test_yogi_takes_the_steps_of_its_paper() -> None:
 
 @pytest.mark.parametrize("name", SUPPORTED)
 @given(data=st.data())
+@pytest.mark.slow
 def test_a_parameter_without_a_gradient_is_skipped_as_in_torch(name: str, data: st.DataObject) -> None:
     decay = {} if name == "rprop" else {"weight_decay": 0.1}
     options = {"lr": 0.1, **decay, **({"momentum": 0.9} if name in {"sgd", "rmsprop"} else {})}

@@ -77,6 +77,7 @@ def take_step(group, rule, fault, *, is_retry=False, checksum=None, hang_s=60.0,
         (Rule(3), "failing backward", {}, 2),
     ],
 )
+@pytest.mark.slow
 def test_all_members_count_the_same_gradients(rule, fault, options, counted):
     expected = list(range(counted)), pytest.approx([1.5 * (counted - 1)] * 3), fault.startswith("failing")
     assert list(on_members(3, lambda group: take_step(group, rule, fault, **options))) == [expected] * 3

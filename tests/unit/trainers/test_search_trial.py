@@ -61,6 +61,7 @@ def test_the_last_segment_outputs_weights_without_optimizer_state() -> None:
 
 
 @pytest.mark.parametrize(("architecture", "optimizer", "cut"), CUT, ids=str)
+@pytest.mark.slow
 def test_two_segments_give_the_bits_of_one(architecture: str, optimizer: dict[str, Any], cut: float) -> None:
     settings = {"model": {"architecture": architecture}, "optimizer": optimizer, "clip_norm": 0.5, "batch_size": 130}
     whole, whole_metrics = segment(0, 2, **settings)

@@ -149,6 +149,7 @@ def test_dp_sgd_rejects_a_custom_order_before_the_run_and_on_a_site() -> None:
         train_site(Ordered())
 
 
+@pytest.mark.slow
 def test_a_streamed_run_equals_an_in_memory_one_even_after_a_resume(tmp_path: Path) -> None:
     streamed, in_memory = (
         digits_spec(tmp_path, epochs=1.5).model_copy(update={"task": f"tests.support.sharded_task:{task}"})

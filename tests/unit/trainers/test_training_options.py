@@ -44,6 +44,7 @@ def train(state: Path, verb: str, section: Mapping[str, Any]) -> dict[str, torch
 
 
 @pytest.mark.parametrize("name", SECTIONS)
+@pytest.mark.slow
 def test_clip_value_equals_clip_grad_value(name: str, tmp_path: Path) -> None:
     ((verb, section),) = SECTIONS[name].items()
     oracle = {**section["optimizer"], "name": f"{__name__}:ClippingSgd"}

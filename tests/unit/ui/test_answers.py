@@ -51,6 +51,7 @@ def train(state, factors, **options):
 
 
 @pytest.mark.parametrize(("factors", "host"), [({3: 4.0}, "b"), ({0: 2.0, 1: 3.0}, "a slow")])
+@pytest.mark.slow
 def test_a_slow_worker_costs_the_difference_to_a_run_without_it(tmp_path, factors, host):
     (even_s, even), (slow_s, slow) = train(tmp_path, {}), train(tmp_path, factors)
     assert not even.sections["slow"]

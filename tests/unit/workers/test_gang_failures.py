@@ -51,6 +51,7 @@ def values(tmp_path: Path) -> Iterator[SharedFolder]:
     ],
     ids=["one host", "two", "asynchronous collectives", "collectives out of order"],
 )
+@pytest.mark.slow
 def test_a_hanging_rank_is_reported_with_its_source_line(
     values: SharedFolder, monkeypatch: pytest.MonkeyPatch, task: str, hosts: int, where: str
 ) -> None:

@@ -76,6 +76,7 @@ def test_with_all_clients_in_each_round_epsilon_is_that_of_the_gaussian_mechanis
 @pytest.mark.parametrize(
     ("part", "times", "noise"), [(0.01, 1000, 1.0), (0.1, 100, 1.5), (1.0, 20, 5.0)], ids=["rare", "some", "all"]
 )
+@pytest.mark.slow
 def test_epsilon_is_slightly_above_that_of_privacy_loss_distributions(part: float, times: int, noise: float) -> None:
     """The oracle is a different, tighter accountant."""
     accountant = PLDAccountant()
@@ -83,6 +84,7 @@ def test_epsilon_is_slightly_above_that_of_privacy_loss_distributions(part: floa
     assert 1 <= compute_epsilon(part, times, noise, 1e-5) / accountant.get_epsilon(1e-5) < 1.25
 
 
+@pytest.mark.slow
 def test_prior_privacy_loss_composes_with_the_current_one() -> None:
     before = (PrivacyEvent(0.1, 20, 1.0), PrivacyEvent(0.1, 10, 1.0))
     assert compute_epsilon(0.1, 20, 1.0, 1e-5, before) == pytest.approx(compute_epsilon(0.1, 50, 1.0, 1e-5))

@@ -331,6 +331,7 @@ def train_skewed_clients(rule, proxy_samples, rounds, behavior=3):
 
 
 @pytest.mark.parametrize("size", [(50, 20), *soak_only((200, 40), (20, 40))], ids=str)
+@pytest.mark.slow
 def test_fitting_the_proxy_set_does_not_raise_the_test_loss_above_fedavgs(size):
     proxy_samples, rounds = size
     fedavg = train_skewed_clients(FEDAVG, proxy_samples, rounds)

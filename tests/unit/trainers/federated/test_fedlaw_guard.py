@@ -72,6 +72,7 @@ def make_cohort(weights: Tensors) -> Cohort:
     return Cohort(weights, [Update(0, "0", 1.0, weights, weights)], 1)
 
 
+@pytest.mark.slow
 def test_the_name_of_a_metric_changes_no_bit() -> None:
     named, renamed = (train(FEDLAW, Gaussians(metric=name), 4, proxy_samples=40) for name in ("accuracy", "acc"))
     assert fingerprint(named.weights) == fingerprint(renamed.weights)
@@ -93,6 +94,7 @@ def test_the_loss_stays_near_fedavgs_where_stored_runs_overfit(task: Any, sample
 
 
 @pytest.mark.parametrize("options", [{}, {"learn": "lambda", "fine_tune": True}])
+@pytest.mark.slow
 def test_the_published_method_keeps_its_bits(options: dict[str, Any]) -> None:
     rule = {**FEDLAW, "guard": False, **options}
     new, stored = (train(rule, Gaussians(), 2, behavior, proxy_samples=10) for behavior in (BEHAVIOR, 3))

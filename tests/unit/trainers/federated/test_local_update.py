@@ -33,6 +33,7 @@ def own_samples(federation: Federation, client: int) -> torch.Tensor:
 
 @pytest.mark.parametrize("optimizer", [PLAIN_SGD, SGD, ADAMW], ids=["plain", "momentum", "adamw"])
 @pytest.mark.parametrize("architecture", ["mlp", "cnn", "batch norm"])
+@pytest.mark.slow
 def test_a_local_update_equals_the_plain_loop_bit_for_bit(architecture: str, optimizer: dict[str, Any]) -> None:
     federation = Federation(FEDAVG, architecture=architecture, optimizer=optimizer, epochs=3)
     outputs, metrics = federation.local_update(2)

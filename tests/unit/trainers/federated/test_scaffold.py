@@ -145,6 +145,7 @@ def test_scaffold_reaches_the_optimum_of_heterogeneous_clients_that_fedavg_misse
     assert distances["fedavg"] > 1e-2
 
 
+@pytest.mark.slow
 def test_scaffold_reaches_the_optimum_with_half_of_the_clients_per_round() -> None:
     federation = quadratics(3, rule=SCAFFOLD, steps=4)
     generator = torch.Generator().manual_seed(0)

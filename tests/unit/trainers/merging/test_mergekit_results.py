@@ -183,6 +183,7 @@ def load_tokenizer(folder: Path) -> Any:
 
 
 @pytest.mark.parametrize("case", CONFIGS)
+@pytest.mark.slow
 def test_the_result_is_mergekits(case: str) -> None:
     projection, *rest = summarize(merge(CONFIGS[case]))
     assert projection == pytest.approx(MERGEKIT[case][0], abs=2e-3)
@@ -230,6 +231,7 @@ def test_settings_by_layer_and_lists_of_token_ids_follow_the_slices_and_the_toke
         ),
     ],
 )
+@pytest.mark.slow
 def test_the_tokenizer_and_chat_template_are_those_asked_for(setting: str, end: str, rendered: str) -> None:
     out = merge(f"{MIXED}merge_method: ties\n{setting}")
     tokenizer, chat = load_tokenizer(out), [{"role": "user", "content": "hi"}]

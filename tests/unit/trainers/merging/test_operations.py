@@ -60,6 +60,7 @@ def sources(models: list[Tensors]) -> dict[str, Tensors]:
 
 @pytest.mark.parametrize("method", sorted(METHODS))
 @pytest.mark.parametrize("architecture", ["mlp", "cnn", "batch norm"])
+@pytest.mark.slow
 def test_every_method_merges_fine_tunes_of_one_base(method: str, architecture: str) -> None:
     base, children = parents(architecture, 2)
     inputs = {"base": base, **sources(children)}

@@ -76,6 +76,7 @@ def test_an_option_by_tensor_name_uses_the_longest_matching_pattern() -> None:
 
 
 @pytest.mark.parametrize("method", sorted(METHODS))
+@pytest.mark.slow
 def test_sharded_output_equals_an_in_memory_merge(method: str, tmp_path: Path) -> None:
     plan = plan_of(method, tmp_path)
     kept = Kept()
