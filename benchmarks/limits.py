@@ -68,7 +68,7 @@ CLAIMS = (
           ("`fedavg`", select("none", rule="fedavg") - select("x 100", rule="fedavg"))),
     Check("search_throughput", "A Tune script with 1,000 empty trials: time to exit over Ray Tune's",
           select("whole, s", EMPTY_TRIALS, system="Ripieno") / TUNE_S, "≤", 0.5,
-          ("Ray Tune's best run", select("fastest, s", EMPTY_TRIALS, system="Ray Tune") / TUNE_S)),
+          ("Ray Tune's best run", select("whole, s: from", EMPTY_TRIALS, system="Ray Tune") / TUNE_S)),
     Check("search_quality", "A supernet, for long trainings: points above tuned ASHA at equal cost",
           subtract("accuracy %", "method", "autohas, supernet", "asha, tuned, with tpe", {"setting": LONG_TRAININGS}),
           "≥", 1,

@@ -14,7 +14,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.harness import Report
+from benchmarks.harness import Report, describe_range
 from benchmarks.search_throughput.function_objective import run_program
 from benchmarks.search_throughput.tune_program import WORKERS
 
@@ -60,9 +60,7 @@ def _summarize(runs: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     values = {name: [nan] if why else [run[name] for run in runs] for name in (RATE, WHOLE, PEAK)}
     return {
         RATE: median(values[RATE]),
-        WHOLE: median(values[WHOLE]),
-        "fastest, s": min(values[WHOLE]),
-        "slowest, s": max(values[WHOLE]),
+        **describe_range(WHOLE, values[WHOLE]),
         PEAK: max(values[PEAK]),
         "why": why,
     }
