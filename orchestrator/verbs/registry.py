@@ -39,6 +39,8 @@ def get_verb(spec: Spec) -> Verb:
 
 def list_used_splits(spec: Spec, metrics: Iterable[str]) -> tuple[str, ...]:
     """Return the splits that a run used, given the names of its metrics. Sites' own data is not included."""
+    if not spec.task:  # a Flower project's or a function's metrics can be named like splits
+        return ()
     prepared = get_verb(spec).preparation(spec).values()
     shared = [params.get("splits") for params in prepared if params.get("same_data")]
     used = {str(split) for splits in shared if isinstance(splits, list | tuple) for split in splits}
