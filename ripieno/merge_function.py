@@ -54,6 +54,24 @@ def merge(
         BadInput: A source or a dataset is unusable. Nothing was started.
         SpecInvalid: An option is invalid, or a checkpoint does not fit its model. Nothing was started.
         RunFailed: The run ended without a model, or could not register it.
+
+    Example:
+        Average two checkpoints whose errors cancel:
+
+        ```python
+        import torch
+        import ripieno
+
+        def build_model():
+            return torch.nn.Linear(1, 1, bias=False)
+
+        if __name__ == "__main__":
+            torch.save({"weight": torch.tensor([[1.9]])}, "low.pt")
+            torch.save({"weight": torch.tensor([[2.1]])}, "high.pt")
+            inputs = torch.randn(64, 1)
+            outcome = ripieno.merge(["low.pt", "high.pt"], build_model, (inputs, 2 * inputs), method="uniform")
+            merged = ripieno.load(outcome.run)  # its weight is 2
+        ```
     """
     from torch import nn
 

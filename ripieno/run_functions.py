@@ -89,6 +89,18 @@ def run(
         Refused: The controller does not admit the run.
         RunFailed: The run was cancelled in the controller's queue.
         NotGuarded: The call is at module level, outside `if __name__ == "__main__":`.
+
+    Example:
+        Train the class in the example of `Task`:
+
+        ```python
+        import ripieno
+
+        if __name__ == "__main__":
+            train = {"workers": 2, "epochs": 3, "optimizer": {"name": "adamw", "lr": 0.01}}
+            outcome = ripieno.run({"task": "task:Digits", "train": train})
+            print(outcome.metrics["test_accuracy"])
+        ```
     """
     from ripieno.orchestrator.preflight import check
     from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
@@ -184,6 +196,15 @@ def replay(run: str, *, state: Path | str = STATE) -> ReplayResult:
         NoSuchRun: No run matches.
         JournalDamaged: The journal's start was deleted (`keep_journal: since_snapshot`), or its end is lost.
         NotGuarded: As for `run`.
+
+    Example:
+        ```python
+        import ripieno
+
+        if __name__ == "__main__":
+            result = ripieno.replay("last")
+            print(result.same, result.weights_sha256)
+        ```
     """
     from ripieno.orchestrator.replay.weight_verification import replay_all
     from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
@@ -207,6 +228,19 @@ def load(run: str, *, state: Path | str = STATE, client: int | str | None = None
     Raises:
         NoSuchRun: No run matches.
         SourceMissing: The run has no model, or none for this client.
+
+    Example:
+        Classify images with the model that the example of `run` has trained:
+
+        ```python
+        import ripieno
+        from ripieno.data import digits
+        from torch.utils.data import DataLoader
+
+        model = ripieno.load("last")
+        images, labels = next(iter(DataLoader(digits(ripieno.Split.TEST), batch_size=100)))
+        predicted = model(images).argmax(dim=1)
+        ```
     """
     from ripieno.orchestrator.replay.model_export import load as built
     from ripieno.orchestrator.storage.uris import require_path

@@ -135,6 +135,18 @@ def search(
         SpecInvalid: An option or the objective is invalid. Nothing was started.
         BadInput: The function cannot be pickled, or an option contradicts `study`.
         RunFailed: No trial is usable, or more failed than `max_failed_trials` or `fail_early` allows.
+
+    Example:
+        ```python
+        import ripieno
+
+        def objective(config):
+            return {"loss": (config["x"] - 2) ** 2}
+
+        if __name__ == "__main__":
+            result = ripieno.search(objective, {"x": ripieno.Int(1, 3)}, metric="loss", method="grid")
+            print(result.best_config)  # {'x': 2}
+        ```
     """
     if study is not None:
         return _search_study(objective, study, {**options, "space": space, "ray_address": ray_address})

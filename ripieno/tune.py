@@ -49,6 +49,19 @@ class Tuner:
         param_space: Constants and Tune's ranges.
         tune_config: The metric, the number of samples, the scheduler and the search algorithm.
         run_config: The name, the storage, the stopping conditions, and the handling of checkpoints and failures.
+
+    Example:
+        ```python
+        from ripieno import tune  # in place of: from ray import tune
+
+        def objective(config):
+            tune.report({"loss": (config["x"] - 2) ** 2})
+
+        if __name__ == "__main__":
+            settings = tune.TuneConfig(metric="loss", mode="min")
+            results = tune.Tuner(objective, param_space={"x": tune.grid_search([1, 2, 3])}, tune_config=settings).fit()
+            print(results.get_best_result().config)  # {'x': 2}
+        ```
     """
 
     def __init__(

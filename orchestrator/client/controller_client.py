@@ -42,6 +42,18 @@ class Client(AdminCalls):
         state: State folder of a local controller.
         access: Access file of a remote controller. Default: `RIPIENO_ACCESS` if set, else the state folder's.
         token: A token to use instead of the one in the access file.
+
+    Example:
+        With `ripieno controller --local` running in the same folder:
+
+        ```python
+        from ripieno import Client
+
+        client = Client()
+        name = client.submit({"command": {"args": ["python", "-c", "print('hello')"]}})
+        run = client.wait(name)
+        print(run.status)  # done
+        ```
     """
 
     def __init__(

@@ -57,6 +57,32 @@ class BackupWorkers(nn.Module):
 
     Raises:
         LoopError: The model is unsupported, the ranks have different models, or an argument is invalid.
+
+    Example:
+        Start this script with `ripieno run --nodes 2 -- python`, which replaces a lost rank, or with `torchrun`:
+
+        ```python
+        import torch
+        from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+        from ripieno.distributed import BackupWorkers, balance, init_process_group
+
+        init_process_group()
+        inputs = torch.randn(256, 4, generator=torch.Generator().manual_seed(0))
+        data = TensorDataset(inputs, inputs.sum(1, keepdim=True))
+        sampler = DistributedSampler(data)
+        loader = DataLoader(data, batch_size=8, sampler=sampler)
+        net = torch.nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(net.parameters(), lr=0.2)
+        model = BackupWorkers(net, optimizer)
+        for epoch in model.epochs(5):  # a replacement begins at the current epoch
+            sampler.set_epoch(epoch)
+            for step in balance(loader, model, accumulate=4):
+                for features, targets in step:  # a slow rank gets fewer batches
+                    loss = torch.nn.functional.mse_loss(model(features), targets)
+                    (loss * step.weight).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        ```
     """
 
     def __init__(self, module: nn.Module, *state: Any, quorum: str | int = "dynamic", max_lag: int = MAX_LAG) -> None:

@@ -44,6 +44,22 @@ class Task(ABC):
 
     A batch is the result of `collate`, moved to the model's device. For samples (inputs, target) it is the pair of
     inputs [B, …] and targets [B].
+
+    Example:
+        Save this class as `task.py`. A spec then names it as `task: task:Digits`.
+
+        ```python
+        from torch import nn
+        from ripieno import Split, Task
+        from ripieno.data import digits
+
+        class Digits(Task):
+            def model(self, width: int = 64):
+                return nn.Sequential(nn.Flatten(), nn.Linear(64, width), nn.ReLU(), nn.Linear(width, 10))
+
+            def data(self, split: Split):
+                return digits(split)
+        ```
     """
 
     quantiles: Sequence[float] = ()

@@ -87,6 +87,32 @@ def balance(
     Raises:
         LoopError: An argument is invalid, or the model or loader is not supported. Iteration raises it if the ranks
             disagree, or if moving work would change the result.
+
+    Example:
+        Start this script with `torchrun --nproc-per-node 2`:
+
+        ```python
+        import torch
+        from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+        from ripieno.distributed import balance
+
+        torch.distributed.init_process_group("gloo")
+        inputs = torch.randn(256, 4, generator=torch.Generator().manual_seed(0))
+        data = TensorDataset(inputs, inputs.sum(1, keepdim=True))
+        sampler = DistributedSampler(data)
+        loader = DataLoader(data, batch_size=8, sampler=sampler)
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
+        for epoch in range(5):
+            sampler.set_epoch(epoch)
+            for step in balance(loader, model, accumulate=4):
+                for features, targets in step:  # a slow rank gets fewer batches
+                    loss = torch.nn.functional.mse_loss(model(features), targets)
+                    (loss * step.weight).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        torch.distributed.destroy_process_group()
+        ```
     """
     options = Options(
         accumulate,

@@ -52,6 +52,22 @@ def check_rebatch(
 
     Raises:
         LoopError: The loss depends on the division, or an argument is invalid.
+
+    Example:
+        This mean over samples passes. With `reduction="sum"`, the check would raise `LoopError`.
+
+        ```python
+        import torch
+        from torch.utils.data import DataLoader, TensorDataset
+        from ripieno.distributed import check_rebatch
+
+        def compute_loss(model, batch):
+            features, targets = batch
+            return torch.nn.functional.mse_loss(model(features), targets, reduction="mean")
+
+        loader = DataLoader(TensorDataset(torch.randn(32, 4), torch.randn(32, 1)), batch_size=8)
+        check_rebatch(loader, torch.nn.Linear(4, 1), compute_loss)
+        ```
     """
     options = Options(1, cost, tokens, rebatch=True)
     options.check_loader(loader)
