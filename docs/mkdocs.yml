@@ -19,6 +19,7 @@ nav:
       - tutorial-script.md
       - tutorial-federated.md
       - tutorial-search.md
+      - tutorial-operator.md
   - Your own script:
       - commands.md
       - balance.md

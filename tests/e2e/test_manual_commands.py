@@ -11,11 +11,14 @@ import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 import torch
 from safetensors.torch import save_file
 
+from ripieno.orchestrator.controller.engine_processes import stop_local_engines
+from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.replay.run_status import read_status
 from tests.support.ray_environment import make_ray_home
 from tests.support.ray_head import ray_head
@@ -33,7 +36,13 @@ TYPED = (
 )
 """Pages, and the READMEs of examples."""
 
-TUTORIALS = ("tutorial-script.md", "tutorial-federated.md", "tutorial-search.md", "federated-lora.md")
+TUTORIALS = (
+    "tutorial-script.md",
+    "tutorial-federated.md",
+    "tutorial-search.md",
+    "tutorial-operator.md",
+    "federated-lora.md",
+)
 """Pages with a test of their own below."""
 
 COVERED_BY = {
@@ -44,6 +53,7 @@ COVERED_BY = {
     "storage.md": "tests/e2e/test_bucket.py",
     "commands.md": "tests/e2e/test_command_runs.py",
     "environment.md": "tests/integration/test_run_environment.py",
+    "flower.md": "tests/integration/test_flower_projects.py",
     "gpus.md": "tests/integration/test_runs_on_device.py",
     "logging.md": "tests/integration/test_user_logging.py",
     "remote.md": "tests/e2e/test_remote_client.py",
@@ -66,6 +76,9 @@ OF_CI = re.compile(r"^(make (run|install|test)\b|\. \.venv|uv build|pip install 
 LONG = re.compile(r"^(ripieno run examples/fashion_mnist/train.yaml[^#]*)")
 SHORT = r"\1 --set train.epochs=0.05 "
 """Minutes of training are the same in seconds."""
+
+SERVER_PORT = re.compile(r"\b(5001|6399)\b")
+"""The port of a tutorial's model server or Ray head."""
 
 NEEDS_OUTSIDE_RESOURCES = re.compile(r"bert-base|r-7f3a2c|RAY_ADDRESS=auto|^ray start|^ray job submit .*/shared/")
 """References that are unavailable here: Hub models, placeholder runs and a cluster."""
@@ -174,13 +187,32 @@ def test_the_script_tutorial_relieves_a_straggler_and_replaces_a_worker(tmp_path
     assert float(epochs[-1][1]) > 0.9
 
 
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_the_operator_tutorial_enforces_a_quota_and_cordons_a_faulty_node(tmp_path: Path) -> None:
+    with TemporaryDirectory(dir="/tmp", prefix="ray-") as sockets:  # their paths must be short
+        try:
+            output = follow_tutorial("tutorial-operator.md", tmp_path, RAY_TMPDIR=sockets)
+        finally:
+            stop_local_engines(Queue(tmp_path / "runs"))
+    assert re.search(r"^ann-2 .*waiting.*quota", output, re.MULTILINE)
+    visited = {
+        log.parent.name: re.findall(r"training on (gpu-\d)", log.read_text())
+        for log in tmp_path.glob("runs/*/output.log")
+    }
+    assert visited == {"ann-1": ["gpu-1", "gpu-2"], "ben-1": ["gpu-1", "gpu-2"], "ann-2": ["gpu-2"]}
+    states = re.findall(r"^gpu-1 +(ready|cordoned|suspect) ", output, re.MULTILINE)
+    assert states == ["ready", "cordoned", "suspect"]
+    assert "still broken" in output
+
+
 def follow_tutorial(name: str, folder: Path, **variables: str) -> str:
     """Run a page with a free port for its server, check the files and output labels it shows, and return the output."""
     page = MANUAL / name
     with socket.socket() as reserved:  # bound but not listening: the server can bind it, and nobody is assigned it
         reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reserved.bind(("127.0.0.1", 0))
-        lines = [line.replace("5001", str(reserved.getsockname()[1])) for line in list_commands(page)]
+        lines = [SERVER_PORT.sub(str(reserved.getsockname()[1]), line) for line in list_commands(page)]
         output = run_commands(lines, folder, **make_ray_home(folder), **variables)
     files = re.findall(r"`(runs/[^`]+)`", page.read_text(encoding="utf-8"))
     assert [file for file in files if not (folder / file).exists()] == []

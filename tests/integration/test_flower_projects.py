@@ -2,6 +2,7 @@
 
 import csv
 import json
+import os
 import shutil
 import sys
 from importlib.util import find_spec
@@ -14,10 +15,12 @@ from safetensors.numpy import load_file
 
 from ripieno.errors import SpecInvalid
 from ripieno.orchestrator.preflight import check
+from ripieno.orchestrator.replay.run_status import read_status
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.workers import isolated_process
 from ripieno.trainers.tasks.flower import app_project
+from tests.e2e.test_manual_commands import follow_tutorial
 from tests.support.digits_runs import open_inline_pool
 
 pytestmark = [pytest.mark.soak, pytest.mark.skipif(find_spec("flwr") is None, reason="needs Flower")]
@@ -70,6 +73,13 @@ def read_column(outcome, name):
 
 def join_warnings(outcome):
     return " ".join(text for label, text in outcome.rows if label == "warning")
+
+
+@pytest.mark.timeout(300)
+def test_the_project_in_the_manual_learns_and_is_fully_tracked(tmp_path):
+    output = follow_tutorial("flower.md", tmp_path, PYTHONPATH=os.environ.get("PYTHONPATH", ""))
+    assert read_status(tmp_path / "runs" / "line").metrics["server_slope"] == pytest.approx(3, abs=0.01)
+    assert "tracking_incomplete" not in output
 
 
 def test_a_project_runs_its_own_strategy_configs_and_evaluation():

@@ -10,7 +10,7 @@ from tests.support.ci_accounting import MAIN_PATHS, ROTATION, read_entries
 ROOT = Path(__file__).parents[2]
 ENTRIES = read_entries(ROOT / MAIN_PATHS)
 GUIDES = {"index", "choosing", "installation", "quickstart", "examples", "comparison", "architecture"}
-TUTORIALS = {"tutorial-script", "tutorial-federated", "tutorial-search"}
+TUTORIALS = {"tutorial-script", "tutorial-federated", "tutorial-search", "tutorial-operator"}
 REFERENCES = {"glossary", "spec", "cli", "api", "plugin-api", "metrics", "reproducibility", "upgrading"}
 
 
