@@ -107,6 +107,7 @@ def write_merge_inputs(folder: Path) -> None:
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "page",
     # The multi-node example needs a cluster; test_multi_node_example.py runs it.
