@@ -1,4 +1,4 @@
-"""The estimates that re-forming passes needs: the length at which a sample is collated, and a pass's fixed cost."""
+"""The estimates that re-forming passes needs: the length at which a sample is collated, and the cost of a pass."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import product
-from math import ceil, inf
+from math import ceil, fsum, inf
+from operator import mul
 from statistics import median
 from typing import NamedTuple
 
@@ -19,6 +20,7 @@ MIN_PASSES = 12
 MIN_SPREAD = 1.5
 MIN_CHANGE = 1.25
 FIXED_RANGE = (0.03, 30.0)  # over the median pass's tokens
+MIN_INDEPENDENCE = 0.01  # the share of a term that the others do not explain, below which it cannot be fitted
 SHARDED_FIXED_SHARE = 1.0  # of a mean batch. It holds until passes have been timed.
 ROWS_OVER_BATCH_SIZE = 4
 """The default cap on a pass's samples. Many short ones need more memory than their tokens suggest."""
@@ -90,34 +92,77 @@ def _fit(form: Collation, costs: Sequence[float], sizes: Sequence[int]) -> tuple
     return round(error, 6), form._replace(offset=max(0.0, round(offset * 64) / 64))  # sums of it are exact
 
 
-@dataclass
-class FixedCost:
-    """The intercept of the line through the recent passes' tokens and times. Medians make it robust to pauses.
-
-    Attributes:
-        tokens: The estimate. It changes only by larger steps, so that plans repeat.
-    """
+class TimedPass(NamedTuple):
+    """A pass's tokens with their padding, the length of its rows, and its time at a speed of 1."""
 
     tokens: float
-    passes: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=PASSES))
+    length: float
+    time_s: float
 
-    def observe(self, passes: Sequence[tuple[float, float]]) -> None:
-        """Take the tokens and the seconds of some passes, at a speed of 1."""
-        self.passes.extend(passes)
+
+@dataclass
+class PassCost:
+    """A pass costs `fixed + tokens * (1 + attention * length)`, as fitted to the times of recent passes.
+
+    Large passes tend to have long rows. A fit without the last term would therefore find too small a fixed cost.
+    Both estimates change only by larger steps, so that plans repeat.
+    """
+
+    fixed: float
+    attention: float = 0.0
+    passes: deque[TimedPass] = field(default_factory=lambda: deque(maxlen=PASSES))
+
+    def price_token(self, length: float) -> float:
+        return 1 + self.attention * length
+
+    def observe(self, passes: Sequence[TimedPass]) -> None:
+        self.passes.extend(timed for timed in passes if timed.time_s > 0)
         if len(self.passes) < MIN_PASSES:
             return
-        ordered = sorted(self.passes)
-        third = len(ordered) // 3
-        small, small_s = map(median, zip(*ordered[:third], strict=True))
-        large, large_s = map(median, zip(*ordered[-third:], strict=True))
-        if not 0 < small * MIN_SPREAD <= large:
+        sizes = sorted(timed.tokens for timed in self.passes)
+        sixth = len(sizes) // 6
+        if not 0 < sizes[sixth] * MIN_SPREAD <= sizes[-1 - sixth]:
             return
-        slope = (large_s - small_s) / (large - small)
-        fixed = small_s / slope - small if slope > 0 else inf
-        usual = ordered[len(ordered) // 2][0]
-        fixed = min(max(fixed, FIXED_RANGE[0] * usual, self.tokens / 2), FIXED_RANGE[1] * usual, self.tokens * 2)
-        if not 1 / MIN_CHANGE < fixed / self.tokens < MIN_CHANGE:
-            self.tokens = fixed
+        fixed_s, token_s, attention_s = _fit_times(self.passes)
+        fixed = fixed_s / token_s if token_s > 0 else inf
+        usual = median(sizes)
+        fixed = min(max(fixed, FIXED_RANGE[0] * usual, self.fixed / 2), FIXED_RANGE[1] * usual, self.fixed * 2)
+        if not 1 / MIN_CHANGE < fixed / self.fixed < MIN_CHANGE:
+            self.fixed = fixed
+        attention = attention_s / token_s if token_s > 0 else 0.0
+        if not self.attention / MIN_CHANGE < attention < self.attention * MIN_CHANGE:
+            self.attention = attention
+
+
+def _fit_times(passes: Sequence[TimedPass]) -> tuple[float, float, float]:
+    """Return the seconds per pass, per token, and per token and length, with the least squared relative error.
+
+    A pause thus has little weight. Every rank must get the same bits, which a BLAS does not promise.
+    """
+    per_pass = [1 / timed.time_s for timed in passes]
+    per_token = [timed.tokens / timed.time_s for timed in passes]
+    per_length = [timed.tokens * timed.length / timed.time_s for timed in passes]
+    token_on_pass, token_rest = _project(per_token, per_pass)
+    length_on_pass, length_rest = _project(per_length, per_pass)
+    length_on_token, length_rest = _project(length_rest, token_rest)
+    token_s = fsum(token_rest) / _square(token_rest)
+    is_fitted = _square(length_rest) > MIN_INDEPENDENCE * _square(per_length)
+    attention_s = max(0.0, fsum(length_rest) / _square(length_rest)) if is_fitted else 0.0
+    if length_on_token > 0:  # noise must not take most of the tokens' own cost, which is the unit
+        attention_s = min(attention_s, max(0.0, token_s) / length_on_token / 2)
+    token_s -= attention_s * length_on_token
+    fixed_s = fsum(per_pass) / _square(per_pass) - token_s * token_on_pass - attention_s * length_on_pass
+    return fixed_s, token_s, attention_s
+
+
+def _project(vector: Sequence[float], onto: Sequence[float]) -> tuple[float, list[float]]:
+    """Return the multiple of `onto` that is nearest to the vector, and the remainder."""
+    factor = fsum(map(mul, vector, onto)) / _square(onto)
+    return factor, [own - factor * other for own, other in zip(vector, onto, strict=True)]
+
+
+def _square(vector: Sequence[float]) -> float:
+    return fsum(map(mul, vector, vector))
 
 
 @dataclass
@@ -134,7 +179,7 @@ class Rebatching:
 
     collation: Collation
     longest: float
-    fixed: FixedCost
+    cost: PassCost
     budget: float = 0.0
     rows: int = 0
     whole_because: str = ""

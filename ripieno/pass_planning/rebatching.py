@@ -31,12 +31,14 @@ class PassModel(NamedTuple):
         fixed: The cost of a pass besides its tokens.
         budget: The most tokens, with padding. A longer sample runs alone.
         is_padded: A pass has its longest sample's length in each row. Otherwise its samples are joined.
+        attention: A padded token costs `1 + attention * length`.
     """
 
     fixed: float
     budget: float
     max_rows: int
     is_padded: bool = True
+    attention: float = 0.0
 
     def count_tokens(self, lengths: Sequence[float]) -> float:
         return len(lengths) * max(lengths, default=0.0) if self.is_padded else sum(lengths)
@@ -82,7 +84,8 @@ def propose_plans(
         sizes = [model.count_tokens(ordered[first : first + multiple]) for first in range(0, len(order), multiple)]
         if not model.is_padded and sizes[0] > model.budget:
             return []
-    planner = _Planner(sizes, speeds, model._replace(max_rows=model.max_rows // multiple), lockstep)
+    model = model._replace(max_rows=model.max_rows // multiple, attention=model.attention / multiple)
+    planner = _Planner(sizes, speeds, model, lockstep)
     timed = sorted((planner.predict(plan), plan) for plan in planner.propose(passes))
     return [(time, [[_expand(batch, order, multiple) for batch in own] for own in plan]) for time, plan in timed]
 
@@ -96,6 +99,7 @@ class _Planner:
 
     def __init__(self, lengths: Sequence[float], speeds: Sequence[float], model: PassModel, lockstep: int) -> None:
         self._lengths = lengths
+        self._row_costs = [length * (1 + model.attention * length) for length in lengths]
         self._speeds = speeds
         self._model = model
         self._lockstep = lockstep
@@ -120,7 +124,7 @@ class _Planner:
 
     def _price(self, batch: Sequence[int]) -> float:
         if self._model.is_padded:
-            return self._model.fixed + len(batch) * self._lengths[batch[0]] if batch else 0.0
+            return self._model.fixed + len(batch) * self._row_costs[batch[0]] if batch else 0.0
         return self._model.fixed + sum(self._lengths[sample] for sample in batch)
 
     def _assign(self, batches: list[list[int]]) -> Passes:
@@ -181,7 +185,7 @@ class _Planner:
         count = len(self._lengths)
         speeds = self._speeds if self._lockstep == len(self._speeds) else [1.0] * self._lockstep
         is_exact = count * self._lockstep * min(count, self._model.max_rows) <= EXACT_WORK
-        tokens = [0.0, *accumulate(self._lengths)]
+        tokens = [0.0, *accumulate(self._row_costs)]
         best: dict[int, tuple[float, list[int]]] = {0: (0.0, [0])}  # by the samples so far: their time and their cuts
         for start in range(count):
             if start not in best:
@@ -203,14 +207,15 @@ class _Planner:
         rows = 0
         while rows < most:
             rows = min(most, rows + 1 + (0 if is_exact else rows // 3))
-            time = (model.fixed + rows * lengths[start]) / speeds[0]
+            time = (model.fixed + rows * self._row_costs[start]) / speeds[0]
             ends = [start + rows]
             for place in range(1, len(speeds)):
                 longest = lengths[ends[-1]]
-                in_time = round((time * speeds[place] - model.fixed) / longest) if longest else model.max_rows
+                row_cost = self._row_costs[ends[-1]]
+                in_time = round((time * speeds[place] - model.fixed) / row_cost) if longest else model.max_rows
                 left = len(lengths) - ends[-1] - (len(speeds) - 1 - place)
                 size = max(1, min(in_time, model.count_fitting(longest), left))
-                time = max(time, (model.fixed + size * longest) / speeds[place])
+                time = max(time, (model.fixed + size * row_cost) / speeds[place])
                 ends.append(ends[-1] + size)
             if not 0 < len(lengths) - ends[-1] < len(speeds):  # otherwise, a rank would lack a sample in the next round
                 yield time, ends
@@ -240,12 +245,14 @@ class _Planner:
         surplus = (times[giver] - times[taker]) / (1 / speeds[giver] + 1 / speeds[taker])
         targets = [(len(batch), self._lengths[batch[0]], self._price(batch)) for batch in plan[taker]] + [(0, 0.0, 0.0)]
         for source, batch in enumerate(plan[giver] if surplus else ()):
-            size = max(1, round(surplus / (self._lengths[batch[0]] or inf)))
+            size = max(1, round(surplus / (self._row_costs[batch[0]] or inf)))
             size = min(size, len(batch) - (len(plan[giver]) == 1))
             for moved, rest in ((batch[:size], batch[size:]), (batch[-size:], batch[:-size])) if size else ():
                 given = times[giver] - (self._price(batch) - self._price(rest)) / speeds[giver]
                 for target, (rows, longest, price) in enumerate(targets):
-                    tokens = (rows + size) * max(longest, self._lengths[moved[0]])
+                    length = max(longest, self._lengths[moved[0]])
+                    tokens = (rows + size) * length
                     if tokens <= model.budget and rows + size <= model.max_rows:
-                        taken = times[taker] + (model.fixed + tokens - price) / speeds[taker]
+                        cost = model.fixed + tokens * (1 + model.attention * length)
+                        taken = times[taker] + (cost - price) / speeds[taker]
                         yield max(given, taken), source, target, moved

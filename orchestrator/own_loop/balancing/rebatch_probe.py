@@ -23,8 +23,8 @@ from ripieno.pass_planning.batch_splitting import FIXED_SHARE
 from ripieno.pass_planning.pass_estimation import (
     SHARDED_FIXED_SHARE,
     Collation,
-    FixedCost,
     Padding,
+    PassCost,
     Rebatching,
     infer_collation,
 )
@@ -81,11 +81,11 @@ def probe_rebatching(
     collation = infer_collation(costs, [shape.size for shape in shapes], pair.size, max(shapes).width)
     if options.max_tokens and collation.padding is not Padding.FIXED:
         collation = collation._replace(offset=0.0)
-    found = Rebatching(collation, collation.measure(costs)[-1], FixedCost(1.0))
+    found = Rebatching(collation, collation.measure(costs)[-1], PassCost(1.0))
     divider = SampleDivider(found, layout, options)
     divider.note_batches(batches)
     share = FIXED_SHARE if layout.lockstep == 1 else SHARDED_FIXED_SHARE
-    found.fixed.tokens = share * fmean(sum(divider.measure(batch)) for batch in batches) or 1.0
+    found.cost.fixed = share * fmean(sum(divider.measure(batch)) for batch in batches) or 1.0
     kind = LossKind(_find_obstacle(model, options, [*shapes, pair]))
     if options.check_loss is not None and not kind.obstacle:
         is_full = collation.padding is Padding.FIXED and collation.is_known and found.rows == 1

@@ -14,9 +14,11 @@ from ripieno.orchestrator.own_loop.balancing.step_clock import Timing
 from ripieno.orchestrator.own_loop.balancing.step_division import Batch, Division, are_distinct, divide_step
 from ripieno.orchestrator.own_loop.balancing.time_report import PlanTotals
 from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
-from ripieno.pass_planning.pass_estimation import ROWS_OVER_BATCH_SIZE, Padding, Rebatching
+from ripieno.pass_planning.pass_estimation import ROWS_OVER_BATCH_SIZE, Padding, Rebatching, TimedPass
 from ripieno.pass_planning.rebatching import PassModel, predict_time, propose_plans
 from ripieno.pass_planning.step_planning import MIN_GAIN
+
+MIN_SPEED_GAIN = 0.05  # where only the ranks' speeds can give a gain, a smaller one is within their drift
 
 
 class SampleDivider:
@@ -41,7 +43,7 @@ class SampleDivider:
         return len(batch.samples) * min(length, longest)
 
     def price(self, parts: Sequence[Sequence[Batch]]) -> list[list[float]]:
-        return [[self._found.fixed.tokens + self.count_tokens(batch) for batch in part] for part in parts]
+        return [[self._price(batch, self.count_tokens(batch)) for batch in part] for part in parts]
 
     def exceeds_limits(self, dealt: Sequence[Sequence[Batch]]) -> bool:
         """Return whether a batch of the sampler is above a limit that the user has set."""
@@ -66,16 +68,17 @@ class SampleDivider:
         samples = _Samples(batches)
         speeds = {replica: speed for replica, speed in enumerate(estimate.speeds) if replica not in absent}
         lengths = [length for batch in batches for length in self.measure(batch)]
-        model = self._describe_pass(batches)
+        model = self._describe_pass(batches)._replace(attention=self._found.cost.attention)
         ideal = sum(lengths) * (1 + model.fixed / max(model.budget, *lengths, 1.0)) / sum(speeds.values())
-        if ideal * (1 + MIN_GAIN) > required:
+        required /= 1 + (MIN_SPEED_GAIN if self._found.collation.padding is Padding.FIXED else MIN_GAIN)
+        if ideal > required:
             return whole
         passes = len(dealt[0]) if self._layout.is_tied else None
         plans = propose_plans(
             lengths, list(speeds.values()), model, lockstep=lockstep, multiple=self._options.multiple, passes=passes
         )
         for time, plan in plans:
-            if time * (1 + MIN_GAIN) > required:
+            if time > required:
                 break
             shares = dict(zip(speeds, plan, strict=True))
             parts = [
@@ -98,10 +101,10 @@ class SampleDivider:
         for first in range(0, len(timings), self._layout.lockstep):
             group = self._layout.find_group(first)
             for time_s, *together in zip(timings[first].passes_s, *division.parts[first : group.stop], strict=False):
-                sizes = zip(map(self.count_tokens, together), speeds[first : group.stop], strict=True)
-                tokens, speed = max(sizes, key=lambda pair: pair[0] / pair[1])
-                passes.append((tokens, time_s * speed))
-        self._found.fixed.observe(passes)
+                sizes = zip(map(self.count_tokens, together), speeds[first : group.stop], together, strict=True)
+                tokens, speed, batch = max(sizes, key=lambda size: size[0] / size[1])
+                passes.append(TimedPass(tokens, self._measure_row(batch, tokens), time_s * speed))
+        self._found.cost.observe(passes)
 
     def add_up(self, totals: PlanTotals, parts: Sequence[Sequence[Batch]], speeds: Sequence[float]) -> None:
         """Add a step's plan to the report."""
@@ -147,7 +150,17 @@ class SampleDivider:
 
     def _label(self, batch: Batch) -> Batch:
         tokens = self.count_tokens(batch)
-        return batch._replace(costs=(self._found.fixed.tokens + tokens,), tokens=tokens)
+        return batch._replace(costs=(self._price(batch, tokens),), tokens=tokens)
+
+    def _price(self, batch: Batch, tokens: float) -> float:
+        cost = self._found.cost
+        return cost.fixed + tokens * cost.price_token(self._measure_row(batch, tokens))
+
+    def _measure_row(self, batch: Batch, tokens: float) -> float:
+        """Return the padded length. It is 0 for joined samples, whose attention may or may not span them all."""
+        return (
+            tokens / len(batch.samples) if batch.samples and self._found.collation.padding is Padding.LONGEST else 0.0
+        )
 
     def _can_mix(self, dealt: Sequence[Sequence[Batch]]) -> bool:
         """The samples of a smaller batch weigh more, which the mean over a mixed batch could not keep."""
@@ -166,7 +179,7 @@ class SampleDivider:
         collation = self._found.collation
         rows = self._find_rows(batches) * (ROWS_OVER_BATCH_SIZE if collation.is_known else 1)
         return PassModel(
-            fixed=self._found.fixed.tokens,
+            fixed=self._found.cost.fixed,
             budget=self._options.max_tokens or self._find_budget(batches),
             max_rows=self._options.max_rows or rows,
             is_padded=collation.padding is not Padding.NONE,

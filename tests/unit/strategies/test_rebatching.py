@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from ripieno.pass_planning.pass_estimation import FixedCost, Padding, infer_collation
+from ripieno.pass_planning.pass_estimation import Padding, PassCost, TimedPass, infer_collation
 from ripieno.pass_planning.rebatching import PassModel, propose_plans
 
 
@@ -81,8 +81,31 @@ def test_joined_samples_a_fixed_length_and_wrong_costs_are_told_apart():
 @pytest.mark.parametrize("true", [30, 600])
 def test_the_fixed_cost_is_learned_in_spite_of_pauses(true):
     random = Random(0)
-    fixed = FixedCost(150)
+    cost = PassCost(150)
     for _ in range(30):
         sizes = [random.randint(50, 800) for _ in range(8)]
-        fixed.observe([(size, true + size + 2000 * (random.random() < 0.03)) for size in sizes])
-    assert fixed.tokens == pytest.approx(true, rel=0.4)
+        cost.observe([TimedPass(size, 50, true + size + 2000 * (random.random() < 0.03)) for size in sizes])
+    assert cost.fixed == pytest.approx(true, rel=0.4)
+
+
+@pytest.mark.parametrize("attention", [0, 0.001, 0.002])
+@pytest.mark.parametrize("true", [60, 600])
+def test_attention_does_not_hide_the_fixed_cost(true, attention):
+    random = Random(0)
+    cost = PassCost(150)
+    for _ in range(200):
+        length = random.randint(20, 400)
+        tokens = length * random.randint(1, 4)
+        time_s = (true + tokens * (1 + attention * length)) * random.uniform(0.97, 1.03)
+        cost.observe([TimedPass(tokens, length, time_s)])
+    assert cost.fixed == pytest.approx(true, rel=0.3)
+    assert cost.attention == pytest.approx(attention, rel=0.3, abs=0.0002)
+
+
+@pytest.mark.parametrize("multiple", [1, 2])
+def test_the_rank_with_the_longest_rows_gets_fewer_tokens_if_attention_is_costly(multiple):
+    lengths = [400] * multiple + [100] * 10 * multiple  # one long row costs 2,000, as do ten short ones
+    model = PassModel(fixed=1, budget=1000 * multiple, max_rows=20, attention=0.01)
+    time, plan = propose_plans(lengths, [1.0, 1.0], model, multiple=multiple)[0]
+    assert sorted(sum(map(len, own)) for own in plan) == [multiple, 10 * multiple]
+    assert time == 1 + 2000 * multiple
