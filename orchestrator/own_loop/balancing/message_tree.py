@@ -26,6 +26,7 @@ from ripieno.trainers.gradient_exchange.rendezvous import find_own_address, list
 
 FAN_OUT = 32
 KEPT_ROUNDS = 3  # a rank is at most two rounds ahead of the others' reading
+ROOT_KEYS = ("records", "count", "result")
 CONNECT_S = 5.0
 POLL_S = 0.01
 
@@ -56,6 +57,7 @@ class MessageTree:
         self._stores: dict[int, Any] = {}
         self._rounds = deque[int](maxlen=KEPT_ROUNDS + 1)
         self._own: Any = None
+        self._merged: dict[int, bytes] = {}  # the latest result that this rank has made, by its round
         self._prefix = self._connect(len(ranks)) if self.nodes else ""
 
     def post(self, number: int, message: Any, merge: Callable[[list[Any]], Any]) -> None:
@@ -67,18 +69,19 @@ class MessageTree:
             store.append(f"{number}/records", pickle.dumps((node.child, message)))
             arrived = store.add(f"{number}/count", 1)
             if arrived == 1 and len(self._rounds) > KEPT_ROUNDS:  # this rank has time to spare
-                for name in ("records", "count", "result", "readers"):
+                for name in ROOT_KEYS if level + 1 == len(self.nodes) else (*ROOT_KEYS, "readers"):
                     store.delete_key(f"{self._rounds[0]}/{name}")
             if arrived < len(node.senders):
                 return
             records = _read_records(store.get(f"{number}/records"))
             message = merge([records[child] for child in range(arrived)])
             if level + 1 == len(self.nodes):
-                store.set(f"{number}/result", pickle.dumps(message))
+                self._merged = {number: pickle.dumps(message)}
+                store.set(f"{number}/result", self._merged[number])
 
     def fetch(self, number: int) -> Any:
         """Wait for a round's merged message. Raises RuntimeError if a rank is lost or late."""
-        return pickle.loads(self._fetch(number, 0)) if self.nodes else self._own
+        return pickle.loads(self._merged.get(number) or self._fetch(number, 0)) if self.nodes else self._own
 
     def list_missing(self, number: int) -> list[int]:
         """Return the ranks that a round lacks. Beyond this rank's own node, each stands for its subtree."""
