@@ -68,11 +68,11 @@ def get_cpu_pool(part: str) -> str:
     return " ".join(["CPU", *(word for word in part.split()[1:] if "=" in word)])
 
 
-def describe_pool(needed: str) -> str:
-    """Describe a pool or selector in the plural: "H100 GPUs with zone=a"."""
+def describe_pool(needed: str, amount: float | None = None) -> str:
+    """Describe a pool or selector in the plural, unless the amount is 1: "H100 GPUs with zone=a"."""
     kind, *others = needed.split()
     types, labels = ([word for word in others if ("=" in word) is labeled] for labeled in (False, True))
-    return " ".join([*types, f"{kind}s", *(["with", " and ".join(labels)] if labels else [])])
+    return " ".join([*types, kind if amount == 1 else f"{kind}s", *(["with", " and ".join(labels)] if labels else [])])
 
 
 def make_label_selector(part: str, parts: Iterable[str]) -> Mapping[str, str]:

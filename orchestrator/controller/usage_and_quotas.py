@@ -85,7 +85,7 @@ def explain_excess(request: RunResources, limit: float, consequence: str) -> str
         return ""
     workers = max((count for count in range(1, request.least) if request.size(count) <= limit), default=0)
     hint = f"; {workers} worker{'' if workers == 1 else 's'} would fit" if workers and request.each else ""
-    return f"the run needs {needed} {describe_pool(request.kind)} at once, but {consequence}{hint}"
+    return f"the run needs {needed} {describe_pool(request.kind, needed)} at once, but {consequence}{hint}"
 
 
 def apply_guarantees(entries: Sequence[Entry], limits: Limits) -> tuple[list[Entry], dict[str, str]]:

@@ -31,10 +31,11 @@ def explain_wait(entry: Entry, run: Run, plan: Plan, pool: PoolSummary, quota: i
     """Explain why a run waits. `runs_ahead` counts the waiting runs before it."""
     amount = entry.amount(entry.least)
     obstacle = plan.obstacles.get(run.id)
+    needs = f"needs {amount:g} {describe_pool(entry.kind, amount)}"
     if amount > pool.size:
-        return f"needs {amount:g} {describe_pool(entry.kind)}, but the cluster currently has {pool.size or 'none'}"
+        return f"{needs}, but the cluster currently has {pool.size or 'none'}"
     if obstacle == "quota":
-        return f"needs {amount:g} {describe_pool(entry.kind)}, but the quota of {entry.account} is {quota} at a time"
+        return f"{needs}, but the quota of {entry.account} is {quota} at a time"
     if runs_ahead > EXACT_POSITIONS and run.id not in plan.slots:
         return f"more than {EXACT_POSITIONS} runs are ahead in the queue"
     if obstacle is None:

@@ -50,7 +50,7 @@ def test_a_node_is_added_for_a_waiting_run_and_removed_when_idle(tmp_path: Path,
             return "run" in engines.running
 
         assert not is_progressing()
-        assert re.search("1 A100 GPUs.* none", queue.get("run").why)
+        assert re.search("1 A100 GPU.* none", queue.get("run").why)
         wait_until(is_progressing, within_s=120)
         assert queue.get("run").part == "GPU A100 zone=a"
         engines.ended("run", "done")

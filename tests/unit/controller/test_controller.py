@@ -222,7 +222,7 @@ def test_a_run_that_needs_a_nonexistent_resource_is_rejected(queue: Queue) -> No
     cluster = Cluster(queue, capacity)
     queue.add(entry("on a GPU", 1, "GPU"))
     cluster.look(1.0)
-    assert re.search("1 GPUs.* none", queue.get("on a GPU").why)
+    assert re.search("1 GPU.* none", queue.get("on a GPU").why)
     queue.add(entry("there already", 1, "GPU"))
     queue.change("there already", status=Status.RUNNING)
     del capacity["GPU"]
