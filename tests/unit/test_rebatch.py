@@ -1,6 +1,7 @@
 """`rebatch` and `check_rebatch` in one process. The oracle is a step's gradient, computed sample by sample."""
 
 import random
+from copy import deepcopy
 from functools import partial
 
 import pytest
@@ -11,6 +12,9 @@ from torch.utils.data import DataLoader
 
 from ripieno.distributed import balance, check_rebatch
 from ripieno.errors import LoopError
+from ripieno.orchestrator.own_loop.balancing.time_report import TimeReport
+from ripieno.orchestrator.strategies.balancing.waiting_causes import RankStep
+from tests.unit.test_docs import ROOT, blocks
 
 LENGTHS = random.Random(0).choices([2, 3, 5, 9, 20, 70], k=50)
 DATA = [torch.randint(1, 9, (size,), generator=torch.Generator().manual_seed(n)) for n, size in enumerate(LENGTHS)]
@@ -127,6 +131,28 @@ def test_a_loop_without_rebatch_is_told_if_it_would_pay(capsys, cost, is_advised
         for batch in step:
             average_tokens(model, batch).backward()
     assert ("rebatch=True" in capsys.readouterr().err) == is_advised
+
+
+@pytest.mark.parametrize(("later_batches", "is_advised"), [((4, 4, 4), True), ((5, 5, 1), False)])
+def test_rebatch_is_not_advised_once_whole_batches_have_evened_out_the_ranks(later_batches, is_advised):
+    report = TimeReport()
+    for batches in [(4, 4, 4)] * 6 + [later_batches] * 3:
+        report.add(
+            [RankStep(count, count * pace) for count, pace in zip(batches, (1, 1, 5), strict=True)], is_changed=True
+        )
+    assert bool(report.take_gain(may_advise=True)) == is_advised
+
+
+def test_the_readmes_loop_takes_the_plain_loops_step():
+    (loop,) = (block.text for block in blocks(ROOT / "README.md") if "in balance(" in block.text)
+    loader = DataLoader(DATA[:32], 4, collate_fn=pad)
+    model = make_model()
+    plain = deepcopy(model)
+    names = {"loader": loader, "model": model, "lengths": LENGTHS[:32], "loss_fn": average_tokens}
+    exec(loop, names | {"optimizer": torch.optim.SGD(model.parameters(), 0.1)})
+    (sum(average_tokens(plain, batch) for batch in loader) / 8).backward()
+    torch.optim.SGD(plain.parameters(), 0.1).step()
+    torch.testing.assert_close(model.state_dict(), plain.state_dict())
 
 
 def test_the_check_finds_a_token_mean_when_few_samples_have_more_labels():

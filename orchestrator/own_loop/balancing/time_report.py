@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean
@@ -12,6 +13,7 @@ from ripieno.orchestrator.strategies.balancing.waiting_causes import RankStep, W
 
 CHUNK_STEPS = 32
 MIN_STEPS = 8
+RECENT_STEPS = 3
 NOTABLE_SHARE = 0.05
 SLOW_SPEED = 0.9
 NAMED_RANKS = 4
@@ -56,6 +58,7 @@ class TimeReport:
         self.planned = PlanTotals()
         self._has_told_gain = False
         self._chunk: list[Sequence[RankStep]] = []
+        self._recent = deque[Sequence[RankStep]](maxlen=RECENT_STEPS)
         self._reported: set[str] = set()
         self._steps = 0
         self._changed_steps = 0
@@ -66,6 +69,7 @@ class TimeReport:
         self._steps += 1
         self._changed_steps += is_changed
         self._compute_s += fmean(part.compute_s for part in step)
+        self._recent.append(step)
         self._chunk.append(step)
         if len(self._chunk) == CHUNK_STEPS:
             self._waiting += attribute_waiting(self._chunk)
@@ -88,7 +92,9 @@ class TimeReport:
         if plain.padding >= REBATCH_PAYS:
             return [f"padding to a batch's longest sample is {plain.padding:.0%} of the tokens; try rebatch=True"]
         waiting = self._waiting + attribute_waiting(self._chunk)
-        if waiting.slow_ranks + waiting.unequal_batches >= REBATCH_PAYS * (self._compute_s + waiting.total_s):
+        recent_s = sum(fmean(part.compute_s for part in step) for step in self._recent)
+        is_still_uneven = _is_uneven(attribute_waiting(self._recent), recent_s)  # the first steps only measure speeds
+        if is_still_uneven and _is_uneven(waiting, self._compute_s):
             return ["whole batches are too large to even out the ranks; try rebatch=True"]
         return []
 
@@ -112,3 +118,7 @@ class TimeReport:
             f"waiting still took {waiting.total_s / total_s:.0%} of the passes' time: {shares}",
         ]
         return [*lines, f"for {cause.replace('_', ' ')}, {waiting.remedy}"] if cause else lines
+
+
+def _is_uneven(waiting: WaitingTime, compute_s: float) -> bool:
+    return waiting.slow_ranks + waiting.unequal_batches >= REBATCH_PAYS * (compute_s + waiting.total_s)
