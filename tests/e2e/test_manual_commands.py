@@ -133,6 +133,20 @@ def test_the_readmes_examples_train_compare_and_merge(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
+def test_the_readmes_spec_trains_as_a_ray_job(tmp_path: Path) -> None:
+    readme = ROOT / "README.md"
+    saving = [line for line in list_commands(readme) if not line.startswith("ripieno ")]
+    (submit,) = (block.text for block in blocks(readme) if block.text.startswith("ray job submit"))
+    (project := tmp_path / "project").mkdir()
+    with ray_head(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}") as head:
+        access = {name: value for name, value in head.environment.items() if name.startswith("RAY_")}
+        run_commands([*saving, submit.replace("/shared", str(tmp_path))], project, **access)
+    (outcome,) = tmp_path.glob("runs/*/outcome.json")
+    assert read_status(outcome.parent).metrics["test_accuracy"] > 0.85
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
 def test_the_federated_tutorial_supports_its_conclusions(tmp_path: Path) -> None:
     follow_tutorial("tutorial-federated.md", tmp_path)
     rows = list(csv.DictReader((tmp_path / "runs/rules/results/table.csv").read_text().splitlines()))
