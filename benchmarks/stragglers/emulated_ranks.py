@@ -8,6 +8,7 @@ from __future__ import annotations
 import pickle
 import time
 from collections.abc import Callable
+from hashlib import blake2b
 from importlib import import_module
 from typing import Any
 from unittest.mock import patch
@@ -64,6 +65,8 @@ class Emulation:
     def _vary(self, value: Any, child: int) -> Any:
         if isinstance(value, Batch):
             return describe_batch([index + child for index in value.indices], self._options, child, value.row)
+        if isinstance(value, bytes):  # the digest of a rank's first batch; with equal ones, nothing would be planned
+            return blake2b(value + bytes([child]), digest_size=len(value)).digest()
         if type(value) in (list, tuple):
             return type(value)(self._vary(item, child) for item in value)
         return value
@@ -83,20 +86,26 @@ def measure_rank(ranks: int, seed: int, *, rebatch: bool) -> dict[str, Any]:
     loader = DataLoader(lengths, BATCH_SIZE, sampler=own, collate_fn=collate)
     model(torch.ones(1)).backward()
     start_s = time.process_time()
-    for _ in loader:
+    sampled = []
+    for batch in loader:
+        sampled.append(batch.shape)
         model(torch.ones(1)).backward()
     plain_s = (time.process_time() - start_s) / STEPS
     dist.init_process_group("fake", store=dist.TCPStore("127.0.0.1", 0, is_master=True), rank=0, world_size=ranks)
     marks = []
+    planned = []
     with (
         patch.object(rank_exchange, "MessageTree", emulation.create_tree),
         patch.object(rank_exchange, "open_start_store", lambda store, *_: store),
     ):
         for step in balance(loader, model, accumulate=ACCUMULATE, cost=lengths, rebatch=rebatch):
             marks.append((time.process_time() - emulation.others_s, emulation.received_bytes))
-            for _ in step:
+            for batch in step:
+                planned.append(batch.shape)
                 (model(torch.ones(1)) * step.weight).backward()
     dist.destroy_process_group()
+    if planned == sampled:
+        raise RuntimeError(f"no work was moved among {ranks} emulated ranks, so the time would leave out the planning")
     cpu_s, size_bytes = np.median(np.diff(marks, axis=0), axis=0).tolist()
     level = "rebatch" if rebatch else "whole batches"
     return {"ranks": ranks, "level": level, "CPU, ms": (cpu_s - plain_s) * 1000, "received, MB": size_bytes / 1e6}
