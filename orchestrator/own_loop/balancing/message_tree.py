@@ -57,7 +57,7 @@ class MessageTree:
         self._stores: dict[int, Any] = {}
         self._rounds = deque[int](maxlen=KEPT_ROUNDS + 1)
         self._own: Any = None
-        self._merged: dict[int, bytes] = {}  # the latest result that this rank has made, by its round
+        self._merged: dict[int, Any] = {}  # the latest result that this rank has made, by its round
         self._prefix = self._connect(len(ranks)) if self.nodes else ""
 
     def post(self, number: int, message: Any, merge: Callable[[list[Any]], Any]) -> None:
@@ -76,12 +76,14 @@ class MessageTree:
             records = _read_records(store.get(f"{number}/records"))
             message = merge([records[child] for child in range(arrived)])
             if level + 1 == len(self.nodes):
-                self._merged = {number: pickle.dumps(message)}
-                store.set(f"{number}/result", self._merged[number])
+                self._merged = {number: message}
+                store.set(f"{number}/result", pickle.dumps(message))
 
     def fetch(self, number: int) -> Any:
         """Wait for a round's merged message. Raises RuntimeError if a rank is lost or late."""
-        return pickle.loads(self._merged.get(number) or self._fetch(number, 0)) if self.nodes else self._own
+        if number in self._merged:
+            return self._merged[number]
+        return pickle.loads(self._fetch(number, 0)) if self.nodes else self._own
 
     def list_missing(self, number: int) -> list[int]:
         """Return the ranks that a round lacks. Beyond this rank's own node, each stands for its subtree."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from functools import cache, partial
 from itertools import count, islice
 from math import inf
 from statistics import fmean
@@ -55,30 +56,33 @@ class SampleDivider:
     def divide(self, dealt: list[list[Batch]], estimate: SpeedEstimate, absent: Collection[int]) -> Division:
         """Form new passes, unless moving whole batches is about as fast."""
         dealt = [list(map(self._label, part)) for part in dealt]
-        whole = divide_step(dealt, self._layout, estimate, self._options, absent)
-        if self.exceeds_limits(dealt):
-            pieces = divide_step(self._cut_batches(dealt), self._layout, estimate, self._options, absent)
-            whole = whole._replace(parts=pieces.parts, is_changed=True)
+        move_whole = cache(partial(self._move_whole, dealt, estimate, absent))
         if self._found.whole_because or not (are_distinct(dealt) and self._can_mix(dealt)):
-            return whole
+            return move_whole()
         lockstep = self._layout.lockstep
-        has_fillers = not all(batch.mass for part in whole.parts for batch in part)
-        required = inf if has_fillers else predict_time(self.price(whole.parts), estimate.speeds, lockstep)
+        margin = 1 + (MIN_SPEED_GAIN if self._found.collation.padding is Padding.FIXED else MIN_GAIN)
         batches = [batch for part in dealt for batch in part]
         samples = _Samples(batches)
         speeds = {replica: speed for replica, speed in enumerate(estimate.speeds) if replica not in absent}
         lengths = [length for batch in batches for length in self.measure(batch)]
         model = self._describe_pass(batches)._replace(attention=self._found.cost.attention)
         ideal = sum(lengths) * (1 + model.fixed / max(model.budget, *lengths, 1.0)) / sum(speeds.values())
-        required /= 1 + (MIN_SPEED_GAIN if self._found.collation.padding is Padding.FIXED else MIN_GAIN)
-        if ideal > required:
-            return whole
+        best_whole = (
+            0.0 if self.exceeds_limits(dealt) else sum(batch.costs[0] for batch in batches) / sum(speeds.values())
+        )
+
+        def beats_whole(time: float) -> bool:
+            """The whole batches need no plan if even a perfect one would lose."""
+            return time * margin <= best_whole or time * margin <= self._predict(move_whole(), estimate)
+
+        if not beats_whole(ideal):
+            return move_whole()
         passes = len(dealt[0]) if self._layout.is_tied else None
         plans = propose_plans(
             lengths, list(speeds.values()), model, lockstep=lockstep, multiple=self._options.multiple, passes=passes
         )
         for time, plan in plans:
-            if time > required:
+            if not beats_whole(time):
                 break
             shares = dict(zip(speeds, plan, strict=True))
             parts = [
@@ -86,8 +90,8 @@ class SampleDivider:
                 for replica in range(len(dealt))
             ]
             if all(batch.mass for part in parts for batch in part):  # the mean over no tokens is NaN
-                return whole._replace(parts=parts, is_changed=True)
-        return whole
+                return Division(dealt, parts, True, sum(batch.mass for batch in batches))
+        return move_whole()
 
     def note_batches(self, batches: Sequence[Batch]) -> None:
         """Raise the limits to what the plain script would have run."""
@@ -126,6 +130,17 @@ class SampleDivider:
         if not found.collation.is_known:
             return f"{level}; `cost` does not tell the batches' sizes, so no batch gets more samples than usual"
         return f"{level}; the collator {found.collation.padding}"
+
+    def _move_whole(self, dealt: list[list[Batch]], estimate: SpeedEstimate, absent: Collection[int]) -> Division:
+        whole = divide_step(dealt, self._layout, estimate, self._options, absent)
+        if not self.exceeds_limits(dealt):
+            return whole
+        pieces = divide_step(self._cut_batches(dealt), self._layout, estimate, self._options, absent)
+        return whole._replace(parts=pieces.parts, is_changed=True)
+
+    def _predict(self, division: Division, estimate: SpeedEstimate) -> float:
+        has_fillers = not all(batch.mass for part in division.parts for batch in part)
+        return inf if has_fillers else predict_time(self.price(division.parts), estimate.speeds, self._layout.lockstep)
 
     def _cut_batches(self, dealt: list[list[Batch]]) -> list[list[Batch]]:
         """Cut each batch into pieces within the user's limits. Those that have no weight are left out."""
