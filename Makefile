@@ -82,13 +82,13 @@ check: $(STAMP)  ## check formatting, lint, types, import rules, generated files
 	@$(BIN)/python -m ripieno.protos.generate --check
 	@$(BIN)/python docs/spec_reference.py --check
 	@$(BIN)/python docs/cli_reference.py --check
-	@$(BIN)/python docs/benchmark_tables.py --check
+	@$(BIN)/python -m docs.benchmark_tables --check
 	@site=$$(mktemp -d) && trap 'rm -rf "$$site"' EXIT && NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet --strict -f docs/mkdocs.yml -d "$$site"
 
 docs: $(STAMP)   ## build the manual into site/
 	@$(BIN)/python docs/spec_reference.py
 	@$(BIN)/python docs/cli_reference.py
-	@$(BIN)/python docs/benchmark_tables.py
+	@$(BIN)/python -m docs.benchmark_tables
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet --strict -f docs/mkdocs.yml -d "$(CURDIR)/site"
 	@echo "site/index.html"
 

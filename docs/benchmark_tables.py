@@ -12,10 +12,12 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TypeAlias
+
+from benchmarks.checks import RESULTS, Row
+from docs.benchmark_summaries import list_headlines, list_verdicts
 
 ROOT = Path(__file__).parents[1]
-RESULTS = ROOT / "benchmarks" / "results"
 MARKED = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 USUAL_HARDWARE = "2 CPU cores (AMD EPYC)"  # which the index of the benchmarks names, so captions need not
 DELAYS = {
@@ -67,7 +69,6 @@ COMPUTE_COLUMNS = {
     "Peak memory over plain": "memory over plain",
 }
 
-Row: TypeAlias = Mapping[str, Any]
 Cell: TypeAlias = str | Callable[[Row], object]
 """The name of a field, or a function of the row."""
 
@@ -75,11 +76,6 @@ Cell: TypeAlias = str | Callable[[Row], object]
 def load_report(name: str) -> Row:
     report: Row = json.loads((RESULTS / f"{name}.json").read_text(encoding="utf-8"))
     return report
-
-
-def find_row(result: str, fields: Row) -> Row:
-    """Return the first row of a result file that has these field values."""
-    return next(row for row in load_report(result)["rows"] if fields.items() <= row.items())
 
 
 def format_value(value: object) -> str:
@@ -212,41 +208,8 @@ def format_loss_ratios(row: Row) -> str:
     return f"{ratios} ({row['worst seed']:.2f})"
 
 
-def format_throughput_kept(row: Row) -> str:
-    if row["failure every, s"] == "never":
-        return f"{format_value(row['samples/s'])} samples/s"
-    return ("{goodput:.2f} ({from:.2f}–{to:.2f})" if row["runs"] > 1 else "{goodput:.2f}").format(**row)
-
-
-def format_headlines() -> str:
-    """Format the README's table. Each line links to the page with its method, command and hardware."""
-
-    def line(text: str, page: str, values: Sequence[float], form: str, peer: str) -> list[str]:
-        ours, theirs = map(form.format, values)
-        return [f"[{text}](docs/pages/benchmarks/{page}.md)", ours, f"{theirs} ({peer})"]
-
-    def pair(result: str, name: str, systems: Sequence[str], fields: Row) -> list[float]:
-        return [find_row(result, {"system": system, **fields})[name] for system in systems]
-
-    def find_shares(case: str) -> list[float]:
-        row = find_row("stragglers", {"case": case, "backend": "DDP"})
-        return [row["balanced, of the limit"], row["unbalanced, of the limit"]]
-
-    equal = find_shares("equal ranks")
-    unequal = find_shares("one rank 1.5 × slower")
-    step = pair("multi_node", "step, s", ("Ripieno", "DDP, overlapped"), {})
-    kept = pair("goodput", "goodput", ("ripieno", "Ray Train"), {"failure every, s": 60, "kept": "yes"})
-    flower = pair("federated_simulation_small", "clients/s", ("ripieno, Flower app", "Flower"), {})
-    tuned = pair("search_throughput_tune", "whole, s", ("Ripieno", "Ray Tune"), {"trial, s": 0, "trials": 1000})
-    lines = [
-        line("Share of four equal ranks' speed that is used, with `balance` †", "stragglers", equal, "{:.0%}", "DDP"),
-        line("The same with one rank 1.5× slower †", "stragglers", unequal, "{:.0%}", "DDP"),
-        line("Step time on four hosts, 1 Gbit/s links †", "multi-node", step, "{:.2f} s", "DDP, overlapped"),
-        line("Throughput kept with a worker killed every minute", "fault-tolerance", kept, "{:.0%}", "Ray Train"),
-        line("Simulated clients per second of one Flower app", "federated-simulation", flower, "{:.0f}", "Flower"),
-        line("One Tune script with 1,000 empty trials, start to exit", "search", tuned, "{:.0f} s", "Ray Tune"),
-    ]
-    return format_table(["Benchmark", "Ripieno", "Baseline"], lines)
+def format_lines(lines: Sequence[Sequence[str]]) -> str:
+    return format_table(lines[0], lines[1:])
 
 
 REGRET = with_error("regret, points", "± regret")
@@ -262,7 +225,14 @@ POLLUX_FOLDER = "`FOLDER` is `simulator/` in [Pollux's code](https://github.com/
 
 # fmt: off
 TABLES: Mapping[str, Callable[[], str]] = {
-    "headlines": format_headlines,
+    "headlines": lambda: format_lines(list_headlines()),
+    "claims": lambda: format_lines(list_verdicts("claim")),
+    "regression_bounds": lambda: format_lines(list_verdicts("regression bound")),
+    "goals": lambda: format_lines(list_verdicts("goal")),
+    "regressions": Table(
+        "regressions", "regressions",
+        {"Program": "program", "This code, s": with_range("now, s"), "Previous release, s": with_range("release, s")},
+    ),
     "quorum_processes": Table(
         "backup_workers --part processes", "backup_workers_processes",
         {"Delays": "processes", "`dynamic`, s": "dynamic, s", "`full`, s": "full, s", "k = 3, s": "k=3, s"},
@@ -323,6 +293,11 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "batches",
         remark="In the last row, the default quorum reaches `full`'s validation loss {sooner} times sooner (worst "
         "seed: {sooner, worst seed}). With equal workers, a 4 s stall of one costs {stall, s} s.",
+    ),
+    "growing_loops": Table(
+        "scalability --quick", "scalability",
+        {"Loop over": "loop", "µs per item at 100": "µs at 100", "At 1,000": "µs at 1,000"},
+        where=lambda row: row["growth"] > 1.5,
     ),
     "control_step": Table(
         "scalability --part control_plane", "control_plane",
@@ -385,8 +360,9 @@ TABLES: Mapping[str, Callable[[], str]] = {
         where=lambda row: row["ripieno, MB"] + row["plain, MB"] > 0,
     ),
     "goodput": Table(
-        "goodput", "goodput", {"Failure every, s": "failure every, s", "Runs": "runs"},
-        where=lambda row: row["kept"] == "yes", pivot=("system", format_throughput_kept),
+        "goodput", "goodput",
+        {"System": "system", "Runs": "runs", "Kills": "kills", "Time lost, %": with_range("lost, %"),
+         "Samples/s": with_range("samples/s")},
     ),
     "elastic_batch": Table(
         "method_accuracy --part elastic_batch", "method_accuracy_elastic_batch", {"Workers": "workers"},
@@ -500,7 +476,11 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "tune_throughput": Table(
         "search_throughput --part tune", "search_throughput_tune",
         {"System": "system", "Trial, s": "trial, s", "Trials": "trials", "Trials/s": "trials/s",
-         "Process, s": "whole, s", "Peak memory, MiB": lambda row: row.get("peak, MiB", "")},
+         "Process, s": with_range("whole, s"), "Peak memory, MiB": "peak, MiB"},
+    ),
+    "tune_sizes": Table(
+        "search_throughput --part tune_sizes", "search_throughput_tune_sizes",
+        {"Trials": "trials", "Trials/s": "trials/s", "Process, s": "whole, s", "Peak memory, MiB": "peak, MiB"},
     ),
     "controller_load": Table(
         "controller_load", "controller_load",
