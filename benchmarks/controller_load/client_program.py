@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from hashlib import sha256
 from itertools import count
 from pathlib import Path
 
@@ -20,10 +21,12 @@ from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES, Packages
 from ripieno.protos import controller_pb2 as pb
 
 SPEC = {"task": "task:Task", "train": {"workers": 1, "epochs": 1}}
-PACKAGE = "0" * 64
+EMPTY_ZIP = b"PK\x05\x06" + bytes(18)
+PACKAGE = sha256(EMPTY_ZIP).hexdigest()
 PERIOD_S = 1.0
 """In each period a client submits one run, and either lists the queue or polls its previous run."""
 
@@ -74,7 +77,7 @@ def time_refusal(call: Callable[[], object], tries: int = 1) -> float:
 def main() -> None:
     folder, url, address, clients, runs = Path(sys.argv[1]), sys.argv[2], sys.argv[3], *map(int, sys.argv[4:])
     operator, users = Client(folder / "runs"), {}
-    (folder / "runs" / "controller" / "packages" / PACKAGE).mkdir(parents=True)
+    Packages(folder / "runs" / "controller" / PACKAGES).take(PACKAGE, len(EMPTY_ZIP), 0, EMPTY_ZIP)
     for user in (f"user{number}" for number in range(clients)):
         operator.admit(user, address=address).write(folder / f"{user}.json")
         users[user] = Client(access=folder / f"{user}.json")
