@@ -138,7 +138,7 @@ def test_the_readmes_spec_trains_as_a_ray_job(tmp_path: Path) -> None:
     saving = [line for line in list_commands(readme) if not line.startswith("ripieno ")]
     (submit,) = (block.text for block in blocks(readme) if block.text.startswith("ray job submit"))
     (project := tmp_path / "project").mkdir()
-    with ray_head(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}") as head:
+    with ray_head(cpus=5, PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}") as head:
         access = {name: value for name, value in head.environment.items() if name.startswith("RAY_")}
         run_commands([*saving, submit.replace("/shared", str(tmp_path))], project, **access)
     (outcome,) = tmp_path.glob("runs/*/outcome.json")

@@ -38,7 +38,7 @@ class Head:
 
 
 @contextmanager
-def ray_head(**environment: str) -> Iterator[Head]:
+def ray_head(cpus: int = 4, **environment: str) -> Iterator[Head]:
     """Yield a head in its own process group, and kill it afterwards. Its jobs inherit `environment`."""
     with TemporaryDirectory(dir="/tmp", prefix="ray-") as folder:  # a short path, since it holds sockets
         token = Path(folder) / "token"
@@ -50,7 +50,7 @@ def ray_head(**environment: str) -> Iterator[Head]:
         port, dashboard, client, agent, agent_grpc = (free_port() for _ in range(5))
         process = subprocess.Popen(
             [
-                *(RAY, "start", "--head", "--block", f"--port={port}", "--num-cpus=4"),
+                *(RAY, "start", "--head", "--block", f"--port={port}", f"--num-cpus={cpus}"),
                 *("--dashboard-host=127.0.0.1", f"--dashboard-port={dashboard}", f"--ray-client-server-port={client}"),
                 *(f"--dashboard-agent-listen-port={agent}", f"--dashboard-agent-grpc-port={agent_grpc}"),
                 *("--object-store-memory=104857600", f"--temp-dir={folder}/h", "--disable-usage-stats"),
