@@ -6,6 +6,7 @@ import ast
 from collections.abc import Iterator, Mapping
 from functools import cache
 from hashlib import sha256
+from itertools import chain
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
@@ -44,10 +45,15 @@ def _find_file(name: str) -> Path | None:
     return next((file for file in files if file.is_file()), None)
 
 
-def _iter_imports(tree: ast.AST) -> Iterator[str]:
-    for node in ast.walk(tree):
+def _iter_imports(tree: ast.Module) -> Iterator[str]:
+    imported = (statement for statement in tree.body if not _is_main_block(statement))
+    for node in chain.from_iterable(map(ast.walk, imported)):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module:
             yield node.module
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+def _is_main_block(statement: ast.stmt) -> bool:
+    return isinstance(statement, ast.If) and ast.unparse(statement.test) == "__name__ == '__main__'"
