@@ -195,6 +195,12 @@ def test_steps_use_the_rendezvous_store_only_if_a_rank_cannot_reach_another(tmp_
     assert max(keys) < 40
 
 
+@pytest.mark.parametrize(("ending", "late"), [("epoch", "Main"), ("epoch", "planning"), ("break", "Main")])
+def test_a_slow_rank_finishes_its_last_step_although_rank_zero_exits_at_once(tmp_path, ending, late):
+    codes, output = launch(tmp_path, "balanced:exit_while_another_reads", ending=ending, late=late)
+    assert not any(codes), output
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("has_units", [False, True])
 def test_heads_may_change_between_steps_but_not_between_moved_batches(tmp_path, has_units):

@@ -9,11 +9,10 @@ from __future__ import annotations
 import io
 import pickle
 import socket
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from ipaddress import ip_address
 from os import environ
 from secrets import token_hex
@@ -28,7 +27,6 @@ FAN_OUT = 32
 KEPT_ROUNDS = 3  # a rank is at most two rounds ahead of the others' reading
 ROOT_KEYS = ("records", "count", "result")
 CONNECT_S = 5.0
-POLL_S = 0.01
 
 
 class Node(NamedTuple):
@@ -54,6 +52,7 @@ class MessageTree:
         self._rendezvous = rendezvous
         self._rank = rank
         self.nodes = _list_nodes(ranks, ranks.index(rank))
+        self.is_host = any(node.senders[0] == rank for node in self.nodes)
         self._stores: dict[int, Any] = {}
         self._rounds = deque[int](maxlen=KEPT_ROUNDS + 1)
         self._own: Any = None
@@ -94,18 +93,14 @@ class MessageTree:
                     return missing
         return []
 
-    def watch_round(self, number: int) -> Callable[[], bool]:
-        """Return a function for another thread, which tells whether all ranks have added to a round."""
-        store = self.open_store(len(self.nodes) - 1).clone()
-        return lambda: bool(store.check([f"{number}/result"]))
+    def is_complete(self, number: int) -> bool:
+        """Return whether all ranks have added to a round."""
+        return _has_result(self.open_store(len(self.nodes) - 1), number)
 
-    def linger(self, until_s: float) -> None:
-        """Keep this process's store for the ranks that have yet to add to the latest round."""
-        for level, node in enumerate(self.nodes if self._prefix and self._rounds else ()):
-            while node.senders[0] == self._rank and time.monotonic() < until_s:
-                if self.open_store(level).add(f"{self._rounds[-1]}/count", 0) == len(node.senders):
-                    break
-                time.sleep(POLL_S)
+    def watch_round(self, number: int) -> Callable[[], bool]:
+        """Return `is_complete` for another thread."""
+        self.is_complete(number)  # raises if the store has ended, where `clone` would try again until its timeout
+        return partial(_has_result, self.open_store(len(self.nodes) - 1).clone(), number)
 
     def open_store(self, level: int) -> Any:
         if level not in self._stores:
@@ -133,7 +128,7 @@ class MessageTree:
         """Return the prefix of the tree's keys. It is empty if a rank cannot reach a host, so all use `rendezvous`."""
         rendezvous = self._rendezvous
         hosts = {node.senders[0] for node in self.nodes}
-        if self._rank in hosts:
+        if self.is_host:
             server = start_server()
             place = ("", 0) if server is None else (server.host, server.port)
             rendezvous.set(f"host/{self._rank}", pickle.dumps((socket.gethostname(), *place)))
@@ -154,6 +149,10 @@ def start_server() -> dist.TCPStore | None:
         return dist.TCPStore(address, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
     except (OSError, RuntimeError, ExchangeAborted):
         return None
+
+
+def _has_result(store: dist.Store, number: int) -> bool:
+    return bool(store.check([f"{number}/result"]))
 
 
 def _is_reachable(host_name: str, address: str, port: int) -> bool:

@@ -6,7 +6,6 @@ the script's own collectives. Those about batches stay within a team of ranks, a
 
 from __future__ import annotations
 
-import atexit
 import itertools
 import os
 import sys
@@ -33,9 +32,6 @@ DEADLOCK_S = 30.0
 MAX_POLL_S = 0.05
 LINGER_S = 3.0
 LEAVE_TOGETHER = "Leave the loop on all ranks in the same step, and not within `for batch in step`."
-
-
-_latest: list[tuple[int, MessageTree]] = []  # the rounds that this process has left last, with its ID
 
 
 class _Departure(NamedTuple):
@@ -118,21 +114,38 @@ class StoreExchange:
                 return True
         return False
 
-    def leave(self, reason: str, *, within_step: bool) -> None:
-        """Answer the next round without waiting. `within_step` says that the others may be in a collective."""
+    def leave(self, reason: str, *, within_step: bool, is_finished: bool) -> None:
+        """Answer the next round. Only a rank that hosts messages waits for the others, and not for long.
+
+        Args:
+            reason: For the error of the ranks that go on.
+            within_step: The others may be in a collective.
+            is_finished: The epoch has no further step, so the others are about to leave too.
+        """
         if self.world_size == 1:
             return
         self._round += 1
         with suppress(RuntimeError, LoopError):  # a store ends with its rank, which may be ahead
             tree = self._open_tree("rounds")
+            have_all_left = tree.watch_round(self._round) if within_step else None  # while the host waits for this rank
             tree.post(self._round, _Departure(self.rank, reason), partial(_merge_unless_left, _concatenate))
-            _latest[:] = [(os.getpid(), tree)]
-            if within_step:
+            self._linger(tree, DEADLOCK_S if is_finished else LINGER_S)
+            if have_all_left:
                 called = threading.Event()
                 listening = ExitStack()
-                arguments = (tree.watch_round(self._round), self._round, threading.get_ident(), called, listening)
+                arguments = (have_all_left, self._round, threading.get_ident(), called, listening)
                 listening.enter_context(listen(lambda collective: called.set()))
                 threading.Thread(target=self._end_deadlock, args=arguments, daemon=True).start()
+
+    def _linger(self, rounds: MessageTree, limit_s: float) -> None:
+        """Keep this process's store until all have read their last step's messages.
+
+        An exit handler could not do that, since forked processes and killed Ray actors run none.
+        """
+        if any(tree.is_host for tree in self._trees.values()):
+            for _ in _poll(limit_s):
+                if rounds.is_complete(self._round):
+                    return
 
     def _open_tree(self, name: str, team: Sequence[int] = ()) -> MessageTree:
         if (name, team) not in self._trees:
@@ -180,16 +193,6 @@ class StoreExchange:
 
 class RankLeft(LoopError):
     """Another rank has left the loop. All ranks know that, so no further round follows."""
-
-
-@atexit.register
-def _linger() -> None:
-    """Stay until the ranks whose messages this process hosts have left the loop too."""
-    for pid, tree in _latest:
-        if pid == os.getpid():
-            with suppress(RuntimeError):
-                tree.linger(time.monotonic() + LINGER_S)
-            time.sleep(MAX_POLL_S)  # the last of them is still merging
 
 
 def _merge_unless_left(merge: Callable[[list[Any]], Any], messages: list[Any]) -> Any:

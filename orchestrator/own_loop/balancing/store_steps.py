@@ -80,14 +80,16 @@ class StoreSteps(StepSource):
 
     @contextmanager
     def run_epoch(self) -> Iterator[None]:
+        is_finished = False
         try:
             self._start()
             yield
+            is_finished = True
         except LoopError as error:
             self.failure = error
             raise
         finally:
-            self._leave()
+            self._leave(is_finished=is_finished)
 
     def create_order_check(self) -> LayerOrder | None:
         layout = self.state.layout
@@ -281,7 +283,7 @@ class StoreSteps(StepSource):
             del self._unmeasured[timing.step]
             self.state.observe(division, timings)
 
-    def _leave(self) -> None:
+    def _leave(self, *, is_finished: bool) -> None:
         self._read = None  # ends the loader's workers, even if the script keeps a step
         if os.getpid() != self._pid or isinstance(self.failure, RankLeft):  # a forked worker may collect its copy
             return
@@ -289,6 +291,6 @@ class StoreSteps(StepSource):
         if self._is_within_step and not self.totals.is_sent:
             self._exchange.publish({})
         reason = LEAVE_TOGETHER if self.failure is None else f"Its error: {self.failure}"
-        self._exchange.leave(reason, within_step=self._is_within_step)
+        self._exchange.leave(reason, within_step=self._is_within_step, is_finished=is_finished)
         if self.failure is None:
             self.state.print_report()

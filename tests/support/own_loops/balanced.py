@@ -1,6 +1,8 @@
 """Scripts with and without `balance`. One launch runs many cases, since starting the ranks costs the most."""
 
 import gc
+import os
+import threading
 import time
 import traceback
 from contextlib import nullcontext
@@ -432,6 +434,37 @@ def measure_file_store(is_reachable):
         sizes.append((file.stat().st_size, 0 if get_rank() else message_tree.start_server().num_keys()))
     dist.barrier()
     return sizes
+
+
+def exit_while_another_reads(ending, late):
+    """All ranks exit right after the loop. The last one is slow to read its final messages, on the `late` thread."""
+    from ripieno.orchestrator.own_loop.balancing.message_tree import MessageTree
+
+    fetch = MessageTree.fetch
+    post = MessageTree.post
+
+    def post_last(*arguments):  # the last to post has the result without reading it
+        time.sleep(0.1)
+        post(*arguments)
+
+    def fetch_late(tree, number):
+        time.sleep(0.7 * threading.current_thread().name.startswith(late))
+        return fetch(tree, number)
+
+    dist.init_process_group("gloo")
+    model = DistributedDataParallel(make_model())
+    for step in balance(make_loader(8 if ending == "epoch" else 16), model):
+        if step.index == 1 and get_rank():
+            MessageTree.fetch = fetch_late
+        elif step.index == 1:
+            MessageTree.post = post_last
+        for batch in step:
+            step.log(rank=get_rank())
+            (compute_loss(model, batch) * step.weight).backward()
+        assert step.metrics == {"rank": 0.5}
+        if step.index == 1 and ending == "break":
+            break
+    os._exit(0)  # as a forked process or a killed Ray actor, which run no exit handlers
 
 
 class Heads(nn.ModuleList):
