@@ -9,6 +9,7 @@ from pathlib import Path
 from tempfile import gettempdir
 
 import pytest
+import structlog
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
@@ -50,6 +51,13 @@ QUICK_TESTS = (
 def _disable_prestart(monkeypatch: pytest.MonkeyPatch) -> None:
     """Do not prestart Ray or workers for runs inside the test process."""
     monkeypatch.setattr("ripieno.orchestrator.workers.ray_prestart.Prestart.begin", lambda ahead, spec: None)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _reset_log_level(request: pytest.FixtureRequest) -> None:
+    """`capture_logs` keeps the level that an earlier file's command has set, and would miss the events below it."""
+    if hasattr(request.module, "capture_logs"):
+        structlog.reset_defaults()
 
 
 def _is_slow(test: str) -> bool:
