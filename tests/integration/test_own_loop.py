@@ -57,7 +57,7 @@ def test_the_losses_with_a_full_quorum_are_those_of_ddp(tmp_path, options):
     "options",
     [
         case("static", quorum=2),
-        case("dynamic", SOAK, samples=120),
+        case("dynamic", SOAK, samples=120, catch_up=True),
         case("first rank", SOAK, quorum=2, faults={"slow": 0}, max_lag=3),
         case("overlap and accumulation", quorum=2, accumulate=2, gpt={"ballast": True}),
         case("prefetching", quorum=2, loaders=1, samples=117),
@@ -77,6 +77,14 @@ def test_the_others_train_on_a_stragglers_batches(tmp_path, options):
     taken, scheduled = results[0]["state"][:2]
     assert taken > scheduled == 2 * -(-options.get("samples", 48) // 6) // options.get("accumulate", 1)
     assert all(means == pytest.approx((3, 8 / 6)) for result in results for means in result["means"])
+
+
+@SOAK
+def test_the_dynamic_quorum_waits_for_a_straggler_whose_loop_reads_every_loss(tmp_path):
+    results = train(tmp_path, "plain:train", 3, faults={"slow": 2})
+    assert_identical(results)
+    assert results[0]["state"][:2] == (16, 16)
+    assert "catch_up" in (tmp_path / "log").read_text()
 
 
 @pytest.mark.parametrize(
