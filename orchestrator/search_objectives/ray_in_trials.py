@@ -18,6 +18,9 @@ from typing import Any
 JOB_VARIABLE = "RIPIENO_SEARCH_JOB"
 """The cluster and the Ray job of the search's engine."""
 
+KEEP_LOOPBACK = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+"""Without it, `ray.init` replaces a loopback address by the host's, at which a private instance does not listen."""
+
 RAY_TYPES = (("ray", "ObjectRef"), ("ray.actor", "ActorHandle"), ("ray.data", "Dataset"))
 DRIVER_OPTIONS = ("runtime_env", "namespace", "log_to_driver", "logging_level", "configure_logging", "job_config")
 EXPIRED = (
@@ -45,9 +48,11 @@ def describe_connection() -> dict[str, str]:
     if ray is None or not ray.is_initialized():
         return {}
     context = ray.get_runtime_context()
+    is_loopback = context.gcs_address.startswith(("127.0.0.1:", "[::1]:"))
     return {
         JOB_VARIABLE: f"{context.gcs_address} {context.get_node_id()} {context.get_job_id()}",
         **{name: os.environ[name] for name in ("RAY_AUTH_MODE",) if name in os.environ},
+        **(KEEP_LOOPBACK if is_loopback else {}),
         "RAY_ADDRESS": context.gcs_address,
         "RAY_NAMESPACE": context.namespace,
         "RAY_JOB_CONFIG_JSON_ENV_VAR": json.dumps({"runtime_env": dict(context.runtime_env), "metadata": {}}),
