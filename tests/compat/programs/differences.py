@@ -21,6 +21,11 @@ CORRECTIONS = (
         "`simulate` left out the cost of coordination, so it promised times that no run reaches.",
     ),
     Difference(
+        "5b17cb43 .*test_backup_workers_are_three_times_faster_with_heavy_tailed_times",
+        r"assert \(3 \* 3\.\d+\) < 9\.",
+        "A long batch could be discarded each time, and never be trained on. Waiting for its retry takes time.",
+    ),
+    Difference(
         "06598dc .*test_what_needs_classes_is_refused_where_there_are_none",
         r"Measured\.loss\(\) raises",
         "The check passed a task whose loss raises an exception on its own data, so its run failed later.",
