@@ -21,7 +21,7 @@ CORRECTIONS = (
         "`simulate` left out the cost of coordination, so it promised times that no run reaches.",
     ),
     Difference(
-        "5b17cb43 .*test_backup_workers_are_three_times_faster_with_heavy_tailed_times",
+        "test_simulate.py::.*three_times_faster",
         r"assert \(3 \* 3\.\d+\) < 9\.",
         "A long batch could be discarded each time, and never be trained on. Waiting for its retry takes time.",
     ),
