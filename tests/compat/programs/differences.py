@@ -26,6 +26,11 @@ CORRECTIONS = (
         "A long batch could be discarded each time, and never be trained on. Waiting for its retry takes time.",
     ),
     Difference(
+        '(5b17cb43|5829c4c8) .*"epochs": 9, "method": {"autohas": {"trainings": 2}}',
+        "is too small to both search and train",
+        "The check passed a budget with which the run then failed, with the same message.",
+    ),
+    Difference(
         "06598dc .*test_what_needs_classes_is_refused_where_there_are_none",
         r"Measured\.loss\(\) raises",
         "The check passed a task whose loss raises an exception on its own data, so its run failed later.",
