@@ -54,6 +54,14 @@ def test_the_weights_are_the_plain_runs(tmp_path, task, train):
     require_replay(outcome)
 
 
+def test_a_continued_run_equals_one_long_run(tmp_path):
+    whole = run_inline(tmp_path / "whole", epochs=2)
+    first = run_inline(tmp_path / "parts")
+    second = run_inline(tmp_path / "parts", epochs=2, continues="last")
+    assert first.rounds + second.rounds == whole.rounds
+    assert second.weights_sha256 == whole.weights_sha256 != first.weights_sha256
+
+
 @pytest.mark.parametrize("size", [1, 2, 5])
 @pytest.mark.parametrize("micro_batch_size", [None, 2])
 def test_passes_have_less_padding_and_are_no_larger(tmp_path, size, micro_batch_size):

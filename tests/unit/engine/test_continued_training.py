@@ -94,6 +94,7 @@ NOT_COMPARED = {
     "registered_as": "does not affect training",
     "audit_every": "does not affect training",
     "exchange_dtype": "has no state",
+    "rebatch": "needs Task.sample_costs, so test_rebatched_tasks.py compares it",
     "trainer": "has no state, or is refused like local steps",
 }
 
