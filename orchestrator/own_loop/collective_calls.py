@@ -56,6 +56,7 @@ class Collective(NamedTuple):
 
 
 _listeners: list[tuple[int, Callable[[Collective], None]]] = []  # each with its thread
+_dispatching: set[int] = set()  # the threads that are inside a collective
 
 
 @contextmanager
@@ -91,9 +92,16 @@ def _register_kernels() -> torch.library.Library:
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
 def _dispatch(name: str, operator: Any, keys: Any, *args: Any, **kwargs: Any) -> Any:
-    if _listeners:
-        announce(name, None if _is_called_by_wrapper() else _list_members(args))
-    return operator.redispatch(keys.remove(torch.DispatchKey.BackendSelect), *args, **kwargs)
+    keys = keys.remove(torch.DispatchKey.BackendSelect)
+    thread = get_ident()
+    if not _listeners or thread in _dispatching:  # a backend may implement one collective by others
+        return operator.redispatch(keys, *args, **kwargs)
+    announce(name, None if _is_called_by_wrapper() else _list_members(args))
+    _dispatching.add(thread)
+    try:
+        return operator.redispatch(keys, *args, **kwargs)
+    finally:
+        _dispatching.discard(thread)
 
 
 def _list_members(arguments: Sequence[Any]) -> Sequence[int]:
