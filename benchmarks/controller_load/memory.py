@@ -19,10 +19,12 @@ from pathlib import Path
 import psutil
 
 from benchmarks.harness import Report
+from benchmarks.process_memory import measure_mapped_bytes, read_anonymous_bytes
 from benchmarks.testbed.namespace_hosts import Host, Hosts, find_missing_requirement
 from benchmarks.testbed.ray_cluster import RayCluster
 
 RUNS = 100
+MIB = 1 << 20
 RAY_MIB = 500  # allowed for Ray's object store and spill workers, and its agents, which the testbed does not start
 DATA_BYTES = 5 << 20  # in the project's folder, which each run sends to its workers
 BATCH = 15  # runs that start together, since their workers and MLflow share this machine's cores
@@ -43,8 +45,9 @@ def measure_memory(commands: int, tasks: int) -> Report:
             for start in range(1, count, BATCH):
                 _add_runs(hosts[1], project, kind, range(start, min(start + BATCH, count)))
             after = _sample(hosts[1])
-            added = {name: (after[name] - before[name]) / (count - 1) for name in after}
-            total_gib = (RAY_MIB + first["pss_mib"] + (RUNS - 2) * added["pss_mib"]) / 1024
+            added = {name: (after[name] - before[name]) / (count - 1) for name in after if name != "libraries_mib"}
+            libraries_mib = max(first["libraries_mib"], after["libraries_mib"])
+            total_gib = (RAY_MIB + libraries_mib + first["data_mib"] + (RUNS - 2) * added["data_mib"]) / 1024
             report.rows.append({"runs": f"each further {kind} run", **added, f"GiB for {RUNS}": total_gib})
             before = after
     report.rows.append({"runs": f"the host with {commands} command and {tasks} Task runs", **before})
@@ -84,13 +87,8 @@ def _wait(condition: Callable[[], bool], folder: Path) -> None:
         time.sleep(0.5)
 
 
-def _read_pss_mib(process: psutil.Process) -> float:
-    """Return the proportional set size without Ray's object store, which has a fixed size."""
-    return float(sum(area.pss for area in process.memory_maps() if "/plasma" not in area.path)) / 2**20
-
-
 def _sample(host: Host) -> dict[str, float]:
-    """Return the totals of the host's processes. Ray's spill workers, which RAY_MIB allows for, are counted apart."""
+    """Return the totals of the host's processes, without what RAY_MIB allows for. All runs share the libraries."""
     time.sleep(SETTLE_S)
     processes, totals = host.list_processes(), Counter[str](spill_workers_mib=0)
     for process in processes:
@@ -100,8 +98,11 @@ def _sample(host: Host) -> dict[str, float]:
     for process in processes:
         with suppress(psutil.NoSuchProcess):
             if re.match(r"ray::\w*(spill|restore)", " ".join(process.cmdline()), re.IGNORECASE):
-                totals.update({"spill_workers_mib": _read_pss_mib(process)})
+                totals.update({"spill_workers_mib": read_anonymous_bytes(process.pid) / MIB})
                 continue
-            totals.update({"pss_mib": _read_pss_mib(process), "cpu_percent": process.cpu_percent()})
+            totals.update({"data_mib": read_anonymous_bytes(process.pid) / MIB, "cpu_percent": process.cpu_percent()})
             totals.update({"threads": process.num_threads(), "files": process.num_fds()})
+    shared_bytes = measure_mapped_bytes(processes, lambda line: "/dev/shm/" in line and "/plasma" not in line)
+    library_bytes = measure_mapped_bytes(processes, lambda line: "/dev/shm/" not in line and "/plasma" not in line)
+    totals.update({"data_mib": shared_bytes / MIB, "libraries_mib": library_bytes / MIB})
     return dict(totals)

@@ -1,26 +1,22 @@
-"""The memory of a command and of every process that it starts, daemons included. Each page counts once.
-
-PSS would charge a part of each library to unrelated processes that map it too, so mapped files are counted by page.
-"""
+"""The memory of a command and of every process that it starts, daemons included. Each page counts once."""
 
 from __future__ import annotations
 
 import ctypes
-import os
 import re
 import subprocess
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-import numpy
 import psutil
+
+from benchmarks.process_memory import measure_mapped_bytes, read_anonymous_bytes
 
 INTERVAL_S = 0.2
 PR_SET_CHILD_SUBREAPER = 36
-PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 FILES, SHARED = "libraries and mapped files", "shared memory"
 ROLES = {"forkserver": "fork server", "raylet": "Ray", "gcs_server": "Ray", "ray::": "Ray", "ray_worker_setup": "Ray"}
 
@@ -34,8 +30,9 @@ def sample_memory(command: Sequence[str], environment: Mapping[str, str], shared
             processes = [one for one in psutil.Process().children(recursive=True) if one not in earlier]
             parts = Counter({SHARED: _measure_folders(shared)})
             for process in processes:
-                with suppress(OSError, psutil.Error, TypeError):  # it has exited
-                    parts["main process" if process.pid == main.pid else _name(process)] += _read_anonymous(process.pid)
+                with suppress(OSError, psutil.Error):  # it has exited
+                    name = "main process" if process.pid == main.pid else _name(process)
+                    parts[name] += read_anonymous_bytes(process.pid)
             if parts.total() > 0.97 * peak:
                 peak, files_bytes = max(peak, parts.total()), _measure_files(processes, shared)
             yield parts + Counter({FILES: files_bytes})
@@ -52,11 +49,6 @@ def _name(process: psutil.Process) -> str:
     return next((role for word, role in ROLES.items() if word in command), "other")
 
 
-def _read_anonymous(pid: int) -> int:
-    found: re.Match[str] = re.search(r"Pss_Anon: +(\d+)", Path(f"/proc/{pid}/smaps_rollup").read_text())  # type: ignore[assignment]
-    return 1024 * int(found[1])
-
-
 def _measure_folders(shared: Path) -> int:
     blocks = {}
     with suppress(OSError):
@@ -68,14 +60,4 @@ def _measure_folders(shared: Path) -> int:
 
 def _measure_files(processes: Sequence[psutil.Process], shared: Path) -> int:
     """Return the bytes of files that any of the processes has resident, except the files that are in `shared`."""
-    pages = defaultdict[str, list[numpy.typing.NDArray[numpy.int64]]](list)
-    for process in processes:
-        with suppress(OSError), Path(f"/proc/{process.pid}/pagemap").open("rb", buffering=0) as pagemap:
-            for line in Path(f"/proc/{process.pid}/maps").read_text().splitlines():
-                addresses, _, offset, _, inode, *_ = line.split()
-                if inode != "0" and (shared.name not in line or line.endswith("(deleted)")):
-                    start, end = (int(address, 16) // PAGE_BYTES for address in addresses.split("-"))
-                    flags = numpy.frombuffer(os.pread(pagemap.fileno(), 8 * (end - start), 8 * start), numpy.uint64)
-                    resident = numpy.flatnonzero(flags >> 61 == 0b101)  # present, and not a private copy
-                    pages[inode].append(resident + int(offset, 16) // PAGE_BYTES)
-    return PAGE_BYTES * sum(len(numpy.unique(numpy.concatenate(parts))) for parts in pages.values())
+    return measure_mapped_bytes(processes, lambda line: shared.name not in line or line.endswith("(deleted)"))
