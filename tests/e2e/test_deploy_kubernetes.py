@@ -84,7 +84,8 @@ class Kubernetes:
         self._host.environment["KUBECONFIG"] = str(self.write("config", config))
         wait_until(lambda: self.attempt("kubectl", "get", "namespace", "default")[0] == 0, 200)
         self.run("kubectl", "create", *(f"--filename={crd}" for crd in CRDS))
-        self.run("kubectl", "wait", "--for=condition=established", "crd", "--all")
+        # `kubectl wait` fails at once while a new definition has no conditions yet.
+        wait_until(lambda: self.attempt("kubectl", "wait", "--for=condition=established", "crd", "--all")[0] == 0, 200)
         self.run("kubectl", "label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
         self.run("kubectl", "create", "serviceaccount", "default")
 
