@@ -34,7 +34,8 @@ def ripieno(folder, *words, code=0):
 
 
 def script(entry="plain:train", **options):
-    return "--", "env", f"PYTHONPATH={ROOT}", "python", "-m", "tests.support.own_loops", entry, json.dumps(options)
+    path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))  # CI adds optional libraries
+    return "--", "env", f"PYTHONPATH={path}", "python", "-m", "tests.support.own_loops", entry, json.dumps(options)
 
 
 def run(folder, ranks, *words, code=0):
