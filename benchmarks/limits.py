@@ -48,7 +48,7 @@ CLAIMS = (
     Check("backup_workers", "`dynamic` with `aim: loss`: time to a loss over that of one fixed backup worker",
           select("dynamic, s") / select("k=3, s"), "≤", 1.2,
           ("`quorum: full`", select("full, s") / select("k=3, s"))),
-    Check("multi_node", "A Task's traffic on the busiest link, over DDP's",
+    Check("multi_node", "A Task's traffic on the busiest link with four workers, over DDP's",
           divide("busiest link, MB", "system", "Ripieno", "DDP"), "≤", 1.05,
           ("`exchange: central`", divide("busiest link, MB", "system", "Ripieno, central, quorum full", "DDP"))),
     Check("goodput", "Time lost to a worker killed every minute, over Ray Train's",
@@ -101,6 +101,8 @@ GOALS = (
     Check("stragglers", "`balance` with short random pauses: speed over DDP's",
           select("gain", case="short random pauses"), "≥", 0.98),
     # Training
+    Check("multi_node", "A Task's traffic on the busiest link in short runs of two to eight workers, over DDP's",
+          select("Ripieno / DDP"), "≤", 1.05),
     Check("step_overhead", "A step's overhead with four workers, over DDP's",
           select("ours / DDP", processes=4), "≤", 0.6),
     Check("step_overhead", "A step's overhead with two workers, over DDP's",

@@ -264,7 +264,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "system", lambda row: row["samples/s, straggler"] is not None,
     ),
     "hosts_variants": Table(
-        "multi_node --part own_loop_variants", "own_loop_variants",
+        "multi_node", "multi_node",
         {"Script": "variant", "Step, s": "script's step, s", "DDP, s": "baseline's step, s",
          "Busiest link, MB": "script's busiest link, MB", "DDP, MB": "baseline's busiest link, MB"},
         "variant",
@@ -489,7 +489,9 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "controller_memory": Table(
         "controller_load --part memory --quick", "controller_memory",
-        {"Runs": "runs", "PSS, MiB": "pss_mib", "% of a core": "cpu_percent", "Threads": "threads", "Files": "files"},
+        {"Runs": "runs", "Data, MiB": "data_mib", "Libraries, MiB": lambda row: row.get("libraries_mib"),
+         "GiB for 100 runs": lambda row: row.get("GiB for 100"),
+         "% of a core": "cpu_percent", "Threads": "threads", "Files": "files"},
     ),
     "controller_ui": Table(
         "controller_load --part ui", "controller_ui",
