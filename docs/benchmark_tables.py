@@ -489,7 +489,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "controller_memory": Table(
         "controller_load --part memory --quick", "controller_memory",
-        {"Runs": "runs", "Data, MiB": "data_mib", "Libraries, MiB": lambda row: row.get("libraries_mib"),
+        {"Runs": "runs", "Heap, MiB": "data_mib", "Libraries, MiB": lambda row: row.get("libraries_mib"),
          "GiB for 100 runs": lambda row: row.get("GiB for 100"),
          "% of a core": "cpu_percent", "Threads": "threads", "Files": "files"},
     ),
