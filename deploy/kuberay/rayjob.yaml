@@ -20,7 +20,7 @@ spec:
       securityContext: &pod {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: submitter
-          image: ripieno:0.4.0
+          image: ripieno:0.5.0
           securityContext: &container {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
   rayClusterSpec:
     rayVersion: 2.60.0
@@ -32,7 +32,7 @@ spec:
           securityContext: *pod
           containers:
             - name: ray-head
-              image: ripieno:0.4.0
+              image: ripieno:0.5.0
               securityContext: *container
               env:
                 - {name: RAY_JOB_STOP_WAIT_TIME_S, value: "30"}    # time to save the run when the job is stopped
@@ -58,7 +58,7 @@ spec:
             securityContext: *pod
             containers:
               - name: ray-worker
-                image: ripieno:0.4.0
+                image: ripieno:0.5.0
                 securityContext: *container
                 resources:       # for GPUs, add nvidia.com/gpu: 1 to the limits, and to the entrypoint
                                  # --set resources.per_worker.gpu=0.5, which fits its four workers on two Pods

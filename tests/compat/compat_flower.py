@@ -1,9 +1,15 @@
 """The stored runs' Flower app. Its clients draw random numbers, and count their rounds in their state."""
 
+import time
+from pathlib import Path
+
 import numpy as np
 from flwr.app import Context, MetricRecord
 from flwr.client import Client, NumPyClient
 from flwr.clientapp import ClientApp
+from flwr.server import ServerAppComponents, ServerConfig
+from flwr.server.strategy import FedAvg
+from flwr.serverapp import ServerApp
 
 
 class MeanEstimator(NumPyClient):
@@ -31,4 +37,17 @@ def client_fn(context: Context) -> Client:
     return MeanEstimator(context).to_client()
 
 
+def evaluate(server_round: int, arrays: list, config: dict) -> tuple:
+    """While the file `pace` exists, the rounds after the second are slow."""
+    if server_round > 2 and Path("pace").exists():
+        Path("reached").touch()
+        time.sleep(3)
+    return float(arrays[0].mean()), {}
+
+
+def server_fn(context: Context) -> ServerAppComponents:
+    return ServerAppComponents(strategy=FedAvg(evaluate_fn=evaluate), config=ServerConfig(num_rounds=6))
+
+
 app = ClientApp(client_fn)
+server = ServerApp(server_fn=server_fn)

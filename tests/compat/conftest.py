@@ -29,12 +29,12 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def unpack(project: Path) -> Unpack:
     """Unpack the task and some runs of a release into the working directory, and return their state folder."""
 
-    def unpack(release: str, *names: str, state: str = "runs") -> Path:
+    def unpack(release: str, *names: str, state: str = "runs", archive: str = "runs") -> Path:
         def is_wanted(member: tarfile.TarInfo) -> bool:
             top, run, *_ = *member.name.split("/"), ""
             return top in PROGRAMS or (top == state and (not names or run.partition(".")[0] in names))
 
-        with tarfile.open(RELEASES / release / "runs.tar.xz") as packed:
+        with tarfile.open(RELEASES / release / f"{archive}.tar.xz") as packed:
             packed.extractall(project, filter(is_wanted, packed), filter="data")
         return project / state
 

@@ -3,7 +3,7 @@
 Most runs use the release's virtual workers, of which one is slow; those named `ray-*` and the queue use real ones.
 A name that ends in `-stopped` was stopped cleanly. One in `-killed` was resumed after that and then copied in the
 middle of a round, or killed if its workers are real, so that its journal goes on beyond its last snapshot.
-Flower's runs, Tune's experiments and the two queues have state folders of their own.
+Flower's runs, Tune's experiments, the runs of `compat_pickles.py` and the two queues have state folders of their own.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from tests.support.digits_runs import make_virtual_opener
 
 RUNS, KILLED = Path("runs"), Path("killed")
 RIPIENO = (sys.executable, "-m", "ripieno")
+GPU_NODE = json.dumps({"CPU": 8, "GPU": 4})
 
 TRAIN = {"workers": 4, "batch_size": 10, "epochs": 4}
 LOCAL = {**TRAIN, "local_steps": 3, "epochs": 6}
@@ -92,6 +93,27 @@ test "$n" -gt 0 || sleep 600
 echo "starts: $((n + 1))"
 """
 """A submitted script that keeps its state in its working directory, and does not end at its first start."""
+
+FLOWER_PROJECT = """
+[project]
+name = "means"
+
+[tool.flwr.app.components]
+serverapp = "compat_flower:server"
+clientapp = "compat_flower:app"
+"""
+
+MOVED_CLOCK = """
+import os, runpy, time, types
+from ripieno.orchestrator.controller import engine_processes, grpc_service, main_loop, submission_service
+
+clock = types.SimpleNamespace(**vars(time))
+clock.time = lambda: time.time() + 60 * os.path.getsize("minutes")
+for module in (engine_processes, grpc_service, main_loop, submission_service):
+    module.time = clock
+runpy.run_module("ripieno", run_name="__main__")
+"""
+"""`ripieno` with a controller whose clock is one minute ahead for each byte of the file `minutes`."""
 
 
 def complete(sections: dict[str, Any], *, tracked: bool = False) -> dict[str, Any]:
@@ -213,11 +235,41 @@ def run_flower() -> None:
     assert start("app-stopped", Counter(whole.wakes // 2)).outcome == "interrupted"
 
 
+def run_flower_project() -> None:
+    folder = Path("flower-project")
+    folder.mkdir()
+    (folder / "pyproject.toml").write_text(FLOWER_PROJECT)
+    shutil.copy("compat_flower.py", folder)
+    words = ["run", ".", "--set", "tracking.enabled=false", "--set", "flower.clients=3", "--name"]
+    with chdir(folder):
+        ripieno(*words, "project")
+        interrupt(signal.SIGTERM, *RIPIENO, *words, "project-stopped")
+
+
+def build_script_command(function: str, folder: str) -> list[str]:
+    return [sys.executable, "-c", f"import sys, compat_pickles; compat_pickles.{function}(sys.argv[1])", folder]
+
+
+def run_script_search(kind: str) -> None:
+    subprocess.run(build_script_command(f"search_{kind}", f"pickles/{kind}"), check=True)
+    interrupt(signal.SIGKILL, *build_script_command(f"search_{kind}", f"pickles/{kind}-killed"))
+
+
+def store_pickles() -> None:
+    run_script_search("values")
+    run_script_search("study")
+    subprocess.run(build_script_command("tune_with_ray_objects", "pickles/ray-objects"), check=True)
+    subprocess.run(build_script_command("merge_lines", "pickles/merge"), check=True)
+    options = ["--nproc-per-node", "2", "--set", "tracking.enabled=false", "--set", "state=pickles/wrappers"]
+    ripieno("run", "--name", "script", *options, "--", *build_script_command("save_wrappers", "{checkpoint_dir}"))
+
+
 @contextmanager
 def start_controller(state: str, *options: str, **variables: str) -> Iterator[subprocess.Popen[bytes]]:
     access = Path(state, "controller/access.json")
     access.unlink(missing_ok=True)
-    command = [*RIPIENO, "controller", "--local", *options, "--state", state]
+    Path("minutes").touch()
+    command = [sys.executable, "-c", MOVED_CLOCK, "controller", "--local", *options, "--state", state]
     with subprocess.Popen(command, env=os.environ | variables) as controller:
         try:
             wait_until(access.exists, controller)
@@ -226,27 +278,60 @@ def start_controller(state: str, *options: str, **variables: str) -> Iterator[su
             controller.terminate()
 
 
+def advance_clock(minutes: int) -> None:
+    """Move the controller's clock, and give it the time to stop and start runs."""
+    with Path("minutes").open("a") as file:
+        file.write("." * minutes)
+    time.sleep(10)
+
+
+def submit_held(client: Client, name: str, gpus: int, **schedule: Any) -> str:
+    """Submit a command that creates the file NAME.started, and runs while the file `hold` exists."""
+    spec = {
+        "command": ["sh", "-c", f"touch {name}.started; while test -e hold; do sleep 0.2; done"],
+        "resources": {"per_worker": {"gpu": gpus, "cpu": 0.25}},
+        "schedule": schedule,
+        "tracking": {"enabled": False},
+    }
+    return client.submit(spec, name=name, local_checks=False)
+
+
 def log_decisions(policy: str) -> None:
-    """Add a policy's decisions to the log in `gpu-queue`: four commands ask for ten GPUs, and four are pretended."""
-    resources = json.dumps({"CPU": 8, "GPU": 4})
+    """Add a policy's decisions to the log in `gpu-queue`: commands compete for four pretended GPUs for nine hours."""
     hold = Path("hold")
     hold.touch()
-    with start_controller("gpu-queue", "--policy", policy, RAY_OVERRIDE_RESOURCES=resources) as controller:
+    with start_controller("gpu-queue", "--policy", policy, RAY_OVERRIDE_RESOURCES=GPU_NODE) as controller:
         client = Client("gpu-queue")
 
-        def submit(gpus: int, priority: int = 0) -> str:
-            spec = {
-                "command": ["sh", "-c", "while test -e hold; do sleep 0.2; done"],
-                "resources": {"per_worker": {"gpu": gpus}},
-                "schedule": {"priority": priority},
-                "tracking": {"enabled": False},
-            }
-            return client.submit(spec, name=f"{policy}-{gpus}", local_checks=False)
+        def submit(name: str, gpus: int, **schedule: Any) -> str:
+            return submit_held(client, f"{policy}-{name}", gpus, **schedule)
 
-        first = submit(3)
-        wait_until(lambda: client.run(first).status == "running", controller)
-        runs = [first, submit(4), submit(1), submit(2, priority=5)]
-        time.sleep(2)  # several scheduling passes
+        first = submit("first", 3)
+        wait_until(Path(f"{first}.started").exists, controller)
+        runs = [first, submit("large", 4), submit("small", 1)]
+        advance_clock(2)
+        urgent = submit("urgent", 2, priority=5)
+        advance_clock(2)
+        client.cancel(urgent)
+        for minutes in (2, 70, 70):
+            advance_clock(minutes)
+        runs.append(submit("other-project", 2, project="other"))
+        for minutes in (2, 130, 270):
+            advance_clock(minutes)
+        hold.unlink()
+        assert {client.wait(run).status for run in runs} == {"done"}
+
+
+def log_turns() -> None:
+    """Add the decisions about two equal commands that each need all GPUs, over 14 hours."""
+    hold = Path("hold")
+    hold.touch()
+    with start_controller("gpu-queue", RAY_OVERRIDE_RESOURCES=GPU_NODE) as controller:
+        client = Client("gpu-queue")
+        runs = [submit_held(client, name, 4) for name in ("turn-a", "turn-b")]
+        wait_until(Path("turn-a.started").exists, controller)
+        for minutes in (30, 40, 70, 200, 250, 250):
+            advance_clock(minutes)
         hold.unlink()
         assert {client.wait(run).status for run in runs} == {"done"}
 
@@ -299,6 +384,9 @@ if __name__ == "__main__":
     run_tune()
     run_virtually()
     run_flower()
+    run_flower_project()
+    store_pickles()
     fill_queue()
     for policy in ("goodput", "las", "fifo", "backfill"):
         log_decisions(policy)
+    log_turns()

@@ -14,9 +14,17 @@ import pytest
 from tests.compat.public_surface import invoke
 
 RELEASES = Path(__file__).parent / "releases"
-FIRST, SECOND, THIRD, FOURTH, FIFTH = ALL = "06598dc", "f0f68e89", "5b17cb43", "5829c4c8", "583ace83"
+ALL = "06598dc", "f0f68e89", "5b17cb43", "5829c4c8", "583ace83", "690679b0"
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = ALL
 WITHOUT_MODEL = ("predict", "ray-balance", "ray-command", "ray-function", "ray-script")
-PROGRAMS = ("compat_task.py", "compat_script.py", "compat_balance.py", "compat_tune.py", "compat_flower.py")
+PROGRAMS = (
+    "compat_task.py",
+    "compat_script.py",
+    "compat_balance.py",
+    "compat_tune.py",
+    "compat_flower.py",
+    "compat_pickles.py",
+)
 """The user code of the stored runs."""
 
 Unpack: TypeAlias = Callable[..., Path]

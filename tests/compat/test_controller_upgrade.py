@@ -18,7 +18,7 @@ from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.controller.usage_and_quotas import sum_usage_h
 from tests.compat.release_installation import make_environment
-from tests.compat.stored_releases import FIFTH, FOURTH, SECOND, THIRD
+from tests.compat.stored_releases import FIFTH, FOURTH, SECOND, SIXTH, THIRD
 from tests.support.ports import free_port
 from tests.support.postgresql import Server, find_programs
 from tests.support.remote_worker import wait_until
@@ -52,7 +52,7 @@ class Held(Task):
 """
 
 
-@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH, FIFTH])
+@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH, FIFTH, SIXTH])
 def test_a_recorded_queue_keeps_its_runs_and_their_usage(unpack, commit):
     queue = Queue(unpack(commit, state="queue"))
     entries = queue.list_all()

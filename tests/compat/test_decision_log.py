@@ -1,4 +1,4 @@
-"""A release's scheduling decisions replay. In `gpu-queue`, each policy had four commands that waited for four GPUs."""
+"""A release's scheduling decisions replay. In `gpu-queue`, each policy had commands that waited for four GPUs."""
 
 import re
 import sqlite3
@@ -6,8 +6,10 @@ from contextlib import closing
 
 import pytest
 
+from ripieno.orchestrator.controller.run_queue import Queue
+from ripieno.orchestrator.controller.scheduling_log import DecisionLog
 from tests.compat.public_surface import invoke
-from tests.compat.stored_releases import FIFTH
+from tests.compat.stored_releases import FIFTH, SIXTH
 
 
 def count_decisions(state):
@@ -22,16 +24,28 @@ def replay_decisions(state, *options):
 
 
 @pytest.mark.parametrize("name", ["queue", "gpu-queue"])
-def test_every_stored_decision_is_made_again(unpack, name):
-    state = unpack(FIFTH, state=name)
+@pytest.mark.parametrize("release", [FIFTH, SIXTH])
+def test_every_stored_decision_is_made_again(unpack, release, name):
+    state = unpack(release, state=name)
     stored = count_decisions(state)
     assert stored >= 3
     assert replay_decisions(state) == [stored]
 
 
 @pytest.mark.parametrize("policy", ["goodput", "fifo"])
-def test_another_policy_decides_some_of_them_differently(unpack, policy):
-    state = unpack(FIFTH, state="gpu-queue")
+@pytest.mark.parametrize("release", [FIFTH, SIXTH])
+def test_another_policy_decides_some_of_them_differently(unpack, release, policy):
+    state = unpack(release, state="gpu-queue")
     stored = count_decisions(state)
     replayed, differing = replay_decisions(state, "--policy", policy)
     assert 0 < differing < replayed == stored
+
+
+def test_the_log_has_preemptions_for_a_priority_for_a_share_and_for_a_long_wait(unpack):
+    winners = set()
+    for logged in DecisionLog(Queue(unpack(SIXTH, state="gpu-queue"))).iter_all():
+        before = {run.id for run in logged.decision.cluster.runs if run.slots}
+        after = set(logged.decision.placed)
+        if before - after:
+            winners |= after - before
+    assert winners >= {"goodput-urgent", "goodput-other-project", "turn-b", "las-urgent", "fifo-urgent"}

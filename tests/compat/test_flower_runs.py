@@ -1,4 +1,4 @@
-"""A release's runs of a Flower app are read without Flower, and replay and resume with it."""
+"""A release's runs of a Flower app or project are read without Flower, and replay and resume with it."""
 
 from importlib.util import find_spec
 
@@ -6,27 +6,49 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.compat.stored_releases import FIFTH, read_json
+from ripieno.orchestrator.running.run_lifecycle import resume
+from tests.compat.stored_releases import FIFTH, SIXTH, read_json
 from tests.compat.test_runs_replay_and_resume import check_replay, has_exact_hashes
+from tests.support.digits_runs import open_inline_pool
 
 
 @pytest.mark.parametrize(("name", "status"), [("app", "done"), ("app-stopped", "interrupted")])
-def test_a_stored_run_shows_and_makes_the_same_decisions(unpack, name, status):
-    folder = unpack(FIFTH, name, state="flower") / name
+@pytest.mark.parametrize("release", [FIFTH, SIXTH])
+def test_a_stored_run_shows_and_makes_the_same_decisions(unpack, release, name, status):
+    folder = unpack(release, name, state="flower") / name
     assert read_json("show", name, "--state", "flower")[0]["status"] == status
     assert has_exact_hashes(folder)
 
 
 @pytest.mark.soak
 @pytest.mark.skipif(find_spec("flwr") is None, reason="needs Flower")
-def test_a_stopped_run_resumes_with_its_clients_state_and_random_numbers(unpack, monkeypatch):
+@pytest.mark.parametrize("release", [FIFTH, SIXTH])
+def test_a_stopped_run_resumes_with_its_clients_state_and_random_numbers(unpack, release, monkeypatch):
     monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
-    state = unpack(FIFTH, state="flower")
+    state = unpack(release, state="flower")
     whole = state / "app"
     resumed = state / "app-stopped"
     outcome = read_json("resume", resumed.name, "--state", "flower")[-1]
     assert outcome["outcome"] == "done"
     assert outcome["metrics"]["clients_visits"] == 6
     torch.testing.assert_close(load_file(resumed / "model.safetensors"), load_file(whole / "model.safetensors"))
-    check_replay(FIFTH, whole)
-    check_replay(FIFTH, resumed)
+    check_replay(release, whole)
+    check_replay(release, resumed)
+
+
+@pytest.mark.parametrize(("name", "status"), [("project", "done"), ("project-stopped", "interrupted")])
+def test_a_stored_project_shows_and_makes_the_same_decisions(unpack, name, status):
+    state = unpack(SIXTH, state="flower-project") / "runs"
+    assert read_json("show", name, "--state", str(state))[0]["status"] == status
+    assert has_exact_hashes(state / name)
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(find_spec("flwr") is None, reason="needs Flower")
+def test_a_stopped_project_ends_with_the_weights_of_an_uninterrupted_one(unpack, monkeypatch):
+    monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
+    folder = unpack(SIXTH, state="flower-project")
+    monkeypatch.chdir(folder)
+    outcome = resume(folder / "runs/project-stopped", open_pool=open_inline_pool)
+    assert (outcome.outcome, outcome.done) == ("done", 6), outcome.reason
+    torch.testing.assert_close(load_file(outcome.model_file), load_file(folder / "runs/project/model.safetensors"))

@@ -1,0 +1,102 @@
+"""Stored pickles name modules of Ripieno, which must stay importable. `compat_pickles.py` has the scripts.
+
+Only release 0.3.0 pickled `optuna_user_study`. Its `study.tar.xz` is the result of `run_script_search("study")`.
+"""
+
+import pickle
+import re
+import zlib
+from base64 import b64decode
+from contextlib import suppress
+
+import pytest
+import torch
+from safetensors.numpy import load_file
+
+import ripieno
+from ripieno import tune
+from ripieno.orchestrator.replay.weight_verification import replay
+from tests.compat.compat_pickles import POINTS
+from tests.compat.stored_releases import FIFTH, SIXTH
+from tests.support.forked_command import start_command
+
+pytestmark = pytest.mark.slow
+
+PATIENCE_S = 250.0
+SEARCHES = [(SIXTH, "runs", "values"), (SIXTH, "runs", "study"), (FIFTH, "study", "study")]
+PICKLED = {
+    "orchestrator.ray_tune": "experiment trial_objective trial_session",
+    "orchestrator.search_objectives": (
+        "python_values optuna_user_study optuna_study_advisor optuna_remote_trial ray_in_trials"
+    ),
+    "orchestrator.own_loop": "backup_workers transformers_trainer",
+    "orchestrator.tune_adapter": (
+        "messages param_space trial_lifecycle trial_objective trial_parameters tune_advisor tune_trial tuner_settings "
+        "user_objects"
+    ),
+    "trainers.tasks": "factory_task",
+}
+
+
+def list_modules(data):
+    """Yield the modules of Ripieno that the pickles in a file name, also those that are stored as compressed text."""
+    for found in re.finditer(rb"(?:\x8c.|c)ripieno\.([\w.]+)[\x94\n]", data, re.DOTALL):
+        yield found[1].decode()
+    for text in re.findall(rb"eA[A-Za-z0-9+/]{30,}", data):
+        with suppress(ValueError, zlib.error):
+            yield from list_modules(zlib.decompress(b64decode(text + b"==")))
+
+
+def check_search(state):
+    result = ripieno.SearchResult.load("last", state=state)
+    assert sorted(result.trials["value"].to_pylist()) == POINTS
+    assert result.best_value == 0
+    assert not replay(result.outcome.folder).differing
+
+
+def test_the_recordings_cover_every_pickled_module(unpack):
+    found = set()
+    for release, archive in ((FIFTH, "runs"), (FIFTH, "study"), (SIXTH, "runs")):
+        for state in ("tune", "pickles"):
+            for file in unpack(release, state=state, archive=archive).rglob("*"):
+                if file.is_file():
+                    found.update(list_modules(file.read_bytes()))
+    assert found >= {f"{package}.{name}" for package, names in PICKLED.items() for name in names.split()}
+
+
+@pytest.mark.parametrize(("release", "archive", "name"), SEARCHES)
+def test_a_scripts_search_opens_with_its_objective(unpack, release, archive, name):
+    state = unpack(release, name, state="pickles", archive=archive) / name
+    check_search(state)
+    (file,) = state.glob("*/kept/given.objective.*")
+    assert callable(pickle.loads(load_file(file)["objective"].tobytes()))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("release", "archive", "name"), SEARCHES)
+def test_a_killed_search_is_finished_without_its_script(unpack, project, release, archive, name):
+    state = unpack(release, f"{name}-killed", state="pickles", archive=archive) / f"{name}-killed"
+    with start_command("resume", "last", "--state", str(state), output=project / "output", folder=project) as process:
+        assert process.wait(PATIENCE_S) == 0, process.read_output()
+    check_search(state)
+
+
+def test_an_experiment_with_ray_objects_and_a_failed_trial_gives_its_results(unpack):
+    folder = unpack(SIXTH, "ray-objects", state="pickles") / "ray-objects"
+    results = tune.Tuner.restore(folder).get_results()
+    assert [result.metrics.get("loss") for result in results] == [None, 12, 11, 10]
+    assert results.num_errors == 1
+    assert results.get_best_result().config["x"] == 3
+
+
+def test_a_scripts_merge_loads_its_model(unpack):
+    state = unpack(SIXTH, "merge", state="pickles") / "merge"
+    assert ripieno.load("last", state=state)(torch.ones(1, 1)).item() == 2
+
+
+def test_a_saved_wrapper_and_saved_training_arguments_load(unpack):
+    folder = unpack(SIXTH, "wrappers", state="pickles") / "wrappers/script/checkpoints"
+    model = torch.load(folder / "model.pt", weights_only=False)
+    arguments = torch.load(folder / "training_args.bin", weights_only=False)
+    assert model(torch.ones(1, 1)).item() == 2
+    assert (arguments.quorum, arguments.max_lag) == ("full", 3)
