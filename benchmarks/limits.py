@@ -31,6 +31,7 @@ def subtract(column: str, key: str, ours: str, theirs: str, where: Mapping[str, 
 EQUAL_RANKS = select("unbalanced, of the limit", case="equal ranks")
 ONE_SLOW = {"case": "one rank 1.5 × slower", "backend": "DDP"}
 RAY_TRAIN_LOSS = select("lost, %", system="Ray Train")
+COMPLETION = "mean completion / baseline"
 FLOWER_S = select("whole, s", model="project", system="Flower")
 TUNE_S = select("whole, s", EMPTY_TRIALS, system="Ray Tune")
 
@@ -54,7 +55,10 @@ CLAIMS = (
     Check("goodput", "Time lost to a worker killed every minute, over Ray Train's",
           select("lost, %", system="Ripieno") / RAY_TRAIN_LOSS, "≤", 0.5,
           ("Ray Train's best run", select("lost, %: from", system="Ray Train") / RAY_TRAIN_LOSS)),
-    Check("scheduler", "The default policy: mean completion time over that of least attained service",
+    Check("scheduler", "The default policy if half of the jobs resume: mean completion time over fair share's",
+          select(COMPLETION, {"resuming, %": 50}), "≤", 0.8,
+          ("no job resumes", select(COMPLETION, {"resuming, %": 0}, scheduler="goodput"))),
+    Check("scheduler", "The default policy with elastic jobs of known length: mean completion time over rigid `las`",
           select("of las'", policy="goodput"), "≤", 0.8,
           ("`--policy fifo`", select("of las'", policy="fifo, packed"))),
     Check("federated_simulation", "A Flower project from start to exit: speed over Flower's",
@@ -161,6 +165,13 @@ GOALS = (
           select("times faster", method=("task_arithmetic", "model_stock")), "≥", 2),
     Check("merge_speed", "`dare_ties`: speed over mergekit's", select("times faster", method="dare_ties"), "≥", 5),
     # Scheduling and scale
+    Check("scheduler", "The default policy if 10 % of the jobs resume: mean completion time over fair share's",
+          select(COMPLETION, {"resuming, %": 10}), "≤", 1),
+    Check("scheduler", "The same if all jobs resume", select(COMPLETION, {"resuming, %": 100}), "≤", 0.65),
+    Check("scheduler", "The default policy if some jobs resume: longest wait over fair share's",
+          select("longest wait / baseline", {"resuming, %": (10, 50, 100)}), "≤", 1),
+    Check("scheduler", "The default policy: GPU time lost to preemptions, %",
+          select("GPU time lost, %", scheduler="goodput"), "≤", 1),
     Check("scheduler", "A decision for 10,000 jobs: 99th percentile, ms",
           select("p99, ms", {"jobs and GPUs": 10_000}, policy=("fifo", "backfill", "las", "goodput")), "≤", 50),
     Check("scheduler", "`goodput` with unknown durations at load 1.5: completion time over Pollux's",

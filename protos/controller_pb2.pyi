@@ -208,7 +208,7 @@ class UsageResponse(_message.Message):
     def __init__(self, rows: _Optional[_Iterable[_Union[UsageRow, _Mapping]]] = ...) -> None: ...
 
 class UsageRow(_message.Message):
-    __slots__ = ("user", "project", "cpu_hours", "gpu_hours", "cpus", "gpus", "idle_gpu_hours")
+    __slots__ = ("user", "project", "cpu_hours", "gpu_hours", "cpus", "gpus", "idle_gpu_hours", "lost_gpu_hours", "lost_cpu_hours")
     USER_FIELD_NUMBER: _ClassVar[int]
     PROJECT_FIELD_NUMBER: _ClassVar[int]
     CPU_HOURS_FIELD_NUMBER: _ClassVar[int]
@@ -216,6 +216,8 @@ class UsageRow(_message.Message):
     CPUS_FIELD_NUMBER: _ClassVar[int]
     GPUS_FIELD_NUMBER: _ClassVar[int]
     IDLE_GPU_HOURS_FIELD_NUMBER: _ClassVar[int]
+    LOST_GPU_HOURS_FIELD_NUMBER: _ClassVar[int]
+    LOST_CPU_HOURS_FIELD_NUMBER: _ClassVar[int]
     user: str
     project: str
     cpu_hours: float
@@ -223,7 +225,9 @@ class UsageRow(_message.Message):
     cpus: int
     gpus: int
     idle_gpu_hours: float
-    def __init__(self, user: _Optional[str] = ..., project: _Optional[str] = ..., cpu_hours: _Optional[float] = ..., gpu_hours: _Optional[float] = ..., cpus: _Optional[int] = ..., gpus: _Optional[int] = ..., idle_gpu_hours: _Optional[float] = ...) -> None: ...
+    lost_gpu_hours: float
+    lost_cpu_hours: float
+    def __init__(self, user: _Optional[str] = ..., project: _Optional[str] = ..., cpu_hours: _Optional[float] = ..., gpu_hours: _Optional[float] = ..., cpus: _Optional[int] = ..., gpus: _Optional[int] = ..., idle_gpu_hours: _Optional[float] = ..., lost_gpu_hours: _Optional[float] = ..., lost_cpu_hours: _Optional[float] = ...) -> None: ...
 
 class GetPolicyRequest(_message.Message):
     __slots__ = ()
@@ -293,7 +297,7 @@ class ListRunsResponse(_message.Message):
     def __init__(self, runs: _Optional[_Iterable[_Union[RunInfo, _Mapping]]] = ...) -> None: ...
 
 class RunInfo(_message.Message):
-    __slots__ = ("run", "status", "why", "user", "priority", "submitted_s", "since_s", "progress", "task", "waited_s", "evictions", "deaths", "parent", "after", "is_blocked", "spec", "outcome")
+    __slots__ = ("run", "status", "why", "user", "priority", "submitted_s", "since_s", "progress", "task", "waited_s", "evictions", "deaths", "parent", "after", "is_blocked", "resource", "used_hours", "lost_hours", "unsaved_hours", "preemption", "spec", "outcome")
     RUN_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     WHY_FIELD_NUMBER: _ClassVar[int]
@@ -309,6 +313,11 @@ class RunInfo(_message.Message):
     PARENT_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     IS_BLOCKED_FIELD_NUMBER: _ClassVar[int]
+    RESOURCE_FIELD_NUMBER: _ClassVar[int]
+    USED_HOURS_FIELD_NUMBER: _ClassVar[int]
+    LOST_HOURS_FIELD_NUMBER: _ClassVar[int]
+    UNSAVED_HOURS_FIELD_NUMBER: _ClassVar[int]
+    PREEMPTION_FIELD_NUMBER: _ClassVar[int]
     SPEC_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     run: str
@@ -326,9 +335,14 @@ class RunInfo(_message.Message):
     parent: str
     after: _containers.RepeatedScalarFieldContainer[str]
     is_blocked: bool
+    resource: str
+    used_hours: float
+    lost_hours: float
+    unsaved_hours: float
+    preemption: str
     spec: bytes
     outcome: bytes
-    def __init__(self, run: _Optional[str] = ..., status: _Optional[str] = ..., why: _Optional[str] = ..., user: _Optional[str] = ..., priority: _Optional[int] = ..., submitted_s: _Optional[float] = ..., since_s: _Optional[float] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., task: _Optional[str] = ..., waited_s: _Optional[float] = ..., evictions: _Optional[int] = ..., deaths: _Optional[int] = ..., parent: _Optional[str] = ..., after: _Optional[_Iterable[str]] = ..., is_blocked: _Optional[bool] = ..., spec: _Optional[bytes] = ..., outcome: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, run: _Optional[str] = ..., status: _Optional[str] = ..., why: _Optional[str] = ..., user: _Optional[str] = ..., priority: _Optional[int] = ..., submitted_s: _Optional[float] = ..., since_s: _Optional[float] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., task: _Optional[str] = ..., waited_s: _Optional[float] = ..., evictions: _Optional[int] = ..., deaths: _Optional[int] = ..., parent: _Optional[str] = ..., after: _Optional[_Iterable[str]] = ..., is_blocked: _Optional[bool] = ..., resource: _Optional[str] = ..., used_hours: _Optional[float] = ..., lost_hours: _Optional[float] = ..., unsaved_hours: _Optional[float] = ..., preemption: _Optional[str] = ..., spec: _Optional[bytes] = ..., outcome: _Optional[bytes] = ...) -> None: ...
 
 class ChangeRunRequest(_message.Message):
     __slots__ = ("run", "wish", "priority")
@@ -359,7 +373,7 @@ class ReadLogResponse(_message.Message):
     def __init__(self, text: _Optional[bytes] = ..., run: _Optional[_Union[RunInfo, _Mapping]] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("run", "done", "total", "unit", "present", "workers", "frame", "doubled_speed", "unrecorded_s", "gpu_ids", "grant_serial", "wanted_workers", "busy_nodes", "extent", "attempts", "moves", "node_speeds", "alerts", "idle_gpu_s")
+    __slots__ = ("run", "done", "total", "unit", "present", "workers", "frame", "doubled_speed", "unrecorded_s", "gpu_ids", "grant_serial", "wanted_workers", "busy_nodes", "extent", "unsaved_s", "longest_unsaved_s", "attempts", "moves", "node_speeds", "alerts", "idle_gpu_s")
     class GpuIdsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -388,6 +402,8 @@ class Progress(_message.Message):
     WANTED_WORKERS_FIELD_NUMBER: _ClassVar[int]
     BUSY_NODES_FIELD_NUMBER: _ClassVar[int]
     EXTENT_FIELD_NUMBER: _ClassVar[int]
+    UNSAVED_S_FIELD_NUMBER: _ClassVar[int]
+    LONGEST_UNSAVED_S_FIELD_NUMBER: _ClassVar[int]
     ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     MOVES_FIELD_NUMBER: _ClassVar[int]
     NODE_SPEEDS_FIELD_NUMBER: _ClassVar[int]
@@ -407,12 +423,14 @@ class Progress(_message.Message):
     wanted_workers: int
     busy_nodes: _containers.RepeatedScalarFieldContainer[str]
     extent: str
+    unsaved_s: float
+    longest_unsaved_s: float
     attempts: _containers.RepeatedCompositeFieldContainer[NodeAttempt]
     moves: _containers.RepeatedCompositeFieldContainer[MoveRequest]
     node_speeds: _containers.ScalarMap[str, float]
     alerts: _containers.RepeatedScalarFieldContainer[str]
     idle_gpu_s: float
-    def __init__(self, run: _Optional[str] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., unit: _Optional[str] = ..., present: _Optional[int] = ..., workers: _Optional[int] = ..., frame: _Optional[bytes] = ..., doubled_speed: _Optional[float] = ..., unrecorded_s: _Optional[float] = ..., gpu_ids: _Optional[_Mapping[str, str]] = ..., grant_serial: _Optional[int] = ..., wanted_workers: _Optional[int] = ..., busy_nodes: _Optional[_Iterable[str]] = ..., extent: _Optional[str] = ..., attempts: _Optional[_Iterable[_Union[NodeAttempt, _Mapping]]] = ..., moves: _Optional[_Iterable[_Union[MoveRequest, _Mapping]]] = ..., node_speeds: _Optional[_Mapping[str, float]] = ..., alerts: _Optional[_Iterable[str]] = ..., idle_gpu_s: _Optional[float] = ...) -> None: ...
+    def __init__(self, run: _Optional[str] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., unit: _Optional[str] = ..., present: _Optional[int] = ..., workers: _Optional[int] = ..., frame: _Optional[bytes] = ..., doubled_speed: _Optional[float] = ..., unrecorded_s: _Optional[float] = ..., gpu_ids: _Optional[_Mapping[str, str]] = ..., grant_serial: _Optional[int] = ..., wanted_workers: _Optional[int] = ..., busy_nodes: _Optional[_Iterable[str]] = ..., extent: _Optional[str] = ..., unsaved_s: _Optional[float] = ..., longest_unsaved_s: _Optional[float] = ..., attempts: _Optional[_Iterable[_Union[NodeAttempt, _Mapping]]] = ..., moves: _Optional[_Iterable[_Union[MoveRequest, _Mapping]]] = ..., node_speeds: _Optional[_Mapping[str, float]] = ..., alerts: _Optional[_Iterable[str]] = ..., idle_gpu_s: _Optional[float] = ...) -> None: ...
 
 class NodeAttempt(_message.Message):
     __slots__ = ("outcome", "work", "node_id", "gpus", "message")
@@ -439,16 +457,25 @@ class MoveRequest(_message.Message):
     def __init__(self, node_id: _Optional[str] = ..., cause: _Optional[str] = ..., is_aggregator: _Optional[bool] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("workers", "stop", "grant", "suspend")
+    __slots__ = ("workers", "stop", "grant", "suspend", "tags")
+    class TagsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     GRANT_FIELD_NUMBER: _ClassVar[int]
     SUSPEND_FIELD_NUMBER: _ClassVar[int]
+    TAGS_FIELD_NUMBER: _ClassVar[int]
     workers: int
     stop: bool
     grant: str
     suspend: bool
-    def __init__(self, workers: _Optional[int] = ..., stop: _Optional[bool] = ..., grant: _Optional[str] = ..., suspend: _Optional[bool] = ...) -> None: ...
+    tags: _containers.ScalarMap[str, str]
+    def __init__(self, workers: _Optional[int] = ..., stop: _Optional[bool] = ..., grant: _Optional[str] = ..., suspend: _Optional[bool] = ..., tags: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class AttachRequest(_message.Message):
     __slots__ = ("spec", "key", "session", "folder", "job", "node_ids")
@@ -503,18 +530,27 @@ class AttachedProgress(_message.Message):
     def __init__(self, run: _Optional[str] = ..., session: _Optional[str] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., holds_nothing: _Optional[bool] = ..., has_ended: _Optional[bool] = ..., failure: _Optional[str] = ...) -> None: ...
 
 class AttachedOrder(_message.Message):
-    __slots__ = ("status", "wish", "why", "workers", "grant")
+    __slots__ = ("status", "wish", "why", "workers", "grant", "tags")
+    class TagsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     STATUS_FIELD_NUMBER: _ClassVar[int]
     WISH_FIELD_NUMBER: _ClassVar[int]
     WHY_FIELD_NUMBER: _ClassVar[int]
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     GRANT_FIELD_NUMBER: _ClassVar[int]
+    TAGS_FIELD_NUMBER: _ClassVar[int]
     status: str
     wish: str
     why: str
     workers: int
     grant: str
-    def __init__(self, status: _Optional[str] = ..., wish: _Optional[str] = ..., why: _Optional[str] = ..., workers: _Optional[int] = ..., grant: _Optional[str] = ...) -> None: ...
+    tags: _containers.ScalarMap[str, str]
+    def __init__(self, status: _Optional[str] = ..., wish: _Optional[str] = ..., why: _Optional[str] = ..., workers: _Optional[int] = ..., grant: _Optional[str] = ..., tags: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ListChangesRequest(_message.Message):
     __slots__ = ("since_s", "offset")

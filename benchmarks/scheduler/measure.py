@@ -15,10 +15,11 @@ import numpy as np
 from msgspec import structs
 
 from benchmarks.harness import Report
-from benchmarks.scheduler import idle_gpus, node_faults, philly_trace
+from benchmarks.scheduler import idle_gpus, node_faults, philly_trace, team_month
 from benchmarks.scheduler.simulated_cluster import FOLDERS, WORKLOADS, Simulator
 from ripieno.orchestrator.scheduling import Backfill, Fifo, Goodput, Las, Policy, decide
 from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Node, Run, Shape, Strategy, make_gpu_nodes
+from ripieno.orchestrator.scheduling.loss_budget import LOSES_NOTHING
 
 DRAWN = 10
 POLICIES: Mapping[str, tuple[Policy, float, Strategy]] = {
@@ -35,6 +36,7 @@ POLICIES: Mapping[str, tuple[Policy, float, Strategy]] = {
 """Each policy, with the fraction of jobs that are elastic, and their placement.
 
 The controller packs. "emptiest" is the placement of the published baseline, whose results check this simulator.
+Like that baseline, those rows have no loss budget and no reservations.
 """
 
 CYCLES = 200
@@ -46,8 +48,8 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
 
     Args:
         quick: Use one workload at two loads, and a sixteenth of Philly.
-        part: "workloads", "drawn", "philly" (or one load, as "philly 0.9"), "idle", "speed", "faults", or ""
-            for all but the last.
+        part: "team", "workloads", "drawn", "philly" (or one load, as "philly 0.9"), "idle", "speed", "faults",
+            or "" for all but the last.
         traces: Pollux's folder simulator/; not needed for "idle" and "speed". For "faults", the folder of
             InfiniteHBD's fault_trace.json.
     """
@@ -61,6 +63,8 @@ def measure(*, quick: bool, part: str = "", traces: Path | None = None) -> Repor
             raise SystemExit(
                 "--traces FOLDER is missing: simulator/ of github.com/petuum/adaptdl, branch osdi21-artifact"
             )
+        if part in ("", "team"):
+            team_month.measure(report, traces, quick=quick)
         if part in ("", "workloads"):
             _measure_workloads(report, traces, quick)
         if part in ("", "drawn"):
@@ -191,11 +195,22 @@ def _decisions_ms(policy: Policy, count: int, users: int, *, elastic: bool, is_m
 def _job(random: Random, number: int, elastic: bool, users: int) -> Run:
     exponent, left = random.uniform(0.5, 0.95), random.lognormvariate(8, 1.5)
     sizes = (1, 2, 4, 8, 16, 32, 64) if elastic else (random.choice([1, 1, 1, 2, 4, 8, 16]),)
-    return Run(str(number), str(number % users), 0.0, ONE_GPU, sizes, [size**exponent for size in sizes], left)
+    return Run(
+        str(number),
+        str(number % users),
+        0.0,
+        ONE_GPU,
+        sizes,
+        [size**exponent for size in sizes],
+        left,
+        cost=LOSES_NOTHING,
+    )
 
 
 def _draw_mixed_job(random: Random, number: int, users: int) -> Run:
     gpu = int(random.choice([0.5, 1, 1, 1, 2, 4, 8]) * UNITS)
     shape = Shape(4 * gpu, gpu, random.choice([0, 32, 64]) * gpu)
     counts = (random.choice([1, 1, 2]),)
-    return Run(str(number), str(number % users), 0.0, shape, counts, (1.0,), random.lognormvariate(8, 1.5))
+    return Run(
+        str(number), str(number % users), 0.0, shape, counts, (1.0,), random.lognormvariate(8, 1.5), cost=LOSES_NOTHING
+    )

@@ -18,8 +18,10 @@ from typing import NamedTuple
 from msgspec import structs
 
 from benchmarks.harness import Report
-from ripieno.orchestrator.scheduling import Goodput, decide
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Run, Shape, make_gpu_nodes
+from ripieno.orchestrator.controller.simulator.simulated_cluster import SimulatedCluster
+from ripieno.orchestrator.controller.simulator.simulated_run import Workload
+from ripieno.orchestrator.scheduling import Goodput
+from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Shape, make_gpu_nodes
 from ripieno.orchestrator.scheduling.node_health import DAY_S, HOUR_S, Health, update_cordons
 
 NODES = 400
@@ -75,56 +77,43 @@ class Replay:
         faulty = sorted({event.node for event in events})
         names = dict(zip(faulty, random.sample([node.name for node in self._nodes], len(faulty)), strict=True))
         self._events = deque(event._replace(node=names[event.node]) for event in events)
-        self._arrivals = deque[Run]()
+        jobs: list[Workload] = []
         at_s = 0.0
         while (at_s := at_s + random.expovariate(load * NODES / mean(JOB_NODES) / MEAN_JOB_S)) < events[-1].at_s:
-            counts = (random.choice(JOB_NODES),)
-            left_s = random.expovariate(1 / MEAN_JOB_S)
-            self._arrivals.append(Run(str(len(self._arrivals)), "", at_s, WHOLE_NODE, counts, left=left_s))
+            nodes = random.choice(JOB_NODES)
+            duration_s = random.expovariate(1 / MEAN_JOB_S)
+            jobs.append(Workload(str(len(jobs)), "", at_s, duration_s, "resuming command", WHOLE_NODE, nodes))
+        self._cluster = SimulatedCluster(Cluster(0.0, self._nodes, ()), Goodput(), jobs)
         self._remembers = remembers
         self._health = {node.name: Health() for node in self._nodes}
         self._faults = Counter[str]()  # under way, by node
-        self._runs: list[Run] = []
-        self._now_s = 0.0
         self.interruptions = 0
         self.completions_s: list[float] = []
 
     def run(self) -> None:
-        while self._arrivals or self._runs:
-            arrival_s = self._arrivals[0].arrived_s if self._arrivals else inf
+        cluster = self._cluster
+        while cluster.has_work:
             event_s = self._events[0].at_s if self._events else inf
-            end_s = self._now_s + min((run.left for run in self._runs if run.slots), default=DAY_S)
-            self._advance(min(arrival_s, event_s, end_s))
-            if arrival_s == self._now_s:
-                self._runs.append(self._arrivals.popleft())
-            while self._events and self._events[0].at_s == self._now_s:
+            cluster.advance(min(event_s, cluster.find_next_event_s(recheck_s=6 * HOUR_S)))
+            while self._events and self._events[0].at_s <= cluster.now_s:
                 self._handle(self._events.popleft())
             self._decide()
-
-    def _advance(self, now_s: float) -> None:
-        passed_s = now_s - self._now_s
-        runs = [structs.replace(run, left=run.left - passed_s) if run.slots else run for run in self._runs]
-        self.completions_s += [now_s - run.arrived_s for run in runs if run.left < 1]
-        self._runs = [run for run in runs if run.left >= 1]
-        self._now_s = now_s
+        self.completions_s = [run.now_s - run.workload.arrived_s for run in cluster.finished]
 
     def _handle(self, event: Event) -> None:
         self._faults[event.node] += event.change
         if self._remembers and event.change > 0:
-            self._health[event.node].record_loss(self._now_s)
+            self._health[event.node].record_loss(event.at_s)
         elif self._remembers:
-            self._health[event.node].record_return(self._now_s)
-        for position, run in enumerate(self._runs):
-            slots = tuple(slot for slot in run.slots if not self._faults[slot.node])
-            if slots != run.slots:
-                is_new = not run.has_lost_slots
-                self.interruptions += is_new
-                self._runs[position] = structs.replace(
-                    run, slots=slots, has_lost_slots=True, left=run.left + LOST_S * is_new
-                )
+            self._health[event.node].record_return(event.at_s)
+        for queued in self._cluster.queue.values() if self._faults[event.node] else ():
+            is_new = not queued.has_lost_slots
+            if self._cluster.evict(queued, event.node) and is_new:
+                self.interruptions += 1
+                queued.run.fail(LOST_S)
 
     def _decide(self) -> None:
-        now_s = self._now_s
+        now_s = self._cluster.now_s
         nodes = [node for node in self._nodes if not self._faults[node.name]]
         if self._remembers:
             healths = [self._health[node.name] for node in nodes]
@@ -133,7 +122,5 @@ class Replay:
                 structs.replace(node, is_cordoned=bool(health.cordon), rank=int(bool(health.explain_suspicion(now_s))))
                 for node, health in zip(nodes, healths, strict=True)
             ]
-        planned = decide(Cluster(now_s, nodes, self._runs), Goodput()).slots
-        for position, run in enumerate(self._runs):
-            if (slots := planned.get(run.id, ())) != run.slots or run.has_lost_slots:
-                self._runs[position] = structs.replace(run, slots=slots, changed_s=now_s, has_lost_slots=False)
+        self._cluster.settings = Cluster(now_s, nodes, ())
+        self._cluster.schedule()

@@ -9,9 +9,15 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.harness import Report
+from ripieno.orchestrator.controller.simulator.job_trace_csv import read_trace
+from ripieno.orchestrator.controller.simulator.simulated_cluster import CYCLE_S
+from ripieno.orchestrator.controller.simulator.trace_simulation import (
+    START_S,
+    Arrival,
+    TraceResult,
+    simulate_trace,
+)
 from ripieno.orchestrator.scheduling import POLICIES
-from ripieno.orchestrator.scheduling.trace_simulation import CYCLE_S, START_S, Arrival, TraceResult, simulate_trace
-from ripieno.orchestrator.simulation.job_trace_csv import read_trace
 
 NODES, GPUS = 1250, 8
 FAILURE_H = 7.9
@@ -33,7 +39,9 @@ def measure(report: Report, traces: Path, quick: bool, load: str) -> None:
         shares = dict.fromkeys({arrival.user for arrival in arrivals}, 1.0)
         for name, policy in POLICIES.items():
             started_s = time.process_time()
-            simulated = simulate_trace(compressed, policy(), nodes, GPUS, shares=shares, failure_h=FAILURE_H)
+            simulated = simulate_trace(
+                compressed, policy(), nodes, GPUS, shares=shares, failure_h=FAILURE_H, resuming=1.0
+            )
             used = simulated.used * nodes * GPUS * compressed[-1].arrived_s / most_gpu_s
             took_s = time.process_time() - started_s
             report.rows.append(

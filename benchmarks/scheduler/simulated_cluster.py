@@ -4,13 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
+from math import inf
 from pathlib import Path
 from random import Random
 
 from benchmarks.scheduler.simulated_job import GPUS_PER_NODE, SimulatedJob
 from benchmarks.scheduler.workload_performance import Application, read_rows
 from ripieno.orchestrator.scheduling import Policy, decide
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Shape, Slot, Strategy, make_gpu_nodes
+from ripieno.orchestrator.scheduling.cluster_model import (
+    OVERDUE_S,
+    UNITS,
+    Cluster,
+    Plan,
+    Shape,
+    Slot,
+    Strategy,
+    make_gpu_nodes,
+)
 
 NODES = 16
 WORKLOADS = 8  # published workloads per load
@@ -55,6 +65,9 @@ class Simulator:
         alone_s = {job.id: self._compute_solo_s(row) for job, row in zip(jobs, workload, strict=True)}
         nodes = make_gpu_nodes(NODES, GPUS_PER_NODE)
         shape = Shape(gpu=UNITS, strategy=strategy, gathers=strategy == "pack")
+        is_ours = strategy == "pack"
+        overdue_s = OVERDUE_S if is_ours else inf
+        plan = Plan()
         now_s, arrived, active = 0, 0, list[SimulatedJob]()
         while active or arrived < len(jobs):
             for job in active:
@@ -64,10 +77,11 @@ class Simulator:
             while arrived < len(jobs) and jobs[arrived].arrived_s <= now_s:
                 active.append(jobs[arrived])
                 arrived += 1
-            runs = [job.to_run(alone_s[job.id], shape) for job in active]
-            placed = decide(Cluster(now_s, nodes, runs), policy).slots
+            runs = [job.to_run(alone_s[job.id], shape, has_budget=is_ours) for job in active]
+            cluster = Cluster(now_s, nodes, runs, reservations=plan.reservations, turns=plan.turns, overdue_s=overdue_s)
+            plan = decide(cluster, policy)
             for job in active:
-                if (held := placed.get(job.id, ())) != job.held:
+                if (held := plan.slots.get(job.id, ())) != job.held:
                     job.move(held, now_s)
         return jobs
 

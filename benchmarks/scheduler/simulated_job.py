@@ -13,6 +13,7 @@ from benchmarks.scheduler.throughput_model import Estimate, fit_estimate
 from benchmarks.scheduler.workload_performance import Application, Batches, Noise
 from ripieno.orchestrator.scheduling import LONG_GPU_S
 from ripieno.orchestrator.scheduling.cluster_model import Run, Shape, Slots
+from ripieno.orchestrator.scheduling.loss_budget import LOSES_NOTHING, StopCost
 
 SIZES = (1, 2, 4, 8, 16, 32, 64)
 GROWTH = 4  # a job offers at most this multiple of the most GPUs that it has run on
@@ -40,6 +41,8 @@ class SimulatedJob:
         self.long_s: float | None = None
         self.held_gpu_s = self.served_gpu_s = 0.0  # in whole intervals, as the published policy counts; and exactly
         self._waits_s = self.longest_wait_s = 0.0
+        self._settled = 0.0  # the GPU-seconds served until the latest preemption
+        self._lost = 0.0
         self._atomic = self._accumulations = self._most = 0
         self._measured: dict[tuple[int, int, int], tuple[float, float]] = {}
         self._estimate: Estimate | None = None
@@ -52,17 +55,27 @@ class SimulatedJob:
         assert self.done_s is not None
         return self.done_s - self.arrived_s
 
-    def to_run(self, alone_s: float, shape: Shape) -> Run:
+    def to_run(self, alone_s: float, shape: Shape, *, has_budget: bool) -> Run:
         """Return the job as the decision sees it. `alone_s` is its duration on the workload's GPU count."""
         end = self.application.progress[-1]
         sizes, speeds = self._elastic_offers() if self.elastic else ((self.size,), (end / alone_s,))
         return Run(
             self.id, "", self.arrived_s, shape, sizes, speeds, end - self.progress, self.held, self.changed_s,
-            self.served_gpu_s, self.long_s,
+            self.served_gpu_s, self.long_s, cost=self._estimate_stop_cost() if has_budget else LOSES_NOTHING,
         )  # fmt: skip
+
+    def _estimate_stop_cost(self) -> StopCost:
+        size = len(self.held) or (1 if self.elastic else self.size)
+        loss = RESTART_S * size
+        gain = max(0.0, self.served_gpu_s - self._settled - loss)
+        saved = max(0.0, self.served_gpu_s - self._lost - loss)
+        return StopCost(size, loss, gain=gain, saved=saved, charged=self._lost, is_steady=True)
 
     def move(self, held: Slots, now_s: float) -> None:
         """Assign these GPUs from now on."""
+        if not held:
+            self._settled = self.served_gpu_s
+            self._lost += RESTART_S * len(self.held)
         self.held, self.changed_s = held, now_s
         self.placement = tuple(Counter(slot.node for slot in held).values())
         if held:

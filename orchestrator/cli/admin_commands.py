@@ -28,7 +28,8 @@ def usage(
     json: Json = False,
 ) -> None:
     """Show CPU-hours and GPU-hours by user and project."""
-    keys, amounts = [by] if by else ["user", "project"], ("gpu_hours", "idle_gpu_hours", "cpu_hours", "gpus", "cpus")
+    keys = [by] if by else ["user", "project"]
+    amounts = "gpu_hours", "idle_gpu_hours", "cpu_hours", "gpus", "cpus", "lost_gpu_hours", "lost_cpu_hours"
     totals: dict[tuple[str, ...], dict[str, Any]] = {}
     for row in connect(state).usage(days):
         group = {key: getattr(row, key) for key in keys}
@@ -40,7 +41,16 @@ def usage(
         [*(total[key] or "-" for key in keys), *(f"{total[name]:,.{2 * ('hours' in name)}f}" for name in amounts)]
         for total in records
     )
-    header = [*keys, "GPU-hours", "of them idle", "CPU-hours", "GPUs now", "CPUs now"]
+    header = [
+        *keys,
+        "GPU-hours",
+        "of them idle",
+        "CPU-hours",
+        "GPUs now",
+        "CPUs now",
+        "GPU-hours lost",
+        "CPU-hours lost",
+    ]
     print_table(records, header, rows, f"no usage in the last {days:g} days", json, right=len(amounts))
 
 

@@ -117,8 +117,13 @@ def list_queue_facts(run: SubmittedRun, now_s: float) -> Iterator[tuple[str, str
     yield "priority", str(run.priority)
     if run.waited_s:
         yield "waited", format_duration(run.waited_s)
+    if run.used_hours:
+        unsaved = f"; a stop now would lose {run.unsaved_hours:,.2f}" if run.unsaved_hours else ""
+        yield f"{run.resource}-hours", f"{run.used_hours:,.2f} used, {run.lost_hours:,.2f} of them lost{unsaved}"
     if run.evictions:
         yield "preempted", _format_times(run.evictions)
+    if run.preemption:
+        yield "last cause", run.preemption
     if run.deaths:
         yield "engine died", _format_times(run.deaths)
 

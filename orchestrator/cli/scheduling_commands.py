@@ -29,6 +29,7 @@ Database = Annotated[
     ),
 ]
 MAX_DIFFERENCES_SHOWN = 10
+MAX_START_S = 86_400
 
 
 def replay(
@@ -79,6 +80,17 @@ def simulate(
         float | None,
         typer.Option(metavar="HOURS", help="Mean time between hardware failures per 1,024 GPUs.", min=0.01),
     ] = None,
+    resuming: Annotated[
+        float,
+        typer.Option(metavar="FRACTION", help="Part of the jobs that are commands which save when they are stopped."),
+    ] = 0.0,
+    tasks: Annotated[
+        float,
+        typer.Option(
+            metavar="FRACTION", help="Part of the jobs that are Tasks, which resume and report their progress."
+        ),
+    ] = 0.0,
+    start: Annotated[float, typer.Option(metavar="SECONDS", help="Time that each start of a job takes.")] = 30.0,
     plot: Annotated[Path, typer.Option("--plot", "--picture", metavar="FILE", help="Output plot, PNG or SVG.")] = Path(
         "cluster.png"
     ),
@@ -86,15 +98,19 @@ def simulate(
     """Simulate scheduling policies on a job trace."""
     from rich.console import Console
 
+    from ripieno.orchestrator.controller.simulator.job_trace_csv import read_trace
+    from ripieno.orchestrator.controller.simulator.scheduling_report import WIDTH, build_policy_table, plot_policies
+    from ripieno.orchestrator.controller.simulator.trace_simulation import simulate_trace
     from ripieno.orchestrator.scheduling import POLICIES
-    from ripieno.orchestrator.scheduling.trace_simulation import simulate_trace
-    from ripieno.orchestrator.simulation.job_trace_csv import read_trace
-    from ripieno.orchestrator.simulation.scheduling_report import WIDTH, build_policy_table, plot_policies
 
     for name in policy or ():
         require_policy(name)
     if (cluster := re.fullmatch(r"([1-9][0-9]*)x([1-9][0-9]*)", nodes)) is None:
         raise typer.BadParameter(f"--nodes {nodes!r} must have the form NODESxGPUS, such as 16x8")
+    if not (resuming >= 0 and tasks >= 0 and resuming + tasks <= 1):
+        raise typer.BadParameter(f"--resuming {resuming:g} and --tasks {tasks:g} must be >= 0, and at most 1 together")
+    if not 0 <= start <= MAX_START_S:
+        raise typer.BadParameter(f"--start {start:g} must be from 0 to {MAX_START_S:,} seconds")
     arrivals, results = read_trace(trace), {}
     shares = dict.fromkeys({arrival.user for arrival in arrivals}, 1.0)
     for name in policy or POLICIES:
@@ -105,6 +121,9 @@ def simulate(
             *map(int, cluster.groups()),
             shares=shares if len(shares) > 1 else {},
             failure_h=math.inf if failures is None else failures,
+            resuming=resuming,
+            tasks=tasks,
+            start_s=start,
         )
     Console(highlight=False, width=max(Console().width, WIDTH)).print(build_policy_table(results))
     plot_policies(results, plot)

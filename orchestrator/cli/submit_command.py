@@ -34,6 +34,7 @@ from ripieno.orchestrator.user_code.import_path import add_import_paths
 if TYPE_CHECKING:
     from ripieno.orchestrator.client.controller_client import Client
     from ripieno.orchestrator.client.submission import Draft
+    from ripieno.orchestrator.spec import Spec
 
 Specs = Annotated[
     list[Path] | None,
@@ -82,6 +83,13 @@ def submit(
             "--no-requeue", help="After a preemption, fail instead of starting again. Sets schedule.requeue to false."
         ),
     ] = False,
+    resumes: Annotated[
+        bool,
+        typer.Option(
+            "--resumes",
+            help="Declare that the command saves a checkpoint on SIGTERM and continues from it. Sets command.resumes.",
+        ),
+    ] = False,
     nodes: Nodes = None,
     gpus: Gpus = None,
     cpus: Cpus = None,
@@ -102,12 +110,17 @@ def submit(
     """
     files = spec or []
     _require_compatible_options(context, files, local=local, detach=detach)
+    if resumes and not context.meta.get(ARGUMENTS):
+        raise typer.BadParameter(
+            "--resumes needs a command after --. In a spec, set command.resumes. Tasks always resume."
+        )
     overrides = [
         *make_command_overrides(
             context, next(iter(files), None), nodes, gpus, cpus, processes, retries, no_rank_variables
         ),
         *([] if priority is None else [f"schedule.priority={priority}"]),
         *(["schedule.requeue=false"] if no_requeue else []),
+        *(["command.resumes=true"] if resumes else []),
         *(overrides or ()),
         *([] if state is None else [f"state={json.dumps(str(state))}"]),
     ]
@@ -129,12 +142,26 @@ def submit(
         raise typer.Exit(_submit_locally(queue_runs, drafts, state, name))
     client = Client(state)
     runs = queue_runs(client, name)
+    for run, draft in zip(runs, drafts, strict=True):
+        if notice := _describe_preemption(run, draft.spec):
+            print(notice, file=sys.stderr)
     if detach:
         print(*runs, sep="\n")
         return
     from ripieno.orchestrator.cli.watch_command import watch_runs
 
     watch_runs(client, runs, state)
+
+
+def _describe_preemption(run: str, spec: Spec) -> str:
+    """Say what a preemption would cost a run, and how to avoid that. Return "" if it cannot be preempted."""
+    from ripieno.orchestrator.verbs.registry import build_profile
+
+    if not spec.schedule.preemptible:
+        return ""
+    profile = build_profile(spec)
+    outcome = "loses" if spec.schedule.requeue else "fails and loses"
+    return f"note: if {run} is preempted, it {outcome} {profile.loses}" + (profile.remedy and f". {profile.remedy}.")
 
 
 def _require_compatible_options(context: typer.Context, files: Sequence[Path], *, local: bool, detach: bool) -> None:

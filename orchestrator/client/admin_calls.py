@@ -25,6 +25,8 @@ class Usage(msgspec.Struct, frozen=True):
         cpus: CPUs that runs without GPUs hold now.
         gpus: GPUs held now.
         idle_gpu_hours: The part of `gpu_hours` in which the GPUs were measured to be idle.
+        lost_gpu_hours: The part of `gpu_hours` that preemptions and other stops have lost.
+        lost_cpu_hours: The same for `cpu_hours`.
     """
 
     user: str
@@ -34,6 +36,8 @@ class Usage(msgspec.Struct, frozen=True):
     cpus: int
     gpus: int
     idle_gpu_hours: float = 0.0
+    lost_gpu_hours: float = 0.0
+    lost_cpu_hours: float = 0.0
 
 
 class User(msgspec.Struct, frozen=True):

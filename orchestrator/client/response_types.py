@@ -44,6 +44,11 @@ class SubmittedRun(msgspec.Struct, frozen=True, kw_only=True):
         after: The runs that must be done before this one starts.
         is_blocked: The run still waits for them.
         extent: The progress as text. For a script, it has the epochs or steps, whereas `done` counts nodes.
+        resource: "GPU", or "CPU" for a run without GPUs.
+        used_hours: The hours of that resource that the run has held.
+        lost_hours: The part of those that stops have lost.
+        unsaved_hours: The part that a stop would lose now.
+        preemption: The cause of the latest preemption, or "".
     """
 
     run: str
@@ -68,6 +73,11 @@ class SubmittedRun(msgspec.Struct, frozen=True, kw_only=True):
     after: tuple[str, ...] = ()
     is_blocked: bool = False
     extent: str = ""
+    resource: str = ""
+    used_hours: float = 0.0
+    lost_hours: float = 0.0
+    unsaved_hours: float = 0.0
+    preemption: str = ""
 
 
 Submitted = SubmittedRun  # the earlier name
@@ -132,6 +142,11 @@ def parse_run_info(run: pb.RunInfo) -> SubmittedRun:
         after=tuple(run.after),
         is_blocked=run.is_blocked,
         extent=progress.extent,
+        resource=run.resource,
+        used_hours=run.used_hours,
+        lost_hours=run.lost_hours,
+        unsaved_hours=run.unsaved_hours,
+        preemption=run.preemption,
     )
 
 

@@ -21,7 +21,7 @@ from ripieno.orchestrator.controller.auth import Caller, Role
 from ripieno.orchestrator.controller.node_table import load_nodes, save_order
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, GuardedService, require_role
 from ripieno.orchestrator.controller.run_deletion import DAY_S, delete_runs
-from ripieno.orchestrator.controller.usage_and_quotas import IDLE_GPU, Consumer, count_held, sum_usage_h
+from ripieno.orchestrator.controller.usage_and_quotas import IDLE_GPU, LOST, Consumer, count_held, sum_usage_h
 from ripieno.orchestrator.scheduling.node_health import Order, OrderMode
 from ripieno.protos import controller_pb2 as pb
 
@@ -99,6 +99,8 @@ class AdminService(GuardedService):
             row = pb.UsageRow(user=user, project="" if account == user else account, cpus=in_use[cpu], gpus=in_use[gpu])
             row.cpu_hours, row.gpu_hours = hours.get(cpu, 0.0), hours.get(gpu, 0.0)
             row.idle_gpu_hours = min(row.gpu_hours, hours.get(Consumer(user, account, IDLE_GPU), 0.0))
+            row.lost_gpu_hours = min(row.gpu_hours, hours.get(Consumer(user, account, LOST["GPU"]), 0.0))
+            row.lost_cpu_hours = min(row.cpu_hours, hours.get(Consumer(user, account, LOST["CPU"]), 0.0))
             rows.append(row)
         return pb.UsageResponse(rows=rows)
 

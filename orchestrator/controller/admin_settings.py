@@ -83,11 +83,13 @@ class TeamPolicy(Section):
     Attributes:
         default: Limits of every account, key by key, unless `accounts` or a command-line flag sets that key.
         retention_days: Days after which a finished run is deleted; None keeps all.
+        reclaim_shares: A run beyond its account's share may be stopped once for another account, whatever it loses.
     """
 
     default: AccountPolicy = AccountPolicy()
     accounts: dict[Name, AccountPolicy] = Field(default={})
     retention_days: float | None = Field(default=None, gt=0, le=36_500)
+    reclaim_shares: bool = False
     webhooks: dict[Name, Webhook] = Field(default={})
 
     def dump(self, *, with_urls: bool = True) -> str:

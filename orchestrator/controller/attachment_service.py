@@ -86,6 +86,7 @@ class AttachmentService(SubmissionService):
         if entry.status is Status.RUNNING:
             reply.workers = order.workers
             reply.grant = encode_grant(order.grant)
+            reply.tags.update(self._heartbeats.usage_tags.get(entry.run, {}))
         return reply
 
     def _restrict_progress(self, progress: pb.Progress, run: str, grant: Grant | None) -> pb.Progress:

@@ -14,11 +14,10 @@ from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.node_pools import count_pools, get_resource_kind, match_pools, parse_pool_labels
 from ripieno.orchestrator.controller.resource_request import RunResources
-from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.controller.run_shapes import list_stages
-from ripieno.orchestrator.controller.scheduling_policy_inputs import count_allocated, has_allocation, is_elastic_search
+from ripieno.orchestrator.controller.run_accounting import count_allocated
+from ripieno.orchestrator.controller.run_profiles import get_profile
+from ripieno.orchestrator.controller.run_queue import Entry, has_allocation
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
-from ripieno.orchestrator.workers.resource_reservations import list_initial_resources
 from ripieno.orchestrator.workers.worker_scaling import MIN_PENDING
 
 UNLIMITED = {"CPU": 1_000_000, "GPU": 1_000_000}
@@ -122,7 +121,7 @@ def count_missing_workers(entries: Sequence[Entry], limits: Limits, heartbeats: 
         used[entry.account, get_resource_kind(entry.kind)] += count_allocated(entry)
     missing = {}
     for entry in entries:
-        if entry.status is not Status.RUNNING or not is_elastic_search(entry):
+        if entry.status is not Status.RUNNING or entry.least >= entry.most or not get_profile(entry).requests_nodes:
             continue
         kind = get_resource_kind(entry.kind)
         count = min(MIN_PENDING, entry.most - entry.workers)
@@ -162,8 +161,8 @@ def _select_waiting(runs: Sequence[Entry], limit: int) -> Iterator[Entry]:
 def list_bundles(run: Entry) -> Sequence[ResourceRequest]:
     """Return the resource bundles with which a run starts, each of which must fit on one node."""
     labels, on_gpus = parse_pool_labels(run.kind), get_resource_kind(run.kind) == "GPU"
-    if not run.each and (stages := list_stages(run)):  # a chain's entry has only the totals of its largest stage
-        gangs = map(list_initial_resources, stages)
+    if not run.each and (stages := get_profile(run).stages):  # a chain's entry has only the totals of its largest stage
+        gangs = (stage.bundles for stage in stages)
         return max(gangs, key=lambda gang: sum(need.gpu if on_gpus else need.cpu for need in gang))
     cpus, gpus, shared_cpus = (run.cpus_each, run.each, run.cpus) if on_gpus else (run.each, 0.0, run.base)
     worker = ResourceRequest(round(cpus / run.hosts, 4), gpus / run.hosts, labels, run.memory_each / run.hosts)

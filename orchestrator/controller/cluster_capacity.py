@@ -21,8 +21,7 @@ from ripieno.cluster.launchers.launcher_interface import GB
 from ripieno.cluster.launchers.node_liveness import Node, is_node_reachable, is_port_closed
 from ripieno.orchestrator.controller.autoscaling import UNLIMITED
 from ripieno.orchestrator.controller.node_pools import count_pools, get_resource_kind
-from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation
+from ripieno.orchestrator.controller.run_queue import Entry, has_allocation
 from ripieno.orchestrator.errors import NoPlace
 
 POLL_S = 2.0

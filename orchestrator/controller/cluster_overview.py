@@ -11,8 +11,8 @@ from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.node_pools import count_pools, get_cpu_pool, get_resource_kind
 from ripieno.orchestrator.controller.node_table import NodeRecord
 from ripieno.orchestrator.controller.resource_request import count_whole
+from ripieno.orchestrator.controller.run_accounting import count_allocated
 from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.controller.scheduling_policy_inputs import count_allocated
 from ripieno.orchestrator.controller.usage_and_quotas import Limits
 from ripieno.orchestrator.scheduling.fair_share import compute_fair_shares
 from ripieno.protos import controller_pb2 as pb

@@ -26,6 +26,7 @@ from ripieno.orchestrator.client.credentials_file import FILE
 from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.node_pools import make_label_selector, parse_host_labels
+from ripieno.orchestrator.controller.run_accounting import build_usage_tags
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_submission import (
     locate_code,
@@ -206,7 +207,9 @@ class LocalEngines:
             GRANT_VARIABLE: encode_grant(grant),
             **self._ray(),
             **make_submission_environment(self._folder, entry),
-            **encode_queue_tags(entry.user, entry.waited_s, entry.evictions, entry.part),
+            **encode_queue_tags(
+                entry.user, entry.waited_s, entry.evictions, entry.part, build_usage_tags(entry, entry.changed_s)
+            ),
         }
 
     def alive(self, entry: Entry) -> bool:

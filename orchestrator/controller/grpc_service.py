@@ -44,8 +44,8 @@ from ripieno.orchestrator.controller.page_process import PageProcess
 from ripieno.orchestrator.controller.remote_command_service import CommandService
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_role
 from ripieno.orchestrator.controller.run_descriptions import RunDescriber
-from ripieno.orchestrator.controller.run_queue import Entry, Queue
-from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation, list_worker_counts
+from ripieno.orchestrator.controller.run_queue import Entry, Queue, has_allocation
+from ripieno.orchestrator.controller.scheduling_policy_inputs import list_worker_counts
 from ripieno.orchestrator.controller.submission_service import require_own_engine
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES, Packages
 from ripieno.orchestrator.progress import Frame
@@ -195,6 +195,7 @@ class _Service(AdminService, AttachmentService, CommandService):
             workers=self._heartbeats.record(request),
             stop=self._heartbeats.stopped(request.run),
             grant=encode_grant(self._heartbeats.get_grant(request.run)),
+            tags=self._heartbeats.usage_tags.get(request.run),
         )
 
     @require_role(Role.VIEW, audited=False)

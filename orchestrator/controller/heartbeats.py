@@ -30,12 +30,12 @@ class HeartbeatState(NamedTuple):
     Attributes:
         latest: The last heartbeat, if any.
         rates: Progress per second by worker count, measured or predicted by the engine.
-        has_progressed: The engine has made progress since it started.
+        ready_s: The time since the engine first reported a ready worker, or None if it has not.
     """
 
     latest: pb.Progress | None = None
     rates: Mapping[int, float] = {}
-    has_progressed: bool = False
+    ready_s: float | None = None
 
     @property
     def wanted_workers(self) -> int | None:
@@ -61,14 +61,17 @@ class Heartbeats:
             engine has resized.
         queue_order: The result of the last scheduling pass, for the web UI.
         blocked: The runs that waited for their parents in that pass.
+        usage_tags: By started run, the MLflow tags that replies carry.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock, self._lock, self.reconcile_requested = clock, Lock(), Event()
         self.queue_order = QueueOrder()
         self.blocked: Sequence[Entry] = ()
+        self.usage_tags: Mapping[str, Mapping[str, str]] = {}
         self._latest: dict[str, pb.Progress] = {}
         self._meters: dict[str, ThroughputMeter] = {}
+        self._ready_s: dict[str, float] = {}
         self._orders: dict[str, EngineOrder] = {}
         self._reports = deque[pb.Progress](maxlen=MAX_REPORTS)
         self._acknowledged: dict[str, EngineOrder] = {}  # runs that have confirmed their latest target
@@ -85,6 +88,8 @@ class Heartbeats:
                 self.reconcile_requested.set()
             if not progress.workers:
                 return 0
+            if progress.present:
+                self._ready_s.setdefault(progress.run, self._clock())
             self._meters.setdefault(progress.run, ThroughputMeter()).add(self._clock(), progress.done, progress.present)
             order = self._orders.get(progress.run, EngineOrder())
             # An engine that follows no grant, such as one of an earlier release, sends no serial.
@@ -140,7 +145,8 @@ class Heartbeats:
         with self._lock:
             meter, latest = self._meters.get(run, ThroughputMeter()), self._latest.get(run)
             reported = (latest.present, latest.doubled_speed) if latest else (0, 0.0)
-            return HeartbeatState(latest, add_expected_rate(meter.rates, *reported), meter.updated)
+            ready_s = self._clock() - self._ready_s[run] if run in self._ready_s else None
+            return HeartbeatState(latest, add_expected_rate(meter.rates, *reported), ready_s)
 
     def reset(self, run: str) -> None:
         """Reset a run's target, stop flag and progress for a new engine."""
@@ -149,7 +155,8 @@ class Heartbeats:
             self._stopped.pop(run, None)
             self._released.pop(run, None)
             self._latest.pop(run, None)
-            self._meters.setdefault(run, ThroughputMeter()).updated = False
+            self._meters.pop(run, None)
+            self._ready_s.pop(run, None)
 
     def has_confirmed(self, run: str, serial: int = 0) -> bool:
         """Return whether the engine has followed the order with this serial."""
@@ -177,6 +184,7 @@ class Heartbeats:
         """Forget all runs except these."""
         with self._lock:
             of_scripts = self._heard_s, self._released
-            for known in (self._latest, self._meters, self._orders, self._acknowledged, self._stopped, *of_scripts):
+            measured = self._latest, self._meters, self._ready_s
+            for known in (*measured, self._orders, self._acknowledged, self._stopped, *of_scripts):
                 for run in known.keys() - runs:
                     del known[run]

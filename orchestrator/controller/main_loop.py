@@ -17,6 +17,7 @@ from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.grpc_service import ServiceSettings, serve_rpcs
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
+from ripieno.orchestrator.controller.leader_clock import LeaderClock
 from ripieno.orchestrator.controller.leader_election import acquire_leadership
 from ripieno.orchestrator.controller.run_deletion import PackageSweep, Retention
 from ripieno.orchestrator.controller.run_queue import Queue
@@ -86,10 +87,11 @@ def _serve_once(
         leadership_stack.callback(prometheus_metrics.CAPACITY.clear)  # stale values would hide the next leader's
         leadership_stack.callback(prometheus_metrics.NODES.clear)
         prometheus_metrics.IS_LEADER.set(1)
+        clock = LeaderClock(lead.queue)
         while lead.is_leading():
             start_s = time.thread_time()
             try:
-                reconciler.reconcile(time.time())
+                reconciler.reconcile(clock.read())
             except QueueUnusable as error:  # locked or out of disk space; engines continue, and the next pass retries
                 prometheus_metrics.DATABASE_ERRORS.inc()
                 _log.error("queue_away", reason=error.reason)

@@ -13,8 +13,10 @@ from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.node_monitor import NodeMonitor
 from ripieno.orchestrator.controller.node_pools import get_node_pool
+from ripieno.orchestrator.controller.run_accounting import book_readiness
+from ripieno.orchestrator.controller.run_profiles import get_profile
 from ripieno.orchestrator.controller.run_queue import Entry, Placement
-from ripieno.orchestrator.controller.run_shapes import list_stages, make_local_shape, make_shape
+from ripieno.orchestrator.controller.run_shapes import make_local_shape, make_shape
 from ripieno.orchestrator.controller.run_transitions import RunTransitions
 from ripieno.orchestrator.controller.scheduling_policy_inputs import list_worker_counts
 from ripieno.orchestrator.scheduling.cluster_model import UNITS, Node, Shape, Slot, Slots, to_units
@@ -102,6 +104,9 @@ class PlacementTracker:
         placement = entry.placement
         if not placement.is_placed and (latest := self._heartbeats.latest(entry.run)) and latest.workers:
             entry = self._runs.update(entry, placement=structs.replace(placement, is_placed=True))
+        if entry.ledger.is_starting:
+            ledger = book_readiness(entry, self._heartbeats.get_state(entry.run), now_s)
+            entry = entry if ledger.is_starting else self._runs.update(entry, ledger=ledger)
         if placement.releasing and self._heartbeats.has_confirmed(entry.run, placement.serial):
             self._released_s[entry.run] = now_s
             entry = self._runs.set_placement(entry, structs.replace(entry.placement, releasing=()), now_s)
@@ -187,7 +192,7 @@ class PlacementTracker:
             return now_s >= self._blocked_s.get(entry.run, now_s) + SETTLE_S
 
         for position, entry in enumerate(entries):
-            if _is_starting(entry) and is_blocked(entry) and not any(stage.of_files for stage in list_stages(entry)):
+            if _is_starting(entry) and is_blocked(entry) and get_profile(entry).uses_workers:
                 entries[position] = self._runs.take_back(entry, now_s)
         return entries
 

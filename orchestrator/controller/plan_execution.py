@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from msgspec import structs
 
 from ripieno.orchestrator.client.run_status import Status
-from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.node_pools import get_resource_kind
 from ripieno.orchestrator.controller.placement_tracking import subtract_placements
 from ripieno.orchestrator.controller.run_planning import Schedule
@@ -69,15 +68,15 @@ class PlanExecution:
         """Preempt, resize or move a running run."""
         before = entry.placement
         if not slots:
-            prometheus_metrics.PREEMPTIONS.inc()
-            why = "the run lost its nodes" if run.id in self._schedule.plan.stranded else "preempted for other runs"
-            return self._runs.stop(entry, self._now_s, why=why, evictions=entry.evictions + 1)
+            return self._runs.preempt(entry, self._now_s, run, self._schedule.plan)
         if slots != before.slots and not self._take(entry, run, slots):
             if len(slots) >= len(before.slots):
                 return entry
             slots = subtract_slots(slots, subtract_slots(slots, before.slots))  # others may be waiting for the rest
         if slots == before.slots:
             return entry
+        if (taken := run.shape.count_workers(run.slots) - run.shape.count_workers(slots)) > 0:
+            entry = self._runs.book_lost_workers(entry, self._now_s, taken, self._schedule.plan.takers.get(run.id))
         releasing = subtract_slots(before.occupied, slots)
         placement = structs.replace(before, slots=slots, releasing=releasing, serial=before.serial + 1)
         return self._runs.set_placement(entry, placement, self._now_s)

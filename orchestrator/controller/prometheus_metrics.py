@@ -13,8 +13,8 @@ from prometheus_client.registry import Collector
 
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.controller.node_table import NodeStatus
+from ripieno.orchestrator.controller.run_accounting import count_allocated
 from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.controller.scheduling_policy_inputs import count_allocated
 from ripieno.orchestrator.progress import Frame
 from ripieno.protos import controller_pb2 as pb
 

@@ -8,12 +8,6 @@ from typing import NamedTuple
 
 from ripieno.orchestrator.controller.node_pools import get_cpu_pool, make_pool_name
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
-from ripieno.orchestrator.workers.resource_reservations import (
-    AGGREGATOR_NEEDS,
-    get_worker_resources,
-    list_initial_resources,
-)
 
 
 @lru_cache(maxsize=1024)
@@ -51,12 +45,15 @@ def compute_run_resources(spec: Spec) -> RunResources:
     A chain requests what its largest stage starts with, and is not elastic. A strict_pack run counts as a single
     worker.
     """
-    stages = [spec, *(extract_stage(spec, number) for number in range(1, len(spec.then) + 1))]
-    on_gpus = any(get_worker_resources(stage).gpu and not stage.served for stage in stages)
-    kind = make_pool_name("GPU" if on_gpus else "CPU", get_worker_resources(spec).labels)
-    one_node = spec.resources.placement == "strict_pack"
-    if spec.then or spec.served or one_node:
-        needs = [list_initial_resources(stage) for stage in stages]
+    from ripieno.orchestrator.verbs.registry import build_profile  # slow, and programs that only read a queue need none
+
+    stages = build_profile(spec).stages
+    first = stages[0]
+    on_gpus = any(stage.worker.gpu and stage.least for stage in stages)
+    kind = make_pool_name("GPU" if on_gpus else "CPU", first.worker.labels)
+    one_node = first.placement == "strict_pack"
+    if len(stages) > 1 or not first.least or one_node:
+        needs = [stage.bundles for stage in stages]
         cpus = max(sum(need.cpu for need in stage) for stage in needs)
         gpus = max(sum(need.gpu for need in stage) for stage in needs)
         memory_gb = max(sum(need.memory_gb for need in stage) for stage in needs)
@@ -65,8 +62,8 @@ def compute_run_resources(spec: Spec) -> RunResources:
             return RunResources(kind, 0.0, size, 1, 1, 0.0, extra_cpus, memory_each=memory_gb)
         hosts = max(sum(need.memory_gb > 0 for need in stage) for stage in needs) or 1  # that share the memory
         return RunResources(kind, size, 0.0, 1, 1, extra_cpus, 0.0, hosts, memory_gb)
-    workers, each = (spec.section.initial_worker_count, spec.section.max_worker_count), spec.resources.per_worker
-    aggregator_cpus = AGGREGATOR_NEEDS.cpu if spec.has_aggregator else 0.0
+    each = first.per_worker
+    workers = first.least, first.most
     if on_gpus:
-        return RunResources(kind, 0.0, each.gpu, *workers, aggregator_cpus, each.cpu, each.hosts, each.memory_gb)
-    return RunResources(kind, aggregator_cpus, each.cpu, *workers, hosts=each.hosts, memory_each=each.memory_gb)
+        return RunResources(kind, 0.0, each.gpu, *workers, first.aggregator_cpu, each.cpu, each.hosts, each.memory_gb)
+    return RunResources(kind, first.aggregator_cpu, each.cpu, *workers, hosts=each.hosts, memory_each=each.memory_gb)

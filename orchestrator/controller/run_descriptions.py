@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -12,8 +13,11 @@ from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.controller.attached_runs import is_self_sufficient
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
+from ripieno.orchestrator.controller.node_pools import get_resource_kind
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS
-from ripieno.orchestrator.controller.run_queue import Entry
+from ripieno.orchestrator.controller.run_accounting import count_used, estimate_stop_cost
+from ripieno.orchestrator.controller.run_profiles import get_profile
+from ripieno.orchestrator.controller.run_queue import Entry, has_allocation
 from ripieno.orchestrator.storage.uris import redact_spec
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.text_formatting import format_task
@@ -31,6 +35,7 @@ class RunDescriber:
 
     def describe(self, entry: Entry, *, full: bool = False) -> pb.RunInfo:
         """Describe a run. `full` adds the spec, the live view's data and the outcome."""
+        now_s = time.time()
         info = pb.RunInfo(
             run=entry.run,
             status=entry.status,
@@ -47,7 +52,14 @@ class RunDescriber:
             parent=entry.parent,
             after=entry.after,
             is_blocked=entry.is_blocked,
+            resource=get_resource_kind(entry.kind),
+            used_hours=count_used(entry, now_s) / 3600,
+            lost_hours=entry.ledger.lost / 3600,
+            preemption=sanitize_text(entry.ledger.cause),
         )
+        if entry.status is Status.RUNNING:
+            cost = estimate_stop_cost(entry, get_profile(entry), self._heartbeats.get_state(entry.run), now_s)
+            info.unsaved_hours = min(info.used_hours, cost.loss / 3600)
         if entry.status is Status.WAITING and is_self_sufficient(entry):  # it waits only for further workers
             info.status = Status.RUNNING
             info.why = ""
@@ -71,7 +83,7 @@ class RunDescriber:
                 info = self.describe(entry, full=entry.status in FINISHED_STATUSES)
                 if len(self._listed) >= MAX_CACHED:
                     self._listed.clear()
-                if not info.progress.run:
+                if not (info.progress.run or has_allocation(entry)):
                     self._listed[entry.run] = entry, info
             infos.append(info)
         return pb.ListRunsResponse(runs=infos)

@@ -15,17 +15,20 @@ from ripieno.orchestrator.controller.heartbeats import Heartbeats, HeartbeatStat
 from ripieno.orchestrator.controller.node_monitor import NodeMonitor
 from ripieno.orchestrator.controller.node_pools import KINDS, get_resource_kind, match_pools, parse_host_labels
 from ripieno.orchestrator.controller.placement_tracking import PlacementTracker, list_node_sizes
-from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.controller.run_profiles import get_profile
+from ripieno.orchestrator.controller.run_queue import Entry, Queue, holds_place
 from ripieno.orchestrator.controller.run_shapes import count_fewest_workers, make_local_shape, make_shape
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
-from ripieno.orchestrator.controller.scheduling_policy_inputs import holds_place, make_run
+from ripieno.orchestrator.controller.scheduling_policy_inputs import make_run
 from ripieno.orchestrator.controller.usable_nodes import list_usable_nodes, subtract_local_cpus
-from ripieno.orchestrator.controller.usage_and_quotas import MONTH_S, Limits, sum_usage_h
+from ripieno.orchestrator.controller.usage_and_quotas import MONTH_S, Limits, load_recent_usage, sum_usage_h
 from ripieno.orchestrator.scheduling import Job, Policy, State, apply_quotas, decide, sort_by_precedence
 from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Node, Plan, Run, Shape, Slots, has_aggregator
 from ripieno.orchestrator.scheduling.draft_plan import subtract_slots
 from ripieno.orchestrator.scheduling.free_resources import FreeResources
+from ripieno.orchestrator.scheduling.loss_budget import LOSES_EVERYTHING, LOSES_NOTHING
 from ripieno.orchestrator.scheduling.pool_scheduling import make_jobs
+from ripieno.orchestrator.scheduling.recent_usage import RecentUsage
 
 CYCLE_S = 60.0
 """Interval at which the policy decides again without an event, since run speeds and remaining work change."""
@@ -62,6 +65,8 @@ class Planner:
         self._nodes = nodes
         self._tracker = tracker
         self._log = DecisionLog(queue)
+        self._usage: RecentUsage | None = None  # until the first decision
+        self._previous = Plan()
         self._latest: tuple[object, Schedule] | None = None  # with the inputs that do not depend on time
         self._promised: dict[str, tuple[str, Slots]] = {}  # pool and slots, by waiting run that others make space for
         self._waiting: dict[str, tuple[Entry, Run | None]] = {}
@@ -99,7 +104,7 @@ class Planner:
         if not any(entry.status is Status.STOPPING or entry.placement.releasing for entry in entries):
             self._promised = {}  # these runs start in this pass, or never would
         inputs = nodes, capacity, [run if not run.slots else _drop_times(run) for run in runs]
-        if self._latest is None or self._latest[0] != inputs or now_s - self._latest[1].cluster.now_s >= CYCLE_S:
+        if self._latest is None or self._latest[0] != inputs or abs(now_s - self._latest[1].cluster.now_s) >= CYCLE_S:
             self._latest = inputs, self._decide(nodes, runs, limits, max_capacity, now_s)
         return self._latest[1]
 
@@ -109,10 +114,29 @@ class Planner:
         shares = {run.user: limits.get(run.user).share for run in runs}
         spent = {kind: self._find_exhausted_accounts(shares, limits, kind, now_s) for kind in KINDS}
         quotas = {kind: _scale(limits.list_quotas(shares, kind)) | dict.fromkeys(spent[kind], 0) for kind in KINDS}
-        cluster = Cluster(now_s, nodes, runs, shares, RESIZE_COST_S, quotas["GPU"], quotas["CPU"], _scale(max_capacity))
+        if self._usage is None:
+            self._previous = self._log.load_latest_plan()
+            self._usage = load_recent_usage(self._queue, now_s)
+        cluster = Cluster(
+            now_s,
+            nodes,
+            runs,
+            shares,
+            RESIZE_COST_S,
+            gpu_quotas=quotas["GPU"],
+            cpu_quotas=quotas["CPU"],
+            max_sizes=_scale(max_capacity),
+            gpu_usage=self._usage.read(now_s, of_gpus=True),
+            cpu_usage=self._usage.read(now_s, of_gpus=False),
+            reservations=self._previous.reservations,
+            turns=self._previous.turns,
+            reclaims_shares=limits.policy.reclaim_shares,
+        )
         with prometheus_metrics.DECISION.time():
             plan = decide(cluster, self._policy)
-        self._log.record(self._policy, cluster, plan.slots)
+        self._log.record(self._policy, cluster, plan)
+        self._previous = plan
+        self._usage.follow(cluster, plan)
         changed = [run for run in runs if run.slots != plan.slots.get(run.id, ())]
         if any(subtract_slots(run.slots, plan.slots.get(run.id, ())) for run in changed if run.slots):
             starting = (run for run in changed if not (run.slots or run.has_lost_slots))
@@ -154,7 +178,6 @@ class Planner:
             self._node_sizes = list_node_sizes(self._nodes)
         self._waiting = {}
         avoided = self._nodes.list_avoided(now_s)
-        reserved = self._latest[1].plan.reserved if self._latest else {}
         runs = []
         for entry in entries:
             if holds_place(entry):
@@ -169,18 +192,19 @@ class Planner:
             if run.id in avoided or run.id in self._tracker.refused:
                 excluded = run.excluded.union(self._tracker.refused.get(run.id, ()))
                 run = structs.replace(run, avoided=frozenset(avoided.get(run.id, ())), excluded=excluded)
-            runs.append(structs.replace(run, is_reserving=True) if run.id in reserved else run)
+            runs.append(run)
         return runs
 
     def _describe_waiting(self, entry: Entry, capacity: Mapping[str, int], now_s: float) -> Run | None:
         pools = {pool: capacity[pool] for pool in match_pools(entry.kind, capacity)}
         if not pools:
             return None
+        profile = get_profile(entry)
         if self._nodes.is_local:
-            return make_run(entry, make_local_shape(entry), pools, now_s, HeartbeatState())
-        run = make_run(entry, make_shape(entry, self._node_sizes), pools, now_s, HeartbeatState())
+            return make_run(entry, profile, make_local_shape(entry), pools, now_s, HeartbeatState())
+        run = make_run(entry, profile, make_shape(entry, self._node_sizes), pools, now_s, HeartbeatState())
         # Trials do not depend on each other, so a search need not wait for a node that is being repaired.
-        if entry.spec.get("search") and entry.amount(entry.least) <= max(pools.values()):
+        if profile.has_independent_workers and entry.amount(entry.least) <= max(pools.values()):
             healths = (record.health for record in self._nodes.present.values())
             if any(not health.is_in_service or health.find_blame(now_s).reason for health in healths):
                 run = structs.replace(run, fewest=count_fewest_workers(entry))
@@ -193,7 +217,7 @@ class Planner:
         if shape is None or entry.status is Status.STOPPING or not entry.part:
             return None
         pools = {entry.part: capacity.get(entry.part, 0)}
-        run = make_run(entry, shape, pools, now_s, self._heartbeats.get_state(entry.run))
+        run = make_run(entry, get_profile(entry), shape, pools, now_s, self._heartbeats.get_state(entry.run))
         slots = tuple(slot for slot in run.slots if slot.node in usable)
         if entry.status is Status.WAITING:  # a restart is new work
             slots = tuple(slot for slot in slots if self._nodes.present[slot.node].health.is_in_service)
@@ -238,7 +262,10 @@ def _order_runs(
     order = {}
     jobs_by_kind: dict[str, list[Job]] = {kind: [] for kind in KINDS}
     for pool, runs in by_pool.items():
-        jobs = sort_by_precedence(State(cluster.now_s, 1, 0, make_jobs(runs.values(), 1, held), cluster.shares))
+        recent = cluster.gpu_usage if get_resource_kind(pool) == "GPU" else cluster.cpu_usage
+        usage = {user: mean * UNITS for user, mean in recent.items()}
+        state = State(cluster.now_s, 1, 0, make_jobs(runs.values(), 1, held), cluster.shares, usage=usage)
+        jobs = sort_by_precedence(state)
         order[pool] = [runs[job.id] for job in jobs]
         jobs_by_kind[get_resource_kind(pool)] += jobs
     within_quota = {job.id for kind, jobs in jobs_by_kind.items() for job in apply_quotas(jobs, quotas[kind])}
@@ -257,4 +284,5 @@ def _forbid_growth(run: Run) -> Run:
 def _drop_times(run: Run) -> Run:
     """Return a started run without what changes all the time."""
     speeds = (1.0,) if run.speeds else ()
-    return structs.replace(run, speeds=speeds, left=0.0, changed_s=None, served_gpu_s=0.0, long_s=None)
+    cost = LOSES_NOTHING if run.cost.allows_stop else LOSES_EVERYTHING
+    return structs.replace(run, speeds=speeds, left=0.0, changed_s=None, served_gpu_s=0.0, long_s=None, cost=cost)

@@ -27,6 +27,7 @@ from sqlalchemy import (
     Text,
     any_,
     bindparam,
+    case,
     cast,
     delete,
     func,
@@ -106,6 +107,42 @@ class Attachment(msgspec.Struct, frozen=True, gc=False):
     failure: str = ""
 
 
+class Ledger(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """What a run has lost, and what was measured about it. Amounts are in the unit of `Entry.served_s`.
+
+    Attributes:
+        settled: The usage that is known to be saved or lost. The rest belongs to the latest start.
+        lost: All that stops have lost.
+        charged, charged_stops: The losses to runs of its own priority, and the number of such stops.
+        was_reclaimed: It has been stopped or shrunk beyond its loss budget, to reclaim a share.
+        cause: That of the latest preemption.
+        is_starting: No worker of the latest start has been ready yet.
+        start_cost: The usage until a worker was ready, in the latest start that got so far.
+        stop_s: The duration of the latest stop.
+        rates, left: The progress per second by worker count, and the remaining progress, at that stop.
+        kept: While the run stops, the part of the latest start that is expected to be saved.
+        charge: While it stops for a run of its own priority, the least that this is charged.
+    """
+
+    settled: Amount = 0.0
+    lost: Amount = 0.0
+    charged: Amount = 0.0
+    charged_stops: Count = 0
+    was_reclaimed: bool = False
+    cause: str = ""
+    is_starting: bool = False
+    start_cost: Amount = 0.0
+    stop_s: Amount = 0.0
+    rates: Mapping[int, float] = {}
+    left: float = 0.0
+    kept: float | None = None
+    charge: float | None = None
+
+
+EMPTY_LEDGER = Ledger()
+_decode_ledger = msgspec.json.Decoder(Ledger).decode
+
+
 class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A run in the queue.
 
@@ -138,6 +175,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         attachment: None if the controller starts the run's engine.
         after: The runs that must be done before this one starts.
         is_blocked: The controller has not yet seen all of those done.
+        ledger: What the run has lost, and what was measured about it.
         damage: What is wrong with the stored record, whose unreadable fields then have defaults. Not stored.
     """
 
@@ -179,6 +217,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     attachment: Attachment | None = None
     after: tuple[str, ...] = ()
     is_blocked: bool = False
+    ledger: Ledger = EMPTY_LEDGER
     damage: str = ""
 
     @property
@@ -224,6 +263,19 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return schedule.get(key) if isinstance(schedule, dict) else None
 
 
+_STARTED = (Status.RUNNING, Status.STOPPING)  # looking up an enum's member is slow
+
+
+def has_allocation(entry: Entry) -> bool:
+    """Return whether a run holds an allocation. A run whose engine died keeps it."""
+    return entry.status in _STARTED or (entry.deaths > 0 and entry.status is Status.WAITING)
+
+
+def holds_place(entry: Entry) -> bool:
+    """Return whether a run has an engine, or has kept its slots after its engine died."""
+    return bool(entry.placement.slots) or entry.status in _STARTED
+
+
 class NameTaken(BadInput):
     """The queue has a run of that name with a different spec."""
 
@@ -261,6 +313,7 @@ _TABLE = Table(
     Column("attachment", Text, nullable=False),
     Column("after", Text, nullable=False),
     Column("is_blocked", Boolean, nullable=False),
+    Column("ledger", Text, nullable=False),
 )
 _JSON_FIELDS = ("spec", "attachment", "after")
 _FIELDS = tuple(str(column.name) for column in _TABLE.columns if column.name != "number")
@@ -440,6 +493,16 @@ class Queue:
         with self.transaction() as connection:
             yield bool(connection.execute(delete(_TABLE).where(_TABLE.c.run == run, ~_UNFINISHED)).rowcount)
 
+    def shift_times(self, shift_s: float, now_s: float) -> None:
+        """Move the times from which the unfinished runs' waits and usage count, but not beyond `now_s`."""
+        shifted = {
+            column: case((column == 0, column), (column + shift_s > now_s, now_s), else_=column + shift_s)
+            for column in (_TABLE.c.since_s, _TABLE.c.changed_s)
+        }
+        affected = _UNFINISHED if shift_s else _UNFINISHED & ((_TABLE.c.since_s > now_s) | (_TABLE.c.changed_s > now_s))
+        with self.transaction() as connection:
+            connection.execute(change(_TABLE).where(affected).values(shifted))
+
     def explain(self, reasons: Mapping[str, str]) -> None:
         """Set the waiting reasons of many runs in one transaction; each start moves all later runs up."""
         if reasons:
@@ -506,7 +569,7 @@ class Queue:
 
 
 def _encode_values(values: Mapping[str, Any]) -> Mapping[str, Any]:
-    structured = values.keys() & {"placement", "attachment", "after"}
+    structured = values.keys() & {"placement", "attachment", "after", "ledger"}
     return {**values, **{name: msgspec.json.encode(values[name]).decode() for name in structured}}
 
 
@@ -517,6 +580,10 @@ def _parse_row(row: Sequence[Any]) -> Entry:
         fields["placement"] = _decode_placement(fields["placement"])
     except (msgspec.DecodeError, TypeError):  # the next pass derives it from Ray's reservations
         fields["placement"] = NO_PLACEMENT
+    try:
+        fields["ledger"] = _decode_ledger(fields["ledger"])
+    except (msgspec.DecodeError, TypeError):  # no reason to fail the run
+        fields["ledger"] = EMPTY_LEDGER
     try:
         decoded = {name: msgspec.json.decode(fields[name]) for name in _JSON_FIELDS}
         return msgspec.convert(fields | decoded, Entry)

@@ -31,12 +31,10 @@ from ripieno.orchestrator.controller.node_pools import (
 )
 from ripieno.orchestrator.controller.placement_tracking import PlacementTracker
 from ripieno.orchestrator.controller.plan_execution import PlanExecution
+from ripieno.orchestrator.controller.run_accounting import build_usage_tags
 from ripieno.orchestrator.controller.run_planning import Planner, Schedule
-from ripieno.orchestrator.controller.run_queue import Entry, Queue
+from ripieno.orchestrator.controller.run_queue import Entry, Queue, has_allocation
 from ripieno.orchestrator.controller.run_transitions import RunTransitions, get_restart_time_s
-from ripieno.orchestrator.controller.scheduling_policy_inputs import (
-    has_allocation,
-)
 from ripieno.orchestrator.controller.usage_and_quotas import (
     NO_LIMITS,
     Limits,
@@ -110,6 +108,8 @@ class Controller:
         prometheus_metrics.update_gauges(entries, usable, now_s)
         self._heartbeats.keep({entry.run for entry in entries if has_allocation(entry) or entry.attachment})
         prometheus_metrics.ENGINES.latest = self._heartbeats.get_latest()
+        started = filter(has_allocation, entries)
+        self._heartbeats.usage_tags = {entry.run: build_usage_tags(entry, now_s) for entry in started}
         active = [entry for entry in entries if entry.status not in INACTIVE_STATUSES and not entry.is_blocked]
         active = [entry for entry in active if needs_slots(entry, self._heartbeats) or has_allocation(entry)]
         maintenance = load_setting(self._queue, Maintenance)

@@ -2,44 +2,20 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Sequence
-from functools import lru_cache
 from math import ceil
 
 from ripieno.orchestrator.controller.node_pools import get_resource_kind
+from ripieno.orchestrator.controller.run_profiles import get_profile
 from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.scheduling.cluster_model import UNITS, Shape, to_units
-from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
-from ripieno.orchestrator.workers.resource_reservations import (
-    AGGREGATOR_NEEDS,
-    count_worker_hosts,
-    get_worker_resources,
-)
-
-
-def list_stages(entry: Entry) -> Sequence[Spec]:
-    """Return the specs of a run's stages, or none if its spec cannot be read."""
-    return _parse_stages(json.dumps(entry.spec))
-
-
-@lru_cache(maxsize=512)
-def _parse_stages(stored: str) -> Sequence[Spec]:
-    try:
-        spec = parse_stored(json.loads(stored))
-        stages = [spec, *(extract_stage(spec, number) for number in range(1, len(spec.then) + 1))]
-    except (ValueError, BadInput):
-        return ()
-    return stages if all(len(stage.given) == 1 for stage in stages) else ()
+from ripieno.orchestrator.verbs.common.run_profile import Processes
 
 
 def count_fewest_workers(entry: Entry) -> int:
     """Return the number of workers with which a run goes on after it has lost nodes."""
-    stages = () if _is_one_unit(entry) else list_stages(entry)
-    return min(entry.least, stages[0].section.min_worker_count) if stages else entry.least
+    stages = () if _is_one_unit(entry) else get_profile(entry).stages
+    return min(entry.least, stages[0].fewest) if stages else entry.least
 
 
 def make_local_shape(entry: Entry) -> Shape:
@@ -53,13 +29,14 @@ def make_local_shape(entry: Entry) -> Shape:
 
 def make_shape(entry: Entry, node_sizes: Collection[Shape]) -> Shape:
     """Return a run's shape on a cluster whose nodes have these resources."""
-    if _is_one_unit(entry) and (stages := list_stages(entry)):
+    if _is_one_unit(entry) and (stages := get_profile(entry).stages):
         return _cover_stages(stages, node_sizes)
     if not entry.each:
         return make_local_shape(entry)
     on_gpus = get_resource_kind(entry.kind) == "GPU"
     size = max(1, to_units(entry.each / entry.hosts))
-    spreads = _get_placement(entry) == "spread"
+    profile = get_profile(entry)
+    spreads = profile.placement == "spread"
     return Shape(
         cpu=to_units(entry.cpus_each / entry.hosts) if on_gpus else size,
         gpu=_round_gpus(size) if on_gpus else 0,
@@ -67,27 +44,22 @@ def make_shape(entry: Entry, node_sizes: Collection[Shape]) -> Shape:
         hosts=entry.hosts,
         aggregator_cpu=to_units(entry.cpus if on_gpus else entry.base),
         strategy="spread" if spreads else "pack",
-        gathers=on_gpus and not spreads and bool(entry.spec.get("train")),
+        gathers=on_gpus and not spreads and profile.gathers,
     )
-
-
-def _get_placement(entry: Entry) -> object:
-    resources = entry.spec.get("resources")
-    return resources.get("placement") if isinstance(resources, dict) else None
 
 
 def _is_one_unit(entry: Entry) -> bool:
     """Return whether the queue counts all of a run's processes as one worker; see `compute_run_resources`."""
-    return not entry.each or _get_placement(entry) == "strict_pack"
+    return not entry.each or get_profile(entry).placement == "strict_pack"
 
 
-def _cover_stages(stages: Sequence[Spec], node_sizes: Collection[Shape]) -> Shape:
+def _cover_stages(stages: Sequence[Processes], node_sizes: Collection[Shape]) -> Shape:
     """Return the smallest equal bundles that fit on a node, and in which the workers of each stage fit."""
-    aggregator_cpu = to_units(AGGREGATOR_NEEDS.cpu) if any(stage.has_aggregator for stage in stages) else 0
-    working = [stage for stage in stages if not stage.served]
+    aggregator_cpu = to_units(max(stage.aggregator_cpu for stage in stages))
+    working = [stage for stage in stages if stage.least]
     if not working:
         return Shape(cpu=max(1, aggregator_cpu))
-    placements = {stage.resources.placement for stage in stages}
+    placements = {stage.placement for stage in stages}
 
     def divide(bundles: int) -> Shape:
         parts = [_sum_bundles(stage, ceil(_count_bundles(stage) / bundles)) for stage in working]
@@ -108,12 +80,12 @@ def _cover_stages(stages: Sequence[Spec], node_sizes: Collection[Shape]) -> Shap
     return min(filter(fits, options), key=lambda shape: shape.count_units(1), default=options[0])
 
 
-def _count_bundles(stage: Spec) -> int:
-    return stage.section.initial_worker_count * count_worker_hosts(stage)
+def _count_bundles(stage: Processes) -> int:
+    return stage.least * stage.hosts
 
 
-def _sum_bundles(stage: Spec, count: int) -> Shape:
-    need = get_worker_resources(stage)
+def _sum_bundles(stage: Processes, count: int) -> Shape:
+    need = stage.worker
     gpu = count * to_units(need.gpu)
     if 0 < need.gpu < 1 and gpu > UNITS:
         gpu = UNITS * ceil(count / (UNITS // to_units(need.gpu)))

@@ -18,20 +18,25 @@ from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.engine_processes import Engines
 from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.node_monitor import NodeMonitor
-from ripieno.orchestrator.controller.run_queue import NO_PLACEMENT, Entry, Placement, Queue
-from ripieno.orchestrator.controller.run_submission import lock_name
-from ripieno.orchestrator.controller.scheduling_policy_inputs import (
-    has_allocation,
+from ripieno.orchestrator.controller.run_accounting import (
+    accrue_usage,
+    book_exit,
+    book_preemption,
+    book_shrink,
+    book_start,
+    book_stop,
 )
+from ripieno.orchestrator.controller.run_queue import NO_PLACEMENT, Entry, Placement, Queue, has_allocation
+from ripieno.orchestrator.controller.run_submission import lock_name
 from ripieno.orchestrator.controller.usage_and_quotas import (
     Limits,
+    build_loss_record,
     build_usage_record,
 )
 from ripieno.orchestrator.controller.webhooks import build_notifications
 from ripieno.orchestrator.core.event_and_action_types import COMMAND
 from ripieno.orchestrator.replay.run_status import record_queue_status
-from ripieno.orchestrator.scheduling import LONG_GPU_S
-from ripieno.orchestrator.scheduling.cluster_model import UNITS
+from ripieno.orchestrator.scheduling.cluster_model import UNITS, Plan, Run
 from ripieno.orchestrator.summary.registration_outcome import NOT_REGISTERED
 
 RESTART_DELAY_S = 5.0
@@ -196,7 +201,19 @@ class RunTransitions:
             self._get_engines(entry).stop(entry)
         except Exception:  # the reply to the next heartbeat stops the engine too
             _log.exception("run_error", run=entry.run)
-        return self._set_status(entry, now_s, Status.STOPPING, why=why, **values)
+        ledger = book_stop(entry, self._heartbeats.get_state(entry.run), now_s)
+        return self._set_status(entry, now_s, Status.STOPPING, why=why, ledger=ledger, **values)
+
+    def preempt(self, entry: Entry, now_s: float, run: Run, plan: Plan) -> Entry:
+        """Stop a run that a plan leaves out."""
+        prometheus_metrics.PREEMPTIONS.inc()
+        ledger = book_preemption(entry, run, plan)
+        return self.stop(structs.replace(entry, ledger=ledger), now_s, ledger.cause, evictions=entry.evictions + 1)
+
+    def book_lost_workers(self, entry: Entry, now_s: float, workers: int, taker: Run | None) -> Entry:
+        """Store what a run loses with the workers that a plan takes away."""
+        ledger = book_shrink(entry, self._heartbeats.get_state(entry.run), now_s, workers, taker)
+        return entry if ledger == entry.ledger else self.update(entry, ledger=ledger, **accrue_usage(entry, now_s))
 
     def _kill(self, entry: Entry) -> Entry:
         """Kill an engine that did not stop in time. The run holds its resources until the engine is gone."""
@@ -226,7 +243,8 @@ class RunTransitions:
             part=part,
             placement=placement,
             changed_s=now_s,
-            waited_s=entry.waited_s + now_s - entry.since_s,
+            waited_s=entry.waited_s + max(0.0, now_s - entry.since_s),
+            ledger=book_start(entry, now_s),
         )
         return self._start_engine(entry, now_s)
 
@@ -248,7 +266,7 @@ class RunTransitions:
         workers = max(entry.workers, placement.workers) if placement.releasing else placement.workers
         if workers == entry.workers:
             return self.update(entry, placement=placement)
-        return self.update(entry, placement=placement, workers=workers, **_accrue_usage(entry, now_s))
+        return self.update(entry, placement=placement, workers=workers, **accrue_usage(entry, now_s))
 
     def send_order(self, entry: Entry) -> None:
         """Have the replies to a run's heartbeats carry its stored placement."""
@@ -278,9 +296,11 @@ class RunTransitions:
         elif status is Status.WAITING:  # its engine has died, and its workers with it
             values["placement"] = structs.replace(entry.placement, releasing=())
             values["workers"] = entry.placement.workers
+        if _ends_start_early(entry, status):
+            values["ledger"] = book_exit(entry, self._heartbeats.get_state(entry.run), now_s)
         why = sanitize_text(why, 2 * MAX_REASON_CHARS)
         record_queue_status(self._queue.state / entry.run, status, why)
-        changed = self.update(entry, status=status, why=why, since_s=now_s, **{**_accrue_usage(entry, now_s), **values})
+        changed = self.update(entry, status=status, why=why, since_s=now_s, **{**accrue_usage(entry, now_s), **values})
         if status in FINISHED_STATUSES:
             prometheus_metrics.ENDED.labels(status.value).inc()
         _log.info(f"run_{status}", run=entry.run, **({"why": why} if why else {}))
@@ -290,6 +310,8 @@ class RunTransitions:
         """Store an entry's changes together with the usage and the notifications that they cause."""
         changed = structs.replace(entry, **values)
         usage_records = [build_usage_record(entry, changed.changed_s)] if changed.served_s > entry.served_s else []
+        if (lost := changed.ledger.lost - entry.ledger.lost) > 0:
+            usage_records.append(build_loss_record(entry, lost, changed.changed_s))
         if changed.status in FINISHED_STATUSES:
             usage_records += build_notifications(changed, self.limits.policy.webhooks)
         self._queue.change(entry.run, *usage_records, **values)
@@ -310,15 +332,11 @@ def _explain_no_requeue(entry: Entry, outcome: str, last_error: str) -> str:
     return f"{cause}. It is not requeued, as schedule.requeue is false; `ripieno resume {entry.run}` starts it again"
 
 
-def _accrue_usage(entry: Entry, now_s: float) -> dict[str, float]:
-    """Return the usage fields brought up to date, before an allocation changes."""
-    if not has_allocation(entry):
-        return {}
-    if not (size := entry.amount(entry.workers)):
-        return {"changed_s": now_s}
-    served_s = entry.served_s + size * (now_s - entry.changed_s)
-    long_s = entry.long_s or (now_s - (served_s - LONG_GPU_S) / size if served_s >= LONG_GPU_S else 0.0)
-    return {"served_s": served_s, "changed_s": now_s, "long_s": long_s, "ran_s": entry.ran_s + now_s - entry.changed_s}
+def _ends_start_early(entry: Entry, status: Status) -> bool:
+    """Return whether a run with this new status has lost its engine, but neither ended by itself nor was cancelled."""
+    if entry.status is Status.STOPPING:
+        return status in (Status.WAITING, Status.PAUSED, Status.FAILED)
+    return entry.status is Status.RUNNING and status in (Status.WAITING, Status.PAUSED)
 
 
 def get_restart_time_s(entry: Entry) -> float:

@@ -1,18 +1,21 @@
-"""A log of the scheduling decisions that changed an allocation, with the inputs needed to replay them."""
+"""A log of the scheduling decisions that changed an allocation or a reservation, with their inputs for a replay."""
 
 from __future__ import annotations
 
 import time
+import zlib
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import NamedTuple
 from zlib import compress, decompress
 
 import msgspec
 from sqlalchemy import Column, Double, Integer, LargeBinary, MetaData, String, Table, delete, func, insert, select
 
+from ripieno.orchestrator.compat.earlier_scheduling import decide_without_budgets, make_earlier_policy
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.scheduling import POLICIES, Gpus, Policy, State, decide
-from ripieno.orchestrator.scheduling.cluster_model import Cluster, Slots
+from ripieno.orchestrator.scheduling.cluster_model import Cluster, Plan, Reservation, Slots, Turn
 
 MAX_DECISIONS = 10_000
 """Number of decisions retained. One with a hundred runs takes about 3 kB."""
@@ -28,21 +31,32 @@ _TABLE = Table(
 )
 
 
+PLAN = "plan"
 CLUSTER = "cluster"
-"""The kind of a `Decision`. That of a `PoolDecision` is its node pool."""
+"""The kinds of a `Decision` and of a `TimedDecision`. That of a `PoolDecision` is its node pool."""
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """A policy's name and options, the cluster, and the slots that each run got."""
+    """A policy's name and options, the cluster, the slots that each run got, and the new reservations and turns."""
 
     policy: str
     options: Mapping[str, str | float]
     cluster: Cluster
     placed: Mapping[str, Slots]
+    reservations: dict[str, Reservation] = {}
+    turns: list[Turn] = []
 
     def recompute(self, policy: Policy | None = None) -> Mapping[str, Slots]:
         """Recompute the slots with the current code, and with the recorded policy unless another is given."""
         return decide(self.cluster, policy or POLICIES[self.policy](**self.options)).slots
+
+
+class TimedDecision(Decision, frozen=True):
+    """A record of release 0.4.0, which had timers instead of loss budgets."""
+
+    def recompute(self, policy: Policy | None = None) -> Mapping[str, Slots]:
+        """Recompute the slots by that release's rules."""
+        return decide_without_budgets(self.cluster, policy or make_earlier_policy(self.policy, self.options)).slots
 
 
 class PoolDecision(msgspec.Struct, frozen=True):
@@ -55,7 +69,10 @@ class PoolDecision(msgspec.Struct, frozen=True):
 
     def recompute(self, policy: Policy | None = None) -> Mapping[str, Gpus]:
         """Recompute the answer, like `Decision.recompute`."""
-        return (policy or POLICIES[self.policy](**self.options)).place(self.state)
+        return (policy or make_earlier_policy(self.policy, self.options)).place(self.state)
+
+
+_RECORD_TYPES: Mapping[str, type[Decision]] = {PLAN: Decision, CLUSTER: TimedDecision}
 
 
 class LoggedDecision(NamedTuple):
@@ -72,15 +89,25 @@ class DecisionLog:
     def __init__(self, queue: Queue) -> None:
         self._queue = queue
 
-    def record(self, policy: Policy, cluster: Cluster, placed: Mapping[str, Slots]) -> None:
-        if placed == {run.id: run.slots for run in cluster.runs if run.slots}:
+    def record(self, policy: Policy, cluster: Cluster, plan: Plan) -> None:
+        held = {run.id: run.slots for run in cluster.runs if run.slots}
+        if plan.slots == held and plan.reservations == cluster.reservations:
             return
         name = next(name for name, policy_type in POLICIES.items() if policy_type is type(policy))
-        record = compress(msgspec.msgpack.encode(Decision(name, msgspec.to_builtins(policy), cluster, placed)), level=1)
+        decision = Decision(name, msgspec.to_builtins(policy), cluster, plan.slots, plan.reservations, plan.turns)
+        record = compress(msgspec.msgpack.encode(decision), level=1)
         with self._queue.transaction() as connection:
-            connection.execute(insert(_TABLE).values(at_s=time.time(), kind=CLUSTER, record=record))
+            connection.execute(insert(_TABLE).values(at_s=time.time(), kind=PLAN, record=record))
             newest = select(func.max(_TABLE.c.number)).scalar_subquery()
             connection.execute(delete(_TABLE).where(_TABLE.c.number <= newest - MAX_DECISIONS))
+
+    def load_latest_plan(self) -> Plan:
+        """Return the reservations and turns with which a new leader continues; none if their record is damaged."""
+        for row in self._queue.execute(select(_TABLE).order_by(_TABLE.c.number.desc()).limit(1)):
+            with suppress(msgspec.DecodeError, zlib.error, TypeError):
+                decision = msgspec.msgpack.decode(decompress(row.record), type=Decision)
+                return Plan(reservations=decision.reservations, turns=decision.turns)
+        return Plan()
 
     def iter_all(self) -> Iterator[LoggedDecision]:
         """Yield all decisions, oldest first."""
@@ -93,5 +120,5 @@ class DecisionLog:
             if row is None:
                 return
             last = row.number
-            record_type: type[Decision | PoolDecision] = Decision if row.kind == CLUSTER else PoolDecision
+            record_type: type[Decision | PoolDecision] = _RECORD_TYPES.get(row.kind, PoolDecision)
             yield LoggedDecision(row.at_s, row.kind, msgspec.msgpack.decode(decompress(row.record), type=record_type))

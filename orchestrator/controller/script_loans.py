@@ -12,8 +12,8 @@ from ripieno.orchestrator.controller.admission_control import AdmissionRules
 from ripieno.orchestrator.controller.autoscaling import get_max_capacity
 from ripieno.orchestrator.controller.node_pools import get_resource_kind, match_pools, parse_host_labels
 from ripieno.orchestrator.controller.resource_request import RunResources
+from ripieno.orchestrator.controller.run_profiles import get_profile
 from ripieno.orchestrator.controller.run_queue import Entry
-from ripieno.orchestrator.controller.run_shapes import list_stages
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
 from ripieno.orchestrator.workers.resource_reservations import get_worker_resources, list_initial_resources
@@ -41,7 +41,7 @@ def divide_run(
         Refused: The run needs GPUs, and fits neither into the script's allocation nor beside it.
     """
     stages = [spec, *(extract_stage(spec, number + 1) for number in range(len(spec.then)))]
-    held = get_worker_resources(list_stages(script)[0])
+    held = get_profile(script).stages[0].worker
     first = max(stage.section.initial_worker_count for stage in stages)
     inside = Division(request._replace(most=0), first, is_self_sufficient=True)
     if not _suits_node(request, script):
@@ -112,7 +112,7 @@ def _explain_excess(request: RunResources, script: Entry, rules: AdmissionRules)
 def _explain_no_node(spec: Spec, division: Division, script: Entry, nodes: Mapping[str, ResourceRequest]) -> str:
     """Return a reason if the nodes can hold the queued workers only without the script, or else ""."""
     needs = list_initial_resources(spec)[division.borrowed + spec.has_aggregator if division.borrowed else 0 :]
-    held = get_worker_resources(list_stages(script)[0])
+    held = get_profile(script).stages[0].worker
     left = dict(nodes)
     for slot in script.placement.slots:
         if node := left.get(slot.node):

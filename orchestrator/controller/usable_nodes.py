@@ -67,10 +67,10 @@ def list_usable_nodes(
 
 
 def subtract_local_cpus(node: Node, entries: Sequence[Entry], runs: Sequence[Run]) -> Node:
-    """Take the CPUs of GPU runs off the controller's own machine, except those of runs that cannot be preempted."""
+    """Take the CPUs of GPU runs off the controller's own machine, except those that other runs cannot give up."""
     started = (entry for entry in entries if entry.placement.slots)
     used = sum(to_units(entry.cpus + entry.cpus_each * entry.workers) for entry in started)
-    kept = sum(run.shape.count_units(run.counts[0]) for run in runs if run.keeps and not run.shape.gpu)
+    kept = sum(run.shape.count_units(run.count_protected()) for run in runs if not run.shape.gpu)
     return structs.replace(node, cpu=min(node.cpu, max(node.cpu - used, kept)))
 
 

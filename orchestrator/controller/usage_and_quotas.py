@@ -15,14 +15,17 @@ from sqlalchemy import Column, Double, Insert, Integer, MetaData, Table, case, f
 
 from ripieno.orchestrator.controller.admin_settings import AccountPolicy, TeamPolicy
 from ripieno.orchestrator.controller.database import SafeString
-from ripieno.orchestrator.controller.node_pools import describe_pool, get_resource_kind
+from ripieno.orchestrator.controller.node_pools import KINDS, describe_pool, get_resource_kind
 from ripieno.orchestrator.controller.resource_request import RunResources, count_whole
-from ripieno.orchestrator.controller.run_queue import Entry, Queue
-from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation
+from ripieno.orchestrator.controller.run_queue import Entry, Queue, has_allocation
+from ripieno.orchestrator.scheduling.recent_usage import HALF_LIFE_S, RecentUsage
 
 MONTH_S = 30 * 24 * 3600.0
 IDLE_GPU = "idle GPU"
 """The kind of the records of GPU time that was held but not used. That time is also in the records of kind GPU."""
+
+LOST = {"GPU": "lost GPU", "CPU": "lost CPU"}
+"""The same for the time that stops have lost."""
 
 _TABLE = Table(
     "usage",
@@ -121,7 +124,7 @@ def apply_guarantees(entries: Sequence[Entry], limits: Limits) -> tuple[list[Ent
 
 
 class Consumer(NamedTuple):
-    """A user, the account that was charged, and "CPU", "GPU" or IDLE_GPU."""
+    """A user, the account that was charged, and "CPU", "GPU", IDLE_GPU or a value of LOST."""
 
     user: str
     account: str
@@ -136,6 +139,28 @@ def build_usage_record(entry: Entry, now_s: float) -> Insert:
     """Return the statement that records a run's allocation from its last change until now."""
     allocation = {"size": entry.amount(entry.workers), "start_s": entry.changed_s, "end_s": now_s}
     return insert(_TABLE).values(run=entry.run, **get_consumer(entry)._asdict(), **allocation)
+
+
+def build_loss_record(entry: Entry, lost: float, now_s: float) -> Insert:
+    """Return the statement that records the GPU- or CPU-seconds that a run has lost, as its latest ones."""
+    consumer = Consumer(entry.user, entry.account, LOST[get_resource_kind(entry.kind)])
+    size = entry.amount(entry.workers) or 1.0
+    return insert(_TABLE).values(
+        run=entry.run, **consumer._asdict(), size=size, start_s=now_s - lost / size, end_s=now_s
+    )
+
+
+def load_recent_usage(queue: Queue, now_s: float) -> RecentUsage:
+    """Return the recent usage by account, including current allocations. Raises QueueUnusable."""
+    usage = _TABLE.c
+    query = select(usage.account, usage.kind, usage.size, usage.start_s, usage.end_s)
+    recent = RecentUsage(now_s)
+    for row in queue.execute(query.where(usage.end_s > now_s - 10 * HALF_LIFE_S, usage.kind.in_(KINDS))):
+        recent.add(row.account, row.size, row.start_s, row.end_s, of_gpus=row.kind == "GPU")
+    for entry in queue.list_allocated():
+        of_gpus = get_resource_kind(entry.kind) == "GPU"
+        recent.add(entry.account, entry.amount(entry.workers), entry.changed_s, now_s, of_gpus=of_gpus)
+    return recent
 
 
 def record_idle_gpus(queue: Queue, entry: Entry, idle_gpu_s: float, now_s: float) -> None:

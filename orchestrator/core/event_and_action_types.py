@@ -98,6 +98,9 @@ ADDRESS = "address"
 GRACE = "grace_s"
 """A parameter of work that saves its own state when canceled. An engine that stops cancels it and awaits its result."""
 
+KILLED = "killed"
+"""A metric of a COMMAND that was told to stop, and had a rank that did not exit within its grace period."""
+
 OPTIONAL = "optional"
 """A parameter of work that the run can do without, so its failures never end the run."""
 

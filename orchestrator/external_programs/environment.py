@@ -25,11 +25,15 @@ from ripieno.orchestrator.user_code import import_path
 ENGINE_FILE, PROCESS_TOKEN = "RIPIENO_ENGINE_FILE", "RIPIENO_PROCESS"
 """For `ripieno.distributed`: a file with the engine's credentials, and a random ID of each process."""
 
+SAVED_FILE = "RIPIENO_SAVED_FILE"
+"""A file on the node that a command touches after each checkpoint that it would resume from."""
+
 REPLACEMENT = "RIPIENO_REPLACEMENT"
 """Set for a process that joins ranks which already train."""
 
 INTERNAL_VARIABLES = (
     ENGINE_FILE,
+    SAVED_FILE,
     REPLACEMENT,
     HOOKS,
     FORK_SERVER_ENV,

@@ -22,7 +22,7 @@ import msgspec
 from ripieno.cluster.device_errors import classify_device_error
 from ripieno.cluster.subprocess_supervision import CommandExit, SupervisedCommand
 from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.core.event_and_action_types import GRACE, Cause, Failure
+from ripieno.orchestrator.core.event_and_action_types import GRACE, KILLED, Cause, Failure
 from ripieno.orchestrator.errors import StorageUnavailable
 from ripieno.orchestrator.external_programs.environment import (
     ENGINE_FILE,
@@ -120,6 +120,7 @@ class NodeProcesses:
                     key = "search.grace_s" if self.settings.parameters else "command.grace_s"
                     message = f"rank {rank} was killed {self.start[GRACE]:g} s after SIGTERM; raise {key}"
                     self.on_line(rank, "stderr", f"warning: {message} to give it more time to exit")
+                    end = {**end[0], KILLED: 1}, end[1]
             exited = [token for rank, token in starts.tokens.items() if rank not in running]
             if end is None and (end := self._find_end(exits, exited, bool(running))) is not None:
                 for command in running.values():

@@ -28,7 +28,9 @@ from ripieno.orchestrator.running.controller_attachment import ControllerLink, a
 from ripieno.orchestrator.running.stop_signal import Stop
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.text_formatting import format_progress
+from ripieno.orchestrator.tracking.params_and_tags import usage_tags
 from ripieno.orchestrator.tracking.run_id_file import load_recorded_s
+from ripieno.orchestrator.verbs.common.unsaved_work import UnsavedWork
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.workers.worker_scaling import Resize, Scaling, request_workers
@@ -69,6 +71,7 @@ class _Heartbeat:
         self._may_resize = False
         self._channel = get_grant_channel()
         self._pool: RemotePool | None = None
+        self._unsaved = UnsavedWork()
         self._unsent = pb.Progress()  # the fields that are sent once
         self._sent_speeds: object = None
         self._collected_idle_s = 0.0
@@ -89,6 +92,9 @@ class _Heartbeat:
         if not self._has_started:
             self._has_started = True
             release_freed_memory()  # such as the packed code; many engines share the controller's host
+            if self._pool is not None and self._pool.hang_detector is not None:
+                self._pool.hang_detector.note_save = self._unsaved.note_save
+        self._unsaved.observe(batch, actions)
         if actions.rows or actions.closed:
             self._metrics_s = batch.now_s
         for event in batch.events:
@@ -100,6 +106,7 @@ class _Heartbeat:
     def scaling(self, started: Started, spec: Spec, resize: Resize, pool: RemotePool | None = None) -> None:
         """Start with the minimum number of workers; the controller decides from then on."""
         self._pool = pool
+        self._unsaved = get_verb(spec).profile(spec).make_meter()
         self._run, self._resize = started.parent or started.run, resize
         if spec.tracking.enabled:
             state = Path(spec.state).resolve()
@@ -152,7 +159,13 @@ class _Heartbeat:
         if self._pool is not None and (wanted := self._pool.count_wanted_workers()) is not None:
             progress.wanted_workers = wanted
             progress.busy_nodes.extend(self._pool.list_busy_nodes() if wanted < self._workers else ())
+        if self._pool is not None:
+            workers = max(1, self._workers)
+            unsaved_s = self._unsaved.list_unsaved_s(self._pool.clock.read(), workers)
+            progress.unsaved_s = sum(unsaved_s) / max(workers, len(unsaved_s))
+            progress.longest_unsaved_s = max(unsaved_s, default=0.0)
         order = self._client.beat(progress)
+        usage_tags.setdefault(self._run, {}).update(order.tags)
         self._unsent.Clear()
         # A new leader sends no grant until it has adopted the nodes that the run chose in the meantime.
         if self._channel is not None and not self._channel.is_silent:

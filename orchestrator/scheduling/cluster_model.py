@@ -7,8 +7,13 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct
 
+from ripieno.orchestrator.scheduling.loss_budget import LOSES_EVERYTHING, StopCost
+
 UNITS = 10_000
 """Units per CPU, GPU or GB. Ray has this resolution, and integers add up without rounding errors."""
+
+OVERDUE_S = 12 * 3600.0
+"""Waiting time after which nodes are reserved for a run."""
 
 Strategy: TypeAlias = Literal["pack", "spread", "emptiest"]
 """Where workers go: on few and full nodes, on many nodes, or on the emptiest nodes as in Tiresias."""
@@ -69,6 +74,11 @@ class Shape(Struct, frozen=True, gc=False, cache_hash=True):
             return self.gpu * self.hosts * workers
         return self.aggregator_cpu + self.cpu * self.hosts * workers if workers else 0
 
+    def competes_with(self, other: Shape) -> bool:
+        """Return whether both need the same resource. On the controller's own machine, a GPU run needs no CPUs."""
+        need_cpus = (self.cpu or self.aggregator_cpu) and (other.cpu or other.aggregator_cpu)
+        return bool(need_cpus or (self.gpu and other.gpu) or (self.memory and other.memory))
+
     def count_workers(self, slots: Sequence[Slot]) -> int:
         """Return the number of workers that have all their bundles."""
         return (len(slots) - has_aggregator(slots)) // self.hosts
@@ -106,8 +116,9 @@ class Run(Struct, frozen=True, gc=False, omit_defaults=True):
         excluded: Nodes on which it gets no new slot.
         avoided: The same, unless the run could never start without them.
         unwanted: Slots to exchange for ones on other nodes, if such are free.
-        is_reserving: The previous plan was emptying nodes for it.
+        is_reserving: Only in the decisions of release 0.4.0: the previous plan was emptying nodes for it.
         parent: The run that it would stop with, and therefore never preempts.
+        cost: What it would lose by being stopped or shrunk.
     """
 
     id: str
@@ -131,11 +142,47 @@ class Run(Struct, frozen=True, gc=False, omit_defaults=True):
     unwanted: Slots = ()
     is_reserving: bool = False
     parent: str = ""
+    cost: StopCost = LOSES_EVERYTHING
+
+    def count_protected(self, *, must_stay: bool = False) -> int:
+        """Return the workers that the run cannot give up within its loss budget. 0 if it may be stopped."""
+        if not self.slots or (self.cost.allows_stop and not (self.keeps or must_stay)):
+            return 0
+        if not self.cost.worker_loss:
+            return self.counts[0]
+        workers = self.shape.count_workers(self.slots)
+        kept = workers - self.cost.count_spare_workers(workers)
+        return next((count for count in self.counts if count >= kept), self.counts[-1])
+
+    @property
+    def stops_cheaply(self) -> bool:
+        """True if the run could soon give up the slots that it gets now, within its loss budget."""
+        return self.cost.is_steady and self.cost.is_affordable and not self.keeps
 
     @property
     def since_s(self) -> float:
         """The time at which the run arrived, or last gained or lost slots."""
         return self.arrived_s if self.changed_s is None else self.changed_s
+
+
+class Reservation(Struct, frozen=True):
+    """The nodes that have been emptied for an overdue run since a time."""
+
+    run: str
+    since_s: float
+    nodes: tuple[str, ...] = ()
+
+
+class Turn(Struct, frozen=True):
+    """The latest start of a user's overdue run in a node pool.
+
+    For `Cluster.overdue_s`, that run yields only to higher priorities, and its user gets no further reservation.
+    """
+
+    pool: str
+    user: str
+    run: str
+    since_s: float
 
 
 class Cluster(Struct, frozen=True):
@@ -146,6 +193,10 @@ class Cluster(Struct, frozen=True):
         shares, change_s: See `State`.
         gpu_quotas, cpu_quotas: The most units by user, for runs with and without GPUs.
         max_sizes: The units to which an autoscaler may grow each node pool.
+        gpu_usage, cpu_usage: By user, the GPUs and CPUs held recently; see `RecentUsage`.
+        reservations, turns: Those of the previous plan.
+        overdue_s: Waiting time after which nodes are reserved for a run.
+        reclaims_shares: A run beyond its user's share may be stopped once, whatever it loses.
     """
 
     now_s: float
@@ -156,24 +207,38 @@ class Cluster(Struct, frozen=True):
     gpu_quotas: Mapping[str, int] = {}
     cpu_quotas: Mapping[str, int] = {}
     max_sizes: Mapping[str, int] = {}
+    gpu_usage: Mapping[str, float] = {}
+    cpu_usage: Mapping[str, float] = {}
+    reservations: Mapping[str, Reservation] = {}
+    turns: Sequence[Turn] = ()
+    overdue_s: float = OVERDUE_S
+    reclaims_shares: bool = False
 
 
 class Plan(Struct):
-    """The result of a decision. All keys are run IDs.
+    """The result of a decision. The keys are run IDs, except in `reservations`.
 
     Attributes:
         slots: What each run holds from now on. A run that is left out waits, or is preempted.
         pools: The node pool of each run that could use several.
         obstacles: Why runs wait. A run that is left out waits for its turn.
         stranded: The runs that stop because they lost nodes.
-        reserved: The nodes that are being emptied for a run.
+        takers: For each run that is shrunk or preempted, the run of the highest priority that takes its place.
+        reservations: By node pool.
     """
 
     slots: dict[str, Slots] = {}
     pools: dict[str, str] = {}
     obstacles: dict[str, Obstacle] = {}
     stranded: list[str] = []
-    reserved: dict[str, list[str]] = {}
+    takers: dict[str, Run] = {}
+    reservations: dict[str, Reservation] = {}
+    turns: list[Turn] = []
+
+    @property
+    def reserved(self) -> dict[str, Sequence[str]]:
+        """The nodes that are being emptied for each run."""
+        return {reservation.run: reservation.nodes for reservation in self.reservations.values()}
 
     def get_pool(self, run: Run) -> str:
         return self.pools.get(run.id, run.pools[0])

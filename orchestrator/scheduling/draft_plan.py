@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from functools import cached_property
+from math import inf
 from typing import NamedTuple
+
+from msgspec import structs
 
 from ripieno.orchestrator.scheduling.cluster_model import Cluster, Node, Plan, Run, Shape, Slot, Slots, has_aggregator
 from ripieno.orchestrator.scheduling.free_resources import FreeResources
@@ -18,12 +21,24 @@ class Victim(NamedTuple):
     workers: int
 
 
+class ReservedNodes(NamedTuple):
+    """The nodes that are being emptied for a run. With `takes_guests`, work that stops cheaply may use them."""
+
+    run: Run
+    nodes: frozenset[str]
+    since_s: float = 0.0
+    takes_guests: bool = False
+
+
 class DraftPlan:
     """A plan, and the resources that it leaves free. At first, every run keeps what it holds.
 
     Attributes:
         holders: The runs that held slots before this decision.
-        reservations: By pool, a waiting run and the nodes that are being emptied for it.
+        reserved: By node pool.
+        pinned: By run ID, workers that this decision has made space for, and does not take away again.
+        in_turn: The IDs of the runs whose `Turn` lasts.
+        claims: The IDs of the overdue runs for which their users' quotas are kept free.
         dismissed: The IDs of the runs that a policy shrinks or stops although there is space for them.
     """
 
@@ -35,16 +50,53 @@ class DraftPlan:
         self.free = FreeResources(cluster.nodes)
         self.free.take_held(self.holders)
         self._changes: list[tuple[Run, Slots]] = []  # each with the run's slots before it
-        self.reservations: dict[str, tuple[Run, frozenset[str]]] = {}
+        self.reserved: dict[str, ReservedNodes] = {}
+        self.pinned: dict[str, int] = {}
+        self.plan.turns = [structs.replace(turn, since_s=min(turn.since_s, cluster.now_s)) for turn in cluster.turns]
+        self.in_turn = {turn.run for turn in cluster.turns if cluster.now_s < turn.since_s + cluster.overdue_s}
+        self.claims: set[str] = set()
         self._possible: dict[tuple[Shape, str, Set[str]], int] = {}
 
     @cached_property
-    def _empty(self) -> FreeResources:
+    def empty(self) -> FreeResources:
         return FreeResources(self.cluster.nodes)
 
     @cached_property
     def _most_gpus(self) -> int:
         return max(node.gpu for node in self.cluster.nodes)
+
+    @cached_property
+    def _protected(self) -> Mapping[str, int]:
+        scripts = {run.parent for run in self.holders if run.parent and not run.cost.allows_stop}
+        staying = scripts | self.in_turn
+        return {run.id: run.count_protected(must_stay=run.id in staying) for run in self.holders}
+
+    def count_protected(self, run: Run) -> int:
+        """Return the workers that a run gives up only for a higher priority. 0 lets any run preempt it."""
+        return max(self._protected.get(run.id, 0), self.pinned.get(run.id, 0))
+
+    def get_usage(self, of_gpus: bool) -> Mapping[str, float]:
+        return self.cluster.gpu_usage if of_gpus else self.cluster.cpu_usage
+
+    def get_quota(self, run: Run) -> float:
+        return (self.cluster.gpu_quotas if run.shape.gpu else self.cluster.cpu_quotas).get(run.user, inf)
+
+    def count_quotas_left(self, of_gpus: bool, outside: str = "") -> Mapping[str, int]:
+        """Return each user's quota minus what their runs hold or claim, except in the pool `outside`."""
+        left = dict(self.cluster.gpu_quotas if of_gpus else self.cluster.cpu_quotas)
+        if left:
+            for run in self.cluster.runs:
+                if run.user in left and bool(run.shape.gpu) == of_gpus and self.plan.get_pool(run) != outside:
+                    claimed = run.counts[0] if run.id in self.claims else 0
+                    left[run.user] -= run.shape.count_units(self.count_workers(run) or claimed)
+        return left
+
+    def fits_quota(self, run: Run) -> bool:
+        """Return whether a waiting run can start within its user's quota."""
+        if self.get_quota(run) == inf:
+            return True
+        needed = 0 if run.id in self.claims else run.shape.count_units(run.counts[0])
+        return needed <= self.count_quotas_left(bool(run.shape.gpu))[run.user]
 
     def get_slots(self, run: Run) -> Slots:
         return self.plan.slots.get(run.id, ())
@@ -61,24 +113,43 @@ class DraftPlan:
         """Return the most workers that would fit if all runs ended."""
         key = shape, pool, barred
         if key not in self._possible:
-            self._possible[key] = self._empty.count_workers(shape, pool, barred)
+            self._possible[key] = self.empty.count_workers(shape, pool, barred)
         return self._possible[key]
 
     def could_start(self, shape: Shape, pool: str, workers: int, barred: Set[str]) -> bool:
         """Return whether these workers would fit if all runs ended."""
-        return self._empty.can_start(shape, pool, workers, barred)
+        return self.empty.can_start(shape, pool, workers, barred)
 
-    def list_barred(self, run: Run) -> frozenset[str]:
-        """Return the nodes on which a run gets no new slot."""
+    def list_unusable(self, run: Run) -> frozenset[str]:
+        """Return the nodes that a run's labels and failures rule out."""
         barred = run.excluded
         if run.avoided:
             needed = run.counts[0] if not run.slots else run.fewest or run.counts[0]
             if any(self.count_possible(run.shape, other, barred | run.avoided) >= needed for other in run.pools):
                 barred |= run.avoided
-        for other, nodes in self.reservations.values():
-            if other.priority >= run.priority and other.id != run.id and other.id not in self.plan.slots:
-                barred |= nodes
         return barred
+
+    def list_barred(self, run: Run) -> frozenset[str]:
+        """Return the nodes on which a run gets no new slot."""
+        barred = self.list_unusable(run)
+        for reserved in self.reserved.values():
+            if reserved.run.priority >= run.priority and reserved.run.id not in self.plan.slots:
+                barred |= frozenset() if self._may_enter(run, reserved) else reserved.nodes
+        return barred
+
+    def _may_enter(self, run: Run, reserved: ReservedNodes) -> bool:
+        if run.parent:  # its script may hold one of the nodes until this run has ended
+            return True
+        if not run.shape.competes_with(reserved.run.shape):
+            return True
+        for own in self.reserved.values():
+            if own.run.id == run.id:
+                return (-run.priority, own.since_s, run.id) <= (
+                    -reserved.run.priority,
+                    reserved.since_s,
+                    reserved.run.id,
+                )
+        return reserved.takes_guests and run.stops_cheaply
 
     def mark(self) -> int:
         """Return the point to which `undo` goes back."""
@@ -149,14 +220,14 @@ class DraftPlan:
         names = {slot.node for slot in self.get_slots(run) if not slot.is_aggregator}
         return [self.free.nodes[name].node for name in names]
 
-    def preempt_for(self, run: Run, pool: str, victims: Iterable[Victim]) -> bool:
-        """Place a run's fewest workers at the cost of victims, and return whether that is possible.
+    def preempt_for(self, run: Run, pool: str, victims: Iterable[Victim], needed: int = 0) -> bool:
+        """Place `needed` workers, by default a run's fewest, at the cost of victims. Return whether that is possible.
 
         Victims are removed in order until the run fits. Then all that still fit are put back, so that only those in
         its way lose anything.
         """
         mark = self.mark()
-        needed = run.counts[0]
+        needed = needed or run.counts[0]
         bundles = {
             free.node.name: free.count_bundles(run.shape) for free in self.free.list_open(pool, self.list_barred(run))
         }
@@ -197,27 +268,6 @@ class DraftPlan:
         if workers != allowed:
             workers = max((count for count in run.counts if count <= workers), default=workers)
         self.shrink(run, workers)
-
-    def reserve(self, run: Run, pool: str, places: int) -> None:
-        """Keep new work of the same or a lower priority off the nodes closest to fitting a run `places` times."""
-        shape = run.shape
-        of_gpus = bool(shape.gpu)
-
-        def measure_use(name: str) -> tuple[int, int]:
-            empty = self._empty.nodes[name]
-            free = self.free.nodes[name]
-            return empty.count_units(of_gpus) - free.count_units(of_gpus), empty.cpu - free.cpu
-
-        candidates = self._empty.list_open(pool, self.list_barred(run))
-        missing = places * run.counts[0] * shape.hosts
-        nodes = set()
-        spare_cpu = shape.aggregator_cpu
-        for empty in sorted(candidates, key=lambda empty: measure_use(empty.node.name)):
-            if missing > 0 and empty.count_bundles(shape):
-                missing -= empty.count_bundles(shape, spare_cpu)
-                spare_cpu = 0
-                nodes.add(empty.node.name)
-        self.reservations[pool] = run, frozenset(nodes)
 
 
 def subtract_slots(slots: Iterable[Slot], others: Iterable[Slot]) -> Slots:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from itertools import groupby
 from operator import attrgetter
 
@@ -14,6 +14,8 @@ from numpy.typing import NDArray
 from ripieno.orchestrator.scheduling.policy_interface import Job, State
 
 Ints = NDArray[np.int64]
+
+USAGE_STEP = 0.25
 
 
 class Precedence:
@@ -29,7 +31,9 @@ class Precedence:
         numbers = [users.setdefault(user, len(users)) for user in owners]
         self._user = np.array(numbers, dtype=np.min_scalar_type(len(users)))  # small integer types sort faster
         self._priority = np.array([job.priority for job in state.jobs], dtype=np.int64)
-        weights = [state.shares.get(user, 1.0) for user in users]
+        weights = discount_weights(
+            {user: state.shares.get(user, 1.0) for user in users}, state.usage, state.gpus
+        ).values()
         total = sum(weights)
         self._shares = np.array([state.gpus * weight / total for weight in weights])
         self.groups: Ints = np.unique(self._priority, return_inverse=True)[1] * len(users) + self._user
@@ -38,7 +42,7 @@ class Precedence:
         """Return the order in which GPU requests are granted. `jobs` holds each request's job index.
 
         Non-preemptible requests come first, then higher priorities, then requests within their user's share. Ties keep
-        their order. A user's share is their weight over the total weight of the users present.
+        their order. A user's share is their discounted weight over the total weight of the users present.
         """
         priority, user = self._priority[jobs], self._user[jobs]
         order = np.lexsort((-priority, ~protected))
@@ -52,17 +56,32 @@ class Precedence:
         return np.lexsort((~entitled, -priority, ~protected))
 
 
-def apply_quotas(jobs: Sequence[Job], quotas: Mapping[str, int]) -> Sequence[Job]:
+def discount_weights(weights: Mapping[str, float], usage: Mapping[str, float], gpus: float) -> Mapping[str, float]:
+    """Lower the weights of users by their recent usage. One who has used exactly their share keeps half.
+
+    Usage counts in steps of USAGE_STEP of a share, so that a few minutes of it move no GPU between equal users.
+    """
+    total = sum(weights.values())
+    discounted = {}
+    for user, weight in weights.items():
+        shares_used = usage.get(user, 0.0) / (gpus * weight / total) if gpus else 0.0
+        discounted[user] = weight / (1 + shares_used // USAGE_STEP * USAGE_STEP)
+    return discounted
+
+
+def apply_quotas(jobs: Sequence[Job], quotas: Mapping[str, int], claiming: Container[str] = ()) -> Sequence[Job]:
     """Apply quotas: drop jobs that would exceed them, and let each user's first elastic jobs grow into the rest.
 
     Args:
         jobs: In order of precedence.
         quotas: Maximum concurrent GPUs by user. Other users are unlimited.
+        claiming: IDs of waiting jobs for which their users' quotas are kept free, except from higher priorities.
     """
     left, admitted = dict(quotas), dict[str, Job]()
-    for job in sorted(jobs, key=lambda job: not job.held):
+    for job in sorted(jobs, key=lambda job: (not job.held, -job.priority, job.id not in claiming)):
         if job.user not in quotas or job.held or job.sizes[0] <= left[job.user]:
             admitted[job.id] = job
+        if job.id in admitted or job.id in claiming:
             left[job.user] = left.get(job.user, 0) - job.sizes[0]
     for job in jobs:
         if job.id in admitted and job.user in quotas and not job.rigid:
@@ -86,10 +105,11 @@ def compute_fair_shares(demand: Mapping[str, float], shares: Mapping[str, float]
 def _order_by_fair_queueing(state: State) -> Sequence[Job]:
     """Order the waiting jobs by fair queueing, after the running ones.
 
-    Within a priority, the next job is the oldest of the user with the fewest GPUs per weight, counting earlier turns.
+    Within a priority, the next job is the oldest of the user with the fewest GPUs per weight, counting their recent
+    usage and earlier turns.
     Source: Demers, Keshav and Shenker 1989, SIGCOMM (fair queueing), with GPUs for bytes.
     """
-    received = defaultdict[str, int](int)
+    received = defaultdict[str, float](float, state.usage)
     order = [job for job in state.jobs if job.held]
     for job in order:
         received[job.user] += sum(job.held.values())

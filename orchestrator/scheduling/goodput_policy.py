@@ -11,12 +11,12 @@ import numpy as np
 from msgspec import Meta
 from numpy.typing import NDArray
 
+from ripieno.orchestrator.scheduling.admission import admit_jobs
 from ripieno.orchestrator.scheduling.fair_share import Precedence
 from ripieno.orchestrator.scheduling.free_gpu_allocation import FreeGpus
 from ripieno.orchestrator.scheduling.policy_interface import Gpus, Job, State
 
 HORIZON_S = 300.0  # time within which a resize must pay off
-FRESH_S = 3600.0  # a rigid job is not preempted for this long after it starts
 YOUNG_GPU_S = 300.0  # added to the GPU-seconds served, so that a new job has a finite weight
 UNKNOWN = (np.nan,)  # speed at the smallest size
 
@@ -33,8 +33,8 @@ class Goodput:
 
     Maximizes Σ wᵢ·sᵢ(gᵢ) over the GPU counts gᵢ, where s is the speed-up over one GPU, with one sort of the concave
     envelopes. w = √(fraction of jobs with at least as much work left), or (GPU-seconds served + YOUNG_GPU_S)^-¼ when
-    ranking by service. Rigid jobs in their first FRESH_S and jobs that have waited longer than `patience_h` go first,
-    then unmeasured jobs, each at its smallest size and in order of arrival.
+    ranking by service. Unmeasured jobs run at their smallest size. They go first if `admit_jobs` admits them, and
+    otherwise last.
     Source: our own rule, evaluated on the workload of Qiao et al. 2021, OSDI (Pollux); for the ranking, Berg et al.
         2020 (heSRPT).
     Cost: 0.03 s for 10,000 jobs on 10,000 GPUs.
@@ -47,39 +47,38 @@ class Goodput:
             "that have used the least GPU time so far"
         ),
     ] = "left"
-    patience_h: Annotated[
-        float,
-        Meta(
-            gt=0,
-            le=10_000,
-            description="hours that a job may wait without a GPU before it moves to the front of the queue",
-        ),
-    ] = 4.0
 
     shares_gpus = True
     preempts = True
+    preempts_equals = True
 
     def place(self, state: State) -> Mapping[str, Gpus]:
         if not state.jobs:
             return {}
-        offers, rights = _JobArrays.from_jobs(state.jobs), Precedence(state)
+        offers, rights = JobArrays.from_jobs(state.jobs), Precedence(state)
         protected = offers.protected & (offers.held > 0)
-        since_s = state.now_s - offers.since_s
-        fresh = offers.rigid & (offers.held > 0) & (since_s < FRESH_S)
-        overdue = (offers.held == 0) & (since_s > 3600 * self.patience_h)
-        urgent, guaranteed = protected | offers.unknown | fresh | overdue, protected | overdue
-        values = self._compute_values(state, offers)
-        steps = compute_allocation_steps(offers.sizes, values, urgent, guaranteed, rights.groups, state.gpus)
-        promised = (guaranteed | fresh)[steps.job] & np.isinf(steps.gain)
-        if promised.any():
-            steps = steps.select(np.argsort(~promised, kind="stable"))  # ahead of the jobs that are merely unmeasured
+        steps = self._list_steps(state, offers, protected, rights.groups)
         kept = protected[steps.job] & (steps.size == steps.gpus)
         granted = steps.select(rights.order(steps.job, steps.gpus, kept))
         placed, free = _allocate(state, _grant_steps(state, granted), offers.held)
         _assign_leftovers(state, steps, placed, free)
         return placed
 
-    def _compute_values(self, state: State, offers: _JobArrays) -> Floats:
+    def _list_steps(self, state: State, offers: JobArrays, protected: Flags, groups: Ints) -> AllocationSteps:
+        """Return the steps in the order in which they are granted among jobs of equal precedence."""
+        values = self._compute_values(state, offers)
+        steps = compute_allocation_steps(
+            offers.sizes, values, protected | offers.unknown, protected, groups, state.gpus, ~offers.unknown
+        ).sort_within_jobs()
+        if not offers.unknown.any():
+            return steps
+        admitted, deferred = admit_jobs(state)
+        places = {job.id: place for place, job in enumerate(admitted, -len(admitted))}
+        places |= {job.id: place for place, job in enumerate(deferred, 1)}
+        order = np.array([places[job.id] for job in state.jobs]) * offers.unknown
+        return steps.select(np.argsort(order[steps.job], kind="stable"))
+
+    def _compute_values(self, state: State, offers: JobArrays) -> Floats:
         """Return the value of each size: the job's weight times its speed-up, discounted by the cost of resizing."""
         with np.errstate(invalid="ignore", divide="ignore"):
             duration_s = np.minimum(offers.left / offers.speeds, HORIZON_S)
@@ -91,7 +90,7 @@ class Goodput:
         np.putmask(values, np.isnan(values), -np.inf)
         return values
 
-    def _compute_weights(self, jobs: Sequence[Job], offers: _JobArrays) -> Floats:
+    def _compute_weights(self, jobs: Sequence[Job], offers: JobArrays) -> Floats:
         if self.by == "served":
             return np.asarray((np.array([job.served_gpu_s for job in jobs]) + YOUNG_GPU_S) ** -0.25)
         work = np.where(offers.unknown, 0.0, offers.left / offers.single_speed)  # GPU-seconds
@@ -99,13 +98,12 @@ class Goodput:
 
 
 @dataclass(frozen=True, slots=True)
-class _JobArrays:
+class JobArrays:
     """Jobs as arrays.
 
     Attributes:
         sizes, speeds: [max sizes, jobs], padded with 0 and NaN.
         single_speed: Speed on one GPU.
-        since_s: Time of the last allocation change, or of arrival.
     """
 
     sizes: Floats
@@ -114,12 +112,10 @@ class _JobArrays:
     unknown: Flags
     left: Floats
     held: Floats
-    since_s: Floats
-    rigid: Flags
     protected: Flags
 
     @classmethod
-    def from_jobs(cls, jobs: Sequence[Job]) -> _JobArrays:
+    def from_jobs(cls, jobs: Sequence[Job]) -> JobArrays:
         kinds: dict[tuple[int, ...], int] = {}  # few entries: most jobs have the same sizes
         kind = [kinds.setdefault(tuple(job.sizes if job.speeds else job.sizes[:1]), len(kinds)) for job in jobs]
         sizes = _pad_columns([*kinds], padding=0.0).take(kind, axis=1)  # indexing would give column-major order
@@ -131,8 +127,6 @@ class _JobArrays:
             np.isnan(speeds[0]),
             np.array([job.left for job in jobs], dtype=float),
             np.array([sum(job.held.values()) if job.held else 0 for job in jobs], dtype=float),
-            np.array([job.arrived_s if job.changed_s is None else job.changed_s for job in jobs], dtype=float),
-            np.asarray((sizes[1:] == 0).all(axis=0)),
             np.array([job.keeps for job in jobs]),
         )
 
@@ -195,9 +189,16 @@ class AllocationSteps(NamedTuple):
     def select(self, rows: Ints) -> AllocationSteps:
         return AllocationSteps(self.gain[rows], self.gpus[rows], self.job[rows], self.size[rows])
 
+    def sort_within_jobs(self) -> AllocationSteps:
+        """Order each job's steps by size. If it scales linearly, rounding can give a later step the higher gain."""
+        places = np.argsort(self.job, kind="stable")
+        rows = np.empty_like(places)
+        rows[places] = places[np.argsort(self.job[places] << 32 | self.size[places], kind="stable")]
+        return self.select(rows)
+
 
 def compute_allocation_steps(
-    sizes: Floats, values: Floats, urgent: NDArray[np.bool_], protected: NDArray[np.bool_], groups: Ints, gpus: int
+    sizes: Floats, values: Floats, urgent: Flags, protected: Flags, groups: Ints, gpus: int, counted: Flags
 ) -> AllocationSteps:
     """Compute the steps of each job's least concave majorant from (0, 0), so that a dip between sizes blocks no job.
 
@@ -208,6 +209,7 @@ def compute_allocation_steps(
         protected: Urgent jobs whose first step must be their smallest size.
         groups: Group of each job. Within a group, only value decides.
         gpus: Cluster size. Steps that can never be granted are omitted.
+        counted: Jobs that count toward that, because the caller leaves their steps in place.
     Returns:
         Steps by descending value. Ties go to first steps, then to the earlier job.
     """
@@ -234,8 +236,8 @@ def compute_allocation_steps(
         found.append((gain, reached - size[selected], jobs, reached))
         size, value = reached, values[best, np.arange(len(jobs))]
         if len(found) == 1:
-            for group in np.flatnonzero(np.bincount(groups[jobs], found[0][1]) >= budget):
-                in_group = groups[jobs] == group
+            for group in np.flatnonzero(np.bincount(groups[jobs], found[0][1] * counted[jobs]) >= budget):
+                in_group = (groups[jobs] == group) & counted[jobs]
                 cutoff[groups == group] = _find_cutoff_value(gain[in_group], found[0][1][in_group], budget)
         sizes, values = sizes[1:], values[1:]  # every job is past its smallest size
     gain, extra, jobs, reached = (np.concatenate(column) for column in zip(*found, strict=True))

@@ -22,6 +22,7 @@ class Las:
 
     shares_gpus = True
     preempts = True
+    preempts_equals = True
 
     def place(self, state: State) -> Mapping[str, Gpus]:
         long_s = np.array([0.0 if job.long_s is None else job.long_s for job in state.jobs])

@@ -29,7 +29,9 @@ class Job(Struct, frozen=True, gc=False):
         served_gpu_s: GPU-seconds received so far.
         long_s: Time at which `served_gpu_s` passed 16 GPU-hours; None if it has not.
         priority: Higher goes first.
-        keeps: If set, a running job is never preempted below its smallest size.
+        keeps: If set, a running job is never preempted below its smallest size. It is also set while a
+            preemption would exceed the job's loss budget.
+        served_s: The running time at the smallest size that `served_gpu_s` amounts to.
     """
 
     id: str
@@ -44,6 +46,7 @@ class Job(Struct, frozen=True, gc=False):
     long_s: float | None = None
     priority: int = 0
     keeps: bool = False
+    served_s: float = 0.0
 
     @property
     def rigid(self) -> bool:
@@ -66,6 +69,7 @@ class State(Struct, frozen=True):
         jobs: In arrival order.
         shares: Fair-share weights by user; empty if fair share is off.
         change_s: Seconds of progress that an elastic job loses at each resize.
+        usage: The GPUs that each user has held recently, as an average with a half-life of two days.
     """
 
     now_s: float
@@ -74,6 +78,7 @@ class State(Struct, frozen=True):
     jobs: Sequence[Job]
     shares: Mapping[str, float] = {}
     change_s: float = 30.0
+    usage: Mapping[str, float] = {}
 
     @property
     def gpus(self) -> int:
@@ -85,11 +90,14 @@ class Policy(Protocol):
     """A scheduling policy: a pure function, without clock, state or randomness.
 
     A policy divides a node pool, which it sees as one node. Ripieno then places the jobs on the real nodes, in the
-    order of the policy's answer, and asks again without the jobs that do not fit. Two class attributes are optional:
+    order of the policy's answer, and asks again without the jobs that do not fit. A job loses no more to jobs of its
+    own priority than its loss budget allows, whatever the answer. Three class attributes are optional:
 
     - `shares_gpus = True` lets jobs with fractions share a GPU. All GPU counts are then in the largest fraction that
       divides the jobs' sizes. Otherwise, each job is rounded up to whole GPUs.
     - `preempts = True` lets Ripieno preempt jobs of a lower priority that the policy did not name, to free a node.
+    - `preempts_equals = True` lets an overdue job preempt jobs of its own priority that can afford it. Such jobs may
+      then use the nodes that are reserved for it.
     """
 
     def place(self, state: State) -> Mapping[str, Gpus]:

@@ -6,8 +6,9 @@ such a run, and it blocks no other.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Mapping, Sequence
-from math import gcd, log2
+from bisect import bisect_left
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
+from math import gcd
 from typing import NamedTuple
 
 from msgspec import Struct, structs
@@ -16,10 +17,7 @@ from ripieno.orchestrator.scheduling.cluster_model import UNITS, Run, Shape
 from ripieno.orchestrator.scheduling.draft_plan import DraftPlan
 from ripieno.orchestrator.scheduling.fair_share import apply_quotas, sort_by_precedence
 from ripieno.orchestrator.scheduling.policy_interface import Gpus, Job, Policy, State
-from ripieno.orchestrator.scheduling.victim_selection import iter_victims
-
-RESERVE_AFTER_S = 3600.0
-"""Waiting time after which nodes are emptied for a run whose turn has come, but which cannot be placed."""
+from ripieno.orchestrator.scheduling.victim_selection import iter_victims, make_priority_rule
 
 ROUNDS_BY_USER = 3
 """Rounds after which a run that cannot be placed also stands for the equal runs of other users."""
@@ -33,14 +31,16 @@ class _Offer(Struct):
 
     Attributes:
         positions: For each size, its position in the run's counts. Empty if each count has a size of its own.
+        least: The GPUs or CPUs of the fewest workers.
     """
 
     sizes: Sequence[int]
     positions: Sequence[int]
     held: Gpus
+    least: float
 
 
-class _Misfits(NamedTuple):
+class Misfits(NamedTuple):
     """The runs that got no place in a round, and those that got fewer workers than the policy gave them."""
 
     unplaced: list[Run]
@@ -52,32 +52,28 @@ class PoolScheduler:
 
     Args:
         runs: Those that hold slots in the pool or could, in arrival order.
-        quotas: The most units in this pool by user.
     """
 
-    def __init__(
-        self, draft: DraftPlan, pool: str, runs: Sequence[Run], policy: Policy, quotas: Mapping[str, int]
-    ) -> None:
+    def __init__(self, draft: DraftPlan, pool: str, runs: Sequence[Run], policy: Policy) -> None:
         self._draft = draft
         self._pool = pool
         self._policy = policy
         self._runs = {run.id: run for run in runs}
         self._unit = choose_unit(runs) if getattr(policy, "shares_gpus", False) else UNITS
-        self._quotas = {user: units // self._unit for user, units in quotas.items()}
-        self._jobs = make_jobs(runs, self._unit, draft.plan.slots)
         of_gpus = bool(runs[0].shape.gpu)
+        quotas = draft.count_quotas_left(of_gpus, outside=pool)
+        self._quotas = {user: units // self._unit for user, units in quotas.items()}
+        self._usage = {user: mean * UNITS / self._unit for user, mean in draft.get_usage(of_gpus).items()}
+        self._jobs = [self._protect(job) if job.held else job for job in make_jobs(runs, self._unit, draft.plan.slots)]
         free_units = sum(max(0, free.count_units(of_gpus)) for free in draft.free.list_open(pool))
         self._free = free_units // self._unit
         self._capacity = self._free + sum([job.held[0] for job in self._jobs if job.held])
-        self._starving: Run | None = None
+        self._dismissed = draft.dismissed
 
     def schedule(self) -> None:
-        """Change the draft. Each round but the last leaves out or limits a run, or begins a reservation."""
+        """Change the draft. Each round but the last leaves out or limits a run."""
         draft = self._draft
         mark = draft.mark()
-        if reserving := [run for run in self._runs.values() if run.is_reserving and not run.slots]:
-            within_quota = {job.id for job in self._apply_quotas()}
-            self._reserve_for_one([run for run in reserving if run.id in within_quota])
         rounds = 0
         while True:
             allowed = self._apply_quotas()
@@ -88,29 +84,38 @@ class PoolScheduler:
             reached = {run.id: self._count_size(run, draft.count_workers(run)) for run in misfits.short}
             left_out = self._list_left_out(misfits.unplaced, rounds)
             draft.undo(mark)
-            if self._reserve_for_one(misfits.unplaced):
-                continue
-            for name in left_out:
-                draft.plan.obstacles.setdefault(name, "no_place")
-            self._jobs = [job for job in self._jobs if job.id not in left_out]
-            self._jobs = [_limit_job(job, reached[job.id]) if job.id in reached else job for job in self._jobs]
+            self._restrict_jobs(left_out, reached)
         if len(allowed) < len(self._jobs):
             within_quota = {job.id for job in allowed}
             draft.plan.obstacles.update((job.id, "quota") for job in self._jobs if job.id not in within_quota)
 
+    def _protect(self, job: Job) -> Job:
+        """Show the policy what a running job cannot give up."""
+        run = self._runs[job.id]
+        if not (workers := self._draft.count_protected(run)):
+            return job
+        first = 0 if job.rigid else bisect_left(job.sizes, min(job.held[0], self._count_size(run, workers)))
+        return structs.replace(job, keeps=True, sizes=job.sizes[first:], speeds=job.speeds[first:])
+
+    def _restrict_jobs(self, left_out: Set[str], reached: Mapping[str, int]) -> None:
+        for name in left_out:
+            self._draft.plan.obstacles.setdefault(name, "no_place")
+        self._jobs = [job for job in self._jobs if job.id not in left_out]
+        self._jobs = [_limit_job(job, reached[job.id]) if job.id in reached else job for job in self._jobs]
+
     def _make_state(self, jobs: Sequence[Job]) -> State:
         cluster = self._draft.cluster
-        return State(cluster.now_s, 1, self._capacity, jobs, cluster.shares, cluster.change_s)
+        return State(cluster.now_s, 1, self._capacity, jobs, cluster.shares, cluster.change_s, self._usage)
 
     def _apply_quotas(self) -> Sequence[Job]:
         if not self._quotas:
             return self._jobs
         limited = [job for job in self._jobs if job.user in self._quotas]
         order = sort_by_precedence(State(0.0, 1, self._capacity, limited))  # shares do not reorder one user's jobs
-        allowed = {job.id: job for job in apply_quotas(order, self._quotas)}
+        allowed = {job.id: job for job in apply_quotas(order, self._quotas, self._draft.claims)}
         return [allowed.get(job.id, job) for job in self._jobs if job.id in allowed or job.user not in self._quotas]
 
-    def _place(self, allowed: Sequence[Job]) -> _Misfits:
+    def _place(self, allowed: Sequence[Job]) -> Misfits:
         """Ask the policy, and place what it grants."""
         draft = self._draft
         jobs = [job for job in allowed if job.sizes[0] <= self._capacity]
@@ -121,30 +126,42 @@ class PoolScheduler:
         shrunk = [self._runs[name] for name in targets if targets[name] < draft.count_workers(self._runs[name])]
         grown = [self._runs[name] for name in granted if name in targets]
         grown = [run for run in grown if targets[run.id] > draft.count_workers(run)]
-        for run in shrunk:
-            draft.shrink(run, targets[run.id])
-        misfits = self._grow_all(grown, targets, {(run.user, run.priority) for run in shrunk})
+        misfits = self._resize(shrunk, grown, targets)
         if not (misfits.unplaced or misfits.short) and shrunk:
             gains = (granted.get(name, _NOTHING).get(0, 0) - job.held.get(0, 0) for name, job in changed.items())
             unused = self._free - sum(gains)
             losses = {run.id: self._count_loss(changed[run.id], targets[run.id]) for run in shrunk}
-            draft.dismissed.update(name for name, loss in losses.items() if loss <= unused)
+            self._dismissed.update(name for name, loss in losses.items() if loss <= unused)
         return misfits
 
-    def _grow_all(self, runs: Iterable[Run], targets: Mapping[str, int], yielding: set[tuple[str, int]]) -> _Misfits:
+    def _resize(self, shrunk: Sequence[Run], grown: Sequence[Run], targets: Mapping[str, int]) -> Misfits:
+        """Shrink runs as far as their budgets allow, and then grow the others."""
         draft = self._draft
-        misfits = _Misfits([], [])
+        for run in shrunk:
+            draft.shrink(run, max(targets[run.id], draft.count_protected(run)))
+        yielding = {(run.user, run.priority) for run in shrunk}
+
+        def grow(run: Run) -> bool:
+            if draft.grow(run, self._pool, targets[run.id], run.counts[0]):
+                return True
+            victims = iter_victims(draft, run, make_priority_rule(run, self._policy, yielding))
+            return draft.preempt_for(run, self._pool, victims)
+
+        return self._grow_all(grown, targets, grow)
+
+    def _grow_all(self, runs: Iterable[Run], targets: Mapping[str, int], grow: Callable[[Run], bool]) -> Misfits:
+        draft = self._draft
+        misfits = Misfits([], [])
         hopeless: set[Hashable] = set()
-        for run in sorted(runs, key=lambda run: (-run.priority, run is not self._starving)):
-            if hopeless and not draft.get_slots(run) and _classify(run) in hopeless:
+        for run in sorted(runs, key=lambda run: -run.priority):
+            if hopeless and not draft.get_slots(run) and self._classify(run) in hopeless:
                 misfits.unplaced.append(run)
                 continue
             if run.slots and not draft.get_slots(run):  # preempted for a run before it
                 continue
-            is_placed = draft.grow(run, self._pool, targets[run.id], run.counts[0])
-            if not (is_placed or draft.preempt_for(run, self._pool, iter_victims(draft, run, self._policy, yielding))):
+            if not grow(run):
                 misfits.unplaced.append(run)
-                hopeless.add(_classify(run))
+                hopeless.add(self._classify(run))
             elif draft.count_workers(run) < targets[run.id]:
                 is_smaller = self._count_size(run, draft.count_workers(run)) < self._count_size(run, targets[run.id])
                 if is_smaller:
@@ -157,31 +174,25 @@ class PoolScheduler:
         """Return the waiting runs that are like one of `unplaced`, or all that do not fit if patience has run out."""
         draft = self._draft
         by_user = rounds < ROUNDS_BY_USER
-        fits = {_classify(run, by_user): False for run in unplaced}
+        fits = {self._classify(run, by_user): False for run in unplaced}
         left_out = set()
         for job in self._jobs:
             if job.held or job.id in draft.plan.slots:
                 continue
             run = self._runs[job.id]
-            if run is self._starving and run not in unplaced:  # it alone may use its reserved nodes
-                continue
-            kind = _classify(run, by_user)
+            kind = self._classify(run, by_user)
             if rounds >= PATIENT_ROUNDS and kind not in fits:
                 fits[kind] = draft.free.can_start(run.shape, self._pool, run.counts[0], draft.list_barred(run))
             if not fits.get(kind, True):
                 left_out.add(run.id)
         return left_out
 
-    def _reserve_for_one(self, runs: Sequence[Run]) -> bool:
-        """Begin to empty nodes for the most urgent of these runs, if it has waited long. Return whether it has."""
-        overdue = (run for run in runs if self._draft.cluster.now_s - run.since_s >= RESERVE_AFTER_S)
-        run = min(overdue, key=lambda run: (-run.priority, run.since_s), default=None)
-        if run is None or (self._starving is not None and self._starving.priority >= run.priority):
-            return False
-        self._starving = run
-        doublings = int(log2((self._draft.cluster.now_s - run.since_s) / RESERVE_AFTER_S))
-        self._draft.reserve(run, self._pool, places=1 + doublings)  # the first choice may hold a very long run
-        return True
+    def _classify(self, run: Run, by_user: bool = True) -> Hashable:
+        """Return a value that is equal for runs that fit in the same places and may preempt the same runs."""
+        reserved = self._draft.reserved
+        is_own = self._pool in reserved and reserved[self._pool].run.id == run.id
+        places = run.excluded, run.avoided, is_own, bool(reserved) and run.stops_cheaply
+        return run.shape, run.counts[0], run.priority, by_user and run.user, run.parent, places
 
     def _count_size(self, run: Run, workers: int) -> int:
         return _count_size(run.shape, workers, self._unit)
@@ -234,6 +245,7 @@ def make_jobs(runs: Iterable[Run], unit: int, slots: Mapping[str, Sequence[objec
                 run.long_s,
                 run.priority,
                 run.keeps,
+                run.served_gpu_s / offer.least,
             )
         )
     return jobs
@@ -243,7 +255,12 @@ def _make_offer(shape: Shape, counts: Sequence[int], slots: int, unit: int) -> _
     positions = {_count_size(shape, count, unit): position for position, count in enumerate(counts)}
     workers = (slots - bool(shape.aggregator_cpu)) // shape.hosts
     held = {0: _count_size(shape, workers, unit)} if slots else _NOTHING
-    return _Offer(tuple(positions), tuple(positions.values()) if len(positions) < len(counts) else (), held)
+    return _Offer(
+        tuple(positions),
+        tuple(positions.values()) if len(positions) < len(counts) else (),
+        held,
+        max(1, shape.count_units(counts[0])) / UNITS,
+    )
 
 
 def _count_size(shape: Shape, workers: int, unit: int) -> int:
@@ -254,8 +271,3 @@ def _limit_job(job: Job, size: int) -> Job:
     """Remove a job's sizes above `size`, except its smallest."""
     count = max(1, sum(offered <= size for offered in job.sizes))
     return structs.replace(job, sizes=job.sizes[:count], speeds=job.speeds[:count])
-
-
-def _classify(run: Run, by_user: bool = True) -> Hashable:
-    """Return a value that is equal for runs that fit in the same places and may preempt the same runs."""
-    return run.shape, run.counts[0], run.priority, by_user and run.user, run.excluded, run.avoided, run.parent

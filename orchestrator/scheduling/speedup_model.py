@@ -15,12 +15,10 @@ class ThroughputMeter:
     Attributes:
         min_duration_s: Minimum duration of a measurement.
         rates: Progress per second by worker count.
-        updated: Set whenever a rate is updated; the caller clears it.
     """
 
     min_duration_s: float = 5.0
     rates: dict[int, float] = field(default_factory=dict)
-    updated: bool = False
     _since: tuple[float, float, int] | None = None  # time, progress and workers at the start of the period
 
     def add(self, now_s: float, done: float, workers: int) -> None:
@@ -32,7 +30,7 @@ class ThroughputMeter:
             return
         lasted_s, progress = now_s - self._since[0], done - self._since[1]
         if lasted_s >= self.min_duration_s and progress > 0:
-            self.rates[workers], self.updated = progress / lasted_s, True
+            self.rates[workers] = progress / lasted_s
 
 
 def add_expected_rate(rates: Mapping[int, float], workers: int, doubled_speed: float) -> Mapping[int, float]:

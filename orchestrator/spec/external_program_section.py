@@ -76,6 +76,18 @@ class Command(VerbSection):
     grace_s: float = Field(
         default=30.0, ge=0, le=540, description="seconds from SIGTERM to SIGKILL when the program is stopped"
     )
+    resumes: bool = Field(
+        default=False,
+        description="declares that the program saves a checkpoint on SIGTERM, and continues from it when it starts "
+        "again. The controller may then preempt it for runs of its own priority, and lets it use reserved nodes",
+    )
+    load_s: float = Field(
+        default=120.0,
+        ge=0,
+        le=1e6,
+        description="seconds that the program needs to load its model, data and checkpoint. The controller counts "
+        "them as lost at each preemption",
+    )
     rank_variables: bool = Field(
         default=True,
         description="set RANK, WORLD_SIZE and the other variables of torchrun. With false, a single process runs as it "

@@ -35,7 +35,7 @@ from ripieno.orchestrator.tracking.mlflow_writer_connection import (
     WriterConnection,
 )
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM
-from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, read_queue_tags
+from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, read_queue_tags, usage_tags
 from ripieno.orchestrator.tracking.run_id_file import load_identity, load_recorded_s
 
 MODEL_S = 10.0  # time allowed per model; 1 to 3 s on an idle machine
@@ -180,7 +180,8 @@ class Tracker:
         self._hand_over()
         self._send_children(timeout_s, is_over=final.outcome != "interrupted")
         ended_ms = final.ended_ms or round(time.time() * 1000)
-        final = structs.replace(final, tags={**final.tags, **read_queue_tags()}, ended_ms=ended_ms)
+        usage = usage_tags.get(self._hello.started.run, {}).copy()
+        final = structs.replace(final, tags={**final.tags, **read_queue_tags(), **usage}, ended_ms=ended_ms)
         self._keep(final)
         models = sum(child.model is not None for child in final.children)
         export_s = (EXPORT_S if final.model else 0.0) + _measure_uploads(self._hello.folder, final) / UPLOAD_BYTES_PER_S

@@ -23,6 +23,9 @@ _COMMIT = re.compile(r"\b[0-9a-f]{40}\b")
 
 QUEUE_TAGS_ENV = "RIPIENO_QUEUED"
 
+usage_tags: dict[str, dict[str, str]] = {}
+"""By run of this process, the result of `make_usage_tags` in the controller's latest reply to a heartbeat."""
+
 
 def make_params(spec: Json) -> dict[str, str]:
     """Flatten the spec to dotted paths (`train.optimizer.lr`), with lists as JSON."""
@@ -86,7 +89,18 @@ def _flatten(path: str, value: Json) -> Iterator[tuple[str, str]]:
         yield sanitize_name(path or "value"), text[:VALUE_LENGTH]
 
 
-def encode_queue_tags(user: str, waited_s: float, evictions: int, part: str) -> Mapping[str, str]:
+def make_usage_tags(resource: str, used_s: float, lost_s: float, preemption: str) -> dict[str, str]:
+    """Return the tags with the hours of "GPU" or "CPU" that a run has used and lost, and why it was last preempted."""
+    return {
+        f"ripieno.{resource.lower()}_hours": f"{used_s / 3600:.4f}",
+        f"ripieno.lost_{resource.lower()}_hours": f"{lost_s / 3600:.4f}",
+        **({"ripieno.preemption": preemption} if preemption else {}),
+    }
+
+
+def encode_queue_tags(
+    user: str, waited_s: float, evictions: int, part: str, usage: Mapping[str, str] = {}
+) -> Mapping[str, str]:
     """Return the environment variable for an engine that is about to start.
 
     Args:
@@ -94,12 +108,14 @@ def encode_queue_tags(user: str, waited_s: float, evictions: int, part: str) -> 
         waited_s: The total time spent in the queue.
         evictions: The number of times that the run was preempted.
         part: The node pool on which the run is placed.
+        usage: The result of `make_usage_tags`.
     """
     tags = {
         "mlflow.user": user,
         "ripieno.waited_s": f"{waited_s:.1f}",
         "ripieno.evictions": str(evictions),
         "ripieno.placed_on": part,
+        **usage,
     }
     return {QUEUE_TAGS_ENV: json.dumps(tags)}
 

@@ -6,7 +6,9 @@ from collections.abc import Iterable, Mapping
 
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.multi_stage_specs import extract_stage
 from ripieno.orchestrator.verbs.command.verb_definition import COMMAND
+from ripieno.orchestrator.verbs.common.run_profile import RunProfile
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.compress.verb_definition import COMPRESS
 from ripieno.orchestrator.verbs.federate.verb_definition import FEDERATE
@@ -18,7 +20,7 @@ from ripieno.orchestrator.verbs.search.verb_definition import SEARCH
 from ripieno.orchestrator.verbs.train.verb_definition import TRAIN
 from ripieno.trainers.tasks.dataset_splits import Split
 
-__all__ = ["VERBS", "FinishedRun", "Pairs", "Results", "Verb", "get_verb", "list_used_splits"]
+__all__ = ["VERBS", "FinishedRun", "Pairs", "Results", "Verb", "build_profile", "get_verb", "list_used_splits"]
 
 VERBS: Mapping[str, Verb] = {
     "train": TRAIN,
@@ -35,6 +37,16 @@ VERBS: Mapping[str, Verb] = {
 def get_verb(spec: Spec) -> Verb:
     """Return the verb of a validated spec."""
     return OBJECTIVE_SEARCH if spec.searches_objective and spec.verb == "search" else VERBS[spec.verb]
+
+
+def build_profile(spec: Spec) -> RunProfile:
+    """Describe a run or a chain to the controller. A chain counts as the stage that loses most by a stop."""
+    stages = [spec, *(extract_stage(spec, number) for number in range(1, len(spec.then) + 1))]
+    profiles = [get_verb(stage).profile(stage) for stage in stages]
+    return min(profiles, key=lambda profile: profile.saves_on_stop)._replace(
+        stages=[processes for profile in profiles for processes in profile.stages],
+        uses_workers=all(profile.uses_workers for profile in profiles),
+    )
 
 
 def list_used_splits(spec: Spec, metrics: Iterable[str]) -> tuple[str, ...]:

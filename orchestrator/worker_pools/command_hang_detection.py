@@ -31,12 +31,15 @@ PROBE = "probe"
 
 SILENCE = "silence_s"
 
+UNSAVED = "unsaved_s"
+"""A further metric of PROBE: the age of the latest checkpoint that the command has reported."""
+
 END_HUNG = "end_hung"
 """Ends the COMMAND with the same parameter `start`, with the cause HUNG and the parameter `message`."""
 
 CHECK_S = 0.5
 RECHECK_S = 10.0
-"""Longest interval at which a silent command is checked for new output."""
+"""Longest interval at which a silent command is checked for new output, and a submitted one for checkpoints."""
 
 ANSWER_S = 15.0
 """Time after which the stacks are saved without those of a node that does not answer."""
@@ -62,6 +65,9 @@ class HangDetector:
         limit_s: The silence that counts as a hang, or None.
         ends_hung: Also end a command that hangs.
         alert: Called with a message once for each hang, and with "" when it is over.
+
+    Attributes:
+        note_save: If it is set, it is called with the time of each checkpoint that the command reports.
     """
 
     def __init__(
@@ -78,6 +84,7 @@ class HangDetector:
         self._probe: _Probe | None = None
         self._attempts = set[int]()  # of unanswered work items
         self.next_check_s = 0.0
+        self.note_save: Callable[[float], None] | None = None
 
     def note_result(self, work: Work, result: Result) -> None:
         """Count the steps that a rank reports as a sign of life."""
@@ -93,6 +100,8 @@ class HangDetector:
             silence_s = event.metrics.get(SILENCE, 0.0)
             if silence_s < self._limit_s:
                 self._note_life(event.received_s - silence_s)
+            if self.note_save is not None and UNSAVED in event.metrics:
+                self.note_save(event.received_s - event.metrics[UNSAVED])
             if event.report:
                 self._probe.processes[event.worker] = msgspec.msgpack.decode(event.report, type=list[ProcessStack])
         return True
@@ -123,6 +132,8 @@ class HangDetector:
         is_requested = self._is_requested()
         has_stacks = is_requested or is_confirmed
         due_s = self._probed_s + min(RECHECK_S, self._limit_s / 4) if self._is_hung else self._alive_s + self._limit_s
+        if self.note_save is not None:
+            due_s = min(due_s, self._probed_s + RECHECK_S)
         if not has_stacks and now_s < due_s:
             return []
         items = self._make_items(PROBE, {"stacks": has_stacks}, commands, attempts)

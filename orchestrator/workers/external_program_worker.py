@@ -8,8 +8,10 @@ import socket
 import sys
 import time
 from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
 from queue import SimpleQueue
-from tempfile import NamedTemporaryFile, gettempdir
+from tempfile import NamedTemporaryFile, TemporaryDirectory, gettempdir
 from threading import Event, Lock, Thread
 from typing import Any
 
@@ -30,6 +32,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
 )
 from ripieno.orchestrator.external_programs.environment import (
     ENGINE_FILE,
+    SAVED_FILE,
     CommandSettings,
     prepare_node,
 )
@@ -37,7 +40,7 @@ from ripieno.orchestrator.external_programs.node_processes import End, NodeProce
 from ripieno.orchestrator.external_programs.process_stacks import read_process_stacks
 from ripieno.orchestrator.external_programs.script_hooks import HOOKS
 from ripieno.orchestrator.strategies.training.script_messages import ANY_RANK_SAVES
-from ripieno.orchestrator.worker_pools.command_hang_detection import END_HUNG, PROBE, SILENCE
+from ripieno.orchestrator.worker_pools.command_hang_detection import END_HUNG, PROBE, SILENCE, UNSAVED
 from ripieno.orchestrator.worker_pools.protobuf_conversion import assignment_from_proto, result_to_proto
 from ripieno.orchestrator.workers.host_labels import describe_host
 
@@ -80,6 +83,7 @@ class _Node:
         self._rejected: dict[str, str] = {}
         self._hangs: dict[int, str] = {}  # by start: why it must end
         self._running: dict[int, SupervisedCommand] = {}
+        self._saved_file: Path | None = None
 
     def serve(self) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the engine handles Ctrl-C
@@ -120,7 +124,11 @@ class _Node:
         running = self._running.copy()  # empty while checkpoints are transferred, which is no silence
         stacks = read_process_stacks({rank: command.pid for rank, command in running.items()}) if with_stacks else []
         silence_s = min((time.monotonic() - command.last_output_s for command in running.values()), default=0.0)
-        self._answer(received, ({SILENCE: silence_s}, None), 0.0, msgspec.msgpack.encode(stacks))
+        metrics = {SILENCE: silence_s}
+        if self._saved_file is not None:
+            with suppress(OSError):
+                metrics[UNSAVED] = max(0.0, time.time() - self._saved_file.stat().st_mtime)
+        self._answer(received, (metrics, None), 0.0, msgspec.msgpack.encode(stacks))
 
     def _answer(self, received: ReceivedWork, end: End, duration_s: float, report: bytes = b"") -> None:
         attempt, (metrics, failure) = received.assignment.attempt, end
@@ -137,14 +145,17 @@ class _Node:
                 return Failure(Cause.CANCELLED, "the command ended on another node")
             return None
 
-        with NamedTemporaryFile(prefix="ripieno-engine-", buffering=0) as file:  # scripts log their environment
+        with (
+            NamedTemporaryFile(prefix="ripieno-engine-", buffering=0) as file,  # scripts log their environment
+            TemporaryDirectory(prefix="ripieno-saved-", ignore_cleanup_errors=True) as folder,
+        ):
+            self._saved_file = Path(folder, "saved")
             labels = {NODE: self._settings.name, "start": str(start["start"])}
             file.write(msgspec.json.encode((self._settings.endpoint, labels)))
             hooks = json.dumps({"stacks": {"folder": gettempdir()}})
+            variables = {ENGINE_FILE: file.name, SAVED_FILE: str(self._saved_file), HOOKS: hooks}
             return NodeProcesses(
-                msgspec.structs.replace(
-                    self._settings, variables={**self._settings.variables, ENGINE_FILE: file.name, HOOKS: hooks}
-                ),
+                msgspec.structs.replace(self._settings, variables={**self._settings.variables, **variables}),
                 start,
                 self._address,
                 self._print_line,

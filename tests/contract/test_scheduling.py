@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 
+from ripieno.orchestrator.compat.earlier_scheduling import TimedGoodput
 from ripieno.orchestrator.scheduling import POLICIES, Backfill, Fifo, Goodput, Gpus, Job, Las, Policy, State
 from ripieno.testing.test_policies import *  # noqa: F403
 from ripieno.testing.test_policies import simulate_cluster
@@ -129,18 +130,18 @@ def test_a_fair_share_does_not_depend_on_the_number_of_runs() -> None:
 
 @pytest.mark.parametrize("speeds", [(), (1.0,)], ids=["unmeasured", "measured"])
 @pytest.mark.parametrize(("running_s", "winner"), [(120, "running"), (3500, "running"), (3700, "preempted")])
-def test_goodput_lets_a_rigid_job_run_for_an_hour(speeds, running_s: float, winner: str) -> None:
-    """A controller knows no speed for a waiting run, even if it has run before."""
+def test_the_goodput_of_old_logs_lets_a_rigid_job_run_for_an_hour(speeds, running_s: float, winner: str) -> None:
+    """Those controllers knew no speed for a waiting run, even if it had run before."""
     preempted = Job("preempted", "", 0, (4,), (), 0, changed_s=5000)
     running = Job("running", "", 1, (4,), speeds, 1e6, held={0: 4}, changed_s=5000)
-    assert list(Goodput().place(State(5000 + running_s, 1, 4, [preempted, running]))) == [winner]
+    assert list(TimedGoodput().place(State(5000 + running_s, 1, 4, [preempted, running]))) == [winner]
 
 
 @pytest.mark.parametrize(("patience_h", "winner"), [(4, "waiting"), (6, "preempted")])
-def test_goodput_starts_a_job_that_has_waited_too_long_first(patience_h: float, winner: str) -> None:
+def test_the_goodput_of_old_logs_starts_a_job_that_has_waited_too_long_first(patience_h: float, winner: str) -> None:
     now_s = 5 * 3600
     jobs = [Job("preempted", "", 0, (4,), (), 0, changed_s=now_s - 60), Job("waiting", "", 1, (4,), (), 0)]
-    assert list(Goodput(patience_h=patience_h).place(State(now_s, 1, 4, jobs))) == [winner]
+    assert list(TimedGoodput(patience_h=patience_h).place(State(now_s, 1, 4, jobs))) == [winner]
 
 
 def test_fair_shares_take_precedence_over_goodput() -> None:
@@ -153,3 +154,11 @@ def test_fair_shares_take_precedence_over_goodput() -> None:
     for shares, anns in (({}, 0), ({"ann": 3.0}, 6), ({"ann": 1.0, "ben": 1.0}, 4)):
         placed = Goodput().place(State(0.0, 2, 4, jobs, shares))
         assert sum(name.startswith("ann") for name in placed) == anns
+
+
+@given(st.floats(1e3, 1e6), st.floats(0.1, 10))
+def test_goodput_stops_nothing_for_a_linear_job_that_does_not_fit(left: float, speed: float) -> None:
+    wide = Job("wide", "", 0.0, range(4, 9), [speed * size for size in range(4, 9)], left)
+    kept = Job("kept", "", 0.0, (6,), (1.0,), 1.0, held={0: 6}, keeps=True)
+    long = Job("long", "", 0.0, (2,), (1.0,), 1e9, held={0: 2})
+    assert Goodput().place(State(0.0, 1, 8, [kept, long, wide])).keys() == {"kept", "long"}

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from ripieno.orchestrator.scheduling import decision, pool_scheduling
+from ripieno.orchestrator.scheduling import decision
 from ripieno.orchestrator.scheduling.draft_plan import DraftPlan
 from ripieno.orchestrator.scheduling.free_resources import FreeNode, FreeResources
 from tests.support.scheduling_histories import History, Violation
@@ -48,11 +48,11 @@ def keep_all_victims_out(monkeypatch):
 
 
 def count_quotas_per_pool(monkeypatch):
-    monkeypatch.setattr(decision, "_count_quotas_left", lambda draft, *_, **__: draft.cluster.gpu_quotas)
+    monkeypatch.setattr(DraftPlan, "count_quotas_left", lambda draft, *_, **__: draft.cluster.gpu_quotas)
 
 
 def reserve_no_nodes(monkeypatch):
-    monkeypatch.setattr(pool_scheduling, "RESERVE_AFTER_S", float("inf"))
+    monkeypatch.setattr(decision, "reserve_nodes", lambda *_: None)
 
 
 def grow_on_cordoned_nodes(monkeypatch):

@@ -8,8 +8,10 @@ from random import Random
 
 from msgspec import structs
 
-from ripieno.orchestrator.scheduling import POLICIES, decide, node_health
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Node, Run, Shape
+from ripieno.orchestrator.controller.simulator.simulated_cluster import SimulatedCluster
+from ripieno.orchestrator.controller.simulator.simulated_run import Workload
+from ripieno.orchestrator.scheduling import POLICIES, node_health
+from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Node, Shape
 
 STEP_S = 600.0
 STORMY_STEPS = 20
@@ -91,19 +93,17 @@ def check_plan(cluster, plan):
             raise Violation("quota", user)
 
 
-class History:
+class History(SimulatedCluster):
     def __init__(self, seed):
         self.random = random = Random(f"history {seed}")
-        self.policy = POLICIES[("goodput", "fifo", "las", "backfill")[seed % 4]]()
+        super().__init__(Cluster(0.0, (), ()), POLICIES[("goodput", "fifo", "las", "backfill")[seed % 4]]())
         self.nodes = [self._draw_node(f"n{number}") for number in range(random.randint(2, 5))]
         self.health = {node.name: node_health.Health() for node in self.nodes}
         self.shares = random.choice([{}, {}, dict.fromkeys(USERS, 1.0), {"ann": 3.0}])
         self.quotas = random.choice([{}, {"ann": 3 * UNITS, "ben": 6 * UNITS}])
-        self.runs = {}
         self.absent = set()
         self.cordoned = set()  # by an operator
         self.foreign = {}  # GPUs and CPUs by node
-        self.now_s = 0.0
         self.arrivals = 0
         self.preemptions = 0
 
@@ -131,18 +131,22 @@ class History:
         pinned = choose([None] * 9 + [choose(self.nodes)])
         self._add(
             shape,
-            tuple(range(least, least + choose([1, 1, 1, 3, 6]))),
+            least=least,
+            most=least + choose([0, 0, 0, 2, 5]),
             priority=choose([0, 0, 0, 1, 2]),
-            keeps=self.random.random() < 0.15,
+            preemptible=self.random.random() >= 0.15,
             pools=choose([("GPU a",), ("GPU a", "GPU b")]) if gpu else ("CPU",),
             excluded=frozenset(node.name for node in self.nodes if pinned and node is not pinned),
         )
 
-    def _add(self, shape, counts, **fields):
+    def _add(self, shape, **fields):
         self.arrivals += 1
-        name = f"r{self.arrivals}"
-        left = self.random.randint(2, 6) * STEP_S
-        self.runs[name] = Run(name, self.random.choice(USERS), self.now_s, shape, counts, left=left, **fields)
+        duration_s = self.random.randint(2, 6) * STEP_S
+        kind = self.random.choice(["task", "task", "resuming command", "command", "search"])
+        user = self.random.choice(USERS)
+        self.submit(
+            Workload(f"r{self.arrivals}", user, self.now_s, duration_s, kind, shape, scaling=0.8, start_s=0, **fields)
+        )
 
     def run(self):
         """Simulate the history. Raises Violation."""
@@ -154,25 +158,27 @@ class History:
         self.absent.clear()
         self.cordoned.clear()
         self.foreign.clear()
-        expected = {name for name, run in self.runs.items() if self._can_fit(run)}
+        expected = {name for name, queued in self.queue.items() if self._can_fit(queued.run.workload)}
         for _ in range(CALM_STEPS):
-            if not expected & self.runs.keys():
+            if not expected & self.queue.keys():
                 return
-            self._add_small_runs(on_gpus=any(self.runs[name].shape.gpu for name in expected & self.runs.keys()))
+            self._add_small_runs(
+                on_gpus=any(self.queue[name].entry.kind == "GPU" for name in expected & self.queue.keys())
+            )
             self._step()
-        raise Violation("starved", [self.runs[name] for name in expected & self.runs.keys()])
+        raise Violation("starved", [self.queue[name].run.workload for name in expected & self.queue.keys()])
 
     def _add_small_runs(self, on_gpus):
-        """Keep the nodes fragmented. Runs beyond a fair share wait for others, as CPU runs do for GPU runs."""
-        waiting = sum(not run.slots and run.arrived_s >= STORMY_STEPS * STEP_S for run in self.runs.values())
-        if waiting < 2 and not self.shares:
+        """Keep the nodes fragmented."""
+        runs = [queued.run for queued in self.queue.values()]
+        if sum(not run.workers and run.workload.arrived_s >= STORMY_STEPS * STEP_S for run in runs) < 2:
             for _ in range(2):
-                self._add(Shape(UNITS, UNITS * on_gpus), (1,), pools=("GPU a", "GPU b") if on_gpus else ("CPU",))
+                self._add(Shape(UNITS, UNITS * on_gpus), pools=("GPU a", "GPU b") if on_gpus else ("CPU",))
 
     def _can_fit(self, run):
         """Try every node for the aggregator, on the empty cluster."""
         shape = run.shape
-        bundles = run.counts[0] * shape.hosts
+        bundles = run.least * shape.hosts
         if (bundles * shape.gpu or bundles * shape.cpu + shape.aggregator_cpu) > self.quotas.get(run.user, 10**9):
             return False
         nodes = [node for node in self.nodes if node.name not in run.excluded]
@@ -200,23 +206,22 @@ class History:
         if draw < 0.12:
             self.absent ^= {node.name}
             self.foreign.pop(node.name, None)
-            for run in self.runs.values():
-                self._lose(run, node.name)
+            for queued in self.queue.values():
+                self.evict(queued, node.name, self.random.randint(0, 1))
         elif draw < 0.3:
             self.foreign[node.name] = self.random.choice([0, 1, 2]) * UNITS
-            if list_overbooked(self._list_nodes(), [(run.shape, run.slots) for run in self.runs.values()]):
+            holdings = [(queued.run.workload.shape, queued.entry.placement.slots) for queued in self.queue.values()]
+            if list_overbooked(self._list_nodes(), holdings):
                 del self.foreign[node.name]
         elif draw < 0.45:
-            for run in [run for run in self.runs.values() if any(slot.node == node.name for slot in run.slots)][:1]:
-                fault = node_health.Fault(self.now_s, self.random.choice(["hardware", "device"]), run.id, "command")
-                node_health.record_fault(self.health, node.name, fault)
-                self._lose(run, node.name)
+            for queued in [queued for queued in self.queue.values() if node.name in queued.entry.placement.nodes][:1]:
+                kind = self.random.choice(["hardware", "device"])
+                node_health.record_fault(
+                    self.health, node.name, node_health.Fault(self.now_s, kind, queued.entry.run, "command")
+                )
+                self.evict(queued, node.name, self.random.randint(0, 1))
         elif draw < 0.53:
             self.cordoned ^= {node.name}
-
-    def _lose(self, run, name):
-        if (slots := tuple(slot for slot in run.slots if slot.node != name)) != run.slots:
-            self.runs[run.id] = structs.replace(run, slots=slots, has_lost_slots=True, fewest=self.random.randint(0, 1))
 
     def _list_nodes(self):
         return [
@@ -233,35 +238,23 @@ class History:
 
     def _step(self):
         node_health.update_cordons([*self.health.values()], self.now_s)
+        self.settings = Cluster(
+            0.0, self._list_nodes(), (), self.shares, 5.0, self.quotas, self.quotas, overdue_s=3600.0
+        )
+        self.schedule()
+        self.advance(self.now_s + STEP_S)
+        for name in sorted(self.plan.slots.keys() - self.queue.keys()):
+            nodes = {slot.node for slot in self.plan.slots[name]}
+            node_health.record_success(self.health, nodes, name, "command", self.now_s)
+
+    def decide(self, cluster):
         avoiding = {name: health.list_avoiding_runs(self.now_s) for name, health in self.health.items()}
         runs = [
             structs.replace(run, avoided=frozenset(name for name in avoiding if run.id in avoiding[name]))
-            for run in self.runs.values()
+            for run in cluster.runs
         ]
-        self.cluster = Cluster(self.now_s, self._list_nodes(), runs, self.shares, 5.0, self.quotas, self.quotas)
-        self.plan = decide(self.cluster, self.policy)
-        check_plan(self.cluster, self.plan)
-        for run in runs:
-            self._advance(run, self.plan.slots.get(run.id, ()))
-        self.now_s += STEP_S
-
-    def _advance(self, run, slots):
-        workers = count_workers(run, slots)
-        self.preemptions += bool(run.slots and not slots)
-        left = run.left - STEP_S * (workers / run.counts[0]) ** 0.8
-        if left <= 0:
-            del self.runs[run.id]
-            node_health.record_success(self.health, {slot.node for slot in slots}, run.id, "command", self.now_s)
-            return
-        is_short = 0 < workers < run.counts[0]
-        self.runs[run.id] = structs.replace(
-            run,
-            slots=slots,
-            left=left,
-            speeds=[(count / run.counts[0]) ** 0.8 for count in run.counts] if slots else (),
-            changed_s=run.changed_s if slots == run.slots else self.now_s,
-            pools=tuple(sorted(run.pools, key=lambda pool: pool != self.plan.get_pool(run))),
-            is_reserving=run.id in self.plan.reserved,
-            has_lost_slots=is_short,
-            fewest=run.fewest if is_short else 0,
-        )
+        cluster = structs.replace(cluster, runs=runs)
+        plan = super().decide(cluster)
+        check_plan(cluster, plan)
+        self.preemptions += sum(bool(run.slots) and run.id not in plan.slots for run in runs)
+        return plan

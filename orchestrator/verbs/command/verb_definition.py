@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
+from functools import partial
 from typing import NoReturn
 
 from ripieno.cluster.text_sanitizing import sanitize_text
@@ -18,9 +19,15 @@ from ripieno.orchestrator.strategies.progress_bar_goal import NODES_FINISHED, SC
 from ripieno.orchestrator.summary.run_outcome_types import EXIT_CODE
 from ripieno.orchestrator.verbs.command.gang_launch_and_restart import FINISHED, GangRestarts
 from ripieno.orchestrator.verbs.command.spec_validation import validate_command
+from ripieno.orchestrator.verbs.common.run_profile import RunProfile, describe_processes
+from ripieno.orchestrator.verbs.common.unsaved_work import UnsavedCommand
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 
 NO_REPLAY = "the quorum's decisions are recorded, but the weights of a script cannot be replayed"
+HOW_TO_RESUME = (
+    "Let it load its latest checkpoint from {checkpoint_dir}. Then pass --resumes if it saves on SIGTERM, or let it "
+    "touch $RIPIENO_SAVED_FILE after each save"
+)
 
 
 def _get_section(spec: Spec) -> Command:
@@ -66,6 +73,21 @@ def _plan_dry_run(spec: Spec) -> NoReturn:
     raise AssertionError("a command has no task to try")
 
 
+def _build_profile(spec: Spec) -> RunProfile:
+    command = _get_section(spec)
+    return RunProfile(
+        [describe_processes(spec)],
+        scaling=1.0,
+        load_s=command.load_s,
+        stop_s=command.grace_s,
+        saves_on_stop=command.resumes,
+        is_resume_certain=False,
+        make_meter=partial(UnsavedCommand, saves_on_stop=command.resumes),
+        loses="only the time to start again" if command.resumes else "all its work, unless it reports checkpoints",
+        remedy="" if command.resumes else HOW_TO_RESUME,
+    )
+
+
 COMMAND = Verb(
     _build_strategy,
     lambda spec: Full(),
@@ -75,6 +97,7 @@ COMMAND = Verb(
     detects_stragglers=True,
     results=_summarize,
     warnings=_list_warnings,
+    profile=_build_profile,
     validate=validate_command,
     preflight=lambda spec, context: iter(()),
     dry_run=_plan_dry_run,

@@ -12,6 +12,8 @@ from ripieno.orchestrator.result_files.result_writer_interface import FinishedRu
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.flower_section import Flower
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
+from ripieno.orchestrator.verbs.common.run_profile import RunProfile, describe_processes
+from ripieno.orchestrator.verbs.common.unsaved_work import UnsavedWork
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.flower.spec_validation import (
     DEFAULT_CLIENTS,
@@ -82,6 +84,16 @@ def _write_results(finished: FinishedRun) -> Results:
     return write_project_results(finished)
 
 
+def _build_profile(spec: Spec) -> RunProfile:
+    return RunProfile(
+        [describe_processes(spec)],
+        saves_on_stop=False,
+        make_meter=UnsavedWork,
+        loses="all its rounds, because a resume repeats them",
+        remedy="Set schedule.preemptible to false to prevent that",
+    )
+
+
 FLOWER = Verb(
     _build_strategy,
     lambda spec: Full(),
@@ -92,6 +104,7 @@ FLOWER = Verb(
     resolved=_resolve,
     result_modules=("ripieno.orchestrator.verbs.flower.results",),
     notices=_list_notices,
+    profile=_build_profile,
     validate=validate_flower,
     preflight=lambda spec, context: check_flower(spec),
     dry_run=lambda spec: None,

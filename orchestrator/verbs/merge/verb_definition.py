@@ -15,6 +15,7 @@ from ripieno.orchestrator.spec.merge_section import Parents as ParentsSection
 from ripieno.orchestrator.spec.merge_section import SourceFile
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_count
+from ripieno.orchestrator.verbs.common.run_profile import RunProfile, describe_processes
 from ripieno.orchestrator.verbs.common.verb_interface import Verb, plan_evaluation
 from ripieno.orchestrator.verbs.merge.preflight_checks import check_merge, plan_dry_run
 from ripieno.orchestrator.verbs.merge.spec_validation import validate_merge
@@ -151,6 +152,10 @@ def _write_results(finished: FinishedRun) -> Results:
     return write_results(finished)
 
 
+def _build_profile(spec: Spec) -> RunProfile:
+    return RunProfile([describe_processes(spec)], uses_workers=not spec.of_files)
+
+
 MERGE = Verb(
     _build_strategy,
     lambda spec: Full(),
@@ -161,6 +166,7 @@ MERGE = Verb(
     results=_write_results,
     preparation=_build_preparation,
     resolved=_resolve,
+    profile=_build_profile,
     validate=validate_merge,
     preflight=check_merge,
     dry_run=plan_dry_run,

@@ -28,6 +28,8 @@ from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_count, format_task
+from ripieno.orchestrator.verbs.common.run_profile import RunProfile, describe_processes
+from ripieno.orchestrator.verbs.common.unsaved_work import UnsavedTrials
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.search.earlier_search import build_scope, count_trials, resolve_earlier_search
 from ripieno.orchestrator.verbs.search.objective_function_search_results import (
@@ -171,6 +173,20 @@ def _plan_dry_run(spec: Spec) -> NoReturn:
     raise AssertionError("bug in Ripieno: a search over a function or command has no dry run")
 
 
+def _build_profile(spec: Spec) -> RunProfile:
+    return RunProfile(
+        [describe_processes(spec)],
+        scaling=0.75,  # trials may take hours, so it cannot wait for a measurement; below 1, searches share a pool
+        has_independent_workers=True,
+        requests_nodes=True,
+        saves_on_stop=False,
+        is_resume_certain=False,
+        make_meter=UnsavedTrials,
+        loses="what its running trials have done since their last checkpoints",
+        remedy="Let long trials save checkpoints, and load them when they start",
+    )
+
+
 OBJECTIVE_SEARCH = Verb(
     strategy=_build_strategy,
     quorum=lambda spec: First(),
@@ -184,6 +200,7 @@ OBJECTIVE_SEARCH = Verb(
     children=watch_trials,
     result_modules=RESULT_MODULES,
     warnings=list_warnings,
+    profile=_build_profile,
     validate=validate_objective_search,
     preflight=lambda spec, context: check_objective_search(spec),
     dry_run=_plan_dry_run,

@@ -40,6 +40,7 @@ from ripieno.orchestrator.strategies.training import (
 )
 from ripieno.orchestrator.text_formatting import format_amount, format_count
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
+from ripieno.orchestrator.verbs.common.run_profile import RunProfile, describe_processes
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.train.preflight_checks import check_train, plan_dry_run
 from ripieno.orchestrator.verbs.train.spec_validation import validate_train
@@ -357,6 +358,10 @@ def _summarize_early_stopping(strategy: SyncTraining) -> Results:
     return Results(tags=tags, rows=rows)
 
 
+def _build_profile(spec: Spec) -> RunProfile:
+    return RunProfile([describe_processes(spec)], gathers=True)
+
+
 TRAIN = Verb(
     _build_strategy,
     _build_quorum,
@@ -370,6 +375,7 @@ TRAIN = Verb(
     detects_stragglers=True,
     resolved=resolve_start,
     warnings=_get_warnings,
+    profile=_build_profile,
     validate=validate_train,
     preflight=check_train,
     dry_run=plan_dry_run,

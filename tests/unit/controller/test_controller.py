@@ -141,11 +141,13 @@ def test_runs_start_in_order_and_waiting_runs_have_a_reason(queue: Queue) -> Non
 
 
 def test_waiting_reasons_are_written_together(queue: Queue) -> None:
+    cluster = Cluster(queue)
+    cluster.look(0.0)  # a new leader reads the recent usage
     for number in range(20):
         queue.add(entry(str(number), 4))
     transactions = list[object]()
     event.listen(queue.engine, "commit", transactions.append)
-    Cluster(queue).look(1.0)
+    cluster.look(1.0)
     assert len(transactions) < 10
     assert re.search("4 of 4 CPUs.* 0 .*free.* 18 runs", queue.get("19").why)
 
@@ -349,9 +351,6 @@ def test_a_higher_priority_preempts_lower_ones_which_resume_afterwards(queue: Qu
     queue.add(structs.replace(entry("kept"), priority=-1, preemptible=False))
     cluster.look(1.0)
     queue.add(structs.replace(entry("urgent", 2), priority=1))
-    cluster.look(2.0)
-    assert not engines.stop_requested, "all runs have only just started"
-    cluster.look(10.0)
     cluster.look(100.0)
     assert engines.stop_requested == {"first", "lowest"}
     assert re.search("2 of 4 CPUs.* 0 .*free.*release", queue.get("urgent").why)
@@ -370,20 +369,21 @@ def test_a_higher_priority_preempts_lower_ones_which_resume_afterwards(queue: Qu
     assert queue.get("first").waited_s == 3.0, "1 s before its first start, plus the time since its engine ended"
 
 
-def test_a_slow_starting_run_is_not_preempted_before_it_makes_progress(queue: Queue) -> None:
-    cluster = Cluster(queue, {"CPU": 1})
+def test_a_slow_starting_run_is_not_preempted_by_an_equal_before_it_makes_progress(queue: Queue) -> None:
+    cluster = Cluster(queue, {"CPU": 2})
     engines = cluster.engines
-    queue.add(entry("large"))
+    engines.unplaced.add("large")
+    queue.add(entry("large", 2))
     cluster.look(1.0)
-    queue.add(structs.replace(entry("urgent"), priority=1))
-    engines.stuck = True
-    for now_s in range(60, 900, 60):
+    queue.add(structs.replace(entry("entitled"), account="ben"))
+    for now_s in range(120, 1200, 120):
+        cluster.look(now_s)
+    engines.unplaced.clear()
+    for now_s in (1200, 1300, HOUR_S):
         cluster.look(now_s)
     assert not engines.stop_requested
-    engines.stuck = False
-    for now_s in range(900, 1000, 10):
-        cluster.look(now_s)
-    assert engines.stop_requested == {"large"}
+    cluster.look(3 * HOUR_S)
+    assert engines.stop_requested == {"large"}, "15 minutes and 5 % of its work now cover the 20 minutes of its start"
 
 
 def test_a_paused_run_blocks_no_others_and_resumes_on_request(queue: Queue) -> None:

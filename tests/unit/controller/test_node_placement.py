@@ -15,6 +15,7 @@ from ripieno.orchestrator.controller.usage_and_quotas import Limits, sum_usage_h
 from ripieno.orchestrator.scheduling import Goodput, decide
 from ripieno.orchestrator.scheduling import cluster_model as model
 from ripieno.orchestrator.scheduling.cluster_model import UNITS, Run, Shape, Slot, make_gpu_nodes
+from ripieno.orchestrator.scheduling.loss_budget import LOSES_NOTHING
 from ripieno.orchestrator.scheduling.node_health import Order
 from ripieno.orchestrator.spec import Spec
 from ripieno.protos import controller_pb2 as pb
@@ -22,6 +23,7 @@ from tests.support.virtual_nodes import make_node
 from tests.unit.controller.test_controller import HOUR_S, Cluster, entry
 
 COMMAND = {"command": {"args": ["true"]}}
+RESUMING = {"command": {"args": ["true"], "resumes": True, "load_s": 10}}
 POLICIES = ["goodput", "fifo", "las", "backfill"]
 
 
@@ -86,7 +88,7 @@ def test_a_run_that_fits_on_no_node_preempts_nothing_is_not_charged_and_blocks_n
 def test_a_preemption_frees_one_node_and_the_waiting_run_gets_it(queue, policy, claim):
     cluster = NodeCluster(queue, 2, 2, policy=policy)
     for run in ("a1", "b1", "a2", "b2"):
-        cluster.submit(run, on=run[0])
+        cluster.submit(run, on=run[0], spec=RESUMING)
     cluster.settle()
     cluster.submit("whole", 2, **claim)
     cluster.settle(100)
@@ -101,7 +103,7 @@ def test_a_preemption_frees_one_node_and_the_waiting_run_gets_it(queue, policy, 
 def test_the_place_of_a_victim_that_stops_early_is_not_given_away(queue):
     cluster = NodeCluster(queue, 2, 2, policy="las")
     for run in ("a1", "b1", "a2", "b2"):
-        cluster.submit(run, on=run[0])
+        cluster.submit(run, on=run[0], spec=RESUMING)
     cluster.settle()
     cluster.submit("whole", 2, account="ben")
     cluster.look(100)
@@ -144,7 +146,7 @@ def test_fractions_share_a_cpu_of_the_controllers_own_machine(queue):
 def test_a_gpu_run_takes_cpus_only_from_runs_on_the_node_that_it_gets(queue):
     cluster = NodeCluster(queue, 1, 0)
     for host in "ab":
-        cluster.submit(f"on-{host}", 8, kind=f"CPU host={host}")
+        cluster.submit(f"on-{host}", 8, kind=f"CPU host={host}", spec=RESUMING)
     cluster.settle()
     cluster.submit("gpu", cpus_each=1.0)
     cluster.settle(100)
@@ -162,13 +164,13 @@ def test_a_shrinking_run_gives_up_its_slowest_node(queue, slow):
     assert cluster.places == {"elastic": "abc".replace(slow, ""), "rigid": slow}
 
 
-def test_nodes_are_emptied_for_a_run_that_has_waited_an_hour(queue):
+def test_nodes_are_emptied_for_a_run_that_is_overdue(queue):
     cluster = NodeCluster(queue, 2, 2)
     for host in "ab":
         cluster.submit(host, on=host, preemptible=False)
     cluster.settle()
     cluster.submit("whole", 2)
-    cluster.settle(HOUR_S)
+    cluster.settle(model.OVERDUE_S)
     for run in ("first", "second"):
         cluster.submit(run)
     cluster.settle()
@@ -214,7 +216,7 @@ def test_a_reserved_node_is_used_although_an_equal_run_comes_first(queue, policy
     cluster.settle()
     cluster.submit("older", 2, wish="pause")
     cluster.submit("whole", 2)
-    cluster.settle(HOUR_S)
+    cluster.settle(model.OVERDUE_S)
     queue.change("older", wish="run")
     cluster.engines.ended("a", "done")
     cluster.settle()
@@ -233,8 +235,11 @@ def test_a_reservation_widens_while_its_node_does_not_empty():
     single = Shape(gpu=UNITS)
     runs = [Run(node, "", 0.0, single, (1,), slots=(Slot(node),), keeps=True) for node in "0123"]
     runs.append(Run("whole", "", 0.0, Shape(gpu=2 * UNITS), (1,)))
-    plans = (decide(model.Cluster(hours * HOUR_S, make_gpu_nodes(4, 2), runs), Goodput()) for hours in (0.9, 1, 2, 4))
-    assert [len(plan.reserved.get("whole", ())) for plan in plans] == [0, 1, 2, 3]
+    plans = [model.Plan()]
+    for hours in (11.9, 12, 36, 60):
+        cluster = model.Cluster(hours * HOUR_S, make_gpu_nodes(4, 2), runs, reservations=plans[-1].reservations)
+        plans.append(decide(cluster, Goodput()))
+    assert [len(plan.reserved.get("whole", ())) for plan in plans[1:]] == [0, 1, 2, 3]
 
 
 def test_elastic_scripts_that_do_not_fit_together_do_not_preempt_each_other_for_ever(queue):
@@ -332,7 +337,7 @@ class OnlySingles:
 def test_a_plug_in_counts_whole_gpus_and_is_obeyed_on_unequal_nodes():
     nodes = [model.Node("a", gpu=UNITS), model.Node("b", gpu=8 * UNITS)]
     runs = [
-        Run("double", "", 0.0, Shape(gpu=2 * UNITS), (1,), slots=(Slot("b"),)),
+        Run("double", "", 0.0, Shape(gpu=2 * UNITS), (1,), slots=(Slot("b"),), cost=LOSES_NOTHING),
         Run("single", "", 0.0, Shape(gpu=UNITS), (1,)),
         Run("half", "", 0.0, Shape(gpu=UNITS // 2), (1,)),
     ]

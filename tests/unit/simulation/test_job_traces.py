@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ripieno.orchestrator.controller.simulator.job_trace_csv import read_trace
+from ripieno.orchestrator.controller.simulator.trace_simulation import START_S, Arrival, JobOutcome, simulate_trace
 from ripieno.orchestrator.scheduling import POLICIES, Fifo, Goodput, Las
-from ripieno.orchestrator.scheduling.trace_simulation import START_S, Arrival, JobOutcome, simulate_trace
-from ripieno.orchestrator.simulation.job_trace_csv import read_trace
 from tests.unit.cli.test_commands import ripieno
 
 FIRST, WIDE, SMALL = (
@@ -33,14 +33,17 @@ def test_waiting_order_and_waiting_times() -> None:
 
 def test_a_preempted_job_loses_only_its_start_up_time() -> None:
     long, urgent = Arrival("long", "", 0.0, 1, 2 * 86400.0), Arrival("short", "", 60_000.0, 1, 60.0)
-    short, late = simulate_trace([long, urgent], Las(), 1, 1).outcomes
+    short, late = simulate_trace([long, urgent], Las(), 1, 1, resuming=1.0).outcomes
     assert (short.took_s < 3 * 60, late.stopped) == (True, 1)
     assert late.took_s == 60.0 + 2 * START_S + long.duration_s + 120.0  # for two cycles the other one had it
+    assert [job.stopped for job in simulate_trace([long, urgent], Las(), 1, 1).outcomes] == [0, 0], "it cannot resume"
 
 
 def test_the_cost_of_failures_matches_their_rate() -> None:
     jobs = [Arrival(str(number), "", 0.0, 8, 360_000.0) for number in range(64)]  # each 100 h on 8 GPUs
-    healthy, faulty = (simulate_trace(jobs, Fifo(), 64, 8, failure_h=hours) for hours in (float("inf"), 0.5))
+    healthy, faulty = (
+        simulate_trace(jobs, Fifo(), 64, 8, failure_h=hours, resuming=1.0) for hours in (float("inf"), 0.5)
+    )
     lost_s = sum(job.took_s for job in faulty.outcomes) - sum(job.took_s for job in healthy.outcomes)
     assert lost_s / 45.0 == pytest.approx(64 * 100 / (0.5 * 1024 / 8), rel=0.3)
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 from unicodedata import normalize
 
+from ripieno.orchestrator.controller.simulator.trace_simulation import Arrival
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.scheduling.trace_simulation import Arrival
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tabular_files.column_types import get_problem
 from ripieno.trainers.tabular_files.csv_reader import read_delimited

@@ -9,8 +9,8 @@ import numpy as np
 from matplotlib.figure import Figure
 from rich.table import Table
 
+from ripieno.orchestrator.controller.simulator.trace_simulation import TraceResult
 from ripieno.orchestrator.result_files.chart_types import SERIES
-from ripieno.orchestrator.scheduling.trace_simulation import TraceResult
 from ripieno.orchestrator.text_formatting import format_duration
 
 WIDTH = 110  # table width
@@ -20,7 +20,7 @@ def build_policy_table(results: Mapping[str, TraceResult]) -> Table:
     """Build a table with one row per policy."""
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     table.add_column("policy", no_wrap=True)
-    for name in ("mean completion", "median", "mean wait", "p99 wait", "preempted", "GPUs used", "fairness"):
+    for name in ("mean completion", "median", "mean wait", "p99 wait", "preempted", "GPUs used", "lost", "fairness"):
         table.add_column(name, justify="right", no_wrap=True)
     for policy, result in results.items():
         durations, waited = (
@@ -30,7 +30,12 @@ def build_policy_table(results: Mapping[str, TraceResult]) -> Table:
         stopped = sum(job.stopped for job in result.outcomes)
         fair = f"{result.fairness:.2f}" if len(result.satisfied) > 1 else ""
         table.add_row(
-            policy, *(format_duration(float(time_s)) for time_s in times), f"{stopped:,}", f"{result.used:.1%}", fair
+            policy,
+            *(format_duration(float(time_s)) for time_s in times),
+            f"{stopped:,}",
+            f"{result.used:.1%}",
+            f"{result.lost:.1%}",
+            fair,
         )
     return table
 
