@@ -19,8 +19,7 @@ from ripieno.orchestrator.controller.auth import UserStore
 from ripieno.orchestrator.controller.database import QueueUnusable
 from ripieno.orchestrator.controller.engine_processes import EngineExit
 from ripieno.orchestrator.controller.leader_election import acquire_leadership
-from ripieno.orchestrator.controller.run_queue import Entry, NameTaken, Queue
-from ripieno.orchestrator.controller.scheduling_policy_inputs import has_allocation
+from ripieno.orchestrator.controller.run_queue import Entry, NameTaken, Queue, has_allocation
 from tests.support.postgresql import Server, find_programs
 from tests.unit.controller.test_controller import Cluster, entry
 
