@@ -6,13 +6,16 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence, Set
 from functools import partial
+from math import inf
 from typing import Any, NamedTuple
 
 from ripieno.cluster.forkserver import ForkServer
+from ripieno.cluster.launchers.errors import EngineUnreachable
 from ripieno.cluster.launchers.launcher_interface import DRAIN_SIGNAL, Member, RestartPolicy, Watcher
-from ripieno.cluster.launchers.node_grant import SILENCE_S, Grant, GrantChannel, Move, MoveCause
+from ripieno.cluster.launchers.node_grant import SILENCE_S, Grant, GrantChannel, Move, MoveCause, PendingStarts
 from ripieno.cluster.launchers.node_labels import NODE_ID
 from ripieno.cluster.launchers.node_liveness import Node
+from ripieno.cluster.launchers.ray_actor import wait_for_checks
 from ripieno.cluster.launchers.ray_launcher import RayLauncher
 from ripieno.cluster.launchers.ray_reservations_and_actors import (
     Allocation,
@@ -67,6 +70,12 @@ class GrantedRayLauncher(RayLauncher):
 
     A member that loses its place leaves as from a draining node, and waits until the grant has another. While the
     controller does not answer, such a member takes any node of the run's pool, which the controller then adopts.
+
+    Args:
+        start_limit_s: Time after which a member that has not connected leaves its place; see `PendingStarts`.
+
+    Attributes:
+        cut_off_nodes: The IDs of the nodes for which `set_members` has raised EngineUnreachable.
     """
 
     def __init__(
@@ -77,9 +86,13 @@ class GrantedRayLauncher(RayLauncher):
         code: Mapping[str, bytes | str],
         waits: Callable[[float], bool],
         placement: Placement = "pack",
+        start_limit_s: float = inf,
     ) -> None:
         super().__init__(address, fork_server, code, waits, placement)
         self._channel = channel
+        self._start_limit_s = start_limit_s
+        self.pending_starts = PendingStarts()
+        self.cut_off_nodes: list[str] = []
         self._held: dict[str, Sequence[str]] = {}  # node IDs by member; none yet for one that takes any node
         self._requests: dict[str, _Request] = {}  # the latest of each member
         self._pending_s: dict[str, float] = {}  # by member: since when its reservation has been pending
@@ -121,6 +134,22 @@ class GrantedRayLauncher(RayLauncher):
             reservation.acquire(partial(self._keep_waiting, member))
         return allocations
 
+    def _await_checks(self, checks: Mapping[str, Any]) -> None:
+        try:
+            super()._await_checks(checks)
+        except EngineUnreachable:
+            for name, check in checks.items():
+                try:
+                    wait_for_checks([check], timeout_s=0.0)
+                except EngineUnreachable:
+                    self.cut_off_nodes += self._held.get(name, ())[:1]
+            raise
+
+    def _remove_members(self, names: Set[str]) -> None:
+        super()._remove_members(names)
+        for name in names:
+            self.pending_starts.remove(name)
+
     def _keep_waiting(self, member: Member, waited_s: float) -> bool:
         if waited_s > REFUSED_S and not self._awaits_answer(member.name):
             self._ask_to_move(member, "refused")
@@ -133,6 +162,7 @@ class GrantedRayLauncher(RayLauncher):
         reservation = self._reserve(pinned or [member.needs] * member.hosts)
         allocation.reservation = reservation
         self._held[member.name] = nodes
+        self.pending_starts.add(member.name, nodes)
         return reservation
 
     def _run(self, allocation: Allocation) -> Any:
@@ -167,6 +197,8 @@ class GrantedRayLauncher(RayLauncher):
         launches = {launch.allocation.member.name: launch for launch in self._running.values()}
         for name, launch in launches.items():
             self._watch_reservation(launch)
+            if name in self.pending_starts and len(launch.actors) > 1:
+                self.pending_starts.note_actors(name, [node.id for node in launch.list_ready_nodes()])
             if self._held.get(name) == ():
                 self._held[name] = tuple(node.id for node in launch.get_nodes())
         self._outside = set() if self._channel.is_silent else self._match(self._channel.grant)[1]
@@ -174,6 +206,20 @@ class GrantedRayLauncher(RayLauncher):
             if name in self._outside or not self._draining.isdisjoint(self._held.get(name, ())):
                 self._evict(allocation, launches.get(name), watcher)
         self._move_slow_members(watcher)
+        self._move_unstarted_members(watcher)
+
+    def _move_unstarted_members(self, watcher: Watcher) -> None:
+        if not self.pending_starts.may_move or self._channel.is_silent:
+            return
+        for name, node_ids in self.pending_starts.find_overdue(self._start_limit_s).items():
+            allocation = self._allocations.get(name)
+            if allocation is None or not node_ids or name in self._pending_s:
+                continue
+            if report := getattr(watcher, "record_start_timeout", None):
+                report(name, node_ids, self._start_limit_s)
+            self._ask_to_move(allocation.member, "fault")
+            self._restart_now(allocation)
+            self._vacate(allocation)
 
     def _watch_reservation(self, launch: Launch) -> None:
         """Give up a granted place that Ray does not grant, because its node is taken or lost."""
@@ -211,6 +257,7 @@ class GrantedRayLauncher(RayLauncher):
         allocation.reservation = _make_no_reservation()
         self._held.pop(allocation.member.name, None)
         self._pending_s.pop(allocation.member.name, None)
+        self.pending_starts.add(allocation.member.name, ())
 
     def _is_draining(self, launch: Launch) -> bool:
         return launch.allocation.member.name in self._outside or super()._is_draining(launch)

@@ -106,7 +106,8 @@ class Watcher(Protocol):
 
     It may have a method `prepare_drain`, which is called when a member's node begins to drain. That returns a function
     which says whether the members' state has been saved, so that they can move. A method `record_usage` gets samples
-    of the workers' hosts, and the seconds that they stand for.
+    of the workers' hosts, and the seconds that they stand for. A method `record_start_timeout` gets a member that has
+    not started, the IDs of its nodes, and the seconds waited.
     """
 
     def died(self, member: str, reason: str) -> None:

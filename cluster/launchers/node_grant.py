@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -21,6 +21,9 @@ SILENCE_S = 20.0
 
 MAX_MOVES = 1000
 ROUNDING = 1.001  # the controller rounds amounts down to Ray's resolution
+
+START: Final = "start"
+"""The name of a worker's start in the reports from which a controller judges nodes."""
 
 MoveCause: TypeAlias = Literal["fault", "refused", "retry", "slow"]
 
@@ -83,6 +86,48 @@ class GrantChannel:
     @property
     def is_silent(self) -> bool:
         return time.monotonic() > self.heard_s + SILENCE_S
+
+
+class _PendingStart(NamedTuple):
+    since_s: float
+    node_ids: Sequence[str]
+    ready_ids: set[str]
+
+
+class PendingStarts:
+    """The members that wait for a granted place, or have not connected from it. Thread-safe.
+
+    Attributes:
+        may_move: The run is at work, so the launcher moves overdue members. Until then, the engine waits for them.
+    """
+
+    def __init__(self) -> None:
+        self._starts: dict[str, _PendingStart] = {}
+        self.may_move = False
+
+    def __contains__(self, member: str) -> bool:
+        return member in self._starts
+
+    def add(self, member: str, node_ids: Sequence[str]) -> None:
+        self._starts[member] = _PendingStart(time.monotonic(), node_ids, set())
+
+    def note_actors(self, member: str, node_ids: Iterable[str]) -> None:
+        """Note the nodes on which a member's actors are up."""
+        if start := self._starts.get(member):
+            start.ready_ids.update(node_ids)
+
+    def remove(self, member: str) -> Sequence[str]:
+        """Forget a member's start, and return its nodes."""
+        start = self._starts.pop(member, None)
+        return start.node_ids if start else ()
+
+    def find_overdue(self, limit_s: float) -> dict[str, set[str]]:
+        """Return the nodes to blame for each overdue member: those without its actor, or else all of its nodes."""
+        return {
+            member: set(start.node_ids) - start.ready_ids or set(start.node_ids)
+            for member, start in self._starts.copy().items()
+            if time.monotonic() >= start.since_s + limit_s
+        }
 
 
 @cache

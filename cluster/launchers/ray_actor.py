@@ -136,13 +136,13 @@ def require_engine_reachable(address: str) -> None:
         raise EngineUnreachable(socket.gethostname(), address, error.strerror or str(error)) from None
 
 
-def wait_for_checks(checks: Sequence[Any]) -> None:
+def wait_for_checks(checks: Sequence[Any], timeout_s: float = CHECKS_S) -> None:
     """Wait for Ray calls of `require_engine_reachable`, ignoring those whose actor is slow or lost.
 
     Raises:
         EngineUnreachable: For the first node that cannot connect.
     """
-    for check in ray.wait(list(checks), num_returns=len(checks), timeout=CHECKS_S)[0] if checks else ():
+    for check in ray.wait(list(checks), num_returns=len(checks), timeout=timeout_s)[0] if checks else ():
         try:
             ray.get(check)
         except ray.exceptions.RayError as error:

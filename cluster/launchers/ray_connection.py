@@ -6,20 +6,19 @@ import json
 import logging
 import os
 import secrets
-import signal
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import gettempdir
-from threading import Event, current_thread, main_thread
+from threading import Event
 from typing import Any
 
 import psutil
 import ray
 
 from ripieno.cluster.launchers.errors import ImageUnusable, NoCluster, StartFailed, TokenRefused, VersionUnsupported
-from ripieno.cluster.launchers.ray_queries import reload_ray_settings, require_head
+from ripieno.cluster.launchers.ray_queries import keep_sigterm_handler, reload_ray_settings, require_head
 from ripieno.cluster.runtime_environment import PRIVATE_RAY_ENV, RunEnvironment
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.shared_memory_cleanup import reap
@@ -82,7 +81,6 @@ def connect_to_ray(
         raise ImageUnusable(
             environment.image, "the local Ray instance that Ripieno starts by default cannot run containers"
         )
-    before = signal.getsignal(signal.SIGTERM)
     logging.getLogger("ray._private.worker").addFilter(_filter_sigterm_warning)
     warnings.filterwarnings("ignore", "Tip: In future versions of Ray", FutureWarning)
     reload_ray_settings()
@@ -99,8 +97,6 @@ def connect_to_ray(
                 require_head(address)
             _init(address, runtime_env=None if private else {**environment.to_ray(), **_defer_job_setup()} or None)
         stack.callback(ray.shutdown)
-        if current_thread() is main_thread():
-            signal.signal(signal.SIGTERM, before)  # Ray's handler would exit before the engine can take a snapshot
         yield
 
 
@@ -176,7 +172,8 @@ def _filter_sigterm_warning(record: logging.LogRecord) -> bool:
 
 def _init(address: str, **options: Any) -> None:
     try:
-        ray.init(address, configure_logging=False, log_to_driver=False, **options)
+        with keep_sigterm_handler():
+            ray.init(address, configure_logging=False, log_to_driver=False, **options)
     except ray.exceptions.AuthenticationError as error:
         raise TokenRefused(address, error.message.strip().partition(". ")[0].rstrip(".")) from error
     except Exception as error:  # Ray raises a plain Exception on a timeout

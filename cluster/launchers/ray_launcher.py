@@ -153,8 +153,8 @@ class RayLauncher:
         ]
         with self._lock:
             self._allocations.update((allocation.member.name, allocation) for allocation in allocations)
-            checks = [(allocation.member.needed, self._run(allocation)) for allocation in allocations]
-        wait_for_checks([check for needed, check in checks if needed and check is not None])
+            checks = [(allocation.member, self._run(allocation)) for allocation in allocations]
+        self._await_checks({member.name: check for member, check in checks if member.needed and check is not None})
         _reenter_working_directory()
         if self._thread is None:
             self._thread = Thread(target=self._watch, args=(watcher,), name="launcher", daemon=True)
@@ -223,6 +223,10 @@ class RayLauncher:
             self._thread = None
         self._stack.close()
         _reenter_working_directory()
+
+    def _await_checks(self, checks: Mapping[str, Any]) -> None:
+        """Wait until these members' nodes have connected to the engine. Raises EngineUnreachable."""
+        wait_for_checks([*checks.values()])
 
     def _remove_members(self, names: Set[str]) -> None:
         """Kill these members and release the resources reserved only for them."""

@@ -7,11 +7,14 @@ process a driver, which Ray terminates when the head dies. The bodies here are t
 from __future__ import annotations
 
 import os
+import signal
 import socket
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping, Set
+from contextlib import contextmanager
 from functools import cache, wraps
 from importlib import import_module
 from pathlib import Path
+from threading import current_thread, main_thread
 from typing import Any, ParamSpec, TypeVar
 
 import psutil
@@ -57,6 +60,30 @@ def _warn_once(error: str) -> None:
     structlog.get_logger().warning("ray_internals_changed", version=ray.__version__, error=error, so=so)
 
 
+@contextmanager
+def keep_sigterm_handler() -> Iterator[None]:
+    """Restore the SIGTERM handler after `ray.init`, and pass it a signal that Ray's handler took in the meantime.
+
+    Ray's handler raises SystemExit. That prevents a snapshot, and a preflight check takes it for an error of user code.
+    """
+    if current_thread() is not main_thread():
+        yield
+        return
+    before = signal.getsignal(signal.SIGTERM)
+    is_signalled = False
+    try:
+        yield
+    except SystemExit as ended:
+        is_signalled = ended.code == signal.SIGTERM
+        raise
+    finally:
+        signal.signal(signal.SIGTERM, before)
+        if is_signalled and callable(before):  # it would count a raised signal as the second one
+            before(signal.SIGTERM, None)
+        elif is_signalled:
+            signal.raise_signal(signal.SIGTERM)
+
+
 @_prefer_private_api
 def read_cluster(address: str, owner: str = "") -> ClusterState:
     """Return the state of a cluster. Raises ClusterError.
@@ -67,7 +94,8 @@ def read_cluster(address: str, owner: str = "") -> ClusterState:
     if not ray.is_initialized():
         require_listener(address)
         try:
-            ray.init(address, configure_logging=False, log_to_driver=False)
+            with keep_sigterm_handler():
+                ray.init(address, configure_logging=False, log_to_driver=False)
         except Exception as error:  # Ray raises a plain Exception on a timeout
             raise NoCluster(address, str(error)) from error
     return ClusterState([_describe_node(node) for node in ray.nodes() if node["Alive"]])

@@ -112,6 +112,10 @@ class Launch(NamedTuple):
             return ()
         return nodes
 
+    def list_ready_nodes(self) -> list[Node]:
+        """Return the nodes of those actors that are up."""
+        return [node for ref in self.node_refs for node in self._replace(node_refs=[ref]).get_nodes()]
+
     def kill(self) -> None:
         for actor in self.actors:
             if self.shares_actor:

@@ -23,6 +23,7 @@ SENTENCES = {
     "gpus_unused": "this run uses {used} of the {available} GPUs",
     "ray_internals_changed": "Ripieno does not know the internals of Ray {version}",
     "node_draining": "the node {node} is draining, so the run saves its state and {member} will move",
+    "workers_not_started": "asking the controller for another place",
     "member_moved": "moving {member}",
     "device_retired": "{worker} stops using GPU {gpus} on {host}",
     "device_reinstated": "GPU {gpus} on {host} can be used again",

@@ -97,7 +97,8 @@ class NodeFault(msgspec.Struct, frozen=True):
 
     Attributes:
         at_s: Unix time of the failure.
-        kind: "hardware", "device" for a GPU error that code can cause too, or "error" for any other failed command.
+        kind: "hardware", "device" for a GPU error that code can cause too, "error" for any other failed command, or
+            "start" for workers that did not start.
         run: The run that failed.
         gpus: The GPUs that it used, such as "0,1".
         message: The error.

@@ -49,6 +49,13 @@ from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import WORKER_MODULES as WORKERS
 from ripieno.orchestrator.workers.ray_prestart import build_base_environment
 from ripieno.orchestrator.workers.resource_reservations import NODES_VARIABLE
+from ripieno.orchestrator.workers.start_report import (
+    BEGUN,
+    StartReport,
+    load_start_report,
+    locate_start_report,
+    save_start_report,
+)
 
 STARTED_S = 0.02  # tolerance when comparing process creation times
 
@@ -96,10 +103,12 @@ class EngineExit(NamedTuple):
     Attributes:
         outcome: "done", "failed", "interrupted", or "" if it died without writing one.
         reason: Why it failed or died.
+        start: How far its start had come.
     """
 
     outcome: str
     reason: str
+    start: StartReport = BEGUN
 
 
 class Engines(Protocol):
@@ -195,6 +204,7 @@ class LocalEngines:
         with private_files():
             spec.parent.mkdir(exist_ok=True)
             refusal.unlink(missing_ok=True)
+            self._reset_start_report(entry)
             write_durably(spec, [json.dumps(data).encode()])
         return ["--refusal-file", str(refusal), "run", str(spec), "--name", entry.run, "--resume"], {
             "PYTHONPATH": f"{make_pythonpath_env()['PYTHONPATH']}{os.pathsep}{folders.spec_folder}",
@@ -211,6 +221,12 @@ class LocalEngines:
                 entry.user, entry.waited_s, entry.evictions, entry.part, build_usage_tags(entry, entry.changed_s)
             ),
         }
+
+    def _reset_start_report(self, entry: Entry) -> None:
+        """Write the report of a new engine, unless a former leader has already made this start."""
+        file = get_start_report_path(self._folder, entry.run)
+        if load_start_report(file).started_s != entry.since_s:
+            save_start_report(file, StartReport(started_s=entry.since_s))
 
     def alive(self, entry: Entry) -> bool:
         return find_local_engine(entry) is not None or is_held_elsewhere(_get_run_folder(entry))
@@ -229,7 +245,7 @@ class LocalEngines:
         ended = self._read_exit(entry)
         if ended.outcome:  # the commands of an engine that died may still be writing
             release_code(self._folder, entry.run)
-        return ended
+        return ended._replace(start=load_start_report(get_start_report_path(self._folder, entry.run)))
 
     def _read_exit(self, entry: Entry) -> EngineExit:
         try:
@@ -263,6 +279,11 @@ def get_spec_path(folder: Path, run: str) -> Path:
 def get_refusal_path(folder: Path, run: str) -> Path:
     """Return the path of the file in which an engine explains why it rejected its run."""
     return folder / "engines" / f"{run}.refusal"
+
+
+def get_start_report_path(folder: Path, run: str) -> Path:
+    """Return the path of the `StartReport` of a run's latest engine."""
+    return locate_start_report(get_refusal_path(folder, run))
 
 
 def get_log_path(folder: Path, run: str) -> Path:

@@ -14,6 +14,7 @@ import structlog
 
 from ripieno.cluster.launchers.cluster_state import NodeState
 from ripieno.cluster.launchers.node_check import CheckResult
+from ripieno.cluster.launchers.node_grant import START
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.orchestrator.controller import prometheus_metrics
 from ripieno.orchestrator.controller.admin_settings import Webhook
@@ -101,7 +102,9 @@ class NodeMonitor:
         for attempt in progress.attempts:
             if not (name := self.find_name(attempt.node_id)):
                 continue
-            if attempt.outcome == "success":
+            if attempt.outcome == "success" and attempt.work == START:
+                node_health.record_start(self._list_health(), name, progress.run, now_s)
+            elif attempt.outcome == "success":
                 node_health.record_success(self._list_health(), [name], progress.run, attempt.work, now_s, attempt.gpus)
             elif attempt.outcome in get_args(FaultKind):
                 kind = cast(FaultKind, attempt.outcome)
@@ -111,6 +114,13 @@ class NodeMonitor:
                 before = record.speed or speed
                 record.speed = round(before + SPEED_WEIGHT * (speed - before), 3)
                 record.measured_s = now_s
+
+    def record_failed_start(self, ray_ids: Collection[str], run: str, message: str, now_s: float) -> list[str]:
+        """Blame the nodes on which a run's workers did not start, and return their names."""
+        names = sorted(self._records.keys() & map(self.find_name, ray_ids))
+        for name in names:
+            self._record_fault(name, Fault(now_s, START, run, START, message=message))
+        return names
 
     def _record_fault(self, name: str, fault: Fault) -> None:
         fault.message = sanitize_text(" ".join(fault.message.split()), MAX_REASON_CHARS)

@@ -12,7 +12,12 @@ from ripieno.orchestrator.client.credentials_file import FILE
 from ripieno.orchestrator.client.run_status import FINISHED_STATUSES
 from ripieno.orchestrator.controller.admin_settings import TeamPolicy, load_setting
 from ripieno.orchestrator.controller.auth import UserStore
-from ripieno.orchestrator.controller.engine_processes import get_log_path, get_refusal_path, get_spec_path
+from ripieno.orchestrator.controller.engine_processes import (
+    get_log_path,
+    get_refusal_path,
+    get_spec_path,
+    get_start_report_path,
+)
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_submission import get_private_directory, get_submission_path
 from ripieno.orchestrator.controller.uploaded_code_store import NAME, PACKAGES, Packages
@@ -78,7 +83,7 @@ def _list_package_names(folder: Path | str) -> set[str]:
 
 def _remove_controller_files(queue: Queue, entry: Entry) -> None:
     get_private_directory(queue.folder, entry.run).remove()
-    getters = (get_log_path, get_spec_path, get_refusal_path, get_submission_path)
+    getters = (get_log_path, get_spec_path, get_refusal_path, get_start_report_path, get_submission_path)
     legacy_spec = queue.folder / f"{entry.run}.json"
     for file in {legacy_spec, *(get(queue.folder, entry.run) for get in getters)} - {queue.folder / FILE}:
         file.unlink(missing_ok=True)

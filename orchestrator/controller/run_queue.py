@@ -61,6 +61,8 @@ class Placement(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         releasing: Slots that it has been asked to leave, until its engine confirms that.
         serial: Grows with each change that the engine must confirm.
         is_placed: The engine has got its first workers.
+        failed_starts, stopped_starts: Consecutive earlier placements on which the workers did not start, and in which
+            the run was stopped before its work began.
     """
 
     shape: Shape | None = None
@@ -68,6 +70,8 @@ class Placement(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     releasing: Slots = ()
     serial: int = 1
     is_placed: bool = False
+    failed_starts: int = 0
+    stopped_starts: int = 0
 
     @property
     def workers(self) -> int:

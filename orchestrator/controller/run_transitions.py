@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import structlog
@@ -38,6 +38,7 @@ from ripieno.orchestrator.core.event_and_action_types import COMMAND
 from ripieno.orchestrator.replay.run_status import record_queue_status
 from ripieno.orchestrator.scheduling.cluster_model import UNITS, Plan, Run
 from ripieno.orchestrator.summary.registration_outcome import NOT_REGISTERED
+from ripieno.orchestrator.workers.start_report import StartReport
 
 RESTART_DELAY_S = 5.0
 """Delay before restarting a run whose engine died. It doubles with each consecutive death."""
@@ -51,6 +52,12 @@ UNCHECKED_S = 60.0
 
 STOP_GRACE_S = 1800.0
 """Time after which a stopping engine is killed. It covers the longest `command.grace_s` and a large snapshot."""
+
+MAX_FAILED_STARTS = 5
+"""A run fails when its workers have not started in this many consecutive placements."""
+
+MAX_STOPPED_STARTS = 20
+"""A run fails when it has been stopped this many consecutive times before its work began."""
 
 IDLE_STATUS = {
     DesiredState.RUN: Status.WAITING,
@@ -147,7 +154,18 @@ class RunTransitions:
             if entry.status is Status.RUNNING and (why := self._explain_overtime(entry, now_s)):
                 return self.stop(entry, now_s, why=why)
             return entry
-        outcome, reason = self._get_engines(entry).end(entry)
+        return self._handle_exit(entry, now_s)
+
+    def _handle_exit(self, entry: Entry, now_s: float) -> Entry:
+        """End or requeue a run whose engine has exited."""
+        outcome, reason, start = self._get_engines(entry).end(entry)
+        is_stopped = entry.wish is not DesiredState.RUN or entry.status is Status.STOPPING
+        is_cut_short = bool(start.failure) or (not start.has_begun and (is_stopped or outcome == "interrupted"))
+        if is_cut_short and outcome != "done":  # if an error is the run's own, the next start repeats it
+            outcome = "interrupted"
+        elif start.has_begun:
+            entry = structs.replace(entry, placement=_copy_start_counts(NO_PLACEMENT, entry.placement))
+        blamed = self._nodes.record_failed_start(start.node_ids, entry.run, start.failure, now_s)
         if outcome == "done":
             self._nodes.record_success(entry.placement.nodes, entry.run, COMMAND, now_s)
         if outcome in ("done", "failed"):
@@ -156,11 +174,29 @@ class RunTransitions:
             return self._set_status(
                 entry, now_s, Status.FAILED, why=f"{why}; `ripieno resume {entry.run}` continues it"
             )
-        if why := _explain_no_requeue(entry, outcome, reason):
+        if start.has_begun and (why := _explain_no_requeue(entry, outcome, reason)):
             return self._set_status(entry, now_s, Status.FAILED, why=why)
-        if outcome or entry.wish is not DesiredState.RUN or entry.status is Status.STOPPING:
+        if is_cut_short and entry.wish is DesiredState.RUN:
+            return self._requeue_unstarted(entry, start, blamed, now_s)
+        if outcome or is_stopped:
             return self._set_status(entry, now_s, IDLE_STATUS[entry.wish], deaths=0)
         return self._handle_engine_death(entry, now_s, reason)
+
+    def _requeue_unstarted(self, entry: Entry, start: StartReport, blamed: Sequence[str], now_s: float) -> Entry:
+        """Count a start that led to no work, and have the run placed again unless it has reached a limit."""
+        counts = entry.placement
+        if start.failure:
+            counts = structs.replace(counts, failed_starts=counts.failed_starts + 1)
+            cause = f"on {', '.join(blamed)}, {start.failure}" if blamed else start.failure
+        else:
+            counts = structs.replace(counts, stopped_starts=counts.stopped_starts + 1)
+            cause = entry.why or "it was interrupted"
+        if counts.failed_starts >= MAX_FAILED_STARTS or counts.stopped_starts >= MAX_STOPPED_STARTS:
+            attempts = counts.failed_starts + counts.stopped_starts
+            why = f"the run did not start in {attempts} attempts; last: {cause}. `ripieno resume {entry.run}` retries"
+            return self._set_status(entry, now_s, Status.FAILED, why=why)
+        why = f"{cause}; the run is placed again" if start.failure else ""
+        return self._set_status(structs.replace(entry, placement=counts), now_s, Status.WAITING, why=why, deaths=0)
 
     def _end_attached(self, entry: Entry, now_s: float, status: Status, why: str) -> Entry:
         """End an attached run, unless another process of its script has attached since the entry was read."""
@@ -308,6 +344,11 @@ class RunTransitions:
 
     def update(self, entry: Entry, **values: object) -> Entry:
         """Store an entry's changes together with the usage and the notifications that they cause."""
+        if (
+            isinstance(placement := values.get("placement"), Placement)
+            and values.get("status") not in FINISHED_STATUSES
+        ):
+            values["placement"] = _copy_start_counts(entry.placement, placement)
         changed = structs.replace(entry, **values)
         usage_records = [build_usage_record(entry, changed.changed_s)] if changed.served_s > entry.served_s else []
         if (lost := changed.ledger.lost - entry.ledger.lost) > 0:
@@ -316,6 +357,10 @@ class RunTransitions:
             usage_records += build_notifications(changed, self.limits.policy.webhooks)
         self._queue.change(entry.run, *usage_records, **values)
         return changed
+
+
+def _copy_start_counts(source: Placement, target: Placement) -> Placement:
+    return structs.replace(target, failed_starts=source.failed_starts, stopped_starts=source.stopped_starts)
 
 
 def _explain_no_requeue(entry: Entry, outcome: str, last_error: str) -> str:

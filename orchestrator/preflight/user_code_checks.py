@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from ripieno.cluster.device_errors import may_be_device_fault
 from ripieno.cluster.forkserver import Child, ChildEnded, ForkServer, ForkServerUnavailable
 from ripieno.cluster.shared_memory import SharedFolder
+from ripieno.orchestrator.core.event_and_action_types import Cause
 from ripieno.orchestrator.errors import NoPlace
 from ripieno.orchestrator.preflight.check_environment import check_user_code, check_without_task
 from ripieno.orchestrator.preflight.exception_conversion import run_guarded
@@ -27,6 +28,7 @@ from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.spec.yaml_loading import Source
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.rpc_serialization import decode_result, encode_value
+from ripieno.orchestrator.workers.start_report import start_reporter
 
 if TYPE_CHECKING:
     from ripieno.orchestrator.workers.ray_prestart import Prestart
@@ -104,7 +106,7 @@ def check_on_worker(
     """
     from ripieno.cluster.launchers import CannotFit
     from ripieno.orchestrator.preflight.check_cluster_capacity import start_nodes
-    from ripieno.orchestrator.workers.temporary_worker import launch_single_worker, needs_worker
+    from ripieno.orchestrator.workers.temporary_worker import WorkerTimeout, launch_single_worker, needs_worker
 
     if not needs_worker(spec, cluster.address):
         return check_here(spec)
@@ -114,6 +116,8 @@ def check_on_worker(
         with launch_single_worker(spec, cluster) as worker:
             report, cluster.gpu = worker.call(_report_from_worker, source.data), worker.gpu
     except NoPlace as error:
+        if isinstance(error, WorkerTimeout) and start_reporter.can_requeue:
+            return _give_up_start(str(error), error.node_ids)
         logging.getLogger("ripieno").warning(
             "warning: the dry run (a short test before training) uses this machine's CPU, because no worker could be "
             "started for it: %s",
@@ -121,6 +125,8 @@ def check_on_worker(
         )
         return check_here(spec)
     except WorkFailed as error:
+        if error.failure.cause is Cause.LOST_NODE and start_reporter.can_requeue:
+            return _give_up_start("the worker's node was lost or drained")
         if may_be_device_fault(error.failure.message):
             _warn_of_device_fault(error.failure.message)
             return check_here(spec)
@@ -138,6 +144,13 @@ def check_on_worker(
     if unconfirmed := {violation.paths[0] for violation in report.without_task}:  # only this process reads input files
         violations += [violation for violation in check_without_task(spec) if violation.paths[0] in unconfirmed]
     return violations
+
+
+def _give_up_start(cause: str, node_ids: Sequence[str] = ()) -> Sequence[Violation]:
+    """Have the controller place the run again, and return the error that ends this engine."""
+    reason = f"in the dry run, {cause.rstrip('.')}"
+    start_reporter.report_failure(reason, node_ids)
+    return [Violation(((),), f"{reason}.")]
 
 
 def _warn_of_device_fault(message: str) -> None:

@@ -98,6 +98,7 @@ class Engine:
         background: Runs the slow parts of a snapshot, for example `ThreadPoolExecutor.submit`. The caller joins them.
         get_stop_request: Returns the `EventBatch.stop` for the next batch.
         drained: Called after the snapshot that follows an `EventBatch.drain`.
+        check_batch: Called before a batch is journaled. If it raises, the batch is lost as in a kill.
     """
 
     core: Core
@@ -111,6 +112,7 @@ class Engine:
     background: Callable[[Callable[[], Any]], Future[Any]] = run_now
     get_stop_request: Callable[[], str] = str
     drained: Callable[[], None] = lambda: None
+    check_batch: Callable[[EventBatch], None] = lambda batch: None
     statistics: Statistics | None = None
     client_states: ClientStateSpill | None = None
     _drain: Literal["", "noticed", "saving"] = ""
@@ -256,6 +258,7 @@ class Engine:
             states.spill(busy | (self._pending.needed - states.stored) if self._pending else busy)
 
     def _journal_and_handle(self, batch: EventBatch) -> Actions:
+        self.check_batch(batch)
         shards: list[Ref] = []
         if not self.core.state.stopped_by and (request := self.get_stop_request()):
             batch = batch._replace(stop=request)

@@ -15,7 +15,7 @@ from ripieno.cluster.forkserver import ForkServer
 from ripieno.orchestrator.core import Core
 from ripieno.orchestrator.core.engine_interfaces import Observer, Pool, Strategy
 from ripieno.orchestrator.core.event_and_action_types import DEVICE, Actions, EventBatch
-from ripieno.orchestrator.errors import JournalDamaged, RunFailed
+from ripieno.orchestrator.errors import JournalDamaged, NoPlace, RunFailed
 from ripieno.orchestrator.journal.backup import read_backup_record
 from ripieno.orchestrator.journal.code_version import get_code_version
 from ripieno.orchestrator.journal.file_journal import FileJournal
@@ -62,6 +62,12 @@ from ripieno.orchestrator.running.run_storage_handles import OpenRun, open_run
 from ripieno.orchestrator.running.stop_signal import NeverStop, Stop
 from ripieno.orchestrator.running.whole_run_statistics import TrainingStatistics, load_statistics
 from ripieno.orchestrator.running.worker_log_collection import RunOutput
+from ripieno.orchestrator.running.worker_start import (
+    StartAbandoned,
+    abandon_without_workers,
+    await_workers,
+    check_replacements,
+)
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.shared_sections import Resources
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
@@ -85,6 +91,7 @@ from ripieno.orchestrator.worker_pools.command_hang_detection import HangDetecto
 from ripieno.orchestrator.worker_pools.export_storage import ExportStorage
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.worker_pools.worker_demand import DemandPublisher
+from ripieno.orchestrator.workers.start_report import start_reporter
 from ripieno.orchestrator.workers.worker_launch import OpenPool
 from ripieno.orchestrator.workers.worker_scaling import follows_demand
 from ripieno.trainers.tasks.source_code_hashes import hash_sources
@@ -256,9 +263,13 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             pool = None if restored.finished and not run.spec.task else _open_pool(run, hooks, executor, workers)
             if tracker and isinstance(pool, RemotePool):
                 pool.usage.log_metrics = tracker.log_system_metrics
+            if isinstance(pool, RemotePool) and start_reporter.can_requeue:
+                await_workers(restored, pool, hooks.stop)
             device = _check_device(run, restored, executor) if resumed else ""
             if lost is not None:
-                recompute(lost, executor, find_live_refs(restored), "the previous engine")
+                with abandon_without_workers(hooks.stop):
+                    recompute(lost, executor, find_live_refs(restored), "the previous engine")
+            start_reporter.report_beginning()
             core = restored
             if tracker:
                 tracker.follow(run.verb.children(run.spec, core.strategy))
@@ -285,6 +296,8 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 run.backup.request()
                 # a later run may continue from these
                 run.values.retain({*core.strategy.list_live_refs()} if run.spec.train else ())
+        except StartAbandoned:
+            ending = RunEnd("interrupted")
         except RunFailed as failed:
             executor.patience_s = AFTER_FAILURE_S
             preloader.wait()
@@ -307,6 +320,7 @@ def _run_file_merge(run: OpenRun, hooks: RunHooks) -> Outcome:
     from ripieno.orchestrator.running.model_file_merge_run import merge_files
 
     summary, tracker = Summary(), _start_tracker(run, hooks.fork_server)
+    start_reporter.report_beginning()
     ending, models = merge_files(run, [*hooks.observers, summary, *([tracker] if tracker else [])], hooks.stop)
     if ending.outcome != "interrupted":
         end_journal(run.journal, Ended(ending.outcome, ending.reason, ending.weights_sha256, "", models))
@@ -316,7 +330,12 @@ def _run_file_merge(run: OpenRun, hooks: RunHooks) -> Outcome:
 
 def _open_pool(run: OpenRun, hooks: RunHooks, executor: DirectExecutor, workers: ExitStack) -> Pool:
     """Start the run's workers, which `executor` uses too. They stop when the `workers` stack exits."""
-    pool = workers.enter_context(closing(hooks.open_pool(run.started, run.spec, run.shared)))
+    try:
+        pool = workers.enter_context(closing(hooks.open_pool(run.started, run.spec, run.shared)))
+    except NoPlace as error:
+        if start_reporter.can_requeue and hooks.stop():  # the stop has ended the wait for resources
+            raise StartAbandoned from error
+        raise
     hooks.stop.notify(pool.interrupt)
     run.backup.notify(pool.interrupt)
     if isinstance(pool, RemotePool):
@@ -389,6 +408,8 @@ def _drive_core(
         engine.get_stop_request, callbacks.wake_engine = lambda: callbacks.stop_request, pool.interrupt
         if isinstance(pool, RemotePool):
             engine.drained = pool.drain_saved.set
+            if start_reporter.can_requeue:
+                engine.check_batch = partial(check_replacements, core, pool)
 
         def is_stopped() -> bool:
             run.backup.check()

@@ -25,11 +25,12 @@ RECHECK_S = 600.0
 
 MAX_CORDONED = 0.25
 MAX_FAULTS = 20
+MAX_START_FAULTS = 100  # each keeps a run away, and an empty node attracts many
 MAX_LOSSES = 3
 """A node that leaves the cluster this often in an hour is cordoned."""
 
-FaultKind: TypeAlias = Literal["hardware", "device", "error"]
-"""A clear hardware error, a device error that code can cause too, or any other failure of a command."""
+FaultKind: TypeAlias = Literal["hardware", "device", "error", "start"]
+"""A clear hardware error, a device error that code can cause too, another failure of a command, or a failed start."""
 
 REPEATS: Mapping[FaultKind, int] = {"device": 2, "error": 3}
 """The number of different pieces of work that must fail on a node within a day, and succeed elsewhere."""
@@ -61,6 +62,10 @@ class Fault(Struct, omit_defaults=True):
     @property
     def counts(self) -> bool:
         return self.verdict in ("open", "confirmed")
+
+    @property
+    def is_open_start(self) -> bool:
+        return self.kind == "start" and self.verdict == "open"
 
     @property
     def is_undecided(self) -> bool:
@@ -130,7 +135,7 @@ class Health(Struct, omit_defaults=True):
             repeats = len({(other.run, other.work) for other in confirmed if other.kind == fault.kind})
             if repeats >= REPEATS.get(fault.kind, 1) and is_recent(fault.judged_s, CORDON_S):
                 times = (
-                    "" if fault.kind == "hardware" else f"{repeats} failures of work that succeeded elsewhere; last, "
+                    "" if fault.kind not in REPEATS else f"{repeats} failures of work that succeeded elsewhere; last, "
                 )
                 return Blame(times + describe_fault(fault), is_proven=True)
         losses = sum(at_s > self.losses_s[-1] - HOUR_S for at_s in self.losses_s)
@@ -139,7 +144,13 @@ class Health(Struct, omit_defaults=True):
         for fault in reversed(self.faults):
             if fault.kind == "hardware" and fault.verdict == "open" and now_s < fault.at_s + SUSPICION_S:
                 return Blame(describe_fault(fault))
+            if fault.is_open_start and is_recent(fault.at_s, SUSPICION_S) and self._is_unserved(fault):
+                return Blame(describe_fault(fault))
         return Blame()
+
+    def _is_unserved(self, fault: Fault) -> bool:
+        """Return whether no cordon has expired since a fault."""
+        return not self.returns_s or fault.at_s > self.returns_s[-1]
 
     def explain_suspicion(self, now_s: float) -> str:
         """Return why the node is used last, or ""."""
@@ -151,9 +162,9 @@ class Health(Struct, omit_defaults=True):
         return "the node returned to service less than a day ago" if now_s < self.probation_s else ""
 
     def list_avoiding_runs(self, now_s: float) -> set[str]:
-        """Return the runs that should wait for another node, after failing on this one in the last hour."""
+        """Return the runs that should wait for another node, after a recent failure on this one."""
         repeats_errors = self._count_errors(now_s) > 1
-        recent = (fault for fault in self.faults if now_s < fault.at_s + HOUR_S)
+        recent = (fault for fault in self.faults if now_s < fault.at_s + (DAY_S if fault.kind == "start" else HOUR_S))
         suspicious = (fault for fault in recent if fault.counts or fault.is_undecided)
         return {fault.run for fault in suspicious if fault.kind != "error" or repeats_errors}
 
@@ -193,7 +204,8 @@ class Health(Struct, omit_defaults=True):
 
     def end_cordon(self, now_s: float) -> None:
         """End an automatic cordon whose reason has expired or was dismissed."""
-        if any(fault.verdict == "confirmed" for fault in self.faults) or len(self.losses_s) >= MAX_LOSSES:
+        was_at_fault = any(fault.verdict == "confirmed" or fault.is_open_start for fault in self.faults)
+        if was_at_fault or len(self.losses_s) >= MAX_LOSSES:
             self.returns_s = [*self.returns_s, now_s][-MAX_FAULTS:]
         self._forgive(now_s, ("confirmed",))  # the work of an open fault may still be waiting for another node
         self._begin_return(now_s)
@@ -218,6 +230,8 @@ class Health(Struct, omit_defaults=True):
 
 
 def describe_fault(fault: Fault) -> str:
+    if fault.kind == "start":
+        return f"run {fault.run} could not start: {fault.message}"
     place = f" on GPU {fault.gpus}" if fault.gpus else ""
     return f"run {fault.run} failed{place}: {fault.message}"
 
@@ -231,8 +245,11 @@ def record_fault(nodes: Mapping[str, Health], name: str, fault: Fault) -> None:
             fault.verdict = "dismissed"
     health = nodes[name]
     health.faults.append(fault)
-    if len(health.faults) > MAX_FAULTS:  # a flood of ordinary errors must not push out a hardware error
-        health.faults.remove(min(health.faults, key=lambda old: (old.counts, old.kind != "error")))
+    is_start = fault.kind == "start"
+    alike = [old for old in health.faults if (old.kind == "start") == is_start]
+    if len(alike) > (MAX_START_FAULTS if is_start else MAX_FAULTS):
+        # A flood of ordinary errors must not push out a hardware error.
+        health.faults.remove(min(alike, key=lambda old: (old.counts, old.kind != "error")))
     if fault.kind != "error" and fault.counts:
         health.check_due_s = fault.at_s
 
@@ -254,6 +271,18 @@ def record_success(
         for fault in nodes[name].faults:
             if fault.kind == "error" and fault.counts:
                 fault.verdict = "dismissed"
+
+
+def record_start(nodes: Mapping[str, Health], name: str, run: str, now_s: float) -> None:
+    """Note that a run's worker has started on a node. That clears this node, and confirms the others' faults."""
+    for other_name, fault in _find_faults(nodes, run, "start"):
+        if other_name == name and (fault.counts or fault.is_undecided):
+            fault.verdict = "dismissed"
+            fault.judged_s = now_s
+        elif fault.is_undecided:
+            fault.verdict = "confirmed"
+            fault.judged_s = now_s
+            nodes[other_name].check_due_s = now_s
 
 
 def _find_faults(nodes: Mapping[str, Health], run: str, work: str) -> list[tuple[str, Fault]]:

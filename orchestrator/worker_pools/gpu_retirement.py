@@ -15,7 +15,7 @@ from ripieno.orchestrator.core.event_and_action_types import GPUS, HOST
 
 MAX_ATTEMPTS = 1000
 
-Outcome: TypeAlias = Literal["hardware", "device", "error", "success"]
+Outcome: TypeAlias = Literal["hardware", "device", "error", "start", "success"]
 
 log = structlog.get_logger(__name__)
 
@@ -25,7 +25,8 @@ class Attempt(NamedTuple):
 
     Attributes:
         outcome: "hardware" is a clear hardware error or a failed audit, "device" a GPU error that code can cause too,
-            and "error" another failure of a command. "success" is recorded only for work that was tried before.
+            "error" another failure of a command, and "start" a worker that did not start. "success" is recorded only
+            for starts, and for work that was tried before.
         work: Names the same work across retries, such as "command" or "trial 7".
         node_id: Ray's ID of the node, or "" if it is unknown.
         gpus: The GPUs' ids on that node, such as "0,1".

@@ -68,6 +68,7 @@ from ripieno.orchestrator.worker_pools.worker_health_checks import (
     StragglerDetector,
     get_silence_limit_s,
 )
+from ripieno.orchestrator.worker_pools.worker_starts import WorkerStarts
 from ripieno.orchestrator.worker_pools.worker_usage import WorkerUsage
 from ripieno.protos import ripieno_pb2 as pb
 
@@ -161,6 +162,9 @@ class RemotePool:
         self._device_errors = DeviceErrorAttribution(self._gpus)
         self._command = CommandRelocation(launcher, self._gpus)
         self.attempts = self._gpus.attempts
+        self.starts = WorkerStarts(launcher, self._gpus)
+        self.record_start_timeout = self.starts.note_timeout
+        self._is_interrupted = False  # since the last `wait`; a drain only wakes the engine
         self.alerts = deque[str](maxlen=MAX_ALERTS)
         self.hang_detector: HangDetector | None = None
         self._silence = SilenceDetector(get_silence_limit_s(heartbeat_s), 5 * heartbeat_s)
@@ -213,6 +217,8 @@ class RemotePool:
                     self.clock.set(LAUNCH_S)
 
     def submit(self, assignments: Sequence[Assignment]) -> None:
+        if assignments:
+            self.starts.note_work()
         if self._deferred:
             inputs = ((ref, self._peers.get(item.worker)) for item in assignments for ref in item.work.inputs.values())
             self.gather({ref for ref, peer in inputs if self._deferred.get(ref, peer) is not peer})
@@ -246,7 +252,8 @@ class RemotePool:
                     attempt = next(self._direct_attempts)
                     running[attempt] = Assignment(work, worker, attempt)
                     self._assign([running[attempt]])
-            if not running and (not queued or interrupted or self._now_s() >= deadline_s):
+            is_abandoned = interrupted and self._is_interrupted
+            if not running and (not queued or is_abandoned or self._now_s() >= deadline_s):
                 break
             events, now_interrupted = self._poll(None if running else deadline_s)
             interrupted |= now_interrupted
@@ -261,18 +268,43 @@ class RemotePool:
                 else:
                     results[work.id] = event
         if interrupted:
-            self.interrupt()
+            self._wake()
         return results
 
     def wait_for_worker(self, patience_s: float) -> Mapping[str, str] | None:
         """Return the labels of a launched worker, or None after a timeout or interrupt. Events are held for `wait`."""
-        deadline_s, interrupted = self._now_s() + patience_s, False
-        while not (worker := self._find_worker(WORKER, ())) and not interrupted and self._now_s() < deadline_s:
-            events, interrupted = self._poll(deadline_s)
-            self._held += events
-        if interrupted:
-            self.interrupt()
+        self._hold_events_until(lambda: self._is_interrupted or bool(self._find_worker(WORKER, ())), patience_s)
+        worker = self._find_worker(WORKER, ())
         return self._peers[worker].labels if worker else None
+
+    def wait_for_members(self, workers: int, patience_s: float, stopped: Callable[[], bool]) -> bool:
+        """Return whether any aggregator, and this many or all launched workers, connect before a timeout or a stop.
+
+        Events are held for `wait`.
+        """
+
+        def are_connected() -> bool:
+            members = self._gpus.members
+            aggregators = {name for name, member in members.items() if member.is_aggregator}
+            others = members.keys() - aggregators
+            connected = self._peers.keys()
+            return aggregators <= connected and len(others & connected) >= min(workers, len(others))
+
+        self._hold_events_until(lambda: stopped() or are_connected(), patience_s)
+        return are_connected()
+
+    def _hold_events_until(self, is_over: Callable[[], bool], patience_s: float) -> None:
+        """Wait before the first work. The workers have no state yet, so a drain needs no snapshot."""
+        deadline_s = self._now_s() + patience_s
+        was_woken = False
+        while not is_over() and self._now_s() < deadline_s:
+            events, is_woken = self._poll(deadline_s)
+            self._held += events
+            was_woken |= is_woken
+            if self._drain_noticed:
+                self.drain_saved.set()
+        if was_woken:
+            self._wake()
 
     def _find_worker(self, role: str, busy: Collection[str]) -> str:
         """Return the launched worker of this role with the shortest queue, skipping busy ones, or ""."""
@@ -335,6 +367,8 @@ class RemotePool:
             events, interrupted = self._poll(deadline_s)
             if deadline_s is not None and self._now_s() >= deadline_s:
                 break
+        if interrupted:
+            self._is_interrupted = False
         if drain := self._drain_noticed:
             self._drain_noticed = False
         return EventBatch(self._now_s(), tuple(events), drain=drain)
@@ -373,6 +407,10 @@ class RemotePool:
         self._held[:0] = [*lost, *(Left(worker, Cause.PREEMPTED) for worker in present)]
 
     def interrupt(self) -> None:
+        self._is_interrupted = True
+        self._wake()
+
+    def _wake(self) -> None:
         self._notifications.put(None)
 
     def close(self) -> None:
@@ -389,11 +427,12 @@ class RemotePool:
         """Have the engine take a snapshot; see `Watcher`."""
         self.drain_saved.clear()
         self._drain_noticed = True
-        self.interrupt()
+        self._wake()
         return self.drain_saved.is_set
 
     def died(self, member: str, reason: str) -> None:
         """Handle the launcher's report that a worker's process has exited."""
+        self.starts.note_exit(member, reason)
         with self._exits_changed:
             self._exits[member] = reason
             self._exits_changed.notify_all()
@@ -405,6 +444,7 @@ class RemotePool:
             log.info("worker_joined", worker=peer.worker, role=peer.role, shares_memory=peer.shares)
             self._peers[peer.worker] = peer
             self._gpus.note_join(peer.worker)
+            self.starts.note_join(peer.worker)
             with self._exits_changed:
                 self._exits.pop(peer.worker, None)  # from an earlier process that never connected
             remote = not peer.site and peer.labels.get(HOST, gethostname()) != gethostname()

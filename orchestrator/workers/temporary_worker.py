@@ -49,6 +49,7 @@ T = TypeVar("T")
 BUSY_S = 10.0
 """Time to wait for free capacity, unless a controller has assigned it."""
 
+NOT_CONNECTED = "did not connect"
 MAX_OUTPUT_CHARACTERS = 1 << 16
 FIRST_CALL_ID = 1 << 40  # beyond the work ids of any run
 
@@ -72,8 +73,17 @@ def needs_worker(spec: Spec, address: str | None) -> bool:
     return False
 
 
+class WorkerTimeout(NoPlace):
+    """The worker neither connected nor died. `node_ids` has the node that a controller granted for it, if any."""
+
+    node_ids: Sequence[str] = ()
+
+
 class _Pool(RemotePool):
-    exit_reason = "did not connect"
+    exit_reason = NOT_CONNECTED
+
+    def has_lost_node(self, worker: str) -> bool:
+        return self._launcher is not None and self._launcher.is_node_lost(worker)
 
     def locate(self, worker: str) -> Location:
         return self._gpus.locate(worker)
@@ -118,7 +128,8 @@ class SingleWorker:
         }
         work = Work(next(self._ids) if work_id is None else work_id, 0, "call", {ref: ref for ref in inputs}, params)
         if (result := self._pool.execute([work], patience_s=0.0).get(work.id)) is None:
-            raise WorkFailed(Failure(Cause.LOST_WORKER, f"the worker process {self._pool.exit_reason}"))
+            cause = Cause.LOST_NODE if self._pool.has_lost_node(self.location.worker) else Cause.LOST_WORKER
+            raise WorkFailed(Failure(cause, f"the worker process {self._pool.exit_reason}"))
         if result.failure is not None:
             raise WorkFailed(result.failure)
         names = f"{work.id}.reply", f"{work.id}.printed"
@@ -174,7 +185,13 @@ def launch_single_worker(spec: Spec, cluster: Prestart, code: CodeLocation | Non
         except ClusterError as error:
             raise NoPlace(str(error)) from error
         if (labels := pool.wait_for_worker(spec.times.patience_s)) is None:
-            raise NoPlace(f"the worker process {pool.exit_reason}.")
+            if pool.exit_reason != NOT_CONNECTED:
+                raise NoPlace(f"the worker process {pool.exit_reason}.")
+            timeout = WorkerTimeout(
+                f"the worker process {NOT_CONNECTED} within {spec.times.patience_s:g} s (times.patience_s)."
+            )
+            timeout.node_ids = [needs.labels[NODE_ID]] if NODE_ID in needs.labels else []
+            raise timeout
         yield SingleWorker(pool, folder, labels.get(DEVICE, ""), pool.locate(settings.name))
 
 

@@ -52,6 +52,7 @@ from ripieno.orchestrator.workers.resource_reservations import (
     get_wait_limit_s,
     get_worker_resources,
 )
+from ripieno.orchestrator.workers.start_report import start_reporter
 from ripieno.orchestrator.workers.worker_main_loop import ENTRY, WorkerSettings
 from ripieno.orchestrator.workers.worker_process_setup import GPU, TaskSettings
 from ripieno.orchestrator.workers.worker_scaling import MemberSelection, Scaling, request_workers
@@ -87,6 +88,7 @@ def make_ray_pool_opener(
         def should_wait(waited_s: float) -> bool:
             return not stopped() and (waited_s < get_wait_limit_s(spec) or NODES_VARIABLE in os.environ)
 
+        granted = None
         try:
             prestart.wait()
             fork_server, host = (
@@ -95,10 +97,13 @@ def make_ray_pool_opener(
             )
             code = pack_code(started.folder, started.paths) if host else {}
             options = prestart.address, fork_server, code, should_wait, spec.resources.placement
-            channel = get_grant_channel()
-            launcher = RayLauncher(*options) if channel is None else GrantedRayLauncher(channel, *options)
+            if (channel := get_grant_channel()) is not None:
+                granted = GrantedRayLauncher(channel, *options, start_limit_s=spec.times.patience_s)
+            launcher = granted or RayLauncher(*options)
             return open_remote_pool(started, spec, values, launcher, host=host, scaling=scaling, describe=describe)
         except ClusterError as error:  # the run can still be resumed
+            if granted is not None and granted.cut_off_nodes:
+                start_reporter.report_failure(str(error).rstrip("."), granted.cut_off_nodes)
             raise NoPlace(f"{error} Then continue with `ripieno resume {started.run}`.") from error
 
     return open_pool

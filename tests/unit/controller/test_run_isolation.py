@@ -129,7 +129,8 @@ def test_an_engine_that_rejects_its_run_reports_the_error_and_no_death(tmp_path:
     run = structs.replace(entry("a"), spec={"task": "needs_more:T", "train": {"workers": 1}, "state": str(tmp_path)})
     words, _ = engines._build_command(run)
     assert ripieno(*words)[0] == 2
-    outcome, reason = engines.end(run)
+    outcome, reason, start = engines.end(run)
+    assert not start.has_begun
     assert (outcome, "No module named 'not_on_the_cluster'" in reason) == ("failed", True)
     engines._build_command(run)
     assert engines.end(run).outcome == "", "the next engine does not inherit the refusal"
