@@ -120,7 +120,15 @@ def upgrade(connection: Connection, revision: str = "head") -> None:
 
 def _configure_session(connection: Any, _: object) -> None:
     connection.cursor().execute("; ".join(f"SET {name} = {value}" for name, value in SESSION_SETTINGS.items()))
+    if hasattr(connection, "prepare_threshold") and _is_pooled(connection):
+        connection.prepare_threshold = None  # a prepared statement would stay in a session that others get
     connection.commit()
+
+
+def _is_pooled(connection: Any) -> bool:
+    """Return whether a psycopg connection goes through a pooler, which announces a process ID of its own making."""
+    (server_pid,) = connection.execute("SELECT pg_backend_pid()").fetchone()
+    return bool(server_pid != connection.info.backend_pid)
 
 
 def _disable_implicit_transactions(connection: Any, _: object) -> None:

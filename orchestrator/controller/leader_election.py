@@ -3,23 +3,33 @@
 from __future__ import annotations
 
 import fcntl
+import secrets
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from threading import Event, RLock, Thread
 from typing import NamedTuple
 
-from sqlalchemy import Connection, func, select, text
+from sqlalchemy import ColumnElement, Connection, case, func, select, text, true
+from sqlalchemy.exc import DBAPIError
 
 from ripieno.cluster.fork_hooks import cancel_close_on_fork, close_on_fork
 from ripieno.orchestrator.controller.database import SILENCE_MS, QueueUnusable
 from ripieno.orchestrator.controller.run_queue import Queue
 
 LOCK_KEY = 0x72697069656E6F
-"""Key of the PostgreSQL advisory lock. A database holds one queue."""
+"""Key of the PostgreSQL advisory lock. A database holds one queue. Earlier releases lock it for their session."""
+
+FENCE_KEY = 0x72697069656E71
+"""Key of the lock that a leader's transactions share, and that a new leader takes exclusively once."""
 
 POLL_S = 0.5
 PING_S = 2.0
+
+_LIFT_TRANSACTION_TIMEOUT = text(
+    "SELECT set_config(name, '0', true) FROM pg_settings WHERE name = 'transaction_timeout'"
+)
+"""The setting exists since PostgreSQL 17."""
 
 
 class Leadership(NamedTuple):
@@ -63,56 +73,77 @@ def _lead_by_file_lock(queue: Queue, on_standby: Callable[[], None]) -> Iterator
 
 @contextmanager
 def _lead_by_advisory_lock(queue: Queue, on_standby: Callable[[], None]) -> Iterator[Leadership]:
-    with queue.convert_errors(), queue.engine.connect() as connection:
-        fenced, ended = _FencedQueue(queue, connection), Event()
+    with queue.convert_errors(), _hold_term(queue, on_standby) as term_key, queue.engine.connect() as connection:
+        with connection.begin():  # waits for a former leader's last transaction
+            connection.execute(select(_limit_silence(), func.pg_advisory_xact_lock(FENCE_KEY)))
+        fenced = _FencedQueue(queue, connection, term_key)
+        yield Leadership(fenced, fenced.is_leading)
+
+
+@contextmanager
+def _hold_term(queue: Queue, on_standby: Callable[[], None]) -> Iterator[int]:
+    """Wait for the leader's lock and hold it. Yield the key of a second lock, which only this term holds.
+
+    The locks belong to a transaction that stays open. A pooler such as PgBouncer lends one session to many clients,
+    but never during a transaction. The transaction writes nothing and keeps no snapshot, so it does not delay VACUUM.
+    """
+    term_key = secrets.randbits(63)
+    ended = Event()
+    with queue.engine.connect() as connection, ExitStack() as stack:
+        stack.callback(connection.invalidate)  # closing releases the locks, without a wait for the server
+        connection.execution_options(isolation_level="READ COMMITTED")
+        if not _try_lock(connection):
+            on_standby()
+            while not _try_lock(connection):
+                time.sleep(POLL_S)
+        connection.execute(select(func.pg_advisory_xact_lock(term_key)))
+        connection.execute(_LIFT_TRANSACTION_TIMEOUT)
 
         def ping() -> None:
-            while not ended.wait(PING_S) and fenced.holds_lock():
-                pass
+            with suppress(DBAPIError):
+                while not ended.wait(PING_S):
+                    connection.execute(select(1))
 
         pinger = Thread(target=ping, name="leadership", daemon=True)
         pinger.start()
-        try:
-            fenced.expire_when_idle()
-            if not fenced.try_lock():
-                on_standby()
-                while not fenced.try_lock():
-                    time.sleep(POLL_S)
-            yield Leadership(fenced, fenced.holds_lock)
-        finally:
-            ended.set()
-            pinger.join()
-            connection.invalidate()  # otherwise the pool would keep the connection and its lock
+        stack.callback(pinger.join)
+        stack.callback(ended.set)
+        yield term_key
+
+
+def _try_lock(connection: Connection) -> bool:
+    """Try to take the leader's lock. Its transaction stays open only if that succeeds."""
+    is_locked = bool(connection.scalar(select(func.pg_try_advisory_xact_lock(LOCK_KEY), _limit_silence())))
+    if not is_locked:
+        connection.rollback()
+    return is_locked
+
+
+def _limit_silence() -> ColumnElement[str]:
+    """Have PostgreSQL end this transaction if its client is silent, even if TCP is answered as for a frozen process."""
+    return func.set_config("idle_in_transaction_session_timeout", str(SILENCE_MS), true())
 
 
 class _FencedQueue(Queue):
-    """A queue that writes only through the connection holding the lock, so a former leader cannot write."""
+    """A queue whose transactions begin only during one leader's term, and end before the next leader's first."""
 
-    def __init__(self, queue: Queue, connection: Connection) -> None:
+    def __init__(self, queue: Queue, connection: Connection, term_key: int) -> None:
         self.state, self.folder, self.engine, self._connection = queue.state, queue.folder, queue.engine, connection
         self._lock = RLock()
+        is_inside_fence = func.pg_try_advisory_xact_lock_shared(FENCE_KEY)
+        is_term_over = func.pg_try_advisory_xact_lock_shared(term_key)
+        self._is_replaced = select(case((is_inside_fence, is_term_over), else_=true()), _limit_silence())
 
     @contextmanager
     def transaction(self) -> Iterator[Connection]:
-        with self._lock:
-            if self._connection.invalidated:  # SQLAlchemy would reconnect, without the lock
-                raise QueueUnusable(self.engine.url.render_as_string(), "the connection was lost")
-            with self.convert_errors(), self._connection.begin():
-                yield self._connection
+        with self._lock, self.convert_errors(), self._connection.begin():
+            if self._connection.scalar(self._is_replaced):
+                raise QueueUnusable(self.engine.url.render_as_string(), "the leader's connection was lost")
+            yield self._connection
 
-    def expire_when_idle(self) -> None:
-        """Have PostgreSQL 14 or later end a silent session even if TCP is answered, as for a frozen process."""
-        setting = f"SELECT set_config(name, '{SILENCE_MS}', false) FROM pg_settings WHERE name = 'idle_session_timeout'"
-        with self.transaction() as connection:
-            connection.execute(text(setting))
-
-    def try_lock(self) -> bool:
-        with self.transaction() as connection:
-            return bool(connection.scalar(select(func.pg_try_advisory_lock(LOCK_KEY))))
-
-    def holds_lock(self) -> bool:
+    def is_leading(self) -> bool:
         try:
-            with self.transaction() as connection:
-                return bool(connection.scalar(select(1)))
+            with self.transaction():
+                return True
         except QueueUnusable:
             return False

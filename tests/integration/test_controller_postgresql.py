@@ -13,14 +13,16 @@ from threading import Event, Thread
 
 import pytest
 from msgspec import structs
+from sqlalchemy import func, select, text
 
 from ripieno.orchestrator.controller import leader_election
 from ripieno.orchestrator.controller.auth import UserStore
-from ripieno.orchestrator.controller.database import QueueUnusable
+from ripieno.orchestrator.controller.database import SILENCE_MS, QueueUnusable, connect
 from ripieno.orchestrator.controller.engine_processes import EngineExit
 from ripieno.orchestrator.controller.leader_election import acquire_leadership
 from ripieno.orchestrator.controller.run_queue import Entry, NameTaken, Queue, has_allocation
-from tests.support.postgresql import Server, find_programs
+from tests.support.postgresql import Server, find_pgbouncer, find_programs
+from tests.support.remote_worker import wait_until
 from tests.unit.controller.test_controller import Cluster, entry
 
 pytestmark = pytest.mark.skipif(find_programs() is None, reason="PostgreSQL is not installed")
@@ -130,13 +132,88 @@ def test_nul_bytes_do_not_stop_the_queue(server: Server, tmp_path: Path) -> None
     assert queue.find("\x00") is None
 
 
-def test_a_frozen_leader_is_replaced(server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture(params=["direct", "transaction", pytest.param("session", marks=pytest.mark.soak)])
+def url(request: pytest.FixtureRequest, server: Server) -> Iterator[str]:
+    """The database's URL: a direct one, or that of PgBouncer in a pool mode."""
+    if request.param == "direct":
+        yield server.url
+        return
+    if find_pgbouncer() is None:
+        pytest.skip("PgBouncer is not installed")
+    with server.start_pooler(request.param) as pooled:
+        yield pooled
+
+
+def refuse_to_wait() -> None:
+    raise BlockingIOError
+
+
+def can_lead(queue: Queue) -> bool:
+    with suppress(BlockingIOError), acquire_leadership(queue, refuse_to_wait) as lead:
+        return lead.is_leading()
+    return False
+
+
+def test_one_controller_leads_and_schedules_at_a_time(url: str, tmp_path: Path) -> None:
+    queues = [Queue(tmp_path, url), Queue(tmp_path, url)]
+    for term, (own, other) in enumerate([queues, queues[::-1]]):
+        with acquire_leadership(own, lambda: None) as lead:
+            cluster = Cluster(lead.queue, {"CPU": 1})
+            for number in range(8):  # psycopg prepares a statement at its sixth use
+                assert not can_lead(other)
+                other.add(entry(run := f"{term}-{number}"))
+                cluster.look(2.0 * number + 1)
+                cluster.engines.ended(run, "done")
+                cluster.look(2.0 * number + 2)
+                assert own.get(run).status == other.get(run).status == "done"
+            assert lead.is_leading()
+
+
+def test_a_controller_and_one_of_an_earlier_release_exclude_each_other(
+    server: Server, url: str, tmp_path: Path
+) -> None:
+    queue = Queue(tmp_path, url)
+    released_election = select(func.pg_try_advisory_lock(0x72697069656E6F))
+    with connect(server.url, autocommit=True).connect() as earlier:
+        with acquire_leadership(queue, refuse_to_wait):
+            assert not earlier.scalar(released_election)
+            holding_back_vacuum = text(
+                "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction' "
+                "AND (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL)"
+            )
+            assert earlier.scalar(holding_back_vacuum) == 0
+        wait_until(lambda: earlier.scalar(released_election))
+        assert not can_lead(queue)
+
+
+def test_a_successor_waits_for_the_former_leaders_last_write(url: str, tmp_path: Path) -> None:
+    queue = Queue(tmp_path, url)
+    queue.add(entry("run"))
+
+    def read_as_leader() -> str:
+        with acquire_leadership(queue, lambda: None) as lead:
+            return lead.queue.get("run").why
+
+    locks = "FROM pg_locks WHERE locktype = 'advisory'"
+    with ThreadPoolExecutor(1) as pool, acquire_leadership(queue, refuse_to_wait) as former:
+        with former.queue.transaction() as connection:
+            queue.execute(text(f"SELECT pg_terminate_backend(pid) {locks} AND mode = 'ExclusiveLock'"))
+            read = pool.submit(read_as_leader)
+            wait_until(lambda: read.done() or queue.execute(text(f"SELECT 1 {locks} AND NOT granted")))
+            connection.execute(text("UPDATE runs SET why = 'last'"))
+        assert read.result() == "last"
+        with pytest.raises(QueueUnusable):
+            former.queue.change("run", why="too late")
+
+
+def test_a_frozen_leader_is_replaced(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A host that vanishes altogether is covered by tests/e2e/test_controller_load.py."""
-    queue = Queue(tmp_path, server.url)
+    queue = Queue(tmp_path, url)
     monkeypatch.setattr(leader_election, "PING_S", 3600.0)
+    monkeypatch.setattr(leader_election, "SILENCE_MS", 1500)
     with acquire_leadership(queue, lambda: None) as frozen:
-        with frozen.queue.transaction() as connection:
-            assert connection.exec_driver_sql("SHOW idle_session_timeout").scalar() == "15s"
-            connection.exec_driver_sql("SET idle_session_timeout = 100")
+        monkeypatch.setattr(leader_election, "SILENCE_MS", SILENCE_MS)
         with acquire_leadership(queue, lambda: None) as successor:
             assert (frozen.is_leading(), successor.is_leading()) == (False, True)
+            with successor.queue.transaction() as connection:
+                assert connection.exec_driver_sql("SHOW idle_in_transaction_session_timeout").scalar() == "15s"
