@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
+from ripieno.cluster.pickled_messages import accept_other_releases
+
 ENVIRONMENT_ENV = "RIPIENO_ENVIRONMENT"
 """Environment variable of a process that has activated a `RunEnvironment`. It holds names, but no values."""
 
@@ -31,6 +33,7 @@ PRIVATE_RAY_ENV = "RIPIENO_PRIVATE_RAY"
 """Set if RAY_ADDRESS is a private instance on this machine, which has no runtime environments."""
 
 
+@accept_other_releases
 @dataclass(frozen=True, slots=True)
 class RunEnvironment:
     """A run's additions to the environment of its processes.

@@ -23,6 +23,7 @@ from ripieno.cluster.child_process_entry_points import make_python_command, make
 from ripieno.cluster.fork_hooks import cancel_close_on_fork, close_on_fork
 from ripieno.cluster.forkserver.daemonization import fork_daemon
 from ripieno.cluster.forkserver.protocol import HEAD, Request
+from ripieno.cluster.pickled_messages import accept_other_releases
 from ripieno.cluster.runtime_environment import set_variables
 
 PREFIX = "ripieno-zygote-"
@@ -119,6 +120,7 @@ class Child:
             self._status = text.get("status", self._status)
 
 
+@accept_other_releases
 @dataclass(frozen=True, slots=True)
 class ForkServer:
     """Handle of a fork server. There is one per name and host, started by its first user.

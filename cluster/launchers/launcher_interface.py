@@ -9,6 +9,7 @@ from typing import NamedTuple, Protocol
 
 from ripieno.cluster.forkserver import ChildEnded, ForkServerUnavailable
 from ripieno.cluster.launchers.errors import EngineUnreachable
+from ripieno.cluster.pickled_messages import accept_other_releases
 
 GB = 1e9
 
@@ -60,6 +61,7 @@ class ResourceRequest(NamedTuple):
         return min(limits, default=1)
 
 
+@accept_other_releases
 @dataclass(frozen=True, slots=True)
 class Member:
     """One managed process of a run, with its helper processes on other hosts.

@@ -17,7 +17,11 @@ class Node(NamedTuple):
     host: str
     port: int
     id: str = ""
-    has_gpus: bool = False
+    has_gpus: bool = False  # unused, but nodes of release 0.4.0 send it
+
+    def __reduce__(self) -> tuple[type[Node], tuple[str, int, str]]:
+        """Pickle only the fields that the engines of all releases know; see `pickled_messages`."""
+        return Node, (self.host, self.port, self.id)
 
     def __str__(self) -> str:
         return f"{self.host}:{self.port}"
@@ -27,7 +31,7 @@ def get_current_node() -> Node:
     """Return the node of this process."""
     own_id = ray.get_runtime_context().get_node_id()
     found = next(node for node in ray.nodes() if node["NodeID"] == own_id)
-    return Node(found["NodeManagerAddress"], found["NodeManagerPort"], own_id, found["Resources"].get("GPU", 0) > 0)
+    return Node(found["NodeManagerAddress"], found["NodeManagerPort"], own_id)
 
 
 def get_node_host(address: str) -> str:

@@ -355,11 +355,13 @@ class RayLauncher:
         """Warn if a run that reserved no GPU has started on a node with GPUs."""
         if not self._unreported or any(other.member.needs.gpu for other in self._allocations.values()):
             return
+        started_on = set[str]()
         for launch in self._running.values():
             if launch.id in self._unreported and (nodes := launch.get_nodes()):
                 self._unreported.remove(launch.id)
-                if any(node.has_gpus for node in nodes):
-                    _warn_of_hidden_gpus()
+                started_on.update(node.id for node in nodes)
+        if started_on and any(node["NodeID"] in started_on and node["Resources"].get("GPU") for node in ray.nodes()):
+            _warn_of_hidden_gpus()
 
     def _rebalance(self, watcher: Watcher) -> None:
         """Move the members that should not stay where they are."""

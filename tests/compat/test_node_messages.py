@@ -1,0 +1,161 @@
+"""An engine of a release goes on beside nodes that have been upgraded. See `cluster/pickled_messages.py`."""
+
+import dataclasses
+import inspect
+import json
+import os
+import pickle
+import pkgutil
+import shutil
+import subprocess
+import sys
+from typing import get_args, get_type_hints
+
+import pytest
+
+from ripieno.cluster.launchers.ray_actor import Host
+from tests.compat.release_installation import ROOT
+from tests.e2e.test_nodes import CODE
+
+# What released engines send and expect. Add new messages and calls, but never edit a line.
+REQUESTS = {
+    "forkserver.client:ForkServer": "name modules environment",
+    "launchers.launcher_interface:Member": "name entry argument needs environment needed hosts peer_entry restarts "
+    "engine evictable independent grace_s defaults | is_aggregator borrows",
+    "launchers.launcher_interface:ResourceRequest": "cpu gpu labels memory_gb",
+    "launchers.node_check:NodeCheck": "command timeout_s",
+    "runtime_environment:RunEnvironment": "variables packages image key",
+}
+"""The fields after a bar were added by a later release."""
+
+REPLIES = {
+    "forkserver.client:ChildEnded": "status error",
+    "forkserver.client:ForkServerUnavailable": "name problem",
+    "host_usage:GpuUsage": "id busy_percent memory_bytes memory_percent",
+    "host_usage:HostUsage": "host cpu_percent memory_bytes memory_percent gpus gpu_share",
+    "launchers.code_shipping:CodeUnavailable": "folder problem",
+    "launchers.node_check:CheckResult": "failure problem",
+    "launchers.node_liveness:Node": "host port id",
+}
+CALLS = {
+    "activate": "environment",
+    "check_engine": "address",
+    "end": "id_",
+    "node": "",
+    "run": "id_ fork_server member path code peer_addresses after",
+    "sample_usage": "reserved_gpus",
+    "send_signal": "id_ number",
+    "start_peer_host": "fork_server member path code",
+}
+ENTRY_POINTS = (
+    "aggregator_process:serve",
+    "external_program_worker:serve",
+    "remote_rank_launcher:serve",
+    "search_trial_worker:serve",
+    "search_trial_worker:serve_peer",
+    "worker_main_loop:serve",
+)
+
+ENGINE = """
+import sys
+
+sys.path.insert(0, sys.argv.pop(1))
+import ripieno
+
+assert ripieno.__file__.startswith(sys.path.pop(0))
+outcome = ripieno.run(sys.argv[1])
+assert outcome.outcome == "done", outcome.reason
+"""
+"""A release's engine whose code is no longer on the import path, so that every new process has the current code."""
+
+SPECS = {
+    "command": {"command": {"args": ["sleep", "7"]}},  # long enough for a sample of the node's usage
+    "train": {"task": "node_work:Held", "train": {"workers": 2, "epochs": 1, "batch_size": 200}},
+    "search": {
+        "search": {
+            "objective": "objective:score",
+            "metric": "loss",
+            "workers": 1,
+            "trials": 2,
+            "space": {"x": {"choice": [1, 2]}},
+        }
+    },
+}
+
+
+def find_class(name):
+    return pkgutil.resolve_name(f"ripieno.cluster.{name}")
+
+
+def list_our_classes(annotation):
+    if getattr(annotation, "__module__", "").startswith("ripieno."):
+        return {annotation}.union(*map(list_our_classes, get_type_hints(annotation).values()))
+    return set().union(*map(list_our_classes, get_args(annotation)))
+
+
+def test_the_actor_takes_the_released_calls_and_all_of_its_messages_are_listed():
+    assert {name for name in vars(Host) if not name.startswith("_")} == CALLS.keys()
+    for name, released in CALLS.items():
+        names = ["self", *released.split()]
+        parameters = [*inspect.signature(getattr(Host, name)).parameters.values()]
+        assert [parameter.name for parameter in parameters[: len(names)]] == names
+        assert all(parameter.default is not parameter.empty for parameter in parameters[len(names) :])
+        for place, annotation in get_type_hints(getattr(Host, name)).items():
+            assert list_our_classes(annotation) <= {*map(find_class, REPLIES if place == "return" else REQUESTS)}
+
+
+@pytest.mark.parametrize("name", REPLIES)
+def test_a_reply_is_pickled_with_exactly_the_released_fields(name):
+    kind = find_class(name)
+    fields = REPLIES[name].split()
+    build, values, *_ = kind(**{field: field for field in fields}).__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    assert [*((build, *values) if build is kind else values)] == [kind, *fields]
+    assert f"{kind.__module__}:{kind.__name__}" == f"ripieno.cluster.{name}"
+
+
+@pytest.mark.parametrize("name", REQUESTS)
+def test_a_released_request_is_completed_with_defaults(name):
+    kind = find_class(name)
+    fields = []
+    for added in REQUESTS[name].split("|"):
+        fields += added.split()
+        if dataclasses.is_dataclass(kind):
+            received = object.__new__(kind)
+            received.__setstate__(fields)
+        else:
+            received = kind(*fields)
+        assert received == kind(**{field: field for field in fields})
+
+
+@pytest.mark.parametrize("name", ENTRY_POINTS)
+def test_a_released_entry_point_exists(name):
+    assert callable(pkgutil.resolve_name(f"ripieno.orchestrator.workers.{name}"))
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("verb", SPECS)
+@pytest.mark.parametrize("commit", ["583ace83", "690679b0"])
+def test_a_releases_engine_finishes_on_upgraded_nodes(ray_cluster, tmp_path, commit, verb):
+    archive = shutil.which("git") and subprocess.run(
+        ["git", "archive", commit], cwd=ROOT, capture_output=True, check=False
+    )
+    if not archive or archive.returncode:
+        pytest.skip(f"needs a clone with commit {commit}")
+    (release := tmp_path / "release").mkdir()
+    subprocess.run(["tar", "-x", "-C", release], input=archive.stdout, check=True)
+    (project := tmp_path / "project").mkdir()
+    (project / "node_work.py").write_text(CODE)
+    (project / "objective.py").write_text("def score(config):\n    return {'loss': config['x']}\n")
+    spec = {**SPECS[verb], "tracking": {"enabled": False}, "times": {"heartbeat_s": 10}}
+    (project / "spec.json").write_text(json.dumps(spec))
+    engine = subprocess.run(
+        [sys.executable, "-c", ENGINE, release, "spec.json"],
+        cwd=project,
+        env={**os.environ, "RAY_ADDRESS": ray_cluster, "PYTHONHASHSEED": "0"},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
+    assert (engine.returncode, engine.stdout.count("Traceback")) == (0, 0), engine.stdout[-3000:]
