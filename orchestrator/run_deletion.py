@@ -8,10 +8,11 @@ import re
 import secrets
 import shutil
 import subprocess
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import cache
+from functools import cache, cached_property
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -36,7 +37,8 @@ from ripieno.orchestrator.storage.run_folder import (
     STAGE_NAME_PATTERN,
     RunFolder,
 )
-from ripieno.orchestrator.storage.run_lookup import LAST, NoSuchRun, find_run, get_start_time_s, list_run_folders
+from ripieno.orchestrator.storage.run_index import INDEX_FILE, RunFacts, Stamp, load_index, save_index, scan_runs
+from ripieno.orchestrator.storage.run_lookup import LAST
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.mlflow_variables import TRACKING_VARIABLE
 from ripieno.orchestrator.tracking.run_id_file import list_identities
@@ -67,17 +69,18 @@ def find_obstacles(
 
 def move_to_trash(graph: RunGraph, name: str) -> None:
     """Take a run's folders out of the state folder, each atomically. Raises OSError."""
-    for folder in (*graph.folders[name], *_list_script_tasks(graph, name)):  # stages first, as they are newer
+    for folder in (*graph.list_folders(name), *_list_script_tasks(graph, name)):  # stages first, as they are newer
         if folder.name not in RESERVED_NAMES:
             (graph.state / TRASH).mkdir(0o700, exist_ok=True)
             folder.rename(graph.state / TRASH / secrets.token_hex(8))
+    graph.forget(name)
 
 
 def _list_script_tasks(graph: RunGraph, name: str) -> list[Path]:
     """Return the folder of the task that `ripieno.merge` generated for a run, unless another run uses it too."""
     if not (graph.state / SCRIPT_TASKS).is_dir():
         return []
-    modules = {run: str(found.spec.get("task")).partition(":")[0] for run, found in graph.runs.items()}
+    modules = {run: facts.module for run, facts in graph.facts.items()}
     others = {module for run, module in modules.items() if graph.get_owner(run) != name}
     folders = (graph.state / SCRIPT_TASKS).glob("*")
     return [folder for folder in folders if folder.name == modules.get(name) and folder.name not in others]
@@ -89,17 +92,20 @@ def empty_trash(state: Path) -> None:
 
 def delete_local_runs(state: Path, names: Collection[str], *, check_registry: bool = True) -> Mapping[str, str]:
     """Delete runs of a state folder that has no controller. Return why each of the others was kept."""
-    graph, kept = find_obstacles(lambda: RunGraph(state, {}), names, check_registry=check_registry)
+    graph, kept = find_obstacles(lambda: RunGraph(state, state / INDEX_FILE), names, check_registry=check_registry)
     for name in set(names) - kept.keys():
         move_to_trash(graph, name)
+    graph.save()
     empty_trash(state)
     return kept
 
 
 def _find_local_obstacles(graph: RunGraph, names: Collection[str]) -> dict[str, str]:
+    for name in graph.names.intersection(names):
+        graph.read_run(name)
     needed, obstacles = graph.find_needed(graph.list_live()), {}
     for name in names:
-        if name not in graph.runs:
+        if name not in graph.names:
             obstacles[name] = "there is no run with exactly this name; `ripieno list` shows all runs"
         elif (chain := graph.get_owner(name)) != name:
             obstacles[name] = f"it is a stage of {chain}; delete {chain} instead"
@@ -113,11 +119,10 @@ def _find_local_obstacles(graph: RunGraph, names: Collection[str]) -> dict[str, 
 def _find_registered(graph: RunGraph, candidates: Collection[str]) -> Mapping[str, str]:
     """Describe the runs that are, or need, a candidate and whose model is or may be registered."""
     fetch, found = cache(_fetch_registered), {}
-    for run in [*graph.folders]:
-        if graph.find_needed([run]).keys().isdisjoint(candidates):
-            continue
-        names = _list_registered_names(graph.runs[run].spec)
-        for uri, registry, run_id in _list_registries(graph.folders[run], graph.runs[run]):
+    for run in filter(graph.list_folders, graph.find_dependents(candidates)):
+        known = graph.read_run(run)
+        names = _list_registered_names(known.spec)
+        for uri, registry, run_id in _list_registries(graph.list_folders(run), known):
             versions = fetch(uri, registry, names if is_unity_catalog(registry) else ())
             if isinstance(versions, str):
                 found[run] = (
@@ -196,70 +201,159 @@ class KnownRun(NamedTuple):
     cwd: Path
 
 
+class Submissions(NamedTuple):
+    """The names of all runs in a queue, its unfinished runs, and a function that reads any other."""
+
+    names: Collection[str] = ()
+    unfinished: Mapping[str, KnownRun] = {}
+    read: Callable[[str], KnownRun | None] = lambda name: None
+
+
+NO_SUBMISSIONS = Submissions()
+
+
 class RunGraph:
     """The runs in a state folder and in its queue. A chain and its stages count as one run.
 
+    It reads the live runs, what they need, and the runs that have changed. Other facts come from the file `index`.
+
     Attributes:
-        runs: By name, including stages.
-        folders: The existing folders of each run.
+        names: Those of all runs, including stages.
+        facts: By name, for the runs that have a folder or are unfinished.
     """
 
-    def __init__(self, state: Path, submitted: Mapping[str, KnownRun]) -> None:
-        self.state = state = state.resolve()
-        self._submitted = submitted.keys()
-        on_disk = {folder.name: folder for folder in list_run_folders(state)}
-        self.runs = {name: _read_run(RunFolder(folder)) for name, folder in on_disk.items()}
-        for name, run in submitted.items():
-            self.runs[name] = run._replace(live=run.live or (name in on_disk and self.runs[name].live))
-        self.folders = defaultdict[str, list[Path]](list)
-        for name, folder in on_disk.items():
-            self.folders[self.get_owner(name)].append(folder)
-        self._started_s = {name: get_start_time_s(folder) for name, folder in on_disk.items()}
-        self._path = re.compile(rf"(?<![\w.-]){re.escape(state.name)}/+({RUN_NAME_PATTERN.pattern})")
-        self._needs = defaultdict[str, set[str]](set)
-        for name, run in self.runs.items():
-            self._needs[self.get_owner(name)].update(map(self.get_owner, self._find_references(name, run)))
+    def __init__(self, state: Path, index: Path, submitted: Submissions = NO_SUBMISSIONS) -> None:
+        self.state = state.resolve()
+        self._index = index
+        self._submitted = submitted
+        self._path = re.compile(rf"(?<![\w.-]){re.escape(self.state.name)}/+({RUN_NAME_PATTERN.pattern})")
+        self._stamps = scan_runs(self.state)
+        self._oldest_first = [*reversed(self._stamps)]
+        self._runs: dict[str, KnownRun] = {}  # those that have been read
+        self.names = {*self._stamps, *submitted.names, *submitted.unfinished}
+        self._sorted_names = sorted(self.names)
+        stored = load_index(index)
+        self.facts = {name: facts for name, facts in stored.items() if facts.stamp == self._stamps.get(name)}
+        for name in (self._stamps.keys() - self.facts.keys()).union(submitted.unfinished):
+            self.read_run(name)
+        self._parts = defaultdict[str, list[str]](list)  # by run: itself and its stages, newest first
+        for name in self._stamps:
+            self._parts[self.get_owner(name)].append(name)
+        if self._select_ended() != stored:
+            self.save()
+
+    def save(self) -> None:
+        save_index(self._index, self._select_ended())
+
+    def _select_ended(self) -> dict[str, RunFacts]:
+        return {name: facts for name, facts in self.facts.items() if name in self._stamps and not facts.is_live}
+
+    def read_run(self, name: str) -> KnownRun:
+        """Read a run unless it has been read, and bring its facts up to date."""
+        if name not in self._runs:
+            run = _read_run(RunFolder(self.state / name))
+            queued = self._submitted.unfinished.get(name)
+            if queued is None and name in self._submitted.names:
+                queued = self._submitted.read(name)
+            if queued is not None:
+                run = queued._replace(live=queued.live or run.live)
+            self._runs[name] = run
+            self.facts[name] = self._extract_facts(name, run)
+        return self._runs[name]
+
+    def list_folders(self, name: str) -> list[Path]:
+        """Return the existing folders of a run, newest first."""
+        return [self.state / part for part in self._parts.get(name, ())]
+
+    def forget(self, name: str) -> None:
+        """Drop the facts about a deleted run."""
+        for part in self._parts.pop(name, ()):
+            self.facts.pop(part, None)
 
     def get_owner(self, name: str) -> str:
         """Return the chain of a stage, or else the run itself, which may merely be named like a stage."""
-        could_be_stage = name not in self._submitted and name.rpartition("-")[2] in SECTIONS
+        could_be_stage = name not in self._submitted.names and name.rpartition("-")[2] in SECTIONS
         stage = STAGE_NAME_PATTERN.fullmatch(name) if could_be_stage else None
-        return stage["chain"] if stage and (run := self.runs.get(stage["chain"])) and run.spec.get("then") else name
+        if stage is None or (chain := stage["chain"]) not in self.names:
+            return name
+        is_chain = self.facts[chain].is_chain if chain in self.facts else self.read_run(chain).spec.get("then")
+        return chain if is_chain else name
 
     def list_live(self) -> set[str]:
-        return {self.get_owner(name) for name, run in self.runs.items() if run.live}
+        return {self.get_owner(name) for name, facts in [*self.facts.items()] if facts.is_live}
 
     def find_needed(self, roots: Iterable[str]) -> dict[str, str]:
         """Map these runs, and all that they depend on directly or indirectly, to one of them."""
-        needed = {root: root for root in roots}
-        pending = [*needed]
-        while pending:
-            run = pending.pop()
-            for other in self._needs[run] - needed.keys():
-                needed[other] = needed[run]
-                pending.append(other)
-        return needed
+        return _find_reachable(roots, self._read_needs)
 
-    def _find_references(self, name: str, run: KnownRun) -> Iterator[str]:
-        """Yield every run that a string in the spec may refer to, by name or by a path into its folder."""
-        for reference in list_references(run.spec) if run.live else ():
-            yield from self._resolve(reference.run, name)
+    def find_dependents(self, names: Iterable[str]) -> Collection[str]:
+        """Return these runs, and all that depend on them directly or indirectly."""
+        referrers = defaultdict[str, set[str]](set)
+        for name in [*self.facts]:
+            for needed in self._list_needs(name):
+                referrers[needed].add(self.get_owner(name))
+        return _find_reachable(names, referrers.__getitem__).keys()
+
+    def _read_needs(self, name: str) -> Iterator[str]:
+        for part in self.names.intersection([name, *self._parts.get(name, ())]):
+            self.read_run(part)
+            yield from self._list_needs(part)
+
+    def _list_needs(self, name: str) -> Iterator[str]:
+        facts = self.facts[name]
+        yield from map(self.get_owner, facts.folders)
+        for target in facts.targets:
+            yield from map(self.get_owner, self._resolve(target, name))
+
+    def _extract_facts(self, name: str, run: KnownRun) -> RunFacts:
+        """Find every run that a string in the spec may refer to, by name or by a path into its folder."""
+        targets = {reference.run for reference in list_references(run.spec)} if run.live else set()
+        folders = set[str]()
         for key, text in _walk_strings(run.spec):
-            for target in [text] if key == "continues" else REFERENCE.findall(text):
-                yield from self._resolve(target, name)
-            yield from self._path.findall(text)
+            targets.update([text] if key == "continues" else REFERENCE.findall(text))
+            folders.update(self._path.findall(text))
             if "/" in text and key != "state":
                 with suppress(OSError, ValueError):
-                    yield from Path(os.path.realpath(run.cwd / text)).relative_to(self.state).parts[:1]
+                    folders.update(Path(os.path.realpath(run.cwd / text)).relative_to(self.state).parts[:1])
+        is_chain = bool(run.spec.get("then"))
+        return RunFacts(
+            self._stamps.get(name, Stamp()),
+            is_live=run.live,
+            is_chain=is_chain,
+            is_search=bool(run.spec.get("search")) and not is_chain,
+            targets=frozenset(targets),
+            folders=frozenset(folders),
+            module=str(run.spec.get("task") or "").partition(":")[0],
+        )
 
-    def _resolve(self, target: str, referrer: str) -> Iterator[str]:
-        if target != LAST:
-            yield from [target] if target in self.runs else (name for name in self.runs if name.startswith(target))
-            return
-        before_s = self._started_s.get(referrer, inf)  # folders are listed newest first
-        yield next((name for name, started_s in self._started_s.items() if started_s < before_s), referrer)
-        with suppress(NoSuchRun):
-            yield find_run(self.state, LAST, "search").name
+    def _resolve(self, target: str, referrer: str) -> list[str]:
+        if target == LAST:
+            before_ns = self._stamps[referrer].started_ns if referrer in self._stamps else inf
+            end = bisect_left(self._oldest_first, before_ns, key=lambda name: self._stamps[name].started_ns)
+            return [*self._oldest_first[max(0, end - 1) : end], *self._last_search]
+        if target in self.names:
+            return [target]
+        end = bisect_right(self._sorted_names, target, key=lambda name: name[: len(target)])
+        return self._sorted_names[bisect_left(self._sorted_names, target) : end]
+
+    @cached_property
+    def _last_search(self) -> list[str]:
+        """The run that `search:last` names, if any."""
+        searches = [name for name in self._oldest_first if self.facts[name].is_search]
+        return (searches or self._oldest_first)[-1:]
+
+
+def _find_reachable(roots: Iterable[str], list_next: Callable[[str], Iterable[str]]) -> dict[str, str]:
+    """Map the roots, and all that can be reached from them, to one of them."""
+    reached = {root: root for root in roots}
+    pending = [*reached]
+    while pending:
+        run = pending.pop()
+        for other in list_next(run):
+            if other not in reached:
+                reached[other] = reached[run]
+                pending.append(other)
+    return reached
 
 
 def _read_run(files: RunFolder) -> KnownRun:

@@ -23,9 +23,16 @@ from ripieno.orchestrator.controller.run_submission import get_private_directory
 from ripieno.orchestrator.controller.uploaded_code_store import NAME, PACKAGES, Packages
 from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.replay.stored_run_reader import read_run
-from ripieno.orchestrator.run_deletion import KnownRun, RunGraph, empty_trash, find_obstacles, move_to_trash
+from ripieno.orchestrator.run_deletion import (
+    KnownRun,
+    RunGraph,
+    Submissions,
+    empty_trash,
+    find_obstacles,
+    move_to_trash,
+)
 from ripieno.orchestrator.storage.private_working_directory import UNPACKED, PrivateDirectory
-from ripieno.orchestrator.storage.run_lookup import list_run_folders
+from ripieno.orchestrator.storage.run_index import INDEX_FILE
 
 DAY_S = 24 * 3600.0
 SWEEP_S = 3600.0
@@ -34,15 +41,7 @@ _log = structlog.get_logger()
 
 def delete_runs(queue: Queue, names: Collection[str], *, check_registry: bool = True) -> Mapping[str, str]:
     """Delete runs with their folders, outputs, logs and unshared code. Return why each of the others was kept."""
-
-    def load_graph() -> RunGraph:
-        submitted = {
-            entry.run: KnownRun(entry.spec, entry.status not in FINISHED_STATUSES, Path(entry.cwd))
-            for entry in queue.list_all()
-        }
-        return RunGraph(queue.state, submitted)
-
-    graph, kept = find_obstacles(load_graph, names, check_registry=check_registry)
+    graph, kept = find_obstacles(lambda: _load_graph(queue), names, check_registry=check_registry)
     packages = set[Path]()
     for name in (name for name in names if name not in kept):
         entry = queue.find(name)
@@ -54,24 +53,38 @@ def delete_runs(queue: Queue, names: Collection[str], *, check_registry: bool = 
             if entry is not None:
                 _remove_controller_files(queue, entry)
                 packages.add(Path(entry.cwd))
-    _remove_unused_packages(queue, [folder.stem for folder in packages if folder.parent == queue.folder / PACKAGES])
+    uploads = [folder.stem for folder in packages if folder.parent == queue.folder / PACKAGES]
+    _remove_unused_packages(queue, graph, uploads)
+    graph.save()
     empty_trash(queue.state)
     return kept
 
 
-def _remove_unused_packages(queue: Queue, names: Collection[str]) -> None:
+def _load_graph(queue: Queue) -> RunGraph:
+    def describe(entry: Entry) -> KnownRun:
+        return KnownRun(entry.spec, entry.status not in FINISHED_STATUSES, Path(entry.cwd))
+
+    def read(name: str) -> KnownRun | None:
+        entry = queue.find(name)
+        return None if entry is None else describe(entry)
+
+    unfinished = {entry.run: describe(entry) for entry in queue.open()}
+    return RunGraph(queue.state, queue.folder / INDEX_FILE, Submissions(queue.list_directories(), unfinished, read))
+
+
+def _remove_unused_packages(queue: Queue, graph: RunGraph, names: Collection[str]) -> None:
     """Remove those of the packages that hold the current code of no run, in the queue or only in the state folder."""
     if not names:
         return
-    folders = {entry.run: entry.cwd for entry in queue.list_all()}
-    if not (unused := set(filter(NAME.fullmatch, names)).difference(*map(_list_package_names, folders.values()))):
+    folders = queue.list_directories()
+    if not (unused := set(filter(NAME.fullmatch, names)).difference(*map(_list_package_names, {*folders.values()}))):
         return
-    for folder in list_run_folders(queue.state):
-        if folder.name not in folders:
+    for run, facts in graph.facts.items():
+        if run not in folders:
             with suppress(RipienoError, OSError):
-                cwd = read_run(folder).started.folder
-                private = PrivateDirectory.find(cwd)
-                unused -= _list_package_names(private.upload if private else cwd)
+                facts.start_folder = facts.start_folder or read_run(graph.state / run).started.folder
+                private = PrivateDirectory.find(facts.start_folder)
+                unused -= _list_package_names(private.upload if private else facts.start_folder)
     for name in unused:
         Packages(queue.folder / PACKAGES).remove(name)
 
@@ -98,7 +111,9 @@ class PackageSweep:
     def enforce(self, now_s: float) -> None:
         if now_s >= self._due_s:
             self._due_s = now_s + SWEEP_S
-            _remove_unused_packages(self._queue, Packages(self._queue.folder / PACKAGES).list_unchanged(now_s - DAY_S))
+            graph = _load_graph(self._queue)  # also keeps the index current, so that deletions find little to read
+            old = Packages(self._queue.folder / PACKAGES).list_unchanged(now_s - DAY_S)
+            _remove_unused_packages(self._queue, graph, old)
 
 
 class Retention:

@@ -441,6 +441,10 @@ class Queue:
     def list_all(self) -> Sequence[Entry]:
         return self._select(_OLDEST)
 
+    def list_directories(self) -> dict[str, str]:
+        """Return the `cwd` of every run, without reading the entries."""
+        return {row[0]: row[-1] for row in self.execute(select(_TABLE.c.run, _TABLE.c.cwd))}
+
     def list_finished(self, limit: int) -> Sequence[Entry]:
         """Return up to `limit` finished runs, newest first."""
         return self._select_cached(_LAST_FINISHED, most=limit)

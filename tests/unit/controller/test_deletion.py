@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
+from unittest.mock import patch
 
 import pytest
 
+from ripieno.orchestrator import run_deletion
+from ripieno.orchestrator.controller import run_queue
 from ripieno.orchestrator.controller.engine_processes import get_log_path
-from ripieno.orchestrator.controller.run_deletion import DAY_S, Retention, delete_runs
+from ripieno.orchestrator.controller.run_deletion import DAY_S, PackageSweep, Retention, delete_runs
 from ripieno.orchestrator.journal.lock import JournalLock
+from ripieno.orchestrator.storage.run_index import INDEX_FILE
 from ripieno.orchestrator.tracking.run_id_file import save_identity
 from tests.support.message_assertions import Mentions
 from tests.unit.cli.test_commands import ripieno
@@ -145,3 +151,40 @@ def test_a_registered_model_keeps_its_run_and_that_runs_base(queue, tmp_path):
     client.create_model_version("digits", f"runs:/{ids['tuned']}/model", ids["tuned"])
     kept = delete_runs(queue, [*ids])
     assert (kept.keys(), all("digits/1" in why for why in kept.values())) == ({"base", "tuned"}, True)
+
+
+def test_deleting_a_run_reads_no_unrelated_run(queue):
+    for name in ("a", "b", "c"):
+        finish(queue, name, cwd=str(queue.folder / "packages" / (name * 64)))
+    finish(queue, "child", {"train": {"start": "run:a"}})
+    PackageSweep(queue).enforce(0.0)
+    with (
+        patch.object(run_deletion, "_read_run", wraps=run_deletion._read_run) as folders,
+        patch.object(run_queue, "_parse_row", wraps=run_queue._parse_row) as rows,
+    ):
+        assert delete_runs(queue, ["a"]) == {}
+    assert {call.args[0].run for call in folders.call_args_list} == {"a", "child"}
+    assert {call.args[0][0] for call in rows.call_args_list} == {"a", "child"}
+
+
+@pytest.mark.parametrize("change", ["requeued", "resumed by hand", "replaced", "registered", "index damaged"])
+def test_a_deletion_sees_what_has_changed_since_the_index_was_written(queue, tmp_path, change):
+    spec = {"train": {"start": "run:base"}}
+    finish(queue, "base")
+    child = store(queue.state, "child") if change == "replaced" else finish(queue, "child", spec)
+    os.utime(child / "spec.json", (1, 1))
+    PackageSweep(queue).enforce(0.0)
+    if change == "replaced":
+        shutil.rmtree(child)
+        store(queue.state, "child", spec)
+    elif change == "index damaged":
+        (queue.folder / INDEX_FILE).write_bytes(b"{\xff")
+    if change == "requeued":
+        queue.change("child", status="waiting")
+    elif change == "resumed by hand":
+        lock = JournalLock(child / "journal")
+        lock.fence(0)
+        lock.release()
+    else:
+        save_identity(child, f"sqlite:///{tmp_path}/moved.db", "id")
+    assert "child" in delete_runs(queue, ["base"])["base"]
