@@ -116,6 +116,10 @@ class Team:
 
 @pytest.fixture(autouse=True)
 def _start_nodes_quickly(monkeypatch):
+    speed_up_nodes(monkeypatch)
+
+
+def speed_up_nodes(monkeypatch):
     for setting in (
         "enable_worker_prestart",
         "prestart_worker_first_driver",

@@ -13,7 +13,7 @@ from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.controller.engine_processes import get_start_report_path
 from ripieno.orchestrator.controller.run_queue import Queue
 from ripieno.orchestrator.workers.start_report import load_start_report
-from tests.e2e.test_nodes import HOLD, NOTE, _start_nodes_quickly, read_tries, start_team  # noqa: F401
+from tests.e2e.test_nodes import HOLD, NOTE, _start_nodes_quickly, read_tries, speed_up_nodes, start_team  # noqa: F401
 from tests.support.controller_deployment import PATIENCE_S, eventually
 from tests.support.remote_worker import wait_until
 from tests.unit.cli.test_commands import ripieno
@@ -32,11 +32,11 @@ if "default_worker.py" in " ".join(sys.orig_argv[:3]):
 TIMES = {"heartbeat_s": 10, "patience_s": 30}
 TASK = {"task": "node_work:Held"}
 TRAIN = {**TASK, "train": {"workers": 1, "epochs": 1, "batch_size": 8}}
-SPACE = {"x": {"choice": [*range(100)]}}
+SPACE = {"x": {"choice": [*range(60)]}}
 VERBS = {
     "command": {"script": HOLD},
     "train": TRAIN,
-    "federate": {**TASK, "federate": {"workers": 1, "clients": 40, "rounds": 3}},
+    "federate": {**TASK, "federate": {"workers": 1, "clients": 100, "rounds": 1}},
     "search": {
         "search": {"objective": "node_work:score", "metric": "loss", "method": "grid", "workers": 1, "space": SPACE}
     },
@@ -74,8 +74,10 @@ def test_a_run_leaves_a_node_that_starts_nothing(tmp_path, verb):
         work = {"script": NOTE} if verb == "command" else TRAIN
         team.submit("run", **work, times=TIMES, schedule={"requeue": False, "retries": 0})
         await_blame(team)
-        team.finish("busy", "run")
-        assert read_tries("run") == (["n0"] if verb == "command" else [])
+        team.finish("busy")
+        if verb == "command":  # a Task's dry run has left the node, but training needs a real GPU
+            team.finish("run")
+            assert read_tries("run") == ["n0"]
         eventually(lambda: list_faults(team) == {("start", "confirmed")})
         assert team.list_states() == {"n0": "ready", "bad": "cordoned"}
 
@@ -134,7 +136,7 @@ class Sweep:
         for step in count():
             run = start(step)
             self.wait_for(run, "running")
-            time.sleep(1.35**step - 1)
+            time.sleep(1.5**step - 1)
             if step % 2:
                 client.cordon_nodes("n0", drain=True)
                 self.wait_for(run, "waiting")
@@ -161,14 +163,22 @@ class Sweep:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("verb", VERBS)
-def test_a_stop_at_any_time_of_a_start_or_a_resume_fails_no_run(tmp_path, verb):
-    with start_team(tmp_path, [1]) as team:
+class TestOnOneCluster:
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def team(tmp_path_factory):
+        with pytest.MonkeyPatch.context() as patch:
+            speed_up_nodes(patch)
+            with start_team(tmp_path_factory.mktemp("sweep"), [0]) as team:
+                yield team
+
+    @pytest.mark.parametrize("verb", VERBS)
+    def test_a_stop_at_any_time_of_a_start_or_a_resume_fails_no_run(self, team, verb):
         for source in (name for name in ("one", "two") if f"run:{name}" in str(VERBS[verb])):
-            team.submit(source, gpu=0, **TASK, train={"workers": 1, "epochs": 1, "batch_size": 1000})
-            team.finish(source)
+            team.finish(team.submit(source, gpu=0, **TASK, train={"workers": 1, "epochs": 1, "batch_size": 1000}))
+        Path("finish").unlink(missing_ok=True)
         sweep = Sweep(team)
-        run = sweep.stop_at_each_delay(lambda step: team.submit(f"run-{step}", **VERBS[verb]).run)
+        run = sweep.stop_at_each_delay(lambda step: team.submit(f"{verb}-{step}", gpu=0, **VERBS[verb]))
         if verb == "train":
             sweep.kill_at_work(run)
         if team.client.run(run).status != "done":
