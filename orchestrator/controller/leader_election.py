@@ -136,10 +136,15 @@ class _FencedQueue(Queue):
 
     @contextmanager
     def transaction(self) -> Iterator[Connection]:
-        with self._lock, self.convert_errors(), self._connection.begin():
-            if self._connection.scalar(self._is_replaced):
-                raise QueueUnusable(self.engine.url.render_as_string(), "the leader's connection was lost")
-            yield self._connection
+        with self._lock:
+            if self._connection.invalidated:  # a leader that is cut off steps down without waiting to reconnect
+                raise QueueUnusable(self.engine.url.render_as_string(), "the connection was lost")
+            with self.convert_errors(), self._connection.begin():
+                if self._connection.scalar(self._is_replaced):
+                    raise QueueUnusable(
+                        self.engine.url.render_as_string(), "this controller has lost the leader's lock"
+                    )
+                yield self._connection
 
     def is_leading(self) -> bool:
         try:
