@@ -102,7 +102,9 @@ def test_an_elastic_run_gives_up_such_a_node_and_goes_on(tmp_path):
         search = {
             **VERBS["search"]["search"],
             "workers": {"min": 1, "max": 2},
-            "space": {"x": {"choice": [*range(4000)]}},
+            "method": "random",
+            "trials": 4000,
+            "space": {"x": {"log": [1, 100]}},
         }
         team.submit("run", search=search, times=TIMES)
         eventually(lambda: read_tries("search"))
