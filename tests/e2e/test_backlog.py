@@ -47,11 +47,12 @@ def wait_until_working(*runs):
 
 def test_a_backlog_finishes_and_no_command_starts_twice(tmp_path):
     (tmp_path / CLOCK_FILE).write_text("0")
-    ann = {"schedule": {"project": "ann"}}
-    ben = {"schedule": {"project": "ben"}}
-    with start_team(tmp_path, [1, 1]) as team:
+    half = {"resources": {"per_worker": {"cpu": 0.5}}}  # a Task's aggregator takes the other half of a CPU
+    ann = {"gpu": 0, "schedule": {"project": "ann"}}
+    ben = {"gpu": 0, "schedule": {"project": "ben"}}
+    with start_team(tmp_path, [0]) as team:
         team.submit("ann-0", HOLD, **ann)
-        team.submit("ann-task", task="node_work:Held", train=TRAIN, **ann)
+        team.submit("ann-task", task="node_work:Held", train=TRAIN, **half, **ann)
         wait_until_working("ann-0", "ann-task")
         eventually(lambda: team.client.run("ann-task").done)
         move_clock(2)
@@ -59,7 +60,7 @@ def test_a_backlog_finishes_and_no_command_starts_twice(tmp_path):
         eventually(lambda: count_starts("ben-0"))
         team.submit("ann-1", HOLD, **ann)
         team.submit("ben-1", HOLD, **ben)
-        team.submit("ben-task", task="node_work:Held", train=TRAIN | {"batch_size": 400}, **ben)
+        team.submit("ben-task", task="node_work:Held", train=TRAIN | {"batch_size": 400}, **half, **ben)
         team.submit("ben-search", search=SEARCH, **ben)
         for hours in (5, 7, 13, 26, 50, 100):
             move_clock(hours)
