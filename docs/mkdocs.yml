@@ -103,6 +103,7 @@ nav:
       - extending.md
       - plugin-api.md
       - metrics.md
+      - time-limits.md
       - reproducibility.md
       - unbalanced-loops.md
       - examples.md

@@ -102,6 +102,11 @@ def _remove_controller_files(queue: Queue, entry: Entry) -> None:
         file.unlink(missing_ok=True)
 
 
+def _is_due(due_s: float, now_s: float) -> bool:
+    """Return whether a sweep's time has come, or lies so far ahead that the clock must have been set back."""
+    return not now_s < due_s <= now_s + SWEEP_S
+
+
 class PackageSweep:
     """Hourly removal of packages that no run uses and that are a day old: superseded, refused or incomplete ones."""
 
@@ -109,7 +114,7 @@ class PackageSweep:
         self._queue, self._due_s = queue, 0.0
 
     def enforce(self, now_s: float) -> None:
-        if now_s >= self._due_s:
+        if _is_due(self._due_s, now_s):
             self._due_s = now_s + SWEEP_S
             graph = _load_graph(self._queue)  # also keeps the index current, so that deletions find little to read
             old = Packages(self._queue.folder / PACKAGES).list_unchanged(now_s - DAY_S)
@@ -125,7 +130,7 @@ class Retention:
 
     def enforce(self, now_s: float) -> None:
         days = load_setting(self._queue, TeamPolicy).retention_days
-        if days is None or (days == self._days and now_s < self._due_s):
+        if days is None or (days == self._days and not _is_due(self._due_s, now_s)):
             return
         self._days, self._due_s = days, now_s + min(SWEEP_S, days * DAY_S)
         expired = [

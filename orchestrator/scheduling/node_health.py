@@ -94,7 +94,7 @@ class Health(Struct, omit_defaults=True):
     """The history and the state of one node.
 
     Attributes:
-        losses_s: When it left the cluster.
+        losses_s: When it left the cluster, within an hour of the last time.
         returns_s: When its automatic cordons expired.
         probation_s: The time until which it is used last.
         cordon: The reason for its automatic cordon, or "".
@@ -130,9 +130,10 @@ class Health(Struct, omit_defaults=True):
         def is_recent(at_s: float, first_cordon_s: float) -> bool:
             return bool(now_s < at_s + min(DAY_S, first_cordon_s * 2 ** len(self.returns_s)))
 
-        confirmed = [fault for fault in self.faults if fault.verdict == "confirmed" and now_s < fault.judged_s + DAY_S]
+        confirmed = [fault for fault in self.faults if fault.verdict == "confirmed"]
         for fault in reversed(confirmed):
-            repeats = len({(other.run, other.work) for other in confirmed if other.kind == fault.kind})
+            same_day = (other for other in confirmed if 0 <= fault.judged_s - other.judged_s < DAY_S)
+            repeats = len({(other.run, other.work) for other in same_day if other.kind == fault.kind})
             if repeats >= REPEATS.get(fault.kind, 1) and is_recent(fault.judged_s, CORDON_S):
                 times = (
                     "" if fault.kind not in REPEATS else f"{repeats} failures of work that succeeded elsewhere; last, "
@@ -172,7 +173,8 @@ class Health(Struct, omit_defaults=True):
         return sum(fault.kind == "error" and fault.counts and now_s < fault.at_s + HOUR_S for fault in self.faults)
 
     def record_loss(self, now_s: float) -> None:
-        self.losses_s = [*self.losses_s, now_s][-MAX_FAULTS:]
+        recent_s = [at_s for at_s in self.losses_s if at_s > now_s - HOUR_S]
+        self.losses_s = [*recent_s, now_s][-MAX_FAULTS:]
 
     def record_return(self, now_s: float) -> None:
         """Note that the node has joined the cluster again. Relapses are most frequent in the day after that."""

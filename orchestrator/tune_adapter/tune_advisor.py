@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from math import inf
 from pathlib import Path
 from shutil import rmtree
 from typing import Any
@@ -67,7 +68,7 @@ class TuneAdvisor:
         self._first_state = ""  # if this run continues another
         self._run_name = ""
         self._run: AdvisedRun | None = None
-        self._busy_s = 0.0
+        self._idle_since_s = inf  # the first request that found no trial, while none was running
 
     @property
     def failure(self) -> tuple[str, BaseException] | None:
@@ -102,7 +103,7 @@ class TuneAdvisor:
         if user.unsaved and self.lifecycle.trials.all:
             raise BadInput(f"the search cannot continue, because {user.unsaved}. Read its trials with get_results().")
         self._run = run
-        self._busy_s = time.monotonic()
+        self._idle_since_s = inf
         np.random.set_state(self._numpy_state)
         total = self.lifecycle.plan.total
         user.call(CallbackList(user.callbacks).setup, **self.experiment.public_spec, total_num_samples=total)
@@ -164,12 +165,18 @@ class TuneAdvisor:
         advice.demand = self._count_demand()
         return advice
 
+    def _measure_idle_s(self) -> float:
+        """Return the time since the first request without a result. A wait for workers before it does not count."""
+        now_s = time.monotonic()
+        self._idle_since_s = min(self._idle_since_s, now_s)
+        return now_s - self._idle_since_s
+
     def _choose(self, request: Request) -> Advice:
         lifecycle, state = self.lifecycle, self._state
         lifecycle.add_trials()
         ready = (trial.trial_id for trial in lifecycle.list_candidates() if trial.number not in state.attempts)
         if (trial_id := lifecycle.user.recall("choose", None if self.failure else next(ready, None))) is None:
-            if self._run and not state.attempts and time.monotonic() - self._busy_s > MAX_IDLE_S:
+            if self._run and not state.attempts and self._measure_idle_s() > MAX_IDLE_S:
                 self.failure = "waiting for the searcher and scheduler", TimeoutError(f"no trial for {MAX_IDLE_S:g} s")
             return Advice()
         trial = lifecycle.trials.all[int(trial_id)]
@@ -279,7 +286,7 @@ class TuneAdvisor:
     def _end(self, request: Request) -> Advice:
         trial = self._state.numbered[request.trial]
         was_saving = self._state.attempts.pop(request.trial).reply == SAVE and not trial.is_finished()
-        self._busy_s = time.monotonic()
+        self._idle_since_s = inf
         if (trial.status == trial.RUNNING or was_saving) and request.status == "failed":
             trial.raised = trial.raised or Raised(b"", request.cause)
             trial.init_local_path()

@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[2]
 ENTRIES = read_entries(ROOT / MAIN_PATHS)
 GUIDES = {"index", "choosing", "installation", "quickstart", "examples", "comparison", "architecture"}
 TUTORIALS = {"tutorial-script", "tutorial-federated", "tutorial-search", "tutorial-operator"}
-REFERENCES = {"glossary", "spec", "cli", "api", "plugin-api", "metrics", "reproducibility", "upgrading"}
+REFERENCES = {"glossary", "spec", "cli", "api", "plugin-api", "metrics", "reproducibility", "time-limits", "upgrading"}
 
 
 def test_every_page_that_describes_a_feature_has_a_main_path():

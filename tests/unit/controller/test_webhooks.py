@@ -86,3 +86,16 @@ def test_a_removed_webhook_is_not_called(queue, server):
     save_setting(queue, parse_policy("{}"))
     deliver_notifications(queue, 3.0)
     assert server.received == []
+
+
+@pytest.mark.slow
+def test_each_retry_waits_for_its_delay(queue, server):
+    server.status = 503
+    now_s = 3.0
+    deliver_notifications(queue, now_s)
+    for attempts, delay_s in enumerate(RETRY_DELAYS_S, 1):
+        now_s += delay_s
+        deliver_notifications(queue, now_s - 1)
+        assert len(server.received) == 2 * attempts
+        deliver_notifications(queue, now_s)
+        assert len(server.received) == 2 * (attempts + 1)

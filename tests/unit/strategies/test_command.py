@@ -25,6 +25,7 @@ class Gang:
     def __init__(self, retries=0):
         self.core = build_core(Spec.model_validate({"command": {"args": ["a"], "workers": 2, "retries": retries}}))
         self.running, self.terminated, self.starts = {}, [], []
+        self.now_s = 0.0
         self.join(0)
         assert not self.running
         self.join(1)
@@ -35,10 +36,11 @@ class Gang:
     def end(self, node, cause=None, code=1, *more):
         work = self.running.pop(node)
         failure = cause and Failure(cause, f"node {node}")
-        self.handle(Result(work.id, 1, f"worker-{node}", {}, {"exit_code": code}, 0.0, 0.0, failure), *more)
+        result = Result(work.id, 1, f"worker-{node}", {}, {"exit_code": code}, 0.0, 0.0, failure)
+        self.handle(result._replace(received_s=self.now_s), *more)
 
     def handle(self, *events):
-        for work, worker, _ in self.core.handle(EventBatch(0.0, events)).submit:
+        for work, worker, _ in self.core.handle(EventBatch(self.now_s, events)).submit:
             if work.kind == COMMAND:
                 self.running[work.params["node"]] = work
                 self.starts.append((work.params["start"], work.params["address"], work.params["port"]))
