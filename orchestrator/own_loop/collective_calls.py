@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache, partial
 from threading import get_ident
 from traceback import walk_stack
@@ -17,6 +18,7 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
+from torch.utils._pytree import tree_leaves
 
 from ripieno.private_names import get_private
 
@@ -48,15 +50,21 @@ class Collective(NamedTuple):
 
     Attributes:
         ranks: Its members. None if the model's wrapper calls it, and not the script.
+        outputs: The tensor, or the nested lists of tensors, that it writes.
     """
 
     name: str
     ranks: Sequence[int] | None
     is_in_backward: bool
+    outputs: object = None
+
+    def list_outputs(self) -> list[torch.Tensor]:
+        return [leaf for leaf in tree_leaves(self.outputs) if isinstance(leaf, torch.Tensor)]
 
 
 _listeners: list[tuple[int, Callable[[Collective], None]]] = []  # each with its thread
 _dispatching: set[int] = set()  # the threads that are inside a collective
+_outputs = ContextVar[object]("outputs", default=None)
 
 
 @contextmanager
@@ -71,12 +79,22 @@ def listen(listener: Callable[[Collective], None]) -> Iterator[None]:
         _listeners.remove(entry)
 
 
+@contextmanager
+def declare_outputs(outputs: object) -> Iterator[None]:
+    """Set `Collective.outputs` for the collectives that are announced in this block."""
+    token = _outputs.set(outputs)
+    try:
+        yield
+    finally:
+        _outputs.reset(token)
+
+
 def announce(name: str, ranks: Sequence[int] | None) -> None:
     """Tell the listeners of a collective."""
     for thread, listener in _listeners:
         is_in_backward = get_private(torch, "_C._current_graph_task_id")() >= 0
         if is_in_backward or thread == get_ident():
-            listener(Collective(name, ranks, is_in_backward))
+            listener(Collective(name, ranks, is_in_backward, _outputs.get()))
 
 
 @cache
@@ -96,7 +114,8 @@ def _dispatch(name: str, operator: Any, keys: Any, *args: Any, **kwargs: Any) ->
     thread = get_ident()
     if not _listeners or thread in _dispatching:  # a backend may implement one collective by others
         return operator.redispatch(keys, *args, **kwargs)
-    announce(name, None if _is_called_by_wrapper() else _list_members(args))
+    with declare_outputs(args[0]):
+        announce(name, None if _is_called_by_wrapper() else _list_members(args))
     _dispatching.add(thread)
     try:
         return operator.redispatch(keys, *args, **kwargs)

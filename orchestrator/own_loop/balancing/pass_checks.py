@@ -1,14 +1,18 @@
 """The checks for models and loop bodies that would hang, or train differently, if batches moved.
 
 The first steps keep the sampler's plan, so they are right whatever the script does. What is found in such a step pins
-the batches to their ranks. If work has moved already, it is refused before the step's update.
+the batches to their ranks. If work has moved already, it is refused before the step's update. The exception is a
+collective that all its ranks call, and whose result does not reach the loss.
 """
 
 from __future__ import annotations
 
 import warnings
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import NoReturn
 
 import torch
 from torch import nn
@@ -17,6 +21,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.balancing.backends import Work, name_wrapper
 from ripieno.orchestrator.own_loop.balancing.layer_order import LayerOrder
+from ripieno.orchestrator.own_loop.balancing.result_tracking import ResultTracker, is_in_compiled_code
 from ripieno.orchestrator.own_loop.balancing.step_source import StepSource
 from ripieno.orchestrator.own_loop.collective_calls import Collective, listen
 from ripieno.orchestrator.own_loop.script_lines import describe_caller
@@ -25,10 +30,14 @@ from ripieno.trainers.training.batch_inspection import uses_batch_statistics
 
 FROZEN_TRIAL_STEPS = 3  # by the last, a moving average differs from the weights that it follows
 MOVE_IT = "If it is your own call and only feeds a log, move it after the step, or use `log` and `metrics`"
+NO_PARTNER = "the other ranks have no matching pass, because one is lost, has stalled or has fewer batches"
+MOVED = "batches have been moved, since the first step did not call it"
+UNMATCHED = f"{MOVED}, and the other ranks have no matching call"
+IN_LOSS = f"{MOVED}, and its result may enter the loss"
 
 
 class PassChecks:
-    """The checks of one epoch on one rank. None of them runs the script's operations in another way."""
+    """The checks of one epoch on one rank."""
 
     def __init__(self, source: StepSource) -> None:
         self._source = source
@@ -41,6 +50,10 @@ class PassChecks:
         self._has_checked_norms = False
         self._watched_step = 0
         self._tensor_watch = ExitStack()
+        self._pass_watches = ExitStack()
+        self._tracker: ResultTracker | None = None
+        self._late_calls = Counter[tuple[int, ...]]()  # the collectives of a moved step, by their ranks
+        self._late_call = ""  # the description of the latest
 
     @contextmanager
     def watch_epoch(self) -> Iterator[None]:
@@ -62,6 +75,7 @@ class PassChecks:
         self._work = work
         self._has_backward = False
         self._after_backward = None
+        self._tracker = None
         if source.regroups and not self._has_checked_norms:
             found = state.findings.rebatching
             splits = bool(source.options.split) or (found is not None and not found.whole_because)
@@ -69,7 +83,7 @@ class PassChecks:
             self._has_checked_norms = True
         if state.changes_frozen and not self._is_even:
             raise LoopError(f"no rank can take over another's batches, because {state.obstacle}.")
-        with ExitStack() as stack:
+        with self._pass_watches as stack:
             if len(state.layout.replicas) > 1:
                 stack.enter_context(listen(self._check_collective))
                 if not state.is_checked:
@@ -82,6 +96,8 @@ class PassChecks:
                 self._tensor_watch.enter_context(self._watch_untrained_tensors(may_fill_caches=may_fill_caches))
             yield
         self._work = None
+        if work.is_last:
+            self._late_calls.clear()
         state.is_checked = True
         if source.failure is not None:  # the script has caught it
             raise source.failure
@@ -91,6 +107,9 @@ class PassChecks:
             self._has_backward = True
             if self._work.is_last and self._source.options.last_pass_ends_step:  # the update follows in this pass
                 self._tensor_watch.close()
+            if self._work.is_last:
+                for ranks in self._late_calls:  # a rank with more passes may wait in one more collective
+                    self._require_match(ranks, "")
             self._source.note_backward(self._work)
         if self._work is not None and (earlier := self._after_backward) is not None:  # it precedes another loss
             self._after_backward = None
@@ -123,9 +142,14 @@ class PassChecks:
         if is_own_replicas or not self._source.regroups or self._is_once_per_step:
             return
         has_values = collective.name != "barrier"
-        self._judge_collective(collective, describe_caller(), may_enter_loss=has_values and not self._has_backward)
-        if has_values and self._has_backward and not collective.is_in_backward:
-            self._after_backward = collective, describe_caller()
+        caller = describe_caller()
+        self._judge_collective(collective, caller, may_enter_loss=has_values and not self._has_backward)
+        if not has_values or collective.is_in_backward:
+            return
+        if self._late_calls and not is_in_compiled_code():
+            self._track_results(collective)
+        elif self._has_backward:
+            self._after_backward = collective, caller
 
     @property
     def _is_once_per_step(self) -> bool:
@@ -136,20 +160,40 @@ class PassChecks:
         return options.last_pass_ends_step and self._work.is_last and has_earlier
 
     def _judge_collective(self, collective: Collective, caller: str, *, may_enter_loss: bool) -> None:
+        assert self._work is not None
         source = self._source
         if self._list_partners(may_enter_loss=may_enter_loss).issuperset(collective.ranks or ()):
             return
         call = f"a pass calls the collective `{collective.name}`, by way of {caller}"
         may_differ = may_enter_loss or source.options.rebatch or source.options.numbers_batches
-        if self._is_even and not (may_differ and source.is_moved):
-            source.pin(f"{call}. {MOVE_IT}")
-            return
-        if self._state.keeps_plan:
-            cause = "the other ranks have no matching pass, because one is lost, has stalled or has fewer batches"
+        if self._state.keeps_plan or not source.is_moved or self._work.is_taken_over or collective.is_in_backward:
+            if not self._is_even or (may_differ and source.is_moved):
+                self._refuse(call, NO_PARTNER if self._state.keeps_plan else MOVED)
+        elif may_enter_loss and (self._has_backward or is_in_compiled_code()):  # its result cannot be tracked
+            self._refuse(call, IN_LOSS)
         else:
-            cause = "batches have been moved, since the first step did not call it"
-        source.failure = LoopError(f"{call}, but {cause}. {MOVE_IT}. Otherwise, train without balancing.")
-        raise source.failure
+            self._late_call = call
+            self._require_match(tuple(collective.ranks or ()), _describe_signature(collective))
+        source.pin(f"{call}. {MOVE_IT}")
+
+    def _require_match(self, ranks: tuple[int, ...], signature: str) -> None:
+        if not self._source.match_call(ranks, self._late_calls[ranks], signature):
+            self._refuse(self._late_call, UNMATCHED)
+        self._late_calls[ranks] += 1
+
+    def _track_results(self, collective: Collective) -> None:
+        assert self._work is not None
+        if self._tracker is None:
+            accumulate = self._source.options.accumulate
+            weight = self._work.weight * self._source.backend.weight_scale
+            refuse = partial(self._refuse, self._late_call, IN_LOSS)
+            self._tracker = ResultTracker((weight, accumulate, 1 / accumulate), refuse)
+            self._pass_watches.enter_context(self._tracker.watch())
+        self._tracker.add_results(collective.list_outputs())
+
+    def _refuse(self, call: str, cause: str) -> NoReturn:
+        self._source.failure = LoopError(f"{call}, but {cause}. {MOVE_IT}. Otherwise, train without balancing.")
+        raise self._source.failure
 
     def _list_partners(self, *, may_enter_loss: bool) -> set[int]:
         """Return the ranks with which a collective at this point is safe under any plan."""
@@ -206,6 +250,13 @@ class PassChecks:
             self._state.changes_frozen = True
         elif (name := buffers.find_changed()) and not may_fill_caches:
             self._source.pin(f"a pass changes the buffer {name!r}, which later passes may read", even_if_stalled=False)
+
+
+def _describe_signature(collective: Collective) -> str:
+    """Return what must be equal on all ranks of a collective."""
+    if collective.name not in ("all_gather", "all_reduce", "broadcast", "reduce"):
+        return collective.name
+    return f"{collective.name} {[(output.shape, output.dtype) for output in collective.list_outputs()]}"
 
 
 def check_batch_norms(model: nn.Module, *, splits: bool) -> None:

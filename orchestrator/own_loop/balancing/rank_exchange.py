@@ -114,6 +114,17 @@ class StoreExchange:
                 return True
         return False
 
+    def agree(self, name: str, ranks: Sequence[int], value: str) -> bool:
+        """Like `meet`, but return False without waiting longer once two ranks have given different values."""
+        key = f"{self._round}/{hash(tuple(ranks))}/{name}"
+        first = self._store.compare_set(f"{key}/value", "", f"={value}")
+        self._store.add(f"{key}/count", 1 if first.decode() == f"={value}" else -len(ranks))
+        for _ in _poll(DEADLOCK_S):
+            count: int = self._store.add(f"{key}/count", 0)
+            if count < 0 or count == len(ranks):
+                return count > 0
+        return False
+
     def leave(self, reason: str, *, within_step: bool, is_finished: bool) -> None:
         """Answer the next round. Only a rank that hosts messages waits for the others, and not for long.
 

@@ -111,6 +111,15 @@ class StepSource(ABC):
         """Return whether every rank gets to the point after this pass's backward exactly once in the step."""
         return work.is_last
 
+    def match_call(self, ranks: Sequence[int], number: int, call: str) -> bool:
+        """Return whether these ranks all make the same call next, in a step whose batches have moved.
+
+        Args:
+            number: The count of their earlier calls in the step.
+            call: Describes a collective. It is empty for the step's last backward pass.
+        """
+        return self.is_even and not (self.options.rebatch or self.options.numbers_batches)
+
     def note_backward(self, work: Work) -> None:
         """Learn that a pass has begun its backward."""
         self.backend.note_backward()

@@ -129,6 +129,9 @@ class StoreSteps(StepSource):
         if self.totals.has_terms and not self.options.last_pass_ends_step:
             self.totals.read()  # while the store has them
 
+    def match_call(self, ranks: Sequence[int], number: int, call: str) -> bool:
+        return super().match_call(ranks, number, call) or self._exchange.agree(f"call {number}", ranks, call)
+
     def note_backward(self, work: Work) -> None:
         super().note_backward(work)
         if work.is_last and self.options.last_pass_ends_step:

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.collective_calls import declare_outputs
 from ripieno.orchestrator.own_loop.ranks.rank_connections import Rank
 from ripieno.orchestrator.own_loop.ranks.tensor_collectives import REDUCTIONS, TensorCollectives
 from ripieno.orchestrator.own_loop.script_lines import describe_caller, find_library
@@ -27,7 +28,7 @@ def _collective(method: Callable[..., Sequence[Tensor]]) -> Any:
     @wraps(method)
     def call(group: ScriptGroup, *args: Any, **kwargs: Any) -> Any:
         future: torch.futures.Future[Sequence[Tensor]] = torch.futures.Future()
-        with group.member.state.use_timeout(group.timeout_s):
+        with group.member.state.use_timeout(group.timeout_s), declare_outputs(args[:1]):
             future.set_result(method(group, *args, **kwargs))
         return get_private(torch, "_C._distributed_c10d._create_work_from_future")(future)
 

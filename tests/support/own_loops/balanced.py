@@ -326,7 +326,7 @@ def misuse(name, has_backups=False):
     steps = balance(loader, inner if name == "inner module" else model, **options)
     if name == "collective after a move":
         passes = count()
-        return run_loop(steps, model, lambda: next(passes) >= 4 and dist.all_reduce(torch.ones(1)))
+        return run_loop(steps, lambda inputs: model(inputs) * (average(inputs.std()) if next(passes) >= 4 else 1))
     if name.startswith("collective"):
         return run_loop(steps, model, lambda: dist.all_reduce(torch.ones(1)))
     if name == "own no_sync":
