@@ -60,7 +60,7 @@ def estimate_stop_cost(entry: Entry, profile: RunProfile, heartbeat: HeartbeatSt
     if entry.status is not Status.WAITING:
         held = used - ledger.settled
         mean_s, longest_s = _read_unsaved_s(profile, heartbeat)
-        if not ledger.is_starting:
+        if not (ledger.is_starting and profile.uses_workers):
             gain = max(0.0, held - loss - mean_s * size)
         loss = held - gain
         if profile.has_independent_workers:

@@ -107,6 +107,7 @@ class _Heartbeat:
         """Start with the minimum number of workers; the controller decides from then on."""
         self._pool = pool
         self._unsaved = get_verb(spec).profile(spec).make_meter()
+        usage_tags[started.run] = usage_tags.setdefault(started.parent or started.run, {})  # a chain counts as one run
         self._run, self._resize = started.parent or started.run, resize
         if spec.tracking.enabled:
             state = Path(spec.state).resolve()
@@ -165,7 +166,7 @@ class _Heartbeat:
             progress.unsaved_s = sum(unsaved_s) / max(workers, len(unsaved_s))
             progress.longest_unsaved_s = max(unsaved_s, default=0.0)
         order = self._client.beat(progress)
-        usage_tags.setdefault(self._run, {}).update(order.tags)
+        usage_tags[self._run].update(order.tags)
         self._unsent.Clear()
         # A new leader sends no grant until it has adopted the nodes that the run chose in the meantime.
         if self._channel is not None and not self._channel.is_silent:

@@ -70,12 +70,15 @@ def _list_overdue(draft: DraftPlan, pool: str, runs: Sequence[Run]) -> list[Run]
     turns_s = {turn.user: turn.since_s for turn in draft.plan.turns if turn.pool == pool}
     current = cluster.reservations[pool].run if pool in cluster.reservations else None
 
-    def rank(run: Run) -> tuple[int, bool, float, float]:
-        return -run.priority, run.id != current, max(run.since_s, turns_s.get(run.user, -inf)), run.since_s
+    def rank(run: Run) -> tuple[int, bool, bool, float, float]:
+        queued_s = max(run.since_s, turns_s.get(run.user, -inf))
+        return -run.priority, run.id not in draft.in_turn, run.id != current, queued_s, run.since_s
 
     waiting = [run for run in runs if not (run.slots or run.has_lost_slots) and run.since_s <= due_s]
+    # A run in its turn still waits if the plan that started it was not carried out, as after a failover.
+    due = [run for run in waiting if turns_s.get(run.user, -inf) <= due_s or run.id in draft.in_turn]
     first: dict[str, Run] = {}
-    for run in sorted((run for run in waiting if turns_s.get(run.user, -inf) <= due_s), key=rank):
+    for run in sorted(due, key=rank):
         if run.user not in first and run.shape.count_units(run.counts[0]) <= draft.get_quota(run):
             first[run.user] = run
     steady = [run for run in runs if run.slots and run.cost.is_steady] if first else []

@@ -180,7 +180,7 @@ class Tracker:
         self._hand_over()
         self._send_children(timeout_s, is_over=final.outcome != "interrupted")
         ended_ms = final.ended_ms or round(time.time() * 1000)
-        usage = usage_tags.get(self._hello.started.run, {}).copy()
+        usage = usage_tags.get(self._run, {}).copy()
         final = structs.replace(final, tags={**final.tags, **read_queue_tags(), **usage}, ended_ms=ended_ms)
         self._keep(final)
         models = sum(child.model is not None for child in final.children)

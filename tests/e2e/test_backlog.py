@@ -19,7 +19,7 @@ SEARCH = {
     "objective": "node_work:score",
     "metric": "loss",
     "mode": "min",
-    "space": {"x": [1, 2]},
+    "space": {"x": {"float": [1, 2]}},
     "trials": 2,
     "workers": 1,
 }

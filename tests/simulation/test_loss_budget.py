@@ -132,6 +132,17 @@ def test_reserved_nodes_take_only_cheap_work_and_the_others_go_on(queue):
     assert team.runs["ann"].waits_s == [29 * HOUR_S + 120]
 
 
+def test_an_overdue_run_keeps_its_turn_through_a_failover_while_its_victim_stops(queue):
+    bens = [work("ben0", 0, 50, "task", stop_s=20), work("ben1", 13.001, 50)]
+    team = SimulatedTeam(queue, [2], [*bens, work("ann", 1, 2, shape=TWO_GPUS)])
+    for until_s in (HOUR_S, 13 * HOUR_S):
+        team.play(until_s)
+    assert queue.get("ben0").status == "stopping"
+    team.fail_over()
+    team.play(14 * HOUR_S)
+    assert team.runs["ann"].waits_s == [12 * HOUR_S + 20]
+
+
 def test_a_reservation_moves_on_from_a_run_that_never_ends():
     stream = [work(f"ben{number}", number, 2.9) for number in range(100)]
     for endless in (work("eve", 0, 1e4), work("eve", 1.5, 1e4)):

@@ -20,7 +20,7 @@ _TASK = {
     "task": "simulated:Task",
     "train": {"workers": 1, "epochs": 1, "batch_size": 1, "optimizer": {"name": "sgd", "lr": 1}},
 }
-_SEARCH = {"search": {"objective": "simulated:objective", "workers": 1, "trials": 1, "space": {"x": [0, 1]}}}
+_SEARCH = {"search": {"objective": "simulated:objective", "workers": 1, "trials": 1, "space": {"x": {"float": [0, 1]}}}}
 
 
 @dataclass(frozen=True, slots=True)

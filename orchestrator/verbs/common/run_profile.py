@@ -54,7 +54,7 @@ class RunProfile(NamedTuple):
         load_s: The time that a start takes after its workers are ready.
         stop_s: The time that a stop is expected to take.
         saves_on_stop: A stop loses next to no work. Otherwise it loses all that the engine does not report as saved.
-        is_resume_certain: False if the user's code has to load what it saved.
+        is_resume_certain: False if the controller cannot check that, as when the user's code loads the checkpoint.
         make_meter: Creates the engine's measure of the work that a stop would lose now.
         loses, remedy: For users: what a preemption loses, and how to avoid that.
     """

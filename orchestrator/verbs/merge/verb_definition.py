@@ -153,7 +153,8 @@ def _write_results(finished: FinishedRun) -> Results:
 
 
 def _build_profile(spec: Spec) -> RunProfile:
-    return RunProfile([describe_processes(spec)], uses_workers=not spec.of_files)
+    """A merge of files continues after its last complete shard, but sends no heartbeat that says when that was."""
+    return RunProfile([describe_processes(spec)], uses_workers=not spec.of_files, is_resume_certain=not spec.of_files)
 
 
 MERGE = Verb(
