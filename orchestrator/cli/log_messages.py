@@ -82,6 +82,7 @@ SENTENCES = {
     "cluster_asked": "requested {cpus} CPUs and {gpus} GPUs from Ray's autoscaler",
     "cluster_not_asked": "could not request resources from Ray's autoscaler",
     "queue_away": "the queue's database is unavailable",
+    "clock_jumped": "the system clock was set by {seconds} s; waits and usage do not count that time",
     "setting_unreadable": "could not read the stored setting {name}",
     "scheduling_failed": "a scheduling pass failed",
     "background_task_failed": "a background task failed",

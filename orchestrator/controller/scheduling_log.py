@@ -76,7 +76,7 @@ _RECORD_TYPES: Mapping[str, type[Decision]] = {PLAN: Decision, CLUSTER: TimedDec
 
 
 class LoggedDecision(NamedTuple):
-    """A logged decision, with its Unix time and its kind."""
+    """A logged decision, with its Unix time, and CLUSTER or its node pool."""
 
     time_s: float
     kind: str
@@ -121,4 +121,5 @@ class DecisionLog:
                 return
             last = row.number
             record_type: type[Decision | PoolDecision] = _RECORD_TYPES.get(row.kind, PoolDecision)
-            yield LoggedDecision(row.at_s, row.kind, msgspec.msgpack.decode(decompress(row.record), type=record_type))
+            scope = CLUSTER if row.kind == PLAN else row.kind
+            yield LoggedDecision(row.at_s, scope, msgspec.msgpack.decode(decompress(row.record), type=record_type))

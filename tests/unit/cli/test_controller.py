@@ -16,7 +16,7 @@ from ripieno.orchestrator.controller.heartbeats import Heartbeats
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.scheduling_log import DecisionLog
 from ripieno.orchestrator.scheduling import Fifo, Las, decide
-from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Node, Run, Shape, Slot
+from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Node, Plan, Run, Shape, Slot
 from tests.support.message_assertions import Mentions
 from tests.unit.cli.test_commands import ripieno
 
@@ -126,11 +126,11 @@ def test_scheduling_decisions_are_replayed_and_compared(tmp_path: Path) -> None:
     sizes = {"wide": 3, "small": 1, "tiny": 1}
     runs = [Run(run, "ann", 0.0, Shape(gpu=size * UNITS), (1,)) for run, size in sizes.items()]
     cluster = Cluster(0.0, [Node("a", gpu=3 * UNITS)], [structs.replace(runs[0], slots=(Slot("a"),)), *runs[1:]])
-    decisions.record(Fifo(), cluster, decide(cluster, Fifo()).slots)  # changes nothing
+    decisions.record(Fifo(), cluster, decide(cluster, Fifo()))  # changes nothing
     cluster = structs.replace(cluster, runs=runs[1:])
-    decisions.record(Fifo(), cluster, decide(cluster, Fifo()).slots)
+    decisions.record(Fifo(), cluster, decide(cluster, Fifo()))
     assert ripieno("controller", "replay")[:2] == (0, "replayed 1 decision: all identical\n")
-    decisions.record(Las(), cluster, {"small": (Slot("a"),)})
+    decisions.record(Las(), cluster, Plan({"small": (Slot("a"),)}))
     code, output, _ = ripieno("controller", "replay")
     assert code == 1
     assert "cluster: tiny gets 1 on a instead of 0\nreplayed 2 decisions: 1 different\n" in output
