@@ -159,7 +159,7 @@ def _describe_preemption(run: str, spec: Spec) -> str:
 
     if not spec.schedule.preemptible:
         return ""
-    profile = build_profile(spec)
+    profile = build_profile(spec, with_processes=False)
     outcome = "loses" if spec.schedule.requeue else "fails and loses"
     return f"note: if {run} is preempted, it {outcome} {profile.loses}" + (profile.remedy and f". {profile.remedy}.")
 

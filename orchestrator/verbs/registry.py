@@ -39,12 +39,12 @@ def get_verb(spec: Spec) -> Verb:
     return OBJECTIVE_SEARCH if spec.searches_objective and spec.verb == "search" else VERBS[spec.verb]
 
 
-def build_profile(spec: Spec) -> RunProfile:
+def build_profile(spec: Spec, *, with_processes: bool = True) -> RunProfile:
     """Describe a run or a chain to the controller. A chain counts as the stage that loses most by a stop."""
     stages = [spec, *(extract_stage(spec, number) for number in range(1, len(spec.then) + 1))]
     profiles = [get_verb(stage).profile(stage) for stage in stages]
     return min(profiles, key=lambda profile: profile.saves_on_stop)._replace(
-        stages=[processes for profile in profiles for processes in profile.stages],
+        stages=[get_verb(stage).processes(stage) for stage in stages] if with_processes else (),
         uses_workers=all(profile.uses_workers for profile in profiles),
     )
 

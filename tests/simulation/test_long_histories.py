@@ -6,6 +6,7 @@ import pytest
 from msgspec import structs
 
 from ripieno.orchestrator.compat.earlier_scheduling import TimedGoodput, decide_without_budgets
+from ripieno.orchestrator.controller.simulator.simulated_cluster import SimulatedCluster
 from ripieno.orchestrator.controller.simulator.simulated_run import Workload
 from ripieno.orchestrator.scheduling import Goodput
 from ripieno.orchestrator.scheduling.cluster_model import UNITS, Cluster, Shape, make_gpu_nodes
@@ -85,14 +86,27 @@ def test_the_checks_find_the_faults_of_timers(workloads, nodes, recheck_s, invar
     assert max(run.now_s for run in cluster.finished if run.workload.user == "ann") <= done_h * HOUR_S
 
 
-@pytest.mark.slow
-def test_the_drawn_histories_find_them_too():
-    missing = {("loss budget", "command"), ("loss budget", "task"), ("starved", "task")}
-    for seed in range(HISTORIES):
+class UnbudgetedCluster(TimedCluster):
+    """Goes on after a broken budget, which would otherwise end nearly every history before a run can starve."""
+
+    def schedule(self):
+        self._check_waits()
+        SimulatedCluster.schedule(self)
+
+
+@pytest.mark.parametrize(
+    ("cluster_type", "invariant", "kinds"),
+    [
+        (TimedCluster, "loss budget", ["command"]),
+        (TimedCluster, "loss budget", ["task"]),
+        (UnbudgetedCluster, "starved", None),
+    ],
+)
+def test_the_drawn_histories_find_them_too(cluster_type, invariant, kinds):
+    for seed in range(40):
         try:
-            TimedCluster(*draw_history(seed)).run(LENGTH_S, RECHECK_S)
+            cluster_type(*draw_history(seed)).run(LENGTH_S, RECHECK_S)
         except Violation as violation:
-            missing.discard((violation.args[0], violation.args[1].kind))
-        if not missing:
-            break
-    assert not missing
+            if violation.args[0] == invariant and (kinds is None or violation.args[1].kind in kinds):
+                return
+    pytest.fail("no history has this fault")

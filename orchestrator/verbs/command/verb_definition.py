@@ -19,7 +19,7 @@ from ripieno.orchestrator.strategies.progress_bar_goal import NODES_FINISHED, SC
 from ripieno.orchestrator.summary.run_outcome_types import EXIT_CODE
 from ripieno.orchestrator.verbs.command.gang_launch_and_restart import FINISHED, GangRestarts
 from ripieno.orchestrator.verbs.command.spec_validation import validate_command
-from ripieno.orchestrator.verbs.common.run_profile import RunProfile, describe_processes
+from ripieno.orchestrator.verbs.common.run_profile import RunProfile
 from ripieno.orchestrator.verbs.common.unsaved_work import UnsavedCommand
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 
@@ -76,7 +76,6 @@ def _plan_dry_run(spec: Spec) -> NoReturn:
 def _build_profile(spec: Spec) -> RunProfile:
     command = _get_section(spec)
     return RunProfile(
-        [describe_processes(spec)],
         scaling=1.0,
         load_s=command.load_s,
         stop_s=command.grace_s,

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from ripieno.cluster.launchers import ResourceRequest
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.shared_sections import PerWorker
 from ripieno.orchestrator.verbs.common.unsaved_work import UnsavedWork, WorkInFlight
-from ripieno.orchestrator.workers.resource_reservations import (
-    AGGREGATOR_NEEDS,
-    count_worker_hosts,
-    get_worker_resources,
-    list_initial_resources,
-)
+
+if TYPE_CHECKING:
+    from ripieno.cluster.launchers import ResourceRequest
 
 
 class Processes(NamedTuple):
@@ -44,7 +40,7 @@ class RunProfile(NamedTuple):
     """All that the controller knows about a kind of run. The defaults describe a Task.
 
     Attributes:
-        stages: Empty if the run's spec cannot be read.
+        stages: From `Verb.processes`. Empty if the run's spec cannot be read.
         scaling: The run cannot tell how much work is left, and its speed is taken to be its workers to this power.
             None if its speed is measured.
         gathers: Its workers exchange gradients and can move, so it is faster on fewer nodes.
@@ -80,6 +76,14 @@ class RunProfile(NamedTuple):
 
 def describe_processes(spec: Spec) -> Processes:
     """Return the processes that a stage's `workers` and `resources` ask for."""
+    # This imports Ray, which a client may lack.
+    from ripieno.orchestrator.workers.resource_reservations import (
+        AGGREGATOR_NEEDS,
+        count_worker_hosts,
+        get_worker_resources,
+        list_initial_resources,
+    )
+
     section = spec.section
     return Processes(
         per_worker=spec.resources.per_worker,
@@ -96,4 +100,4 @@ def describe_processes(spec: Spec) -> Processes:
 
 def build_task_profile(spec: Spec) -> RunProfile:
     """Return the profile of a verb whose work items are short, and journaled when they end."""
-    return RunProfile([describe_processes(spec)])
+    return RunProfile()

@@ -16,7 +16,7 @@ from ripieno.orchestrator.spec.shared_sections import ByMetric
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.tracking.final_results_payload import ChildSource
-from ripieno.orchestrator.verbs.common.run_profile import RunProfile, build_task_profile
+from ripieno.orchestrator.verbs.common.run_profile import Processes, RunProfile, build_task_profile, describe_processes
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ class Verb:
         children: The source of nested MLflow runs that are logged during the run, if any.
         result_modules: Slow imports of `results`, which an idle engine makes in advance.
         notices: Warnings about the spec, for `--check` and the start of the run.
-        profile: Describes the run to the controller.
+        processes, profile: Describe the run to the controller.
         validate: Finds conflicts between the verb's options, without I/O.
         preflight: Checks the options against the task, which is None if it failed to load, and against files.
         dry_run: Plans the dry run; None if `preflight` runs the model itself.
@@ -132,6 +132,7 @@ class Verb:
     result_modules: Sequence[str] = ()
     _: KW_ONLY
     notices: Callable[[Spec], Iterable[str]] = _no_notices
+    processes: Callable[[Spec], Processes] = describe_processes
     profile: Callable[[Spec], RunProfile] = build_task_profile
     validate: Callable[[Spec], Iterator[Violation]]
     preflight: Callable[[Spec, Context | None], Iterator[Violation]]

@@ -12,7 +12,7 @@ from ripieno.orchestrator.result_files.result_writer_interface import FinishedRu
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.flower_section import Flower
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
-from ripieno.orchestrator.verbs.common.run_profile import RunProfile, describe_processes
+from ripieno.orchestrator.verbs.common.run_profile import RunProfile
 from ripieno.orchestrator.verbs.common.unsaved_work import UnsavedWork
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.flower.spec_validation import (
@@ -86,7 +86,6 @@ def _write_results(finished: FinishedRun) -> Results:
 
 def _build_profile(spec: Spec) -> RunProfile:
     return RunProfile(
-        [describe_processes(spec)],
         saves_on_stop=False,
         make_meter=UnsavedWork,
         loses="all its rounds, because a resume repeats them",

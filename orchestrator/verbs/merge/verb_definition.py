@@ -15,7 +15,7 @@ from ripieno.orchestrator.spec.merge_section import Parents as ParentsSection
 from ripieno.orchestrator.spec.merge_section import SourceFile
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_count
-from ripieno.orchestrator.verbs.common.run_profile import RunProfile, describe_processes
+from ripieno.orchestrator.verbs.common.run_profile import RunProfile
 from ripieno.orchestrator.verbs.common.verb_interface import Verb, plan_evaluation
 from ripieno.orchestrator.verbs.merge.preflight_checks import check_merge, plan_dry_run
 from ripieno.orchestrator.verbs.merge.spec_validation import validate_merge
@@ -154,7 +154,7 @@ def _write_results(finished: FinishedRun) -> Results:
 
 def _build_profile(spec: Spec) -> RunProfile:
     """A merge of files continues after its last complete shard, but sends no heartbeat that says when that was."""
-    return RunProfile([describe_processes(spec)], uses_workers=not spec.of_files, is_resume_certain=not spec.of_files)
+    return RunProfile(uses_workers=not spec.of_files, is_resume_certain=not spec.of_files)
 
 
 MERGE = Verb(

@@ -28,7 +28,7 @@ from ripieno.orchestrator.spec import Search, Spec
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_count, format_task
-from ripieno.orchestrator.verbs.common.run_profile import RunProfile, describe_processes
+from ripieno.orchestrator.verbs.common.run_profile import RunProfile
 from ripieno.orchestrator.verbs.common.unsaved_work import UnsavedTrials
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.search.earlier_search import build_scope, count_trials, resolve_earlier_search
@@ -175,7 +175,6 @@ def _plan_dry_run(spec: Spec) -> NoReturn:
 
 def _build_profile(spec: Spec) -> RunProfile:
     return RunProfile(
-        [describe_processes(spec)],
         scaling=0.75,  # trials may take hours, so it cannot wait for a measurement; below 1, searches share a pool
         has_independent_workers=True,
         requests_nodes=True,

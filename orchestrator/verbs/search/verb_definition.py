@@ -26,7 +26,7 @@ from ripieno.orchestrator.spec.validation_errors import Violation
 from ripieno.orchestrator.strategies.progress_bar_goal import Goal
 from ripieno.orchestrator.text_formatting import format_amount, format_count, format_progress
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
-from ripieno.orchestrator.verbs.common.run_profile import RunProfile, describe_processes
+from ripieno.orchestrator.verbs.common.run_profile import RunProfile
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.search.autohas_search_definition import AUTOHAS, describe_short_runs_cost
 from ripieno.orchestrator.verbs.search.earlier_search import (
@@ -356,7 +356,6 @@ def _check_autohas_cost(spec: Spec, context: Context) -> Iterator[Violation]:
 
 def _build_profile(spec: Spec) -> RunProfile:
     return RunProfile(
-        [describe_processes(spec)],
         has_independent_workers=True,
         saves_on_stop=False,
         loses="what its running trials have trained since their last checkpoints",

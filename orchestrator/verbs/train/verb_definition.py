@@ -40,7 +40,7 @@ from ripieno.orchestrator.strategies.training import (
 )
 from ripieno.orchestrator.text_formatting import format_amount, format_count
 from ripieno.orchestrator.verbs.common.initial_weights import locate_start, resolve_start
-from ripieno.orchestrator.verbs.common.run_profile import RunProfile, describe_processes
+from ripieno.orchestrator.verbs.common.run_profile import RunProfile
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.train.preflight_checks import check_train, plan_dry_run
 from ripieno.orchestrator.verbs.train.spec_validation import validate_train
@@ -359,7 +359,7 @@ def _summarize_early_stopping(strategy: SyncTraining) -> Results:
 
 
 def _build_profile(spec: Spec) -> RunProfile:
-    return RunProfile([describe_processes(spec)], gathers=True)
+    return RunProfile(gathers=True)
 
 
 TRAIN = Verb(
