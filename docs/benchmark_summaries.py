@@ -16,6 +16,7 @@ class Headline(NamedTuple):
         fields: Those that both rows have.
         systems: The field in which they differ, Ripieno's value, and the baseline's.
         baseline: The baseline's name for readers.
+        own_fields: Those that only Ripieno's row has.
     """
 
     text: str
@@ -25,6 +26,7 @@ class Headline(NamedTuple):
     fields: Row
     systems: tuple[str, str, str]
     baseline: str
+    own_fields: Row | None = None
 
 
 REBATCH = ("script", "rebatch", "plain")
@@ -39,9 +41,9 @@ HEADLINES = (
              {"setting": "equal lengths and ranks"}, REBATCH, "DDP"),
     Headline("Time lost to a worker killed every minute, %", "fault-tolerance", "goodput", "lost, %",
              {}, ("system", "Ripieno", "Ray Train"), "Ray Train"),
-    Headline("Mean completion time of jobs on 64 simulated GPUs, s", "scheduling", "scheduler_drawn",
-             "mean completion, s", {"load of sampled workloads": 1.0}, ("policy", "goodput", "las"),
-             "least attained service"),
+    Headline("Mean completion time on 64 simulated GPUs if half of the jobs resume, h", "scheduling", "scheduler_team",
+             "mean completion, h", {}, ("scheduler", "goodput", "fair share with reservations"),
+             "fair share without preemption", {"resuming, %": 50}),
     Headline("A Flower project, start to exit, s", "federated-simulation", "federated_simulation_project", "whole, s",
              {}, ("system", "ripieno, Flower project", "Flower"), "Flower"),
     Headline("A Tune script with 1,000 empty trials, start to exit, s", "search", "search_throughput_tune", "whole, s",
@@ -55,8 +57,9 @@ HEADLINES = (
 def list_headlines() -> list[list[str]]:
     lines = [["Benchmark", "Ripieno", "Baseline"]]
     for headline in HEADLINES:
-        key, *systems = headline.systems
-        ours, theirs = (_format_range(headline, {key: system}) for system in systems)
+        key, own, baseline = headline.systems
+        ours = _format_range(headline, {key: own, **(headline.own_fields or {})})
+        theirs = _format_range(headline, {key: baseline})
         link = f"[{headline.text}](docs/pages/benchmarks/{headline.page}.md)"
         lines.append([link, ours, f"{theirs} with {headline.baseline}"])
     return lines

@@ -526,6 +526,13 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "merge_limit": Table(
         "merge_speed --part limit", "merge_speed_limit", {"Program": "program", "Time, s": "s", "MB": "private, MB"},
     ),
+    "scheduler_team": Table(
+        "scheduler --part team --traces FOLDER", "scheduler_team",
+        {"Scheduler": "scheduler", "Jobs that resume, %": "resuming, %",
+         "Mean completion, h": with_range("mean completion, h"), "Over the baseline's": "mean completion / baseline",
+         "Longest wait, h": "longest wait, h", "GPU time lost, %": "GPU time lost, %"},
+        note=POLLUX_FOLDER,
+    ),
     "pollux": Table(
         "scheduler --part workloads --traces FOLDER", "scheduler_workloads", {"Policy": "policy"},
         pivot=(lambda row: f"Load {row['load']}", lambda row: format(row["of Pollux's"], ".2f")),
