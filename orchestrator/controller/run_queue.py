@@ -112,7 +112,7 @@ class Attachment(msgspec.Struct, frozen=True, gc=False):
 
 
 class Ledger(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """What a run has lost, and what was measured about it. Amounts are in the unit of `Entry.served_s`.
+    """The losses and measurements of a run. Amounts are in the unit of `Entry.served_s`.
 
     Attributes:
         settled: The usage that is known to be saved or lost. The rest belongs to the latest start.

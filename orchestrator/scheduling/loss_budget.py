@@ -42,7 +42,7 @@ class StopCost(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def budget(self) -> float:
-        """What the run may still lose."""
+        """The remaining loss budget."""
         return ALLOWANCE_S * self.size + SHARE * self.saved - self.charged
 
     @property

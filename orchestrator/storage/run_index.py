@@ -19,7 +19,7 @@ VERSION = 1
 
 
 class Stamp(NamedTuple):
-    """Values that change when a run is created anew or gets another engine."""
+    """Values that change when a run is recreated or gets another engine."""
 
     started_ns: int = 0
     locked_ns: int = 0

@@ -1,4 +1,4 @@
-"""What each run has lost, and what was measured about it."""
+"""The losses and measurements of each run."""
 
 import sqlalchemy as sa
 from alembic import op
