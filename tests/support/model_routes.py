@@ -46,11 +46,11 @@ def load_logged(outcome):
 
     from ripieno.orchestrator.replay.stored_run_reader import read_run
     from ripieno.orchestrator.running.run_folder_creation import get_model_files
-    from ripieno.orchestrator.tracking.mlflow_logged_model import _write_flavor
+    from ripieno.orchestrator.tracking.flavor_selection import write_flavor
 
     stored, folder = read_run(outcome.model_file.parent), Path(f"logged-{outcome.run}").absolute()
     logged = LoggedModel("0", "m-1", "model", folder.as_uri(), 0, 0, status=LoggedModelStatus.PENDING)
-    _write_flavor(get_model_files(stored.spec, stored.files), (), folder, logged)
+    write_flavor(get_model_files(stored.spec, stored.files), (), folder, logged)
     return mlflow.pyfunc.load_model(str(folder))
 
 
