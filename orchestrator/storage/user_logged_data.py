@@ -7,15 +7,18 @@ import json
 import os
 import shutil
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 from threading import Lock
 from typing import IO, Any
 
 from ripieno.cluster.text_sanitizing import SECRETS_ENV, hide_secrets, redact
+from ripieno.run_logging.data_files import STAMPS_FIELD, FileStamp
 from ripieno.run_logging.log_functions import normalize_file_name
 
 RECORDS, ARTIFACTS = "logged.jsonl", "artifacts"
+STAMPS = "data-files.jsonl"
 SNIFF_BYTES = 1 << 13
 """A file that starts with this much UTF-8 without NUL counts as text, in which secrets are hidden."""
 
@@ -26,9 +29,13 @@ class UserLog:
     def __init__(self, folder: Path) -> None:
         self._folder, self._lock = folder, Lock()
         self._separator = b"\n" if _ends_within_line(folder / RECORDS) else b""
+        self._stamps: set[str] = set()
 
     def add(self, source: str, record: Mapping[str, Any], file: IO[bytes] | None) -> None:
         """Store a record of the process `source`, after its file. Raises OSError, or ValueError for a bad name."""
+        if STAMPS_FIELD in record:
+            self._store_stamps({hide_secrets(json.dumps(stamp)) for stamp in record[STAMPS_FIELD]})
+            return
         stored = {"source": source, **record}
         for kind in stored.keys() & {"metrics", "params", "tags"}:
             values = stored[kind].items()
@@ -39,6 +46,14 @@ class UserLog:
         with self._lock, (self._folder / RECORDS).open("ab") as records:
             records.write(self._separator + json.dumps(stored).encode() + b"\n")
             self._separator = b""
+
+    def _store_stamps(self, lines: set[str]) -> None:
+        """Append the new stamps. Each starts its line, because a kill may have cut the one before."""
+        with self._lock:
+            if new := lines - self._stamps:
+                with (self._folder / STAMPS).open("ab") as file:
+                    file.write("".join(f"\n{line}" for line in new).encode())
+                self._stamps |= new
 
     def _store_file(self, path: Path, contents: IO[bytes] | None) -> None:
         """Replace a file atomically, because the MLflow writer may be reading it."""
@@ -66,6 +81,17 @@ def read_records(folder: Path, offset: int, limit: int) -> tuple[list[dict[str, 
                 except ValueError:
                     continue
     return records, offset
+
+
+def read_stamps(folder: Path) -> dict[str, set[FileStamp]]:
+    """Return the states in which the run's workers found their data files, by file name."""
+    stamps: dict[str, set[FileStamp]] = {}
+    with suppress(FileNotFoundError), (folder / STAMPS).open("rb") as file:
+        for line in file:
+            with suppress(ValueError, TypeError):
+                stamp = FileStamp(*json.loads(line))
+                stamps.setdefault(stamp.name, set()).add(stamp)
+    return stamps
 
 
 def _ends_within_line(path: Path) -> bool:

@@ -40,6 +40,11 @@ def get_scope() -> Scope | None:
     return next(reversed(_scopes), None)
 
 
+def get_run_destination() -> Destination | None:
+    """Return the destination of the run that this process works for, even while logging calls are muted."""
+    return next((scope.destination for scope in reversed(_scopes) if scope.destination), None)
+
+
 def log_to(destination: Destination | None, prefix: str = "") -> AbstractContextManager[None]:
     """Send logging calls, including MLflow's, to this destination within the block."""
     _redirect_mlflow()

@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from ripieno.run_logging.data_files import report_data_files
 from ripieno.trainers.data.image_dataset import Images
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -46,6 +47,7 @@ def fashion_mnist(split: Split, folder: Path) -> Images:
         raise DataInvalid("folder", why)
     prefix = "t10k" if split is Split.TEST else "train"
     images_file, labels_file = folder / f"{prefix}-images-idx3-ubyte.gz", folder / f"{prefix}-labels-idx1-ubyte.gz"
+    report_data_files([images_file, labels_file])
     pixels, labels = read_idx(images_file, dimensions=3), read_idx(labels_file, dimensions=1)
     if pixels.shape[1:] != (28, 28):
         raise DataInvalid(str(images_file), f"holds images of shape {list(pixels.shape[1:])}; expected 28 x 28")

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import os
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cache
-from pathlib import Path
 from typing import Any
 
+from ripieno.run_logging.data_files import watch_files
 from ripieno.trainers.data.sharded_dataset import count_random_access
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.tabular_files.data_file_reader import read_table
-from ripieno.trainers.tabular_files.path_resolution import FORMATS, READ_EVENT, get_suffix
+from ripieno.trainers.tabular_files.path_resolution import FORMATS, get_suffix
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 
@@ -22,19 +19,14 @@ COMPARED_ROWS = 2_000
 MISSING = ("", "nan", "None")  # what `str` and `fillna` make of an empty cell
 TEXT_KEYS = ("content", "value", "text")  # of a message, a ShareGPT turn and a part of a message
 
-_watchers: list[set[Path]] = []
-
 
 def are_texts_unchanged(task: HuggingFaceTask, split: Split, columns: Sequence[str]) -> bool | None:
     """Return whether `Task.data` returns the texts of the data files that it opens. None if it opens none."""
-    _watch_opened_files()
-    _watchers.append(opened := set[Path]())
-    try:
+    with watch_files() as watched:
         rows = task.data(split)
         count = count_random_access(rows)
         sample = [rows[index] for index in range(0, count, 1 + count // COMPARED_ROWS)]
-    finally:
-        _watchers.pop()
+    opened = watched.opened | watched.reported
     files = [file for file in opened if file.name and get_suffix(file) in FORMATS and file.is_file()]
     if sum(file.stat().st_size for file in files) > MAX_BYTES or not all({*columns} <= {*row} for row in sample):
         return None
@@ -60,12 +52,3 @@ def _iter_texts(value: Any) -> Iterator[str]:
     elif isinstance(value, list | tuple):
         for item in value:
             yield from _iter_texts(item)
-
-
-@cache  # an audit hook cannot be removed
-def _watch_opened_files() -> None:
-    def note(event: str, arguments: tuple[Any, ...]) -> None:
-        if _watchers and event in ("open", READ_EVENT) and not isinstance(arguments[0], int):
-            _watchers[-1].add(Path(os.fsdecode(arguments[0])))
-
-    sys.addaudithook(note)

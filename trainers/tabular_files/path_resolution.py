@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import os
 import re
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from glob import has_magic, iglob
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 from urllib.parse import unquote
 
+from ripieno.run_logging.data_files import report_data_files
 from ripieno.trainers.errors import DataInvalid
 from ripieno.uri_detection import describe_uri
 
@@ -33,7 +33,6 @@ SIDE_FILES = (".json", ".csv", ".tsv")
 """Suffixes that are taken for metadata in a folder that also has data in another format."""
 
 SPLIT_NAME = re.compile(r"(?<![a-z])(train|test|val|valid|dev|eval)(?:ing|ation|uation)?(?:data|set)*(?![a-z])")
-READ_EVENT = "ripieno.read_data"  # an audit event, since pyarrow opens files without raising one
 NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 
 
@@ -72,7 +71,7 @@ def resolve_data_files(path: Paths) -> list[DataFile]:
     for file in files:
         if not file.is_file():
             raise DataInvalid(str(file), "there is no such file")
-        sys.audit(READ_EVENT, file)
+    report_data_files(files)
     names = [Path(os.path.relpath(file, root)) for file in files]
     _require_one_split(str(path), names)
     return list(map(DataFile, files, _parse_partitions(names)))

@@ -1,0 +1,153 @@
+"""Description of the data that a run has read, after its training. Imports MLflow and torch.
+
+The data are loaded again here. They count as the run's only if their files have not changed since the run read them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from ripieno.cluster.text_sanitizing import redact, sanitize_text
+from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.models.previous_stage_artifacts import load_task_with_previous
+from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
+from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
+from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.storage.safe_file_writes import read_file, write_durably
+from ripieno.orchestrator.storage.user_logged_data import read_stamps
+from ripieno.orchestrator.tracking.dataset_record import CHANGED, DataProfile, DatasetRecord, FileRecord, add_files
+from ripieno.orchestrator.tracking.file_digests import TABLE_SUFFIXES, hash_files, select_data_files
+from ripieno.orchestrator.tracking.final_results_payload import FinalRecord
+from ripieno.orchestrator.tracking.params_and_tags import get_start_ms
+from ripieno.orchestrator.tracking.sample_digests import BUDGET_BYTES, BUDGET_S, hash_all_samples, hash_some_samples
+from ripieno.orchestrator.user_code.import_path import add_import_paths
+from ripieno.run_logging import mute_logging
+from ripieno.run_logging.data_files import FileStamp, WatchedFiles, get_place, name_file, stamp_file, watch_files
+from ripieno.trainers import Split, Task
+from ripieno.trainers.data.batch_collation import CPU
+from ripieno.trainers.rng_seeding import seed_shared_rngs
+
+FILE = "datasets.json"
+CHANGED_FILES = "files changed or vanished after the run started"
+ERROR_LENGTH = 300
+
+_log = logging.getLogger("ripieno.tracking")
+
+
+def describe_datasets(started: Started, folder: Path, final: FinalRecord, early: WatchedFiles) -> list[DatasetRecord]:
+    """Describe the splits that a run used, once for each of its ends. A chain has those of its stages.
+
+    Args:
+        early: The files that the task has already read in this process, and may have cached.
+
+    Cost: Loads the task's data, and hashes them within the budgets of `sample_digests` and `file_digests`.
+    """
+    spec = parse_stored(started.spec)
+    if spec.then:
+        stages = list_stage_names(spec, started.run)
+        if model := final.model:  # metrics refer to the last record of a split
+            stages = sorted(stages, key=lambda stage: stage == model.weights.parent.name)
+        if records := [record for stage in stages for record in _load_records(folder.with_name(stage))]:
+            return records
+    ended_ms = final.ended_ms or 0
+    records = _load_records(folder)
+    if records and records[0].ended_ms == ended_ms:
+        return records
+    with mute_logging():
+        profiles = _profile_run(spec, started, folder, final.splits, early)
+    records = [DatasetRecord(spec.task, split, spec.seed, ended_ms, profile) for split, profile in profiles.items()]
+    with suppress(OSError):
+        write_durably(folder / FILE, [msgspec.json.encode(records)])
+    return records
+
+
+def profile_samples(task: Task, split: Split, seed: int, budget_s: float = BUDGET_S) -> tuple[DataProfile, set[str]]:
+    """Load and hash a split as it is now. Return its profile without files, and the names of the files it read."""
+    probed = WatchedFiles()
+    rest = WatchedFiles()
+    try:
+        with watch_files(probed), seed_shared_rngs(seed, CPU):
+            data: Any = task.data(split)
+            sampled, count, size_bytes = hash_some_samples(data)
+        fits = budget_s > 0 and size_bytes * len(data) <= BUDGET_BYTES * count
+        with watch_files(rest):
+            whole = hash_all_samples(data, budget_s) if fits else ""
+    except (Exception, SystemExit) as error:  # the user's code may raise anything
+        return _describe_error(error), select_data_files(probed)
+    profile = DataProfile(len(data), sha256=whole, sampled_sha256=sampled, sampled_rows=count)
+    return profile, select_data_files(probed) | (select_data_files(rest) if whole else set())
+
+
+def _describe_error(error: BaseException) -> DataProfile:
+    _log.debug("data_not_described", exc_info=error)
+    text = sanitize_text(" ".join(redact(str(error)).split()), ERROR_LENGTH)
+    return DataProfile(problem=f"loading the data raised {type(error).__name__}: {text}")
+
+
+def _profile_run(
+    spec: Spec, started: Started, folder: Path, splits: Sequence[str], early: WatchedFiles
+) -> dict[str, DataProfile]:
+    add_import_paths(*started.paths)
+    stamps = read_stamps(folder)
+    with watch_files(early):
+        task = load_task_with_previous(spec, RunFolder(folder))
+    with watch_files() as watched:
+        found = {split: profile_samples(task, Split(split), spec.seed) for split in splits}
+    opened = {name for _, names in found.values() for name in names}
+    place = get_place()
+    shared = select_data_files(early, TABLE_SUFFIXES)
+    shared |= {name for name, seen in stamps.items() if any(stamp.place == place for stamp in seen)}
+    shared -= {*opened, *map(name_file, watched.wrote | early.wrote)}
+    for unused in Split:
+        if shared and unused not in splits:
+            shared -= profile_samples(task, unused, spec.seed, budget_s=0)[1]
+    profiles = {}
+    for split, (profile, names) in found.items():
+        if profile.problem:
+            _log.warning("data_not_described: %s: %s", split, profile.problem)
+            if not stamps and not names:  # such as a site's data
+                continue
+        elif not names:  # it may come from a file that another split has cached
+            names = opened
+        profiles[split] = _add_verified_files(profile, names | shared, stamps, get_start_ms(started))
+    return profiles
+
+
+def _add_verified_files(
+    profile: DataProfile, names: Collection[str], stamps: Mapping[str, Collection[FileStamp]], started_ms: int
+) -> DataProfile:
+    """Add the files' digests, and drop every digest that may not be of what the run read."""
+    files = []
+    for file in hash_files(names):
+        is_changed = not file.problem and _has_changed(Path(file.name), stamps.get(file.name, ()), started_ms)
+        checked = FileRecord(file.name, problem=CHANGED) if is_changed else file
+        files.append(msgspec.structs.replace(checked, name=redact(file.name)))
+    return add_files(DataProfile(problem=CHANGED_FILES) if any(file.problem for file in files) else profile, files)
+
+
+def _has_changed(file: Path, stamps: Collection[FileStamp], started_ms: int) -> bool:
+    """Compare a file with what the workers saw. Without a worker that saw this very copy, compare with the start."""
+    try:
+        now = stamp_file(file)
+        changed_ns = max(file.stat().st_ctime_ns, file.lstat().st_ctime_ns)
+    except OSError:
+        return True
+    if any(stamp.size_bytes != now.size_bytes for stamp in stamps):
+        return True
+    if same_copy := [stamp for stamp in stamps if stamp.place == now.place or stamp.modified_ns == now.modified_ns]:
+        return any(stamp.modified_ns != now.modified_ns for stamp in same_copy)
+    return changed_ns // 1_000_000 > started_ms
+
+
+def _load_records(folder: Path) -> list[DatasetRecord]:
+    try:
+        return msgspec.json.decode(read_file(folder / FILE), type=list[DatasetRecord])
+    except (OSError, msgspec.DecodeError):
+        return []

@@ -1,0 +1,85 @@
+"""Selection of the data among the files that a task opens, and their digests within a budget."""
+
+from __future__ import annotations
+
+import hashlib
+import site
+import sysconfig
+from collections.abc import Collection, Iterable
+from functools import lru_cache
+from pathlib import Path
+
+from ripieno.orchestrator.tracking.dataset_record import MISSING, FileRecord
+from ripieno.run_logging.data_files import WatchedFiles, name_file
+from ripieno.trainers.data.prediction_inputs import MEDIA_SUFFIXES
+from ripieno.trainers.tabular_files.path_resolution import COMPRESSIONS, FORMATS
+
+BUDGET_BYTES = 1 << 30
+MAX_SAMPLED_FILES = 256
+MAX_WHOLE_FILES = 20_000
+BLOCKS = 16
+BLOCK_BYTES = 1 << 16
+
+TABLE_SUFFIXES = frozenset({*FORMATS, *COMPRESSIONS, ".npy", ".npz", ".h5", ".hdf5", ".xlsx"} - {".json"})
+"""Suffixes that mean data even while a model is being built."""
+
+DATA_SUFFIXES = TABLE_SUFFIXES.union(
+    (".json", ".txt", ".xml", ".pt", ".pth", ".pkl", ".pickle", ".bin", ".dat", ".data", ".mat", ".tar", ".zip", ".xz"),
+    *MEDIA_SUFFIXES.values(),
+)
+
+
+def select_data_files(watched: WatchedFiles, suffixes: Collection[str] = DATA_SUFFIXES) -> set[str]:
+    """Return the names of the data files. Those in libraries and hidden folders count only if Ripieno read them."""
+    libraries = tuple(f"{folder}/" for folder in (sysconfig.get_path("stdlib"), *site.getsitepackages()))
+    names = set(map(name_file, watched.reported))
+    for file in watched.opened:
+        if file.suffix.lower() not in suffixes or str(file).startswith(libraries):
+            continue
+        name = name_file(file)
+        is_hidden = any(part.startswith(".") and part != ".." for part in Path(name).parts)
+        is_metadata = file.parent.suffix in (".egg-info", ".dist-info")
+        if not is_hidden and not is_metadata and file.is_file():
+            names.add(name)
+    return names - set(map(name_file, watched.wrote))
+
+
+def hash_files(names: Iterable[str]) -> list[FileRecord]:
+    """Describe files, sorted by name. The smallest are hashed whole, the next are sampled, and the rest have a size."""
+    records = [hash_file(name, whole=False, sampled=False) for name in sorted(names)]
+    records.sort(key=lambda record: record.size_bytes)
+    total_bytes = sampled = 0
+    for number, record in enumerate(records):
+        total_bytes += record.size_bytes
+        whole = total_bytes <= BUDGET_BYTES and number < MAX_WHOLE_FILES
+        sampled += not whole
+        records[number] = hash_file(record.name, whole=whole, sampled=0 < sampled <= MAX_SAMPLED_FILES)
+    return sorted(records, key=lambda record: record.name)
+
+
+def hash_file(name: str, *, whole: bool, sampled: bool) -> FileRecord:
+    """Describe a file, with a digest of all its bytes, of evenly spaced blocks, or of neither."""
+    file = Path(name).absolute()
+    try:
+        if not file.is_file():
+            return FileRecord(name, problem=MISSING)
+        status = file.stat()
+        sha256 = _hash_whole(file, (status.st_ino, status.st_size, status.st_ctime_ns)) if whole else ""
+        return FileRecord(name, status.st_size, sha256, _hash_blocks(file, status.st_size) if sampled else "")
+    except OSError:
+        return FileRecord(name, problem=MISSING)
+
+
+@lru_cache(maxsize=256)  # splits often share a file
+def _hash_whole(file: Path, version: tuple[int, ...]) -> str:
+    with file.open("rb") as opened:
+        return hashlib.file_digest(opened, "sha256").hexdigest()
+
+
+def _hash_blocks(file: Path, size_bytes: int) -> str:
+    digest = hashlib.sha256()
+    with file.open("rb") as opened:
+        for number in range(BLOCKS):
+            opened.seek(max(0, size_bytes - BLOCK_BYTES) * number // (BLOCKS - 1))
+            digest.update(opened.read(BLOCK_BYTES))
+    return digest.hexdigest()
