@@ -11,6 +11,7 @@ import json
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from io import BytesIO
+from math import log
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,11 @@ from torch import Tensor
 
 INTERFACE_FILE, GRAPH_FILE = "ripieno.json", "model.pt2"
 MAX_ANSWER_TOKENS = 30  # as in transformers' question-answering pipeline
+
+ENSEMBLE_FILE, MEMBER_FOLDER = "ensemble.json", "member-{}"
+MULTI_LABEL = "multi_label_classification"
+MIN_PROBABILITY = 1e-12
+"""Lower bound on probabilities before taking logarithms, so that one zero cannot dominate the loss."""
 
 CHAT_COLUMNS = ("messages", "conversations")
 ROLES = ("system", "user", "assistant", "tool")
@@ -352,6 +358,65 @@ def extract_answer(start_logits: Tensor, end_logits: Tensor, tokens: Any, texts:
     return texts[-1][tokens.token_to_chars(start).start : tokens.token_to_chars(end).end], start, end, probability
 
 
+def combine_outputs(parts: Sequence[Tensor], weights: Tensor, *, is_regression: bool) -> Tensor:
+    """Return an ensemble's values or log-probabilities, given its members' outputs.
+
+    `weights` is [members] for a mean, or [members + 1, outputs] for stacking, with the constant in the last row.
+    """
+    shape = parts[0].shape
+    if not is_regression:
+        parts = [part.log_softmax(dim=1) for part in parts]
+    if weights.dim() == 1:
+        stacked = torch.stack([*parts], dim=-1)
+        return stacked @ weights if is_regression else (stacked + weights.log()).logsumexp(dim=-1)
+    if not is_regression:
+        parts = [part.clamp_min(log(MIN_PROBABILITY)) for part in parts]
+    *factors, constant = weights
+    terms = [factor * part.reshape(part.shape[0], -1) for factor, part in zip(factors, parts, strict=True)]
+    total = torch.stack([*terms, constant.expand_as(terms[0])]).sum(dim=0)
+    return total.reshape(shape) if is_regression else total.log_softmax(dim=1)
+
+
+def combine_logits(parts: Sequence[Tensor], weights: Tensor, config: Any) -> Tensor:
+    """Return the logits of an ensemble of transformers classifiers with this configuration."""
+    parts = [part.to(weights.dtype) for part in parts]
+    if config.problem_type == MULTI_LABEL:
+        return combine_outputs([part.sigmoid() for part in parts], weights, is_regression=True).float().logit(1e-7)
+    return combine_outputs(parts, weights, is_regression=config.problem_type == "regression" or config.num_labels == 1)
+
+
+def has_one_score(config: Any) -> bool:
+    """Return whether a transformers classifier predicts one class or one number for each row."""
+    return bool(config.num_labels == 1 if config.problem_type == "regression" else config.problem_type != MULTI_LABEL)
+
+
+def _load_pretrained(folder: Path) -> Any:
+    """Load a transformers model, or an ensemble of them."""
+    if (folder / ENSEMBLE_FILE).exists():
+        return _PretrainedEnsemble(folder)
+    transformers = import_module("transformers")
+    config = transformers.AutoConfig.from_pretrained(folder)
+    return getattr(transformers, config.architectures[0]).from_pretrained(folder)
+
+
+class _PretrainedEnsemble(torch.nn.Module):
+    """An exported ensemble. `first_folder` is that of a member, which has the tokenizer or processor."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__()
+        stored = json.loads((folder / ENSEMBLE_FILE).read_bytes())
+        folders = [folder / MEMBER_FOLDER.format(number) for number in range(stored["members"])]
+        self.members = torch.nn.ModuleList(map(_load_pretrained, folders))
+        self.weights = torch.tensor(stored["weights"])
+        self.config = self.members[0].config
+        self.first_folder = getattr(self.members[0], "first_folder", folders[0])
+
+    def forward(self, **inputs: Any) -> Any:
+        outputs = [member(**inputs) for member in self.members]
+        parts = [output.logits for output in outputs]
+        return type(outputs[0])(logits=combine_logits(parts, self.weights.to(parts[0].device), self.config))
+
+
 class Predictor:
     """An exported model with its preprocessing. `folder` defaults to that of this file."""
 
@@ -362,13 +427,13 @@ class Predictor:
         if self.kind == "table":
             self.model: Any = torch.export.load(Path(folder, GRAPH_FILE)).module()
             return
-        transformers = import_module("transformers")
-        config = transformers.AutoConfig.from_pretrained(folder)
-        self.model = getattr(transformers, config.architectures[0]).from_pretrained(folder)
+        self.model = _load_pretrained(Path(folder))
+        if isinstance(self.model, _PretrainedEnsemble):
+            folder = self.model.first_folder
         if self.kind in ("image", "audio"):
             self.processor = load_processor(self.kind, str(folder))
         elif self.kind != "tensors":
-            self.tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
+            self.tokenizer = import_module("transformers").AutoTokenizer.from_pretrained(folder)
 
     def get_raw_model(self) -> Predictor:
         return self
@@ -380,7 +445,8 @@ class Predictor:
         Returns:
             A list of strings for a text model, with `params` passed to `generate`. Otherwise a data frame with
             `prediction` and, for a classifier, `confidence` and `probabilities`. A table model in MLflow also takes
-            the module's input as an array, and then returns the module's output.
+            the module's input as an array, and then returns the module's output. An ensemble of text classifiers
+            returns `label` and `score`, as its members do in MLflow.
 
         Raises:
             ValueError: A column is missing, or a cell is invalid.
@@ -394,6 +460,8 @@ class Predictor:
                 results.append(self._read_features(row) if self.kind == "table" else self._predict_row(row, options))
             except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
                 raise ValueError(f"row {number}: {error}") from error
+        if self.kind == "text" and results and isinstance(self.model, _PretrainedEnsemble):
+            return self._label_texts(torch.cat(results))
         if self.kind in ("text", "chat") or not results:
             return results
         if self.kind != "table":
@@ -522,6 +590,8 @@ class Predictor:
         if self.kind != "text":
             return self.model(**process_media(self.processor, self.kind, cells[0])).logits
         tokens = self.tokenizer(*cells, truncation=True, return_tensors="pt")
+        if isinstance(self.model, _PretrainedEnsemble):
+            return self.model(**tokens).logits
         if self.model.can_generate():
             return self.tokenizer.decode(self.model.generate(tokens.input_ids, **options)[0], skip_special_tokens=True)
         outputs = self.model(**tokens)
@@ -537,13 +607,21 @@ class Predictor:
         require_room(prompt, self.model.config)
         return continue_prompts(self.model, self.tokenizer, [prompt], options)[0]
 
+    def _label_texts(self, logits: Tensor) -> Any:
+        config = self.model.config
+        if not has_one_score(config):
+            return self._name_outputs(logits, config.problem_type)
+        scores, best = (logits if logits.shape[1] == 1 else logits.softmax(1)).max(1)
+        labels = [config.id2label[index] for index in best.tolist()]
+        return import_module("pandas").DataFrame({"label": labels, "score": scores.tolist()})
+
     def _name_outputs(self, outputs: Tensor, problem: str | None) -> Any:
         frame = import_module("pandas").DataFrame
         if problem == "regression" or outputs.dim() != 2 or outputs.shape[1] == 1:
             return frame({"prediction": (outputs[:, 0] if outputs.shape[1:] == (1,) else outputs).tolist()})
         names = self.interface.get("classes", ())
         names = names if len(names) == outputs.shape[1] else range(outputs.shape[1])
-        if problem == "multi_label_classification":
+        if problem == MULTI_LABEL:
             chosen = [[names[index] for index in row.nonzero()[:, 0].tolist()] for row in outputs > 0]
             return frame({"prediction": chosen, "probabilities": outputs.float().sigmoid().tolist()})
         scores, best = outputs.float().softmax(1), [names[index] for index in outputs.argmax(1).tolist()]

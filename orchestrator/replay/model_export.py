@@ -24,7 +24,7 @@ from ripieno.trainers.models.flat_parameters import unflatten
 from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
 from ripieno.trainers.standalone_predictor import GRAPH_FILE
 from ripieno.trainers.tasks.example_model_inputs import load_call
-from ripieno.trainers.tasks.huggingface_export import save_pretrained
+from ripieno.trainers.tasks.huggingface_export import is_pretrained_ensemble, save_pretrained
 from ripieno.trainers.weights.exported_model import copy_predictor, save_interface, save_traced
 from ripieno.trainers.weights.flat_parameter_layout import Layout
 from ripieno.trainers.weights.personalized_parameters import personalize
@@ -111,7 +111,8 @@ def export(run: str, state: Path, folder: Path, checkpoint: Path | None = None) 
         task, model = _load_with_task(run, state, checkpoint, for_export=True)
     except DataInvalid as error:
         raise NotExported(run, str(error)) from error
-    is_pretrained = callable(getattr(model, "save_pretrained", None))
+    is_ensemble = is_pretrained_ensemble(task, model)
+    is_pretrained = is_ensemble or callable(getattr(model, "save_pretrained", None))
     interface, trained = task._trained, RunFolder(_find_model_run(run, state))
     is_winner = checkpoint is None and read_run(trained.path).spec.search is not None
     is_plain = not is_pretrained and (interface.kind != "table" or bool(interface.prepared_by))
@@ -131,6 +132,8 @@ def export(run: str, state: Path, folder: Path, checkpoint: Path | None = None) 
             copyfile(trained.model, temporary / trained.model.name)
         else:
             _save_table_model(model, trained, temporary)
+        if is_ensemble:
+            copy_predictor(temporary)
         if is_winner:
             _save_arguments(trained, temporary)
         if interface.task and (is_pretrained or checkpoint is None):

@@ -19,7 +19,7 @@ from ripieno.orchestrator.workers.model_loading import load_trained_model
 from ripieno.trainers import Context, Split, Task
 from ripieno.trainers.tasks.example_model_inputs import Call, load_call, record_call
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
-from ripieno.trainers.tasks.huggingface_export import is_adapter
+from ripieno.trainers.tasks.huggingface_export import is_adapter, is_pretrained_ensemble
 from ripieno.trainers.tensors.allocator_tuning import memory_bytes
 
 EXPORT_COPIES = 3  # the model, its serialized form, and the copy that is loaded to check it
@@ -40,14 +40,15 @@ def write_flavor(files: ModelFiles, paths: Sequence[str], folder: Path, logged: 
     interface, is_text = task._trained, is_text_model(task, model)
     is_media = isinstance(task, HuggingFaceTask) and bool(task._media_kind and interface.kind)
     is_media = is_media and interface.prepared_by != "collate" and hasattr(model, "save_pretrained")
-    if not (is_text and (isinstance(task, HuggingFaceTask) or is_adapter(model))):
+    is_ensemble = is_pretrained_ensemble(task, model) and not load_call(files.example).args
+    if not is_ensemble and not (is_text and (isinstance(task, HuggingFaceTask) or is_adapter(model))):
         try:
             export_traced(model, _collect_calls(task, model, load_call(files.example)), folder, logged, interface)
         except Exception:
             if not (is_text or is_media):
                 raise
             shutil.rmtree(folder, ignore_errors=True)
-    if is_media:
+    if is_media or is_ensemble:
         export_classifier(task, model, load_call(files.example), folder, logged)
     elif not folder.exists():
         export_text_model(task, model, folder, logged)

@@ -24,6 +24,7 @@ from ripieno.orchestrator.tracking.pytorch_flavor import (
 )
 from ripieno.trainers import Task
 from ripieno.trainers.model_interface import ModelInterface
+from ripieno.trainers.standalone_predictor import has_one_score
 from ripieno.trainers.tasks.example_model_inputs import Call
 from ripieno.trainers.tasks.huggingface import get_objective
 from ripieno.trainers.tasks.huggingface_export import (
@@ -44,6 +45,8 @@ PIPELINES = {
 """The pipeline for each objective that has one. Other objectives use `standalone_predictor`, as chat does."""
 
 MAX_NEW_TOKENS = 64
+PAIR = ("text", "text_pair")
+LABEL_AND_SCORE = Schema([ColSpec("string", "label"), ColSpec("double", "score")])
 
 
 def is_text_model(task: Task, model: Any) -> bool:
@@ -70,13 +73,11 @@ def export_text_model(task: Task, model: Any, folder: Path, logged: LoggedModel)
     model = model.merge_and_unload() if merges else model
     columns = getattr(task, "text", ()) if objective in ("classification", "answering", "seq2seq") else ()
     pair = isinstance(columns, tuple) and len(columns) == 2
-    names = (("text", "text_pair") if objective in PIPELINES else columns) if pair else (None,)
+    names = (PAIR if objective in PIPELINES else columns) if pair else (None,)
     generates = objective in ("causal", "seq2seq")
     signature = ModelSignature(
         None if is_chat else Schema([ColSpec("string", name) for name in names]),  # prompts or conversations
-        Schema([ColSpec("string", "label"), ColSpec("double", "score")])
-        if objective == "classification"
-        else Schema([ColSpec("string")]),
+        LABEL_AND_SCORE if objective == "classification" else Schema([ColSpec("string")]),
         ParamSchema(
             [ParamSpec("max_new_tokens", "integer", interface.generation.get("max_new_tokens") or MAX_NEW_TOKENS)]
         )
@@ -125,12 +126,21 @@ def _save_pipeline(
 
 
 def export_classifier(task: Task, model: Any, example: Call, folder: Path, logged: LoggedModel) -> None:
-    """Add the `mlflow.pyfunc` flavor of an image or audio classifier, and check it on `example`. Modifies `model`."""
+    """Add the `mlflow.pyfunc` flavor of an image or audio classifier or of an ensemble, and check it on `example`.
+
+    Modifies `model`.
+    """
     with torch.no_grad():
         expected = model(*example.args, **example.kwargs).logits
     mlmodel = Model.load(str(folder)) if folder.exists() else describe_model(logged, None)
-    mlmodel.signature = make_column_signature(task._trained, named=False)
-    _save_with_predictor(task, model.merge_and_unload() if is_adapter(model) else model, task._trained, folder, mlmodel)
+    interface = task._trained
+    mlmodel.signature = make_column_signature(interface, named=False)
+    if interface.kind == "text":  # an ensemble takes the requests of its members' pipeline
+        names = PAIR if len(interface.columns) == 2 else (None,)
+        interface = replace(interface, columns=[name or "text" for name in names])
+        outputs = LABEL_AND_SCORE if has_one_score(model.config) else None
+        mlmodel.signature = ModelSignature(Schema([ColSpec("string", name) for name in names]), outputs)
+    _save_with_predictor(task, model.merge_and_unload() if is_adapter(model) else model, interface, folder, mlmodel)
     with torch.no_grad():
         actual = mlflow.pyfunc.load_model(str(folder)).get_raw_model().model(*example.args, **example.kwargs).logits
     torch.testing.assert_close(actual, expected, rtol=1e-2, atol=1e-3)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import cache, partial
 from typing import Any
@@ -12,6 +12,8 @@ from torch import Tensor, nn
 
 from ripieno.trainers.errors import FreezePatternUnmatched
 from ripieno.trainers.merging.ensembles.ensemble import Ensemble, Quantiles, Stacked
+from ripieno.trainers.merging.errors import PredictionsInvalid
+from ripieno.trainers.model_interface import list_label_names
 from ripieno.trainers.models.activation_checkpointing import enable_checkpointing
 from ripieno.trainers.models.reserved_kwarg_names import (
     COVERING,
@@ -44,6 +46,7 @@ def build_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
         return Supernet(partial(build_model, task), [*others, largest], task._compute.behavior)
     if MEMBERS in arguments:
         members = [build_model(task, member) for member in arguments[MEMBERS]]
+        _require_same_classes(members)
         is_regression = bool(arguments.get(VALUES))
         if OUTPUTS in arguments:
             if task.quantiles:
@@ -59,6 +62,18 @@ def build_model(task: Task, arguments: Mapping[str, Any]) -> nn.Module:
         if blocks := task._compute.activation_checkpointing:
             enable_checkpointing(model, () if isinstance(blocks, bool) else blocks)
     return model
+
+
+def _require_same_classes(members: Sequence[nn.Module]) -> None:
+    """Raise PredictionsInvalid if the configurations of transformers models order the same classes differently."""
+    first, *others = (
+        list_label_names(getattr(getattr(member, "config", None), "id2label", None)) for member in members
+    )
+    for names in others:
+        if names != first and sorted(names) == sorted(first):
+            raise PredictionsInvalid(
+                f"one model has the classes {first}, and another {names}. Train them with the same id2label"
+            )
 
 
 def _freeze(model: nn.Module, pattern: str) -> None:

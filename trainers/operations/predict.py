@@ -14,7 +14,6 @@ from ripieno.trainers.merging.errors import PredictionsInvalid
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.example_model_inputs import record_prediction_call
 from ripieno.trainers.tasks.model_outputs import get_logits
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.worker_context import Context
@@ -64,14 +63,13 @@ def compute_predictions(
     with context.evaluation_mode():
         model.module.eval()
         for _, batch in context.batches(split, samples):
-            targets = _get_targets(batch)
+            targets = _validate_targets(context.task._align_targets(model.module, batch), type(context.task).__name__)
             if classes and targets.is_floating_point():
                 raise PredictionsInvalid(
                     "class predictions are needed, but the task's targets are floats. For classification, use integer "
                     "class indices as targets"
                 )
-            call = record_prediction_call(context.task, model.module, batch)
-            outputs = model.module(*call.args, **call.kwargs)
+            outputs = context.task._compute_outputs(model.module, batch)
             if not classes or behaviors.compares_classes_by_logits(context.task._compute.behavior):
                 outputs = get_logits(outputs)
             if not isinstance(outputs, Tensor):
@@ -89,14 +87,14 @@ def compute_predictions(
     return {kind: torch.cat(predicted), "targets": torch.cat(labels)}
 
 
-def _get_targets(batch: Any) -> Tensor:
-    """Return the targets: the last element of a batch, after one or more inputs."""
-    if isinstance(batch, tuple | list) and len(batch) >= 2:
-        targets = batch[-1]
-        if isinstance(targets, Tensor) and (
-            (targets.is_floating_point() and targets.dim()) or (targets.dtype == torch.int64 and targets.dim() == 1)
-        ):
+def _validate_targets(targets: Any, task: str) -> Tensor:
+    if isinstance(targets, Tensor):
+        if (targets.is_floating_point() and targets.dim()) or (targets.dtype == torch.int64 and targets.dim() == 1):
             return targets
+        found = f"{targets.dtype} of shape {list(targets.shape)}"
+    else:
+        found = "unknown" if targets is None else f"a {type(targets).__name__}"
     raise PredictionsInvalid(
-        "the task's batches must be (inputs, targets), where the targets are class indices or floats"
+        f"the targets of {task} are {found}, but must be one int64 class index per sample, or floats. Make the "
+        f"batches (inputs, targets), or define {task}.select_targets(batch)"
     )

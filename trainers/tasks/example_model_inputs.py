@@ -58,15 +58,15 @@ class Call(NamedTuple):
             yield from iter_tensors(key, value)
 
 
-def record_call(task: ModelCaller, model: nn.Module, batch: Any) -> Call:
-    """Record the first call of the model by `Task.loss` on this batch, in eval mode without gradients.
+def record_call(task: ModelCaller, model: nn.Module, batch: Any, *, by_metrics: bool = False) -> Call:
+    """Record the model's first call by `Task.loss` or `Task.metrics` on this batch, in eval mode without gradients.
 
     If the loss calls only submodules, the batch's first tensor is assumed to be the input.
 
     Raises:
         CallUnknown: The loss does not call the model, and no input can be assumed.
     """
-    calls, problem = _record_calls(task.loss, model, batch, first_only=True)
+    calls, problem = _record_calls(task.metrics if by_metrics else task.loss, model, batch, first_only=True)
     if calls:
         return calls[0]
     first = batch[0] if isinstance(batch, tuple | list) and batch else batch

@@ -16,10 +16,12 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from ripieno import behaviors
+from ripieno.trainers.merging.errors import PredictionsInvalid
 from ripieno.trainers.model_interface import ModelInterface, find_order, list_label_names
 from ripieno.trainers.rng_seeding import seed_shared_rngs
-from ripieno.trainers.standalone_predictor import load_processor
+from ripieno.trainers.standalone_predictor import MULTI_LABEL, load_processor
 from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.example_model_inputs import record_call
 from ripieno.trainers.tasks.huggingface_interface import restore_preprocessing
 from ripieno.trainers.tasks.huggingface_labels import (
     align_head,
@@ -48,6 +50,7 @@ from ripieno.trainers.tasks.metrics import (
     compute_accuracy,
     count_cross_entropy_targets,
 )
+from ripieno.trainers.tasks.model_outputs import get_config, get_logits
 from ripieno.trainers.tasks.task_base_class import Task
 
 ROWS = "ripieno_rows"  # the entry of a batch with its samples, from which `predict` takes their texts
@@ -367,6 +370,33 @@ class HuggingFaceTask(Task):
         inputs = {name: value for name, value in batch.items() if name not in (LABELS, ROWS, *SPAN)}
         return predict_batch(self, model, config, inputs, labels, batch.get(ROWS, ()))
 
+    def _align_targets(self, model: nn.Module, batch: Any) -> Any:
+        if not isinstance(batch, Mapping) or self._has_custom_targets:
+            return super()._align_targets(model, batch)
+        if self._objective not in ("classification", ""):
+            raise PredictionsInvalid(
+                f"{type(self).__name__}.head is {self.head}, which predicts tokens instead of a class or numbers for "
+                "each row. Merge the models' weights instead, for example with `method: uniform`"
+            )
+        labels = batch.get(LABELS)
+        if labels is None:
+            return None
+        if self._class_ids:
+            return renumber(labels, list(self._class_ids), get_config(model).id2label)
+        return labels.float() if get_config(model).problem_type == "regression" else labels
+
+    def _compute_outputs(self, model: nn.Module, batch: Any) -> Any:
+        """Return the logits or, for several labels per row, their probabilities."""
+        if not isinstance(batch, Mapping):
+            return super()._compute_outputs(model, batch)
+        if self._overrides("metrics") and not self._media_kind:
+            call = record_call(self, model, dict(batch), by_metrics=True)
+            outputs = model(*call.args, **call.kwargs)
+        else:
+            outputs = self._call_model(model, {name: value for name, value in batch.items() if name != LABELS})
+        logits = get_logits(outputs).float()
+        return logits.sigmoid() if get_config(model).problem_type == MULTI_LABEL else logits
+
     def _restore(self, labels: dict[str, Any] | None, interface: ModelInterface) -> None:
         super()._restore(labels, interface)
         self._has_earlier_model = labels is not None and not (interface.task or interface.kind)
@@ -547,8 +577,3 @@ class HuggingFaceTask(Task):
         outputs = self._call_model(model, inputs) if evaluates else model(**inputs)
         predicted = labels[:, 1:] if self._objective == "causal" else labels
         return Weighted(outputs.loss, count_cross_entropy_targets(predicted, len(labels))), outputs, labels
-
-
-def get_config(model: nn.Module) -> Any:
-    """Return the configuration of a transformers model, which may be inside a wrapper."""
-    return next(module.config for module in model.modules() if hasattr(module, "config"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from contextlib import suppress
 from copy import deepcopy
@@ -9,6 +10,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from ripieno.trainers.merging.ensembles.ensemble import Ensemble
+from ripieno.trainers.standalone_predictor import ENSEMBLE_FILE, MEMBER_FOLDER
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask, silence_transformers
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import same_bits
@@ -25,6 +28,15 @@ def is_adapter(model: Any) -> bool:
 def get_base(model: Any) -> Any:
     """Return the transformers model inside a peft model, or the model itself."""
     return model.get_base_model() if is_adapter(model) else model
+
+
+def is_pretrained_ensemble(task: Task, model: Any) -> bool:
+    """Return whether this is an ensemble of a `HuggingFaceTask` that `save_pretrained` can write."""
+    if not (isinstance(task, HuggingFaceTask) and isinstance(model, Ensemble)):
+        return False
+    if not task._trained.kind or task._objective != "classification":
+        return False
+    return all(hasattr(member, "save_pretrained") or is_pretrained_ensemble(task, member) for member in model.members)
 
 
 def find_tokenizer(task: Task, model: Any) -> Any:
@@ -44,8 +56,12 @@ def save_pretrained(task: Task, model: Any, folder: Path) -> None:
     """Save the model with its tokenizer and preprocessor settings.
 
     For a peft model this saves the adapter. If the adapter does not fit its base checkpoint as it is, the adjusted base
-    is saved next to it, where transformers looks first.
+    is saved next to it, where transformers looks first. An ensemble gets a subfolder for each member, and its members'
+    adapters are merged into their bases in place.
     """
+    if isinstance(model, Ensemble):
+        _save_ensemble(task, model, folder)
+        return
     model.save_pretrained(folder)
     if is_adapter(model) and not fits_base_checkpoint(model):
         deepcopy(model).unload().save_pretrained(folder)
@@ -57,6 +73,14 @@ def save_pretrained(task: Task, model: Any, folder: Path) -> None:
     for name in PROCESSOR_FILES:
         if file := _find_file(getattr(model, "name_or_path", ""), name):
             shutil.copyfile(file, folder / name)
+
+
+def _save_ensemble(task: Task, ensemble: Any, folder: Path) -> None:
+    for number, member in enumerate(ensemble.members):
+        whole = member.float().merge_and_unload() if is_adapter(member) else member
+        save_pretrained(task, whole, folder / MEMBER_FOLDER.format(number))
+    stored = {"members": len(ensemble.members), "weights": ensemble.weights.tolist()}
+    (folder / ENSEMBLE_FILE).write_text(json.dumps(stored))
 
 
 def fits_base_checkpoint(model: Any) -> bool:

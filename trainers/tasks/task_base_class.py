@@ -19,7 +19,7 @@ from ripieno.trainers.model_interface import ModelInterface
 from ripieno.trainers.tasks.after_step_context import HOOK_ARGUMENTS, Step
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, make_columns_with_logits, make_default_columns
-from ripieno.trainers.tasks.example_model_inputs import record_inference_call
+from ripieno.trainers.tasks.example_model_inputs import Call, record_call, record_inference_call, record_prediction_call
 from ripieno.trainers.tasks.metrics import (
     MetricValue,
     Weighted,
@@ -249,6 +249,21 @@ class Task(ABC):
         accuracy = compute_accuracy(outputs, targets)
         return {"loss": loss} if accuracy is None else {"accuracy": accuracy, "loss": loss}
 
+    def select_targets(self, batch: Any) -> Any:
+        """Return the targets of a batch, for ensembles, `merge.negative_flips` and the default `predict`.
+
+        Define it if a batch is not a tuple that ends with its targets. The model's inputs are then those that `loss`
+        passes, or `metrics` if the task defines it.
+
+        Args:
+            batch: A batch from `collate`.
+
+        Returns:
+            Class indices, int64 [B], or floats [B, …], or None if the batch has none. The default is the last element
+            of a tuple or list.
+        """
+        return batch[-1] if isinstance(batch, tuple | list) and len(batch) > 1 else None
+
     def tokens(self, batch: Any) -> int:
         """Count the tokens in a batch, for throughput metrics.
 
@@ -287,9 +302,12 @@ class Task(ABC):
         Returns:
             By column name, a tensor [B, …], an array or a list with one value per sample.
         """
-        call = record_inference_call(self, model, batch)
+        if self._has_custom_targets:
+            call = self._record_inputs(model, batch)
+        else:
+            call = record_inference_call(self, self._expose_calls(model), batch)
         outputs = model(*call.args, **call.kwargs)
-        targets = batch[-1] if isinstance(batch, tuple | list) and len(batch) > 1 else None
+        targets = self.select_targets(batch)
         classifies = type(self).loss is Task.loss and not self.quantiles
         with_logits = behaviors.adds_class_columns_for_logits(self._compute.behavior)
         make_columns = make_columns_with_logits if with_logits else make_default_columns
@@ -349,6 +367,33 @@ class Task(ABC):
     def _has_custom_order(self) -> bool:
         return type(self).order is not Task.order
 
+    @property
+    def _has_custom_targets(self) -> bool:
+        return type(self).select_targets is not Task.select_targets
+
+    @property
+    def _has_custom_collate(self) -> bool:
+        return type(self).collate is not Task.collate
+
+    def _expose_calls(self, model: nn.Module) -> nn.Module:
+        """Return a module for `loss` and `metrics` whose hooks see all their calls of the model."""
+        return model
+
+    def _record_inputs(self, model: nn.Module, batch: Any) -> Call:
+        """Return the call whose outputs are evaluated. Raises CallUnknown."""
+        if self._has_custom_targets:
+            return record_call(self, self._expose_calls(model), batch, by_metrics=self._has_custom_metrics)
+        return record_prediction_call(self, self._expose_calls(model), batch)
+
+    def _compute_outputs(self, model: nn.Module, batch: Any) -> Any:
+        """Return the model's outputs that are compared with `_align_targets`. Raises CallUnknown."""
+        call = self._record_inputs(model, batch)
+        return model(*call.args, **call.kwargs)
+
+    def _align_targets(self, model: nn.Module, batch: Any) -> Any:
+        """Return a batch's targets, with the classes numbered like this model's outputs."""
+        return self.select_targets(batch)
+
     def _restore(self, labels: dict[str, Any] | None, interface: ModelInterface) -> None:
         """Follow a trained model's description, whatever the data are now. Adapters to other libraries extend it."""
         self._trained = interface
@@ -358,6 +403,9 @@ class Task(ABC):
 
     def _read_class(self, row: Mapping[str, Any], by: str) -> Any:
         """Return, for a partition, a row's value in the column `by` or else its label. None if it has none."""
+        if not by and self._has_custom_targets:
+            targets = self.select_targets(self.collate([row]))
+            return None if targets is None else targets[0]
         return row.get(by) if by else row.get("label", row.get("labels"))
 
     def _warn_once(self, message: str) -> None:

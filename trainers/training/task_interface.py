@@ -18,9 +18,9 @@ from ripieno.trainers.model_interface import ModelInterface, flatten_names, list
 from ripieno.trainers.rng_seeding import seed_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.example_model_inputs import passes_inputs_unchanged
-from ripieno.trainers.tasks.huggingface import HuggingFaceTask, get_config
+from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.huggingface_interface import describe_rows
-from ripieno.trainers.tasks.task_base_class import Task
+from ripieno.trainers.tasks.model_outputs import get_config
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.model_description import ModelDescription
 
@@ -54,7 +54,7 @@ def describe_interface(context: Context, module: nn.Module | None, split: Split 
             if module is not None and interface.kind == "table" and not interface.prepared_by:
                 batch = load_batch(context.dataset(split), torch.zeros(2, dtype=torch.int64), context.device)
                 before = get_rng_states()  # a loss that draws random numbers augments its inputs
-                if not passes_inputs_unchanged(task, module, batch) and get_rng_states() == before:
+                if not passes_inputs_unchanged(task, task._expose_calls(module), batch) and get_rng_states() == before:
                     interface = replace(interface, prepared_by="metrics" if task._has_custom_metrics else "loss")
     if isinstance(task, HuggingFaceTask) and task._objective in ("classification", "tagging"):
         names = task.label_config.get("names") or task.label_config.get("id_names", [])
@@ -68,7 +68,7 @@ def _describe_split(context: Context, split: Split) -> ModelInterface:
     task, data = context.task, context.dataset(split)
     if not isinstance(task, HuggingFaceTask):
         interface = describe_dataset(data)
-        collates = interface.kind and type(task).collate is not Task.collate
+        collates = interface.kind and task._bind_split(split)._has_custom_collate
         return replace(interface, prepared_by="collate") if collates else interface
     own = [name for name in ("preprocess_row", "collate") if task._overrides(name)]
     interface = ModelInterface()

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import log
+from importlib import import_module
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from ripieno.trainers.merging.ensembles.predictions import MIN_PROBABILITY
-from ripieno.trainers.tasks.model_outputs import get_logits
+from ripieno.trainers.standalone_predictor import combine_logits, combine_outputs
+from ripieno.trainers.tasks.model_outputs import get_config, get_logits, is_transformers_output
 
 
 class Ensemble(nn.Module):
@@ -30,18 +30,28 @@ class Ensemble(nn.Module):
         self.is_regression = is_regression
         self.members = nn.ModuleList(members)
         self.register_buffer("weights", torch.full((len(members),), 1 / len(members)))
+        if hasattr(members[0], "config") and not isinstance(members[0].config, nn.Module | Tensor):
+            self.config = members[0].config
 
-    def forward(self, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
-        """Call every member with these arguments and combine the outputs."""
-        parts = [get_logits(member(inputs, *args, **kwargs)) for member in self.members]
-        if self.is_regression:
-            return torch.stack(parts, dim=-1) @ self.weights
-        parts = [part.log_softmax(dim=1) for part in parts]
-        stacked = torch.stack(parts, dim=-1) + self.weights.log()
-        return stacked.logsumexp(dim=-1)
+    def forward(self, inputs: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Call every member with these arguments and combine the outputs.
+
+        The result is a tensor. If transformers models are called by keywords, it has `logits` and `loss` like theirs.
+        """
+        positional = () if inputs is None and not args else (inputs, *args)
+        outputs = [member(*positional, **kwargs) for member in self.members]
+        parts = [get_logits(output) for output in outputs]
+        if positional or not is_transformers_output(outputs[0]):
+            return combine_outputs(parts, self.weights, is_regression=self.is_regression)
+        config = get_config(self)
+        logits = combine_logits(parts, self.weights, config)
+        if kwargs.get("labels") is None:
+            return type(outputs[0])(logits=logits)
+        compute_loss = import_module("transformers.loss.loss_utils").ForSequenceClassificationLoss
+        return type(outputs[0])(loss=compute_loss(kwargs["labels"], logits, config), logits=logits)
 
 
-class Stacked(nn.Module):
+class Stacked(Ensemble):
     """A stacked ensemble with per-class weights: log softmax(Σᵢ wᵢ·log softmax(memberᵢ(x)) + b).
 
     The buffer `weights` has shape [members + 1, outputs], with b in the last row. It starts uniform, with b = 0.
@@ -51,26 +61,10 @@ class Stacked(nn.Module):
         is_regression: The members are regression models; return Σᵢ wᵢ·memberᵢ(x) + b.
     """
 
-    weights: Tensor
-
     def __init__(self, members: Sequence[nn.Module], outputs: int, *, is_regression: bool = False) -> None:
-        super().__init__()
-        self.is_regression = is_regression
-        self.members = nn.ModuleList(members)
-        weights = torch.full((len(members) + 1, outputs), 1 / len(members))
-        weights[-1] = 0
-        self.register_buffer("weights", weights)
-
-    def forward(self, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
-        """Call every member with these arguments and combine the outputs."""
-        parts = [get_logits(member(inputs, *args, **kwargs)) for member in self.members]
-        shape = parts[0].shape
-        if not self.is_regression:
-            parts = [part.log_softmax(dim=1).clamp_min(log(MIN_PROBABILITY)) for part in parts]
-        *weights, constant = self.weights
-        outputs = [weight * part.reshape(part.shape[0], -1) for weight, part in zip(weights, parts, strict=True)]
-        total = torch.stack([*outputs, constant.expand_as(outputs[0])]).sum(dim=0)
-        return total.reshape(shape) if self.is_regression else total.log_softmax(dim=1)
+        super().__init__(members, is_regression=is_regression)
+        self.weights = torch.full((len(members) + 1, outputs), 1 / len(members))
+        self.weights[-1] = 0
 
 
 class Quantiles(Stacked):
@@ -83,7 +77,7 @@ class Quantiles(Stacked):
         super().__init__(members, len(levels), is_regression=True)
         self.below = sum(level < 0.5 for level in levels)
 
-    def forward(self, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
+    def forward(self, inputs: Any = None, *args: Any, **kwargs: Any) -> Tensor:
         quantiles = super().forward(inputs, *args, **kwargs)
         downwards = quantiles.flip(1).cummin(dim=1).values.flip(1)
         return torch.cat((downwards[:, : self.below], quantiles.cummax(dim=1).values[:, self.below :]), dim=1)

@@ -15,7 +15,8 @@ import torch
 from torch import Tensor
 
 from ripieno.trainers.merging.ensembles.conformal_intervals import calibrate_quantiles, minimize_pinball_loss
-from ripieno.trainers.merging.ensembles.predictions import MIN_PROBABILITY, MemberPredictions
+from ripieno.trainers.merging.ensembles.predictions import MemberPredictions
+from ripieno.trainers.standalone_predictor import MIN_PROBABILITY
 
 ROUNDS = 50
 """Number of members added per selection."""

@@ -14,9 +14,6 @@ from ripieno.trainers.merging.errors import PredictionsInvalid
 FOLDS = 5
 """Number of cross-validation folds."""
 
-MIN_PROBABILITY = 1e-12
-"""Lower bound on probabilities before taking logarithms, so that one zero cannot dominate the loss."""
-
 
 @dataclass(frozen=True, slots=True)
 class MemberPredictions:

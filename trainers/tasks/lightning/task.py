@@ -26,12 +26,19 @@ from torch.utils.data import (
     Subset,
     SubsetRandomSampler,
     WeightedRandomSampler,
+    default_collate,
 )
 
 from ripieno.trainers.rng_seeding import seed_shared_rngs
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.default_prediction_columns import Targets, make_default_columns
 from ripieno.trainers.tasks.lightning import logged_metrics
+from ripieno.trainers.tasks.lightning.forward_redirection import (
+    ObservedModule,
+    get_step_owner,
+    redirect_forward,
+    update_devices,
+)
 from ripieno.trainers.tasks.lightning.hooks import (
     TRANSFER_HOOKS,
     TrainerView,
@@ -163,19 +170,20 @@ class LightningTask(Task):
         """Run the batch transfer hooks and `training_step`.
 
         Args:
-            model: The LightningModule.
+            model: The LightningModule, or an ensemble of them.
             batch: A batch from `collate`.
 
         Returns:
             The step's loss. If the step returns None, the batch has weight 0.
         """
-        was_training = model.training
-        for child in vars(model).get("_ripieno_eval_modules", ()):
+        module = get_step_owner(model)
+        was_training = module.training
+        for child in vars(module).get("_ripieno_eval_modules", ()):
             child.training = False  # Lightning's Trainer leaves them in the mode that they were built in
-        with self._attach(model, Split.TRAIN), logged_metrics.replace_log(model, None):
+        with self._attach(module, Split.TRAIN), logged_metrics.replace_log(module, None):
             result = self._run_step(model, "training_step", batch)
-        model.training = was_training  # the root's mode selects mixed precision and compilation for the next batch
-        logged_metrics.reset_metrics(model)
+        module.training = was_training  # the root's mode selects mixed precision and compilation for the next batch
+        logged_metrics.reset_metrics(module)
         if result is None:
             return Weighted(torch.zeros(()), 0)
         loss: Tensor = result["loss"] if isinstance(result, Mapping) else result
@@ -185,32 +193,33 @@ class LightningTask(Task):
         """Run the batch transfer hooks and `validation_step`, or `test_step` on test data if the module has one.
 
         Args:
-            model: The LightningModule.
+            model: The LightningModule, or an ensemble of them.
             batch: A batch from `collate`.
 
         Returns:
             The logged means, and the state from which `summary` computes the other metrics.
         """
-        stage = "test" if self._split is Split.TEST and overrides(model, "test_step") else "validation"
-        logs, has_end = logged_metrics.Logs(model, batch), self._has_hook(model, f"on_{stage}_epoch_end")
-        searched = list_used_names(model, f"on_{stage}_epoch_end")
-        with self._attach(model, Split(stage)), logged_metrics.replace_log(model, logs):
-            self._call_hook(model, f"on_{stage}_epoch_start")
-            lengths = logged_metrics.list_lengths(model)
-            before = logged_metrics.snapshot_attributes(model, searched) if has_end else {}
+        module = get_step_owner(model)
+        stage = "test" if self._split is Split.TEST and overrides(module, "test_step") else "validation"
+        logs, has_end = logged_metrics.Logs(module, batch), self._has_hook(module, f"on_{stage}_epoch_end")
+        searched = list_used_names(module, f"on_{stage}_epoch_end")
+        with self._attach(module, Split(stage)), logged_metrics.replace_log(module, logs):
+            self._call_hook(module, f"on_{stage}_epoch_start")
+            lengths = logged_metrics.list_lengths(module)
+            before = logged_metrics.snapshot_attributes(module, searched) if has_end else {}
             try:
                 self._run_step(model, f"{stage}_step", batch)
-                lists = logged_metrics.take_appended(model, lengths)
+                lists = logged_metrics.take_appended(module, lengths)
                 if has_end:
-                    after = logged_metrics.snapshot_attributes(model, searched)
+                    after = logged_metrics.snapshot_attributes(module, searched)
                     logged_metrics.require_unchanged(before, after, f"{stage}_step")
                 if not (has_end or logs.objects or logs.reduced):
                     return logs.means
-                record = {"stage": stage, "arguments": vars(model).get("_ripieno_arguments", {})}
+                record = {"stage": stage, "arguments": vars(module).get("_ripieno_arguments", {})}
                 record |= {"objects": logs.objects, "reduced": logs.reduced, "lists": lists if has_end else {}}
-                return {**logs.means, **logged_metrics.export_state(model, record)}
+                return {**logs.means, **logged_metrics.export_state(module, record)}
             finally:
-                logged_metrics.reset_metrics(model)
+                logged_metrics.reset_metrics(module)
 
     def summary(self, figures: Mapping[str, Any]) -> Mapping[str, float]:
         """Compute torchmetrics objects and other reductions over the whole split, and run the epoch-end hook.
@@ -252,6 +261,17 @@ class LightningTask(Task):
     def _has_custom_order(self) -> bool:
         return type(self).order is not LightningTask.order or self._get_replacing_sampler() is not None
 
+    @property
+    def _has_custom_collate(self) -> bool:
+        if type(self).collate is not LightningTask.collate:
+            return True
+        loader = self._get_loader(self._split)
+        return loader is not None and loader.collate_fn is not default_collate
+
+    def _expose_calls(self, model: nn.Module) -> nn.Module:
+        has_own_steps = (type(self).loss, type(self).metrics) != (LightningTask.loss, LightningTask.metrics)
+        return model if has_own_steps or get_step_owner(model) is not model else ObservedModule(model)
+
     def _get_replacing_sampler(self) -> Any:
         """Return the training sampler if it is weighted or draws with replacement, else None."""
         loader = self._get_loader(Split.TRAIN) if type(self).data is LightningTask.data else None
@@ -262,15 +282,16 @@ class LightningTask(Task):
         """Return the result of the module's `predict_step` if it defines one, and otherwise the default columns.
 
         Args:
-            model: The LightningModule.
+            model: The LightningModule, or an ensemble of them.
             batch: A batch from `collate`.
 
         Returns:
             The columns by name. A single tensor is the column `prediction`.
         """
-        if not overrides(model, "predict_step"):
+        module = get_step_owner(model)
+        if not overrides(module, "predict_step"):
             return super().predict(model, batch)
-        with self._attach(model, Split.TEST):
+        with self._attach(module, Split.TEST):
             outputs = self._run_step(model, "predict_step", batch)
         return (
             outputs
@@ -384,8 +405,10 @@ class LightningTask(Task):
         if self._has_hook(module, name):
             getattr(module, name)()
 
-    def _run_step(self, module: Any, name: str, batch: Any) -> Any:
+    def _run_step(self, model: nn.Module, name: str, batch: Any) -> Any:
         """Call a step method after the transfer hooks. As in Lightning, the data module's hooks take precedence."""
+        module = get_step_owner(model)
+        update_devices(model)
         before, transfer, after = (
             next((getattr(owner, hook) for owner in (self._datamodule, module) if self._has_hook(owner, hook)), None)
             for hook in TRANSFER_HOOKS
@@ -396,7 +419,8 @@ class LightningTask(Task):
             batch = (transfer or module.transfer_batch_to_device)(batch, module.device, 0)
         batch = batch if after is None else after(batch, 0)
         step = getattr(module, name)
-        return step(batch) if inspect.unwrap(step).__code__.co_argcount == 2 else step(batch, 0)
+        with redirect_forward(model, name):
+            return step(batch) if inspect.unwrap(step).__code__.co_argcount == 2 else step(batch, 0)
 
 
 def _get_rng_state() -> tuple[Any, ...]:
