@@ -82,6 +82,7 @@ nav:
       - controller.md
       - parallel-runs.md
       - script-runs.md
+      - run-location.md
       - remote.md
       - environment.md
       - scheduling.md

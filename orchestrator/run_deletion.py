@@ -18,12 +18,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ripieno.cluster.child_process_entry_points import make_python_command, make_pythonpath_env
+from ripieno.orchestrator.location.mlflow_settings import list_exported_uris
 from ripieno.orchestrator.replay.run_status import find_engine, is_held_elsewhere
 from ripieno.orchestrator.spec import SECTIONS
 from ripieno.orchestrator.spec.run_references import list_references
 from ripieno.orchestrator.storage.mlflow_uris import (
     DATABRICKS,
-    REGISTRY_VARIABLE,
     choose_registry,
     get_scheme,
     is_missing_database,
@@ -40,11 +40,9 @@ from ripieno.orchestrator.storage.run_folder import (
 from ripieno.orchestrator.storage.run_index import INDEX_FILE, RunFacts, Stamp, load_index, save_index, scan_runs
 from ripieno.orchestrator.storage.run_lookup import LAST
 from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.tracking.mlflow_variables import TRACKING_VARIABLE
 from ripieno.orchestrator.tracking.run_id_file import list_identities
 
 TRASH = ".trash"
-MLFLOW_VARIABLES = (TRACKING_VARIABLE, REGISTRY_VARIABLE)
 REGISTRY_TIMEOUT_S = 120.0
 
 REFERENCE = re.compile(rf"(?:run|search|start):({RUN_NAME_PATTERN.pattern})")
@@ -163,7 +161,7 @@ def _list_registered_names(spec: Mapping[str, Any]) -> tuple[str, ...]:
 def _complete_uri(uri: str, run: KnownRun) -> str:
     """Restore a stored URI's credentials, and make a SQLite path absolute."""
     tracking = run.spec.get("tracking") or {}
-    known = (tracking.get("uri"), tracking.get("registry_uri"), *map(os.environ.get, MLFLOW_VARIABLES))
+    known = (tracking.get("uri"), tracking.get("registry_uri"), *list_exported_uris())
     uri = next((whole for whole in known if whole and redact_credentials(whole) == uri), uri)
     return make_absolute(uri, run.cwd)
 

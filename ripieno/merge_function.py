@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from ripieno.orchestrator.location.entry_points import PYTHON_MERGE, Call, delegate
 from ripieno.run_functions import STATE, run
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from ripieno.orchestrator.storage.run_folder import RunFolder
     from ripieno.orchestrator.summary.run_outcome_types import Outcome
 
 
@@ -44,8 +43,8 @@ def merge(
         metrics: More such functions by name. Each returns its mean over the batch.
         ray_address: As for `ripieno.run`.
         **options: Other keys of the `merge` section, such as `registered_as`, `weights_in`, `workers` (default: 1) and
-            `method` (default: an ensemble with `weights: auto`), and top-level keys of a spec. `tracking.uri` defaults
-            to that of the first search.
+            `method` (default: an ensemble with `weights: auto`), and top-level keys of a spec. The MLflow server,
+            registry and experiment default to those of the first tracked source.
 
     Returns:
         The run's outcome. `ripieno.load(outcome.run)` returns its model.
@@ -95,8 +94,6 @@ def merge(
     if top is not None and not found.searches:
         raise BadInput(f"top is {top}, but no source is a search. Remove top, and list only the models to merge.")
     report_selections(found.selections)
-    if found.parents and isinstance(tracking := shared.get("tracking", {}), Mapping):
-        shared["tracking"] = {**_inherit_tracking(found.parents[0]), **tracking}
     if batch_size := getattr(validation, "batch_size", None):
         shared.setdefault("evaluation_batch_size", batch_size)
     optional = {"test": test, "train": train}
@@ -105,18 +102,8 @@ def merge(
     section = {"workers": 1, "method": {"ensemble": {"weights": "auto"}}, **options, "sources": found.entries}
     if found.entries and all(isinstance(entry, Mapping) and "model" in entry for entry in found.entries):
         section["model"] = found.entries[0]["model"]  # for a dry run on a node that cannot read the sources
-    with store_task(state, functions, data) as task:
+    with store_task(state, functions, data) as task, delegate(Call(PYTHON_MERGE)):
         outcome = run({**shared, "state": str(state), "task": task, "merge": section}, ray_address=ray_address)
     if outcome.outcome != "done":
         raise RunFailed(f"the merge {outcome.run} is {outcome.outcome}: {outcome.reason}")
     return outcome
-
-
-def _inherit_tracking(search: RunFolder) -> dict[str, Any]:
-    """Return the setting that logs a merge to its search's MLflow, in which the two can be linked."""
-    from ripieno.orchestrator.spec.stored_spec_loading import read_stored
-
-    spec = read_stored(search.spec)
-    if not spec.tracking.enabled or os.environ.get("MLFLOW_TRACKING_URI"):
-        return {}
-    return {"uri": spec.tracking_uri(search.state)}

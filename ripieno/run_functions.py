@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ripieno.orchestrator.location.entry_points import PYTHON_RESUME, PYTHON_RUN, Call, delegate
 from ripieno.orchestrator.running.garbage_collection import collect_rarely
 
 if TYPE_CHECKING:
@@ -76,8 +77,8 @@ def run(
 
     Args:
         spec: A `Spec`, a mapping, or the path of a YAML or JSON file.
-        ray_address: host:port of a Ray cluster. Default: the cluster that the script is connected to. Without one,
-            Ray is started on this machine.
+        ray_address: host:port of a Ray cluster, or "local" for this machine. Default: the cluster that the script is
+            connected to. Without one, Ray is started on this machine, with a warning if `RAY_ADDRESS` is set.
         debug: Run in this process without Ray. `breakpoint()` stops in your code, and its first exception is raised.
         callbacks: Called after those that the spec names. A resumed run has only the spec's.
 
@@ -102,34 +103,44 @@ def run(
             print(outcome.metrics["test_accuracy"])
         ```
     """
-    from ripieno.orchestrator.preflight import check
-    from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
-    from ripieno.orchestrator.running.script_cluster import find_run_address, should_attach
-    from ripieno.orchestrator.workers.ray_prestart import Prestart
+    from ripieno.orchestrator.running.script_calls import describe_call
 
     for callback in callbacks:
         from ripieno.orchestrator.user_code.callback_loading import require_callback
 
         require_callback(callback)
-    if debug:
-        return _debug(spec, callbacks)
-    address = find_run_address(ray_address)
-    if should_attach(address) and address is not None:
+    call = describe_call(PYTHON_RUN, ray_address, debug=debug)
+    with delegate(None):  # a run that a callback starts has its own entry point
+        return _debug(call, spec, callbacks) if debug else _start(call, spec, callbacks)
+
+
+def _start(call: Call, spec: Spec | Mapping[str, Any] | Path | str, callbacks: Sequence[Callback]) -> Outcome:
+    from ripieno.orchestrator.location.decision import choose_location
+    from ripieno.orchestrator.preflight import check
+    from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
+    from ripieno.orchestrator.preflight.locate_spec import locate_spec
+    from ripieno.orchestrator.workers.ray_prestart import Prestart
+
+    if (location := choose_location(call)).controller.value:
         from ripieno.orchestrator.running.script_runs import run_attached
 
-        return run_attached(spec, address, callbacks)
-    with Prestart(address) as prestart:
-        checked_spec = check(spec, (), make_capacity_check(prestart), prestart.begin, prestart)
+        return run_attached(spec, call, location, callbacks)
+    source, location = locate_spec(call, spec)
+    location.warn()
+    with Prestart(location.cluster.value) as prestart:
+        checked_spec = check(source, (), make_capacity_check(prestart), prestart.begin, prestart)
         from ripieno.orchestrator.running.start_and_resume import launch_run
 
         return launch_run(checked_spec, prestart, callbacks=callbacks)
 
 
-def _debug(spec: Spec | Mapping[str, Any] | Path | str, callbacks: Sequence[Callback]) -> Outcome:
+def _debug(call: Call, spec: Spec | Mapping[str, Any] | Path | str, callbacks: Sequence[Callback]) -> Outcome:
+    from ripieno.orchestrator.preflight.locate_spec import locate_spec
     from ripieno.orchestrator.running.debug_run import UserCodeRaised, check_for_debugging, debug_run
 
+    source, location = locate_spec(call, spec)
     try:
-        return debug_run(check_for_debugging(spec), callbacks=callbacks)
+        return debug_run(check_for_debugging(source), location, callbacks=callbacks)
     except UserCodeRaised as raised:
         error = raised.__cause__ or raised
     raise error
@@ -159,9 +170,10 @@ def resume(
         NoPlace: The cluster cannot fit the run.
         NotGuarded: As for `run`.
     """
+    from ripieno.orchestrator.location.decision import choose_location
     from ripieno.orchestrator.preflight.resume_overrides import override_resources
     from ripieno.orchestrator.replay.stored_run_reader import read_run
-    from ripieno.orchestrator.running.script_cluster import find_run_address, should_attach
+    from ripieno.orchestrator.running.script_calls import describe_call
     from ripieno.orchestrator.running.start_and_resume import resume_run
     from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
     from ripieno.orchestrator.storage.uris import require_path
@@ -171,12 +183,13 @@ def resume(
     resumed_spec = override_resources(
         before.spec, () if resources is None else [f"resources={json.dumps(dict(resources))}"]
     )
-    address = find_run_address(ray_address)
-    if should_attach(address) and address is not None:
+    location = choose_location(describe_call(PYTHON_RESUME, ray_address))
+    location.warn()
+    if location.controller.value:
         from ripieno.orchestrator.running.script_runs import resume_attached
 
-        return resume_attached(before._replace(spec=resumed_spec), address)
-    with Prestart(address) as prestart:
+        return resume_attached(before._replace(spec=resumed_spec), location)
+    with Prestart(location.cluster.value) as prestart:
         return resume_run(before._replace(spec=resumed_spec), prestart)
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
-from ripieno.orchestrator.running.script_cluster import allow_fewer_workers, find_ray_address
+from ripieno.orchestrator.location.entry_points import PYTHON_SEARCH, delegate
 from ripieno.run_functions import STATE, run
 
 if TYPE_CHECKING:
@@ -150,20 +150,24 @@ def search(
     """
     if study is not None:
         return _search_study(objective, study, {**options, "space": space, "ray_address": ray_address})
+    from ripieno.orchestrator.location.decision import choose_location
+    from ripieno.orchestrator.running.script_calls import describe_call
+    from ripieno.orchestrator.running.script_workers import allow_fewer_workers
     from ripieno.orchestrator.search_objectives.python_values import DecodingObjective, PythonValues
     from ripieno.orchestrator.spec import Spec
 
     shared = {key: options.pop(key) for key in Spec.model_fields if key in options and key not in ("search", "command")}
     values = PythonValues()
     section = {"workers": 1, **options, "space": values.encode_space({} if space is None else space)}
-    address = find_ray_address(ray_address)
+    call = describe_call(PYTHON_SEARCH, ray_address)
+    address = choose_location(call).cluster.value
     if type(section["workers"]) is int and "min_workers" not in section:
         section["workers"] = allow_fewer_workers(section["workers"], address)
     if values.grid_points > 1:
         section = {"trials": values.count_grid(section["space"]), **section}
     if isinstance(queued := options.get("enqueue"), list | tuple):
         section["enqueue"] = [values.encode_config(item) if isinstance(item, Mapping) else item for item in queued]
-    with TemporaryDirectory(prefix="ripieno-") as folder:
+    with TemporaryDirectory(prefix="ripieno-") as folder, delegate(call):
         if callable(objective) or (isinstance(objective, str) and values.is_needed):
             name = getattr(getattr(objective, "func", objective), "__name__", type(objective).__name__)
             function: Any = DecodingObjective(objective, values) if values.is_needed else objective

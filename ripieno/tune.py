@@ -19,11 +19,14 @@ import ray.tune
 from ripieno import run_functions, searching
 from ripieno.orchestrator.compat import stored_tune_experiments
 from ripieno.orchestrator.errors import BadInput, ObjectiveNotPicklable, RunFailed
+from ripieno.orchestrator.location.decision import choose_location
+from ripieno.orchestrator.location.entry_points import PYTHON_TUNE, Call, delegate
 from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.running.advisor_attachment import load_advisor, restore_advisor
 from ripieno.orchestrator.running.script_call_identity import identify_by
-from ripieno.orchestrator.running.script_cluster import choose_workers, find_ray_address
-from ripieno.orchestrator.running.tune_tracking import choose_tracking, nest_logged_trials
+from ripieno.orchestrator.running.script_calls import describe_call
+from ripieno.orchestrator.running.script_workers import choose_workers
+from ripieno.orchestrator.running.tune_tracking import adopt_logger, find_logger, nest_logged_trials
 from ripieno.orchestrator.search_objectives.advisor_handover import Handover
 from ripieno.orchestrator.search_objectives.objective_pickling import dump_bytes
 from ripieno.orchestrator.storage.run_lookup import LAST, find_run
@@ -159,7 +162,7 @@ class Tuner:
             self._folder = _create_folder(advisor.experiment.options["state"])
             return self._execute(advisor, partial(self._start, advisor))
         latest = find_run(self._folder, LAST, "search").name
-        resume = partial(run_functions.resume, latest, state=self._folder, ray_address=find_ray_address(None))
+        resume = partial(run_functions.resume, latest, state=self._folder, ray_address=_find_cluster())
         if (folder := _find_run(self._folder)) is None:
             if self._repeats:
                 refuse(f"{self._repeats} for an experiment of release 0.3.0")
@@ -201,9 +204,11 @@ class Tuner:
     def _start(self, advisor: TuneAdvisor) -> Any:
         options = {**advisor.experiment.options, "state": str(self._folder), "advisor": "tune", "method": "random"}
         per_worker = options["resources"]["per_worker"]
-        options["workers"] = choose_workers(options["workers"], per_worker, find_ray_address(None))
-        options["tracking"] = choose_tracking(advisor.lifecycle.user.callbacks)
-        with warnings.catch_warnings(), identify_by(self._trainable, self._param_space):
+        options["workers"] = choose_workers(options["workers"], per_worker, _find_cluster())
+        logger = find_logger(advisor.lifecycle.user.callbacks)
+        options["tracking"] = adopt_logger(logger) if logger else {}
+        call = Call(PYTHON_TUNE, logger=logger)
+        with warnings.catch_warnings(), identify_by(self._trainable, self._param_space), delegate(call):
             if not advisor.experiment.trial_settings.metrics:
                 warnings.filterwarnings("ignore", "all .* trials have the same")
             return searching.search(_build_objective(self._trainable, advisor), **options).outcome
@@ -335,6 +340,10 @@ def __getattr__(name: str) -> Any:
     if name.startswith("__") or not hasattr(ray.tune, name):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(ray.tune, name)
+
+
+def _find_cluster() -> str | None:
+    return choose_location(describe_call(PYTHON_TUNE)).cluster.value
 
 
 def _build_objective(trainable: Any, advisor: TuneAdvisor) -> TuneObjective:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json as json_
-import os
 import re
 import shlex
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
@@ -29,7 +29,6 @@ from ripieno.orchestrator.cli.external_program_arguments import (
     Retries,
     TrailingCommand,
     make_command_overrides,
-    make_tracking_overrides,
 )
 from ripieno.orchestrator.cli.federated_site_commands import certs, site
 from ripieno.orchestrator.cli.help_examples import PlainSwitchGroup, complete_help
@@ -59,12 +58,14 @@ from ripieno.orchestrator.cli.simulate_command import simulate
 from ripieno.orchestrator.cli.stacks_command import stacks
 from ripieno.orchestrator.cli.submit_command import submit
 from ripieno.orchestrator.errors import BadInput, JournalHeld, NoPlace, RipienoError
+from ripieno.orchestrator.location.entry_points import PREDICT, RUN_COMMAND, RUN_SPEC, STORED_RUN, Call
 from ripieno.orchestrator.supported_platforms import CLIENT_ADVICE, CLUSTER_PACKAGES, is_linux, require_linux
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 
 if TYPE_CHECKING:
     from ripieno.cluster.forkserver import ForkServer
     from ripieno.orchestrator.cli.foreground_run import OutputMode
+    from ripieno.orchestrator.location.choices import Location
     from ripieno.orchestrator.preflight.validate_spec import SpecInput
     from ripieno.orchestrator.replay.stored_run_reader import RecordedRun
     from ripieno.orchestrator.spec import Spec
@@ -199,33 +200,36 @@ def run(
     from ripieno.orchestrator.cli.spec_from_task_file import build_default_spec, format_spec
     from ripieno.orchestrator.preflight import check as check_spec
     from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
+    from ripieno.orchestrator.preflight.locate_spec import locate_spec
     from ripieno.orchestrator.storage.run_lookup import remember_state_folder
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     derived, show = build_default_spec(spec) if spec else None, _select_output_mode(json, quiet)
     add_import_paths(*([derived.folder] if derived else []), Path.cwd(), *([spec.absolute().parent] if spec else []))
-    source = derived.spec if derived else spec or {}
-    overrides = [*([] if spec else make_tracking_overrides()), *overrides, *_make_flag_overrides(serve, state)]
-    restored = restore_for_resume(source, overrides, name, seeds) if resume and name and not check else None
+    call = Call(RUN_SPEC if spec else RUN_COMMAND, debug=debug)
+    overrides += _make_flag_overrides(serve, state)
+    source, location = locate_spec(call, derived.spec if derived else spec or {}, overrides)
+    folder = spec.absolute().parent if spec and not derived else Path.cwd()
+    restored = restore_for_resume(source, location, folder, name, seeds) if resume and name and not check else None
     if debug:
         if check or seeds > 1:
             raise typer.BadParameter("--debug starts a single run, so it cannot be used with --check or --seeds.")
-        _exit(_debug(source, overrides, name, show, resume=resume))
-    with Prestart(_get_ray_address()) as prestart:
+        _exit(_debug(source, location, name, show, resume=resume))
+    with Prestart(location.cluster.value) as prestart:
         log_to_stderr("warning")
         begin = (
             partial(_prestart_for_check, prestart) if check else partial(_prestart, prestart, name if resume else None)
         )
-        checked = restored or check_spec(source, overrides, make_capacity_check(prestart), begin, prestart)
+        checked = restored or check_spec(source, (), make_capacity_check(prestart), begin, prestart)
         if derived is not None and show == "people":
             print(f"# Default spec. To edit it, save it and use: ripieno run FILE\n{format_spec(checked)}", flush=True)
         if check:
-            _print_plan(checked, prestart, json)
+            _print_plan(checked, location, prestart, json)
             return
         remember_state_folder(Path(checked.state))
 
         def run_one(spec: Spec, name: str | None) -> Outcome:
-            return _start_or_resume(spec, prestart, name, show, resume=resume)
+            return _start_or_resume(spec, location, prestart, name, show, resume=resume)
 
         if seeds > 1:
             _run_seeds(checked, seeds, run_one, name, json=json)
@@ -239,15 +243,15 @@ def _make_flag_overrides(serve: str | None, state: Path | None) -> list[str]:
     return [f"{key}={json_.dumps(str(value))}" for key, value in values.items() if value is not None]
 
 
-def _debug(source: SpecInput, overrides: list[str], name: str | None, show: OutputMode, *, resume: bool) -> Outcome:
+def _debug(source: SpecInput, location: Location, name: str | None, show: OutputMode, *, resume: bool) -> Outcome:
     from ripieno.orchestrator.cli.foreground_run import run_in_foreground
     from ripieno.orchestrator.running.debug_run import check_for_debugging, debug_run
     from ripieno.orchestrator.storage.run_lookup import remember_state_folder
 
-    spec = check_for_debugging(source, overrides)
+    spec = check_for_debugging(source)
     remember_state_folder(Path(spec.state))
     watch = partial(run_in_foreground, show=show, live=False)
-    return _finish_output(spec, debug_run(spec, name=name, resume=resume, watch=watch), show)
+    return _finish_output(spec, debug_run(spec, location, name=name, resume=resume, watch=watch), show)
 
 
 def _run_seeds(spec: Spec, seeds: int, run_one: NamedRunner, name: str | None, *, json: bool) -> NoReturn:
@@ -281,11 +285,13 @@ def _select_output_mode(json: bool, quiet: bool) -> OutputMode:
     return "json" if json else "quiet" if quiet else "people"
 
 
-def _start_or_resume(spec: Spec, prestart: Prestart, name: str | None, show: OutputMode, *, resume: bool) -> Outcome:
+def _start_or_resume(
+    spec: Spec, location: Location, prestart: Prestart, name: str | None, show: OutputMode, *, resume: bool
+) -> Outcome:
     """Start the run or chain, or resume it if `resume` is set and it exists."""
     from ripieno.orchestrator.running.existing_run_detection import find_existing_run
 
-    if resume and name is not None and (folder := find_existing_run(spec, name)) is not None:
+    if resume and name is not None and (folder := find_existing_run(spec, name, location.open_keys)) is not None:
         from ripieno.orchestrator.replay.stored_run_reader import read_run
 
         before = read_run(folder)
@@ -294,6 +300,7 @@ def _start_or_resume(spec: Spec, prestart: Prestart, name: str | None, show: Out
     from ripieno.orchestrator.cli.foreground_run import run_in_foreground
     from ripieno.orchestrator.running.start_and_resume import launch_run
 
+    location.warn()
     return _finish_output(
         spec, launch_run(spec, prestart, name=name, watch=partial(run_in_foreground, show=show)), show
     )
@@ -324,6 +331,7 @@ def predict(
     from ripieno.orchestrator.cli.log_config import log_to_stderr
     from ripieno.orchestrator.preflight import check
     from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
+    from ripieno.orchestrator.preflight.locate_spec import locate_spec
     from ripieno.orchestrator.user_code.working_directory import use_original_directory
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
@@ -334,12 +342,16 @@ def predict(
     section = {"workers": workers, "split": split, "files": paths, "format": file_format}
     spec = predict_command.build_predict_spec(trained, section)
     add_import_paths(*trained.started.paths, Path.cwd())
-    with use_original_directory(trained.started), Prestart(_get_ray_address()) as prestart:
-        checked_spec = check(spec, overrides or (), make_capacity_check(prestart), prestart.begin, prestart)
-        predict_command.require_same_format(to, checked_spec)
-        outcome = _start_or_resume(checked_spec, prestart, name, _select_output_mode(json, quiet), resume=False)
+    with use_original_directory(trained.started):
+        source, location = locate_spec(Call(PREDICT), spec, overrides or ())
+        with Prestart(location.cluster.value) as prestart:
+            checked = check(source, (), make_capacity_check(prestart), prestart.begin, prestart)
+            predict_command.require_same_format(to, checked)
+            outcome = _start_or_resume(
+                checked, location, prestart, name, _select_output_mode(json, quiet), resume=False
+            )
     if to is not None and outcome.outcome == "done":
-        predict_command.copy_table(outcome.folder, checked_spec, to)
+        predict_command.copy_table(outcome.folder, checked, to)
     _exit(outcome)
 
 
@@ -367,6 +379,7 @@ def resume(
     if queue_commands.resume_via_controller(run, state, resources or ()):
         return
     require_linux("resuming a run without a controller")
+    from ripieno.orchestrator.location.decision import choose_location
     from ripieno.orchestrator.preflight.resume_overrides import override_resources
     from ripieno.orchestrator.replay.stored_run_reader import read_run
     from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
@@ -374,7 +387,8 @@ def resume(
 
     before = read_run(find_run_anywhere(run, state))
     updated = override_resources(before.spec, resources or ())
-    with Prestart(_get_ray_address()) as prestart:
+    location = choose_location(Call(STORED_RUN))
+    with Prestart(location.cluster.value) as prestart:
         outcome = _resume_run(before._replace(spec=updated), prestart, _select_output_mode(json, quiet))
     _exit(outcome)
 
@@ -566,18 +580,16 @@ def _finish_output(spec: Spec, outcome: Outcome, show: OutputMode) -> Outcome:
     return outcome
 
 
-def _print_plan(spec: Spec, prestart: Prestart, json: bool) -> None:
+def _print_plan(spec: Spec, location: Location, prestart: Prestart, json: bool) -> None:
     from ripieno.orchestrator.cli.run_output_formatting import render_plan
     from ripieno.orchestrator.running.run_plan_preview import plan_run
 
+    location.warn()
     found = plan_run(spec, prestart.address, prestart)
+    warnings = [*(notice.message for notice in location.notices), *found.warnings]
+    found = replace(found, location=location.describe(), warnings=warnings)
     print_text_or_json(found, render_plan(found), json)
 
 
 def _exit(outcome: Outcome) -> NoReturn:
     raise typer.Exit(outcome.exit_code)
-
-
-def _get_ray_address() -> str | None:
-    """Return RAY_ADDRESS, which is always set inside a Ray job, or None."""
-    return os.environ.get("RAY_ADDRESS") or None

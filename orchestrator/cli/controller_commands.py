@@ -165,13 +165,14 @@ def controller(
         )
     database = take_database_password(database)  # before any process is started
     max_capacity = _parse_grows_to(grows_to or (), local)
+    from ripieno.orchestrator.location.decision import find_command_cluster
+
+    cluster = None if local else find_command_cluster()
     if local:
         os.environ.pop("RAY_ADDRESS", None)  # engines inherit the environment and must stay local too
-    elif "RAY_ADDRESS" not in os.environ:
+    elif cluster is None:
         raise typer.BadParameter("set RAY_ADDRESS to use a Ray cluster, or pass --local to use this machine")
-    options = ControllerOptions(
-        os.environ.get("RAY_ADDRESS"), address, policy, limits, max_capacity, task or (), tracking, engines_on_ray
-    )
+    options = ControllerOptions(cluster, address, policy, limits, max_capacity, task or (), tracking, engines_on_ray)
     options = _add_node_options(options, node_check, node_check_timeout, max_cordoned)
     _run_until_interrupted(options, state, database, metrics_address, stop_engines=stop_engines)
 

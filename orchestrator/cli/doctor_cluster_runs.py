@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -14,6 +13,7 @@ from typing import Any
 from ripieno.orchestrator.cli.doctor_command import Finding
 from ripieno.orchestrator.cli.doctor_test_runs import run_ripieno
 from ripieno.orchestrator.journal.code_version import VERSION
+from ripieno.orchestrator.location.decision import find_command_cluster
 
 WORKLOAD = "ripieno.orchestrator.cli.doctor_workload"
 SCRIPTS = "ripieno.orchestrator.cli.doctor_scripts"
@@ -33,7 +33,7 @@ def check_cluster(workers: int | None) -> Iterator[Finding]:
     from ripieno.cluster.launchers import CannotFit, ClusterError, ResourceRequest, check_fits
 
     try:
-        gpus = int(check_fits(address := os.environ.get("RAY_ADDRESS") or None, [])["GPU"])
+        gpus = int(check_fits(address := find_command_cluster(), [])["GPU"])
         workers, on_gpus = workers or max(gpus, 2), gpus > 1
         check_fits(address, [ResourceRequest(WORKER_CPUS, int(on_gpus))] * workers, may_grow=True)
         with TemporaryDirectory(prefix="ripieno-doctor-", ignore_cleanup_errors=True) as folder:

@@ -240,7 +240,7 @@ def _check_mlflow(environment: Mapping[str, str]) -> Finding:
     )
     return Finding(
         "MLflow",
-        f"{redact_credentials(uri)}; a run logs to this server only if its spec sets tracking.uri to this URI",
+        f"{redact_credentials(uri)}; a spec needs it as tracking.uri. `ripieno run --check` shows where a run logs",
         advice,
     )
 

@@ -120,9 +120,3 @@ def make_command_overrides(
         "resources.placement": "spread" if spec is None and (nodes or 1) > 1 else None,
     }
     return [f"{key}={json.dumps(value)}" for key, value in values.items() if value is not None] + switches
-
-
-def make_tracking_overrides() -> list[str]:
-    """Return the overrides that keep a command logging where it would without Ripieno."""
-    names = {"tracking.uri": "MLFLOW_TRACKING_URI", "tracking.experiment": "MLFLOW_EXPERIMENT_NAME"}
-    return [f"{key}={json.dumps(os.environ[name])}" for key, name in names.items() if os.environ.get(name)]

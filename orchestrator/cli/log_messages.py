@@ -72,7 +72,6 @@ SENTENCES = {
     # runs from scripts
     "controller_awaited": "the controller does not respond; trying again for {wait_s} s",
     "run_queued": "{run} is waiting",
-    "run_not_queued": "this run does not go through the controller's queue",
     "run_continued": "continuing {run}, which this script began in {folder}",
     "run_not_continued": "{run} starts from the beginning, because this node finds no run in {folder}",
     # the controller

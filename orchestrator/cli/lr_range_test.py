@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json as json_
-import os
 import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -29,6 +28,7 @@ def range_test(
     """Suggest a learning rate, or a search range, by raising it until the loss diverges."""
     add_import_paths(Path.cwd(), spec.absolute().parent)
     from ripieno.orchestrator.cli.log_config import log_to_stderr
+    from ripieno.orchestrator.location.decision import find_command_cluster
     from ripieno.orchestrator.lr_range_test import range_test, save_plot
     from ripieno.orchestrator.preflight import check
     from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
@@ -37,7 +37,7 @@ def range_test(
 
     log_to_stderr("warning")
     columns = (TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeElapsedColumn())
-    with Prestart(os.environ.get("RAY_ADDRESS") or None) as prestart:
+    with Prestart(find_command_cluster()) as prestart:
         checked_spec = check(spec, overrides or (), make_capacity_check(prestart), prestart.begin, prestart)
         with Interrupts() as stop, Progress(*columns, console=Console(stderr=True), transient=True) as progress:
             task = progress.add_task("training", total=1.0)

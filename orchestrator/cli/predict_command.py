@@ -14,7 +14,7 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
 
-INHERITED = {"task", "seed", "environment", "tracking", "deterministic", "evaluation_batch_size"}
+INHERITED = {"task", "seed", "environment", "deterministic", "evaluation_batch_size"}
 INHERITED |= {"evaluation_precision", "tf32"}
 FORMATS = {".parquet": "parquet", ".csv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl"}
 UNSUPPORTED = re.compile(r"\.(tsv|json|(csv|tsv|json|jsonl|ndjson)\.(gz|bz2|zst))$")
@@ -69,6 +69,7 @@ def copy_table(folder: Path, spec: Spec, file: Path) -> None:
 def build_predict_spec(run: RecordedRun, section: dict[str, Any]) -> dict[str, Any]:
     """Return a spec that predicts with the run's model, on workers like the run's but with at most one GPU each."""
     spec = run.spec.model_dump(mode="json", include=INHERITED)
+    spec["tracking"] = run.spec.tracking.model_dump(mode="json", exclude_defaults=True)
     each = run.spec.resources.per_worker
     per_worker = {**each.model_dump(include={"gpu_type", "labels"}), "gpu": min(each.gpu, 1.0)}
     if run.spec.trainer is None:

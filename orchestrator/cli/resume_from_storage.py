@@ -5,20 +5,21 @@ from pathlib import Path
 
 from ripieno.orchestrator.cli.log_config import log_to_stderr
 from ripieno.orchestrator.environment.environment_activation import activate_environment
-from ripieno.orchestrator.preflight.validate_spec import SpecInput, check_statically
+from ripieno.orchestrator.location.choices import Location
+from ripieno.orchestrator.preflight.validate_spec import SpecInput, check_statically, is_piped
 from ripieno.orchestrator.spec import Spec, SpecInvalid
 
 
-def restore_for_resume(source: SpecInput, overrides: list[str], name: str, seeds: int) -> Spec | None:
-    """Restore the runs to resume from the spec's storage.
+def restore_for_resume(source: SpecInput, location: Location, folder: Path, name: str, seeds: int) -> Spec | None:
+    """Restore the runs to resume from the spec's storage. `folder` is that of the spec's file.
 
     Returns:
         The spec if it is that of a stored run. It then gets no preflight checks, since the run's inputs may be gone.
     """
-    if isinstance(source, Path) and not source.is_file():  # a pipe is read once
+    if is_piped(source):
         return None
     try:
-        spec = check_statically(source, overrides)
+        spec = check_statically(source)
     except SpecInvalid:  # reported with the other problems
         return None
     if spec.storage is None:
@@ -28,11 +29,11 @@ def restore_for_resume(source: SpecInput, overrides: list[str], name: str, seeds
     from ripieno.orchestrator.replay.restore_backup import restore_if_newer
 
     for each in [name] if seeds == 1 else [f"{name}-{spec.seed + number}" for number in range(seeds)]:
-        restore_if_newer(spec, each, source.absolute().parent if isinstance(source, Path) else Path.cwd())
+        restore_if_newer(spec, each, folder)
     if seeds > 1 or not Path(spec.state, name).exists():
         return None
     from ripieno.orchestrator.running.existing_run_detection import SpecMismatch, find_existing_run
 
     with suppress(SpecMismatch):  # the preflight checks may replace a value
-        return spec if find_existing_run(spec, name) else None
+        return spec if find_existing_run(spec, name, location.open_keys) else None
     return None

@@ -124,15 +124,18 @@ def render_plan(plan: Plan) -> RenderableType:
         "processes will share CPUs" if plan.cluster == "this machine" else "the run will ask the autoscaler for nodes"
     )
     shared = f" ({remedy})" if any(amount > plan.has.get(kind, 0) for kind, amount in plan.needs.items()) else ""
-    cluster = f"{plan.cluster}: needs {_format_resources(plan.needs)}; has {_format_resources(plan.has)}{shared}"
+    resources = f"needs {_format_resources(plan.needs)}; has {_format_resources(plan.has)}{shared}"
     rows = [
         *([("task", plan.task)] if plan.task else []),
         *([("model", f"{plan.parameters:,} parameters")] if plan.task or plan.parameters else []),
         *plan.rows,
-        *([("cluster", cluster)] if plan.cluster else []),
+        *([("resources", resources)] if plan.cluster else []),
         ("state", _shorten_path(plan.state)),
-        ("tracking", plan.tracking_uri or "off"),
     ]
+    unset = {"cluster": "this machine", "tracking": "off"}
+    for label, choice in plan.location.items():
+        if label != "cluster" or plan.cluster:
+            rows.append((label, f"{choice['value'] or unset.get(label, 'none')} ({choice['reason']})"))
     verdict = "the run can start, but see the warning above" if plan.warnings else "all checks passed"
     return Group(render_pairs(rows), "", Text(f"{verdict}; nothing was started", style="dim"))
 

@@ -13,6 +13,7 @@ import yaml
 
 from ripieno.orchestrator.cli.new_project import FILES
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.location.decision import find_command_cluster
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.flower_section import build_project_spec, is_project_folder
 
@@ -48,7 +49,7 @@ def build_default_spec(path: Path) -> DefaultSpec | None:
     The file is parsed, not imported, so that workers can start while its imports load. Raises TaskNotUnique.
     """
     if is_project_folder(path):
-        cores = 1 if os.environ.get("RAY_ADDRESS") else min(len(os.sched_getaffinity(0)), MAX_CLIENT_PROCESSES)
+        cores = 1 if find_command_cluster() else min(len(os.sched_getaffinity(0)), MAX_CLIENT_PROCESSES)
         return DefaultSpec({**build_project_spec(path), "resources": {"per_worker": {"cpu": cores}}}, path.resolve())
     name, _, task = path.name.partition(":")
     file = path.with_name(name)

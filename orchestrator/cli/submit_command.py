@@ -28,6 +28,7 @@ from ripieno.orchestrator.cli.external_program_arguments import (
 from ripieno.orchestrator.cli.interrupt_handling import INTERRUPTED, end_command
 from ripieno.orchestrator.cli.shared_options import Name, Overrides, StateOfRun
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.location.entry_points import SUBMIT, Call, delegate
 from ripieno.orchestrator.supported_platforms import require_linux
 from ripieno.orchestrator.user_code.import_path import add_import_paths
 
@@ -134,9 +135,10 @@ def submit(
     state = _find_common_state(drafts)
 
     def queue_runs(client: Client, name: str | None) -> list[str]:
-        return client.submit_all(
-            specs, name=name, overrides=overrides, local_checks=not no_local_checks, after=after or ()
-        )
+        with delegate(Call(SUBMIT)):
+            return client.submit_all(
+                specs, name=name, overrides=overrides, local_checks=not no_local_checks, after=after or ()
+            )
 
     if local:
         raise typer.Exit(_submit_locally(queue_runs, drafts, state, name))

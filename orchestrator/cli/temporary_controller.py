@@ -30,6 +30,7 @@ from ripieno.orchestrator.controller.leader_election import acquire_leadership
 from ripieno.orchestrator.controller.run_deletion import delete_runs
 from ripieno.orchestrator.controller.run_queue import NO_PLACEMENT, Queue
 from ripieno.orchestrator.errors import BadInput, RipienoError
+from ripieno.orchestrator.location.decision import find_command_cluster
 from ripieno.orchestrator.preflight.check_environment import WORKING_DIR_COPIES, check_job_state
 from ripieno.orchestrator.storage.run_lookup import remember_state_folder
 from ripieno.orchestrator.storage.safe_file_writes import private_files, write_durably
@@ -186,7 +187,7 @@ def _pause_abandoned(queue: Queue) -> None:
 
 @contextmanager
 def _start_process(queue: Queue) -> Iterator[SupervisedCommand]:
-    address = os.environ.get("RAY_ADDRESS")
+    address = find_command_cluster()
     place = f"the Ray cluster at {address}" if address else "this machine"
     print(f"starting a temporary controller for {place}", file=sys.stderr, flush=True)
     words = ["controller", "--state", str(queue.state), *([] if address else ["--local"])]

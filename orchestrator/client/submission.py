@@ -18,6 +18,9 @@ from ripieno.orchestrator.client.run_status import Status
 from ripieno.orchestrator.environment.package_installation import list_local_files
 from ripieno.orchestrator.environment.secrets import read_secrets
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.location.decision import choose_location
+from ripieno.orchestrator.location.entry_points import PYTHON_SUBMIT, get_call
+from ripieno.orchestrator.location.tracking_rules import names_mlflow_models
 from ripieno.orchestrator.preflight.validate_spec import check, check_statically, check_waiting, read_source
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.environment_section import Environment
@@ -29,7 +32,6 @@ from ripieno.orchestrator.storage.run_lookup import LAST
 from ripieno.orchestrator.storage.user_code_archive import has_untracked_files, pack_folder
 from ripieno.orchestrator.supported_platforms import is_linux
 from ripieno.orchestrator.tracking.git_commit import get_git_commit
-from ripieno.orchestrator.tracking.mlflow_variables import adopt_registry, list_ignored_variables
 from ripieno.orchestrator.user_code.import_path import import_temporarily
 from ripieno.protos import controller_pb2 as pb
 
@@ -162,9 +164,12 @@ def check_locally(drafts: Sequence[Draft], queued: Mapping[str, SubmittedRun]) -
 
 def prepare_submission(draft: Draft, *, upload: bool) -> tuple[pb.SubmitRequest, bytes | None]:
     """Return the request without its package, and the package if `upload` is set."""
-    spec = adopt_registry(draft.spec, is_remote=upload)
-    for message in list_ignored_variables(spec, spec.tracking.uri or ""):
-        print(f"warning: {message}", file=sys.stderr)
+    spec = draft.spec
+    location = choose_location(replace(get_call(PYTHON_SUBMIT), is_remote=upload), spec)
+    for notice in location.notices:
+        print(f"warning: {notice.message}", file=sys.stderr)
+    if location.adopted:
+        spec = spec.model_copy(update={"tracking": spec.tracking.model_copy(update=location.adopted)})
     text = json.dumps(spec.model_dump(mode="json", exclude_unset=True))
     request = pb.SubmitRequest(run=draft.run, spec=text.encode(), secrets=read_secrets(spec.environment.secrets, text))
     folder = Path.cwd()
@@ -210,9 +215,7 @@ def _reject_last(source: Source) -> None:
 
 def _can_check_here(spec: Spec) -> bool:
     """Return whether the checks need neither the run's own environment nor the controller's MLflow."""
-    uses_mlflow = spec.tracking.uri is None and any(
-        f'"{kind}' in spec.canonical_json for kind in ("models:/", "mlflow:")
-    )
+    uses_mlflow = spec.tracking.uri is None and names_mlflow_models(spec)
     return is_linux() and spec.environment == Environment() and not uses_mlflow and find_spec("torch") is not None
 
 

@@ -27,7 +27,8 @@ from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_
 from ripieno.orchestrator.storage.run_folder import MAX_SHARED_ROOT_BYTES, SHARED_ROOT_VARIABLE
 from ripieno.orchestrator.storage.uris import is_object_store, join_uri, redact_credentials
 from ripieno.orchestrator.text_formatting import did_you_mean
-from ripieno.orchestrator.tracking.mlflow_preflight import describe_file_store
+from ripieno.orchestrator.tracking.mlflow_preflight import describe_refused_scheme
+from ripieno.orchestrator.tracking.store_schemes import describe_file_store
 from ripieno.orchestrator.user_code.callback_loading import check_callbacks
 from ripieno.orchestrator.verbs.federate.own_training_checks import choose_task_defaults
 from ripieno.orchestrator.verbs.registry import get_verb
@@ -40,7 +41,6 @@ WORKING_DIR_COPIES = ("runtime_resources", "working_dir_files")
 if TYPE_CHECKING:
     from ripieno.trainers import Context, Task
 
-TRACKING_SCHEMES = ("sqlite", "postgresql", "mysql", "mssql", "http", "https", "file", "databricks")
 STORAGE_SCHEMES = ("file", "s3", "gs", "gcs", "abfs", "hdfs")
 
 
@@ -100,8 +100,8 @@ def _check_locations(spec: Spec) -> Iterator[Violation]:
         yield Violation((("state",),), f"state: {spec.state} {why}")
     yield from _check_shared_root()
     if spec.tracking.uri is not None:
-        yield from _check_scheme(("tracking", "uri"), spec.tracking.uri, TRACKING_SCHEMES)
-        if spec.tracking.enabled and (why := describe_file_store(spec.tracking.uri)):
+        uri = spec.tracking.uri
+        if spec.tracking.enabled and (why := describe_file_store(uri) or describe_refused_scheme(uri)):
             yield Violation((("tracking", "uri"),), f"tracking.uri: {why}.")
     yield from check_callbacks(spec)
     if spec.storage is not None:

@@ -35,6 +35,17 @@ SpecInput: TypeAlias = Spec | Source | Mapping[str, Any] | Path | str
 """A spec as a model, as plain data, or as the path of a YAML or JSON file."""
 
 
+class PipedSource(Source):
+    """A spec that was read from a pipe."""
+
+
+def is_piped(spec_input: SpecInput) -> bool:
+    """Return whether a spec can be read only once, so that the command must not be executed again."""
+    if isinstance(spec_input, Path | str):
+        return not Path(spec_input).is_file()
+    return isinstance(spec_input, PipedSource)
+
+
 def check(
     spec_input: SpecInput,
     overrides: Sequence[str] = (),
@@ -72,8 +83,7 @@ def check(
     if uris := [*validate_paths(spec)]:  # the other checks would take them for paths
         return _report(source, spec, broken, [*contradictory, *uris])
     if not problems and not contradictory:
-        can_reread = not isinstance(spec_input, Path | str) or Path(spec_input).is_file()  # a pipe is read once
-        activate_environment(spec, Path(spec.state), restart=can_reread)
+        activate_environment(spec, Path(spec.state), restart=not is_piped(spec_input))
     elif source.data.get("environment"):  # without it, the other checks would report false errors
         return _report(source, spec, broken, contradictory)
     fork_server = None if problems or contradictory else prestart(spec)
@@ -127,7 +137,8 @@ def read_source(spec_input: SpecInput) -> Source:
     if isinstance(spec_input, Source):
         return spec_input
     if isinstance(spec_input, Spec):
-        return Source(spec_input.model_dump(mode="json"))
+        tracking = spec_input.tracking.model_dump(mode="json", exclude_defaults=True)  # the others are yet to be chosen
+        return Source({**spec_input.model_dump(mode="json"), "tracking": tracking})
     return Source(dict(spec_input)) if isinstance(spec_input, Mapping) else read_file(Path(spec_input))
 
 

@@ -9,6 +9,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.location.decision import choose_location
+from ripieno.orchestrator.location.entry_points import DOWNLOAD, Call
 from ripieno.orchestrator.replay.stored_run_reader import find_model_folder, list_stage_folders, read_run
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.private_working_directory import PrivateDirectory
@@ -59,7 +61,8 @@ def download(source: str, state: Path, folder: Path, *, link: bool = False) -> N
 def _fetch_model(source: str, state: Path) -> Mapping[Path, Path]:
     from ripieno.orchestrator.models.model_reference_resolution import find_models  # imports torch
 
-    uri = os.environ.get("MLFLOW_TRACKING_URI") or Spec().tracking_uri(state)
+    uri = choose_location(Call(DOWNLOAD), Spec(state=str(state))).tracking["uri"].value
+    assert uri is not None
     return {RunFolder(Path()).model: find_models(source, state, uri)[0].path}
 
 

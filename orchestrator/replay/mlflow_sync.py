@@ -9,6 +9,8 @@ from pathlib import Path
 
 from ripieno.orchestrator.environment.environment_activation import activate_for_reading
 from ripieno.orchestrator.errors import BadInput, JournalDamaged
+from ripieno.orchestrator.location.decision import choose_location, find_command_cluster
+from ripieno.orchestrator.location.entry_points import STORED_RUN, Call
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck, build_replay_core
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, list_stage_folders, read_run
 from ripieno.orchestrator.storage.mlflow_uris import is_unity_catalog, make_absolute
@@ -19,8 +21,8 @@ from ripieno.orchestrator.summary.run_outcome_file import load_outcome, save_out
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport, load_final
 from ripieno.orchestrator.tracking.mlflow_destination import Destination, get_destination
-from ripieno.orchestrator.tracking.mlflow_preflight import describe_file_store, find_problem
-from ripieno.orchestrator.tracking.mlflow_variables import list_ignored_variables
+from ripieno.orchestrator.tracking.mlflow_preflight import find_problem
+from ripieno.orchestrator.tracking.store_schemes import describe_file_store
 from ripieno.orchestrator.tracking.tracking_outcome import apply_report
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import get_verb
@@ -70,7 +72,8 @@ def sync_tracking(folder: Path, to: str | None = None, registry: str | None = No
     if not run.spec.tracking.enabled:
         raise NotTracked(run.files.run)
     activate_for_reading(run.spec, run.started, run.files.state)  # logging the model imports the task
-    destination = get_destination(run.spec, run.files, run.started)
+    destination = replace(get_destination(run.spec, run.files, run.started), cluster=find_command_cluster())
+    stored = run.spec.model_copy(update={"state": str(run.files.state.absolute())})
     options = ""
     if to is not None:
         destination = replace(destination, uri=_check_uri("--to", to), registry=None)
@@ -82,8 +85,8 @@ def sync_tracking(folder: Path, to: str | None = None, registry: str | None = No
         options += f" --registry {shlex.quote(redact_credentials(registry))}"
     with use_original_directory(run.started):
         if not options and not run.started.parent:
-            for message in list_ignored_variables(run.spec, destination.uri, has_started=True):
-                print(f"warning: {message}", file=sys.stderr)
+            for notice in choose_location(Call(STORED_RUN), stored).notices:
+                print(f"warning: {notice.message}", file=sys.stderr)
         report = _send_missing(run, destination, options)
     if to is not None and run.spec.runs_command:
         return replace(report, message=f"{report.message} What the command itself logged to MLflow is not copied.")

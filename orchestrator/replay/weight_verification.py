@@ -6,7 +6,6 @@ Weights are bit-identical only on the type of device that computed them, so the 
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
@@ -23,6 +22,7 @@ from ripieno.orchestrator.errors import NoPlace, RipienoError
 from ripieno.orchestrator.journal.code_version import CodeVersion, get_code_version
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.journal.records import Ended, Started
+from ripieno.orchestrator.location.decision import find_command_cluster
 from ripieno.orchestrator.models.streaming_merge_plan import build_merge_plan, compute_merge_digest
 from ripieno.orchestrator.replay.dataset_change_detection import find_changed_splits
 from ripieno.orchestrator.replay.journal_replay import ReplayCheck, build_replay_core, register_checksums
@@ -218,7 +218,7 @@ def open_replay_executor(
     if used == "cpu":
         local = LocalTask(spec, started.paths)
         yield local, local.execute(values)
-    elif (address := os.environ.get("RAY_ADDRESS")) and spec.started_on_gpus:
+    elif (address := find_command_cluster()) and spec.started_on_gpus:
         with _open_on_worker(spec, started, used, address, values) as execute:
             yield None, execute
     else:

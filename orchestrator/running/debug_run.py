@@ -28,9 +28,13 @@ from ripieno.orchestrator.external_programs.environment import (
 )
 from ripieno.orchestrator.external_programs.script_hooks import add_script_hooks
 from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.location.choices import Location
+from ripieno.orchestrator.location.decision import choose_location
+from ripieno.orchestrator.location.entry_points import STORED_RUN, Call
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.check_environment import check_user_code, check_without_task
 from ripieno.orchestrator.preflight.validate_spec import SpecInput
+from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.running import run_lifecycle
 from ripieno.orchestrator.running.existing_run_detection import find_existing_run, has_started
 from ripieno.orchestrator.running.external_program_launch import describe_command_members
@@ -46,7 +50,6 @@ from ripieno.orchestrator.storage.user_logged_data import UserLog
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.tensor_store.shared_memory_store import SharedValues
 from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
-from ripieno.orchestrator.tracking.mlflow_variables import adopt_registry
 from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.verbs.federate.own_training_checks import detects_own_training
 from ripieno.orchestrator.verbs.registry import get_verb
@@ -89,7 +92,7 @@ class UserCodeRaised(RipienoError):
         return self.traceback.rstrip()
 
 
-def check_for_debugging(spec_input: SpecInput, overrides: Sequence[str] = ()) -> Spec:
+def check_for_debugging(spec_input: SpecInput) -> Spec:
     """Validate a spec without the dry run, which would reject a faulty task before its breakpoints are reached.
 
     Settings that need several processes are replaced, with a note on stderr.
@@ -98,7 +101,7 @@ def check_for_debugging(spec_input: SpecInput, overrides: Sequence[str] = ()) ->
         SpecInvalid: The spec is invalid.
         CannotDebug: It has real sites.
     """
-    spec = check(spec_input, overrides, check_task=_check_without_dry_run)
+    spec = check(spec_input, check_task=_check_without_dry_run)
     if any(stage.section.has_real_sites for stage in (spec, *spec.then)):
         raise CannotDebug
     return _fit_into_one_process(spec).model_copy(update={"then": [*map(_fit_into_one_process, spec.then)]})
@@ -140,6 +143,7 @@ def _fit_into_one_process(stage: _Stage) -> _Stage:
 
 def debug_run(
     spec: Spec,
+    location: Location,
     *,
     name: str | None = None,
     resume: bool = False,
@@ -168,8 +172,11 @@ def debug_run(
         workers.raise_error()
         return outcome
 
-    existing = find_existing_run(spec, name) if resume and name else None
-    spec = adopt_registry(spec) if existing is None else spec
+    existing = find_existing_run(spec, name, location.open_keys) if resume and name else None
+    if existing is not None:
+        spec = spec.model_copy(update={"tracking": read_run(existing).spec.tracking})
+        location = choose_location(Call(STORED_RUN), spec)
+    location.warn()
     check_tracking(spec, "start" if existing is None else "resume")
     if existing is not None and spec.then:
         return resume_chain(existing, spec.resources, do=run_stage)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from shutil import rmtree
@@ -21,7 +21,6 @@ from ripieno.orchestrator.running.last_run_lookup import resolve_last
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.search_section import DEFAULT_TRIALS, MAX_TRIALS
 from ripieno.orchestrator.storage.run_folder import RunFolder
-from ripieno.orchestrator.tracking.mlflow_variables import adopt_enclosing_run
 from ripieno.orchestrator.verbs.registry import get_verb
 
 MAX_KEYS_SHOWN = 5
@@ -73,8 +72,11 @@ class SpecMismatch(BadInput):
         )
 
 
-def find_existing_run(spec: Spec, name: str) -> Path | None:
+def find_existing_run(spec: Spec, name: str, open_keys: Iterable[str] = ()) -> Path | None:
     """Return the folder of the run with this name, or None if it has not been started.
+
+    Args:
+        open_keys: See `Location.open_keys`. The run keeps the values that it has chosen for them.
 
     Raises:
         SpecMismatch: The run was started with a spec that differs in a key outside `MUTABLE_KEYS`.
@@ -93,14 +95,8 @@ def find_existing_run(spec: Spec, name: str) -> Path | None:
         requested = requested.model_copy(
             update={"search": new.model_copy(update={"trials": trials, "extends": extends})}
         )
-    if stored.tracking.uri is not None:
-        requested = adopt_enclosing_run(requested)
-    if spec.tracking.parent_run_id is None:  # the run stays under the command that started it
-        tracking = requested.tracking.model_copy(update={"parent_run_id": stored.tracking.parent_run_id})
-        requested = requested.model_copy(update={"tracking": tracking})
-    if requested.tracking.registry_uri is None:  # the run has kept the registry of the shell that started it
-        tracking = requested.tracking.model_copy(update={"registry_uri": stored.tracking.registry_uri})
-        requested = requested.model_copy(update={"tracking": tracking})
+    kept = {key: getattr(stored.tracking, key) for key in open_keys}
+    requested = requested.model_copy(update={"tracking": requested.tracking.model_copy(update=kept)})
     has_inputs = True
     try:
         requested = requested if requested.previous == stored.previous else resolve_previous(requested)

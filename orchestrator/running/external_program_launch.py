@@ -21,12 +21,12 @@ from ripieno.orchestrator.external_programs.environment import (
     locate_checkpoints,
 )
 from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.location.mlflow_settings import ENCLOSING_RUN_VARIABLE
 from ripieno.orchestrator.replay.parent_runs import make_parent_variables
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.mlflow_uris import REGISTRY_VARIABLE, make_absolute
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.uris import redact_credentials
-from ripieno.orchestrator.tracking.mlflow_variables import ENCLOSING_RUN_VARIABLE
 from ripieno.orchestrator.tracking.run_id_file import wait_for_run_id
 from ripieno.orchestrator.workers.external_program_worker import ENTRY
 from ripieno.orchestrator.workers.resource_reservations import get_worker_resources

@@ -29,7 +29,6 @@ class ScriptSources:
     Attributes:
         entries: The value of `merge.sources`.
         searches: The searches whose best trials were added.
-        parents: Those, and the searches of single trials.
         selections: The arguments of each trial's model.
         originals: See `TaskFunctions`.
     """
@@ -39,7 +38,6 @@ class ScriptSources:
     weights_in: str | None
     entries: list[Any] = field(default_factory=list)
     searches: list[RunFolder] = field(default_factory=list)
-    parents: list[RunFolder] = field(default_factory=list)
     selections: list[Selection] = field(default_factory=list)
     originals: dict[str, Any] = field(default_factory=dict)
     _labels: PythonValues = field(default_factory=PythonValues)
@@ -57,8 +55,6 @@ class ScriptSources:
         elif hasattr(source, "checkpoint") and hasattr(source, "config"):
             folder = Path(source.checkpoint.path if source.checkpoint else source.path)
             run = next((parent for parent in folder.parents if RunFolder(parent).journal.exists()), "")
-            if run:
-                self.parents.append(RunFolder(Path(run)))
             self._add_trial(TrialCheckpoint(str(folder), folder, source.config), str(run))
         elif isinstance(source, Mapping) and "path" in source:
             arguments = {"model": self._encode(source["model"])} if source.get("model") else {}
@@ -98,7 +94,6 @@ class ScriptSources:
         self, files: RunFolder, top: int | None, get_config: Callable[[TrialCheckpoint], Mapping[str, Any]]
     ) -> None:
         self.searches.append(files)
-        self.parents.append(files)
         if not read_stored(files.spec).searches_objective:
             self.entries.append(f"search:{files.path.resolve()}" + (f"/top:{top}" if top else ""))
             return

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-import os
 import secrets
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from threading import RLock
 
@@ -13,25 +13,25 @@ import structlog
 
 from ripieno.cluster.launchers import ClusterError, read_cluster
 from ripieno.cluster.runtime_environment import PRIVATE_RAY_ENV, set_variables
-from ripieno.orchestrator.client.credentials_file import VARIABLE
 from ripieno.orchestrator.client.script_access import ScriptConnection, read_script_access
 from ripieno.orchestrator.environment.environment_activation import activate_environment
 from ripieno.orchestrator.errors import BadInput, NoPlace
+from ripieno.orchestrator.location.choices import Location
+from ripieno.orchestrator.location.cluster_rules import get_ray_job
+from ripieno.orchestrator.location.entry_points import Call
 from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
+from ripieno.orchestrator.preflight.locate_spec import locate_spec
 from ripieno.orchestrator.preflight.validate_spec import SpecInput, check, check_statically, read_source
 from ripieno.orchestrator.replay.restore_backup import restore_if_newer
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_run
 from ripieno.orchestrator.running.controller_attachment import ControllerLink, active_link, call_patiently
 from ripieno.orchestrator.running.existing_run_detection import has_started
 from ripieno.orchestrator.running.script_call_identity import identify_call
-from ripieno.orchestrator.running.script_cluster import get_ray_job
 from ripieno.orchestrator.running.start_and_resume import launch_run, resume_run
 from ripieno.orchestrator.spec import Spec
-from ripieno.orchestrator.storage.mlflow_uris import SQLITE
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
-from ripieno.orchestrator.tracking.mlflow_variables import adopt_enclosing_run
 from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.workers.ray_prestart import Prestart
 from ripieno.protos import controller_pb2 as pb
@@ -42,7 +42,9 @@ _one_at_a_time = RLock()  # an engine's settings are variables of its process
 _log = structlog.get_logger()
 
 
-def run_attached(spec_input: SpecInput, address: str, callbacks: Sequence[Callback]) -> Outcome:
+def run_attached(
+    spec_input: SpecInput, script_call: Call, location: Location, callbacks: Sequence[Callback]
+) -> Outcome:
     """Start a run, or continue the one that the same call began before this script was restarted.
 
     Raises:
@@ -51,24 +53,25 @@ def run_attached(spec_input: SpecInput, address: str, callbacks: Sequence[Callba
     """
     source = read_source(spec_input)
     spec = check_statically(source)
-    call = _Call(spec, identify_call(spec), address)
+    call = _Call(spec, identify_call(spec), location)
     entry = call.attach()
     files = _locate_run(spec, entry)
-    overrides = _choose_tracking(spec, entry.tracking_uri)
 
     def execute(prestart: Prestart) -> Outcome:
         if has_started(files):
             return resume_run(read_run(files.path), prestart, callbacks=callbacks)
-        checked = check(source, overrides, make_capacity_check(prestart), prestart.begin, prestart)
+        located, admitted = locate_spec(replace(script_call, controller_uri=entry.tracking_uri), source)
+        admitted.warn()
+        checked = check(located, (), make_capacity_check(prestart), prestart.begin, prestart)
         return launch_run(checked, prestart, name=entry.run, callbacks=callbacks)
 
     return call.execute(files.path, execute)
 
 
-def resume_attached(run: RecordedRun, address: str) -> Outcome:
+def resume_attached(run: RecordedRun, location: Location) -> Outcome:
     """Resume a stored run. Raises as `run_attached`."""
     folder = run.files.path.resolve()
-    call = _Call(run.spec, f"{folder} {run.spec.resources.model_dump_json()}", address)
+    call = _Call(run.spec, f"{folder} {run.spec.resources.model_dump_json()}", location)
     return call.execute(folder, lambda prestart: resume_run(read_run(folder)._replace(spec=run.spec), prestart))
 
 
@@ -89,23 +92,16 @@ def _locate_run(spec: Spec, entry: pb.AttachResponse) -> RunFolder:
     return files
 
 
-def _choose_tracking(spec: Spec, uri: str) -> list[str]:
-    """Return the override for the controller's MLflow, unless the run has its own or its script's."""
-    if not uri or not spec.tracking.enabled or adopt_enclosing_run(spec).tracking.uri:
-        return []
-    if uri.startswith(SQLITE) and not Path(uri.removeprefix(SQLITE)).parent.is_dir():
-        _log.warning("mlflow_variable_ignored", message=f"this node cannot reach the controller's MLflow at {uri}")
-        return []
-    return [f"tracking.uri={json.dumps(uri)}"]
-
-
 class _Call:
     """One call of `ripieno.run` or `ripieno.resume`."""
 
-    def __init__(self, spec: Spec, key: str, address: str) -> None:
+    def __init__(self, spec: Spec, key: str, location: Location) -> None:
         if active_link.get() is not None:
             raise BadInput("a callback cannot start a run under a controller. Start it after the first run returns.")
         self._spec = spec
+        address = location.cluster.value
+        assert address is not None
+        assert location.controller.value is not None
         self._address = address
         data = spec.model_dump(mode="json", exclude_unset=True, exclude={"search": {"enqueue", "known"}})
         self._request = pb.AttachRequest(spec=json.dumps(data).encode(), key=key, session=secrets.token_hex(8))
@@ -114,7 +110,7 @@ class _Call:
         if script is not None:
             self._connection = ScriptConnection(Path(script.file), script.access)
             return
-        self._connection = ScriptConnection(Path(os.environ[VARIABLE]).absolute())
+        self._connection = ScriptConnection(Path(location.controller.value).absolute())
         self._request.job = get_ray_job()
         try:
             self._request.node_ids.extend(node.id for node in read_cluster(address).nodes)

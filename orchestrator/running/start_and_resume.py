@@ -11,6 +11,8 @@ from typing import Protocol, TypeAlias
 
 from ripieno.orchestrator.core.engine_interfaces import Observer
 from ripieno.orchestrator.environment.environment_activation import activate_environment
+from ripieno.orchestrator.location.decision import choose_location
+from ripieno.orchestrator.location.entry_points import STORED_RUN, Call
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check, require_capacity
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, read_run
@@ -25,8 +27,8 @@ from ripieno.orchestrator.storage.private_working_directory import PrivateDirect
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
+from ripieno.orchestrator.tracking.mlflow_destination import export_on
 from ripieno.orchestrator.tracking.mlflow_preflight import check_tracking
-from ripieno.orchestrator.tracking.mlflow_variables import adopt_variables
 from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.workers.python_hash_seed import ensure_hash_seed
 from ripieno.orchestrator.workers.ray_prestart import Prestart
@@ -56,13 +58,13 @@ def launch_run(
     callbacks: Sequence[Callback] = (),
 ) -> Outcome:
     """Start a run or chain from a validated spec. `name` defaults to a new ID. Raises as `run_lifecycle.start`."""
-    spec = adopt_variables(spec)
     prestart.begin(spec)
     check_tracking(spec, "start", prestart.fork_server)
     engine = _Launcher(prestart, watch, callbacks)
-    if spec.then:
-        return run_chain(spec, do=engine.run_stage, name=name, fork_server=prestart.fork_server)
-    return engine.start(spec, name)
+    with export_on(prestart.address):
+        if spec.then:
+            return run_chain(spec, do=engine.run_stage, name=name, fork_server=prestart.fork_server)
+        return engine.start(spec, name)
 
 
 def resume_run(
@@ -87,12 +89,15 @@ def resume_run(
         activate_environment(run.spec, run.files.state, Path(run.started.folder))
         prestart.begin(run.spec)
         with chdir(run.started.folder if Path(run.started.folder).is_dir() else "."):  # tracking.uri may be relative
-            check_tracking(run.spec.model_copy(update={"state": str(state)}), "resume", prestart.fork_server)
+            stored = run.spec.model_copy(update={"state": str(state)})
+            choose_location(Call(STORED_RUN), stored).warn()
+            check_tracking(stored, "resume", prestart.fork_server)
     require_capacity(run.spec, prestart)
     engine = _Launcher(prestart, watch, callbacks)
-    if run.spec.then:
-        return resume_chain(folder, run.spec.resources, do=engine.run_stage, fork_server=prestart.fork_server)
-    return engine.resume(run.spec, folder)
+    with export_on(prestart.address):
+        if run.spec.then:
+            return resume_chain(folder, run.spec.resources, do=engine.run_stage, fork_server=prestart.fork_server)
+        return engine.resume(run.spec, folder)
 
 
 def _read_started(files: RunFolder) -> RecordedRun | None:

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
+from ripieno.orchestrator.storage.uris import redact_credentials
+
+TRACKING_VARIABLE = "MLFLOW_TRACKING_URI"
 REGISTRY_VARIABLE = "MLFLOW_REGISTRY_URI"
 SQLITE = "sqlite:///"
 DATABRICKS = "databricks"
@@ -41,3 +45,11 @@ def make_absolute(uri: str, folder: Path = Path()) -> str:
 def is_missing_database(uri: str) -> bool:
     """Return whether a URI names a SQLite file that does not exist. MLflow would create an empty one."""
     return uri.startswith(SQLITE) and not Path(uri.removeprefix(SQLITE).partition("?")[0]).is_file()
+
+
+def is_same_store(first: str, second: str) -> bool:
+    """Return whether two URIs name the same server or file, whatever their credentials."""
+    if first.startswith(SQLITE) and second.startswith(SQLITE):
+        with suppress(ValueError):  # not a valid path
+            return os.path.realpath(first.removeprefix(SQLITE)) == os.path.realpath(second.removeprefix(SQLITE))
+    return redact_credentials(first).rstrip("/") == redact_credentials(second).rstrip("/")

@@ -240,6 +240,7 @@ class Plan:
         needs: Required resources by name.
         has: Available resources by name.
         warnings: Problems that would not stop the run.
+        location: The `value` and `reason` of each choice of where the run executes and logs.
     """
 
     task: str
@@ -251,3 +252,4 @@ class Plan:
     state: Path
     tracking_uri: str
     warnings: Sequence[str] = ()
+    location: Mapping[str, Mapping[str, str]] = field(default_factory=dict)

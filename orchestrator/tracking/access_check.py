@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from mlflow import MlflowClient
+from mlflow import MlflowClient, set_tracking_uri
 from mlflow.artifacts import list_artifacts
 from mlflow.exceptions import MlflowException
 
@@ -19,6 +19,7 @@ from ripieno.orchestrator.tracking.mlflow_preflight import PROXIED, SERVERS
 from ripieno.orchestrator.tracking.mlflow_run import open_experiment
 from ripieno.orchestrator.tracking.mlflow_searches import MISSING, open_registry
 from ripieno.orchestrator.tracking.mlflow_writer_connection import CheckAccess
+from ripieno.orchestrator.tracking.store_schemes import needs_plugin
 
 ENVIRONMENT = {"MLFLOW_HTTP_REQUEST_MAX_RETRIES": "0", "MLFLOW_HTTP_REQUEST_TIMEOUT": "10", "AWS_MAX_ATTEMPTS": "1"}
 DATABRICKS_STORE = "dbfs:/databricks/mlflow-tracking/"  # it can be opened only for a run
@@ -31,6 +32,8 @@ def find_problem(request: CheckAccess) -> Problem | None:
     Write permission is tested with a tag that has no key. A server checks the permission and then rejects the tag.
     """
     os.environ.update(ENVIRONMENT)
+    if needs_plugin(request.uri):
+        set_tracking_uri(request.uri)  # SageMaker's plug-in signs its requests for the process's URI
     problems = [problem for problem in (_check_experiment(request), _check_registry(request)) if problem]
     return max(problems, key=lambda problem: bool(problem.fixed_by), default=None)
 
@@ -42,6 +45,8 @@ def _check_experiment(request: CheckAccess) -> Problem | None:
     try:
         client = open_experiment(uri, request.experiment)[0] if request.creates else MlflowClient(uri)
         experiment = client.get_experiment_by_name(request.experiment)
+        if needs_plugin(uri):  # its artifact store may open only for a run
+            return None
         if uri.startswith(SERVERS):
             if experiment is not None:
                 with _expect_rejection():

@@ -10,6 +10,7 @@ import msgspec
 
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.tracking.store_schemes import describe_missing_store
 
 SUBMITTED = "For a submitted run, list the variables in environment.secrets"
 _AZURE = "AZURE_STORAGE_CONNECTION_STRING or AZURE_STORAGE_ACCESS_KEY"
@@ -87,7 +88,7 @@ def find_refusal(error: Exception, uri: str, subject: str = "this item", artifac
         fix = f"Run `pip install {packages}`" if packages else "Install the package"
         return Problem("user", f"{store if artifacts else server} needs a package that is missing ({cause}). {fix}")
     if _SCHEME.search(text):
-        return Problem("server", f"MLflow has no store for the URI {redact_credentials(uri)!r}. Correct its scheme")
+        return Problem("server", describe_missing_store(uri))
     if uri.startswith("databricks") and (_LOGIN.search(text) or _DATABRICKS_LOGIN.search(text)):
         fix = f"Set DATABRICKS_HOST and DATABRICKS_TOKEN. {SUBMITTED}"
         return Problem("user", f"{server} has missing or wrong credentials ({cause}). {fix}")

@@ -23,7 +23,6 @@ import structlog
 
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
 from ripieno.orchestrator.storage.mlflow_uris import DATABRICKS, SQLITE, choose_registry, get_scheme, is_unity_catalog
-from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.access_problems import (
     ExperimentDeleted,
     Problem,
@@ -32,9 +31,13 @@ from ripieno.orchestrator.tracking.access_problems import (
     find_refusal,
 )
 from ripieno.orchestrator.tracking.mlflow_destination import Destination
-from ripieno.orchestrator.tracking.mlflow_variables import adopt_variables, list_ignored_variables
 from ripieno.orchestrator.tracking.mlflow_writer_connection import CheckAccess, WriterConnection
-from ripieno.orchestrator.tracking.params_and_tags import read_queue_tags
+from ripieno.orchestrator.tracking.store_schemes import (
+    describe_file_store,
+    describe_missing_store,
+    find_plugin,
+    needs_plugin,
+)
 from ripieno.orchestrator.tracking.unity_catalog_rules import describe_refused_name
 
 if TYPE_CHECKING:
@@ -49,15 +52,12 @@ QUERY = "SELECT experiment_id, lifecycle_stage, artifact_location FROM experimen
 _log = structlog.get_logger()
 
 
-def describe_file_store(uri: str) -> str:
-    """Return why MLflow refuses this URI if it names a folder, or ""."""
-    is_folder = uri.lower().startswith("file:") or ("://" not in uri and uri != "databricks")
-    if not is_folder or os.environ.get("MLFLOW_ALLOW_FILE_STORE", "").lower() in ("true", "1"):
+def describe_refused_scheme(uri: str) -> str:
+    """Return why MLflow has no store for a tracking URI, or "". `check_tracking` tests an installed plug-in."""
+    if not needs_plugin(uri) or find_plugin(uri):
         return ""
-    return (
-        f"{redact_credentials(uri)!r} names a folder, and MLflow no longer records runs in folders. Use a database "
-        "such as sqlite:///mlflow.db, or a server such as http://HOST:5000"
-    )
+    request = CheckAccess(uri, "Default", uri, [], False, THOROUGH_S)
+    return describe_missing_store(uri) if _ask_writer(request, ForkServer.get_inherited()) else ""
 
 
 def check_tracking(
@@ -75,10 +75,6 @@ def check_tracking(
     if not spec.tracking.enabled:
         return _warn(f"registered_as: {names[0]} has no effect, because tracking.enabled is false") if names else ""
     uri = spec.tracking_uri(Path(spec.state))
-    if not read_queue_tags():  # a submitted run has the controller's variables, not its user's
-        adopted = spec if action == "resume" else adopt_variables(spec)
-        for message in list_ignored_variables(adopted, uri, has_started=action == "resume"):
-            _log.warning("mlflow_variable_ignored", message=message)
     destination = Destination(uri, spec.tracking.experiment, registry=spec.tracking.registry_uri)
     try:
         problem = find_problem(destination, names, fork_server, creates=action != "check")
@@ -137,6 +133,8 @@ def _warn(message: str) -> str:
 def _find_problem(request: CheckAccess, fork_server: ForkServer | None) -> Problem | None:
     """Look quickly, and ask a writer in doubt. Raises ExperimentDeleted."""
     uri, is_server = request.uri, request.uri.startswith(SERVERS)
+    if needs_plugin(uri):
+        return _ask_writer(request, fork_server)
     asks_registry = bool(request.models) and request.registry != uri and not request.registry.startswith(SQLITE)
     try:
         rows = _query_briefly(uri, request.experiment)

@@ -12,16 +12,17 @@ from threading import Lock
 from msgspec import structs
 
 from ripieno.cluster.forkserver import ForkServer, ForkServerUnavailable
+from ripieno.cluster.runtime_environment import set_variables
 from ripieno.orchestrator.core.event_and_action_types import Actions, EventBatch
 from ripieno.orchestrator.journal import record_serialization
 from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.storage.mlflow_uris import choose_registry
+from ripieno.orchestrator.storage.mlflow_uris import TRACKING_VARIABLE, choose_registry
 from ripieno.orchestrator.storage.run_lookup import format_sync_command
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS
 from ripieno.orchestrator.tracking.final_results_payload import ChildSource, FinalRecord, ModelFiles, save_final
 from ripieno.orchestrator.tracking.metrics_from_events import Entry, EntrySampler, Point
-from ripieno.orchestrator.tracking.mlflow_destination import Destination
+from ripieno.orchestrator.tracking.mlflow_destination import EXPORT_CLUSTER_VARIABLE, Destination
 from ripieno.orchestrator.tracking.mlflow_writer_connection import (
     LOG,
     Children,
@@ -37,6 +38,7 @@ from ripieno.orchestrator.tracking.mlflow_writer_connection import (
 from ripieno.orchestrator.tracking.name_sanitizing import SYSTEM
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms, read_queue_tags, usage_tags
 from ripieno.orchestrator.tracking.run_id_file import load_identity, load_recorded_s
+from ripieno.orchestrator.tracking.store_schemes import needs_plugin
 
 MODEL_S = 10.0  # time allowed per model; 1 to 3 s on an idle machine
 EXPORT_S = 300.0  # for writing, checking and uploading a large model; never spent on retries
@@ -47,6 +49,8 @@ PROMPT_CHILDREN = 100  # the first nested runs are passed on at once, and later 
 HAND_OVER_CHILDREN = 100  # per frame
 HAND_OVER_S = 1.0
 HAND_OVER_ENTRIES = 1000  # per frame, so that a frame fits the connection's buffer
+
+_starting = Lock()  # a writer inherits this process's variables
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +90,14 @@ class Tracker:
     Cost: 4 µs per result on a busy machine, including the hand-over.
     """
 
-    def __init__(self, hello: Hello, run: str, patience_s: float, fork_server: ForkServer | None = None) -> None:
+    def __init__(
+        self,
+        hello: Hello,
+        run: str,
+        patience_s: float,
+        fork_server: ForkServer | None = None,
+        cluster: str | None = None,
+    ) -> None:
         self._hello, self._run, self._patience_s = hello, run, patience_s
         self._sampler = EntrySampler()
         self._entries: list[Entry] = []
@@ -102,7 +113,7 @@ class Tracker:
         self._sending = Lock()
         self._link: WriterConnection | None = None
         try:
-            self._link = WriterConnection(hello.folder / LOG, fork_server)
+            self._link = _start_writer(hello, fork_server, cluster)
         except (OSError, ForkServerUnavailable) as error:
             self._error = f"the process that logs to MLflow could not be started ({error})"
         self._offer(hello)
@@ -116,7 +127,8 @@ class Tracker:
         `folder` is the run's existing folder. After a resume, pass all event batches since `load_recorded_s` to
         `observe` again; MLflow ignores duplicates.
         """
-        tracker = cls(_make_hello(started, folder, destination, catching_up=False), started.run, 0.0, fork_server)
+        hello = _make_hello(started, folder, destination, catching_up=False)
+        tracker = cls(hello, started.run, 0.0, fork_server, destination.cluster)
         tracker._zero_ms = get_start_ms(started)
         return tracker
 
@@ -129,7 +141,8 @@ class Tracker:
         Each call of `observe` may wait up to `patience_s` for a busy writer. `options` are those of `track sync` that
         chose the destination, for the command that the report suggests.
         """
-        tracker = cls(_make_hello(started, folder, destination, catching_up=True), started.run, patience_s)
+        hello = _make_hello(started, folder, destination, catching_up=True)
+        tracker = cls(hello, started.run, patience_s, cluster=destination.cluster)
         tracker._sync_options = options
         return tracker
 
@@ -264,6 +277,14 @@ class Tracker:
         elif self._link is not None:
             missing.append(f"MLflow did not confirm the last upload in time (see {self._hello.folder / LOG})")
         return missing
+
+
+def _start_writer(hello: Hello, fork_server: ForkServer | None, cluster: str | None) -> WriterConnection:
+    variables = {EXPORT_CLUSTER_VARIABLE: cluster} if cluster else {}
+    if needs_plugin(hello.uri):  # SageMaker's plug-in signs its requests for the process's URI
+        variables[TRACKING_VARIABLE] = hello.uri
+    with _starting, set_variables(variables):
+        return WriterConnection(hello.folder / LOG, fork_server)
 
 
 def _measure_uploads(folder: Path, final: FinalRecord) -> int:

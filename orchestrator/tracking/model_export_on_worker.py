@@ -22,6 +22,7 @@ from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tracking.final_results_payload import ModelFiles
+from ripieno.orchestrator.tracking.mlflow_destination import EXPORT_CLUSTER_VARIABLE
 from ripieno.orchestrator.workers.rpc_serialization import import_function, name_function
 
 WriteFlavor: TypeAlias = Callable[[ModelFiles, Sequence[str], Path, LoggedModel], None]
@@ -31,7 +32,7 @@ WEIGHTS, EXAMPLE, EXPORTED = Ref("0.weights"), Ref("0.example"), Ref(f"{WORK_ID}
 
 
 def export_on_worker(write: WriteFlavor, files: ModelFiles, folder: Path, logged: LoggedModel) -> bool:
-    """Call `write` on a worker of the cluster at RAY_ADDRESS, and unpack its files into `folder`.
+    """Call `write` on a worker of the run's cluster, and unpack its files into `folder`.
 
     Returns:
         False if the run needs no such worker, or none is free.
@@ -39,7 +40,7 @@ def export_on_worker(write: WriteFlavor, files: ModelFiles, folder: Path, logged
     Raises:
         WorkFailed: `write` raised.
     """
-    address = os.environ.get("RAY_ADDRESS")
+    address = os.environ.get(EXPORT_CLUSTER_VARIABLE)
     run = next((run for run in map(RunFolder, files.weights.parents[:2]) if run.journal.exists()), None)
     if not address or run is None or (started := JournalReader(run.journal, run.run).started()) is None:
         return False

@@ -9,7 +9,9 @@ from ray.util.placement_group import placement_group, placement_group_table, rem
 
 import ripieno
 from ripieno.errors import SpecInvalid
-from ripieno.orchestrator.running.script_cluster import choose_workers, find_ray_address
+from ripieno.orchestrator.location.decision import choose_location
+from ripieno.orchestrator.location.entry_points import PYTHON_SEARCH, Call
+from ripieno.orchestrator.running.script_workers import choose_workers
 from ripieno.orchestrator.worker_pools import worker_demand
 from tests.support.controller_deployment import eventually
 from tests.support.ray_cluster import start_ray_cluster
@@ -47,7 +49,7 @@ def test_a_search_starts_on_what_is_free_grows_and_releases_only_idle_workers(tm
     options |= {"enqueue": [{"x": 0}, {"x": 1}], "trials": 2, "method": "random"}
     with start_ray_cluster(cpus=2) as cluster, ray.init(cluster.address), ThreadPoolExecutor() as threads:
         monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
-        assert find_ray_address(None) == cluster.address
+        assert choose_location(Call(PYTHON_SEARCH)).cluster.value == cluster.address
         with pytest.raises(SpecInvalid, match="3 CPUs"):
             ripieno.search(objective, resources={"per_worker": {"cpu": 3}}, **options)
         other_job = placement_group([{"CPU": 1}])

@@ -16,6 +16,8 @@ from typer.testing import CliRunner
 
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.client.submission import draft_runs, prepare_submission
+from ripieno.orchestrator.location.decision import choose_location
+from ripieno.orchestrator.location.entry_points import RUN_SPEC, STORED_RUN, Call
 from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.storage.mlflow_uris import choose_registry
@@ -177,9 +179,9 @@ def test_what_the_registry_would_refuse_is_refused_before_training(registry, nam
 )
 def test_an_ignored_variable_is_named(variable, value, tracking, is_ignored, monkeypatch):
     monkeypatch.setenv(variable, value)
-    for action in ("start", "resume"):
+    for entry in (RUN_SPEC, STORED_RUN):
         with structlog.testing.capture_logs() as logs:
-            check_tracking(Spec.model_validate(describe(**tracking)), action)
+            choose_location(Call(entry), Spec.model_validate(describe(**tracking))).warn()
         named = [f"{variable}={value}" in log["message"] for log in logs if log["event"] == "mlflow_variable_ignored"]
         assert named == [True] * is_ignored
 

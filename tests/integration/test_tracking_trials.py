@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 from mlflow import MlflowClient
 
+from ripieno.orchestrator.location.decision import choose_location
+from ripieno.orchestrator.location.entry_points import PYTHON_RUN, Call
+from ripieno.orchestrator.location.mlflow_settings import ENCLOSING_RUN_VARIABLE
 from ripieno.orchestrator.preflight.validate_spec import check_statically
 from ripieno.orchestrator.replay.mlflow_sync import sync_tracking
 from ripieno.orchestrator.running.run_lifecycle import start
-from ripieno.orchestrator.tracking.mlflow_variables import ENCLOSING_RUN_VARIABLE, adopt_variables
 from tests.integration.test_command_search_libraries import read_table
 from tests.integration.test_objective_processes import open_pool
 from tests.integration.test_tracking_nested_runs import nested
@@ -130,15 +132,18 @@ def test_a_run_inside_a_command_follows_it_unless_its_spec_chooses(monkeypatch, 
     monkeypatch.setenv("MLFLOW_TRACKING_URI", "http://127.0.0.1:1")
     monkeypatch.setenv("MLFLOW_EXPERIMENT_NAME", "team")
     monkeypatch.setenv(ENCLOSING_RUN_VARIABLE, "outer http://127.0.0.1:1")
-    tracking = adopt_variables(make_spec(tracking=given)).tracking
-    assert (tracking.uri, tracking.experiment, tracking.parent_run_id) == expected
+    tracking = choose_location(Call(PYTHON_RUN), make_spec(tracking=given)).tracking
+    assert tuple(tracking[key].value for key in ("uri", "experiment", "parent_run_id")) == expected
 
 
 @pytest.mark.soak
 def test_a_scripts_calls_choose_the_server_experiment_and_parent(client):
     script = """
 import json, mlflow
-from ripieno.orchestrator.tracking.script_tracking import find_script_tracking
+from ripieno.orchestrator.location.entry_points import PYTHON_TUNE, Call
+from ripieno.orchestrator.preflight.locate_spec import locate_spec
+def find_script_tracking():
+    return locate_spec(Call(PYTHON_TUNE), {})[0].data["tracking"]
 mlflow.set_tracking_uri("sqlite:///mlflow.db")
 mlflow.set_experiment("called")
 print(json.dumps([find_script_tracking(), mlflow.start_run().info.run_id, find_script_tracking()]))

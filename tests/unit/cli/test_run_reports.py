@@ -161,6 +161,10 @@ def test_a_plan_shows_what_would_run_and_that_nothing_ran(tmp_path: Path, monkey
         has={"CPU": 2.0},
         state=tmp_path / "runs",
         tracking_uri="sqlite:///mlflow.db",
+        location={
+            "cluster": {"value": "", "reason": "RAY_ADDRESS is not set"},
+            "tracking": {"value": "sqlite:///mlflow.db", "reason": "set in the spec"},
+        },
     )
     assert printed(run_output_formatting.render_plan(plan)) == PLAN.strip("\n")
 
@@ -281,9 +285,10 @@ task            examples.fashion_mnist.task:FashionMnist
 model           421,642 parameters
 data            60,000 samples
 workers         4, quorum static: {k: 3}
-cluster         this machine: needs 5 CPU; has 2 CPU (processes will share CPUs)
+resources       needs 5 CPU; has 2 CPU (processes will share CPUs)
 state           runs
-tracking        sqlite:///mlflow.db
+cluster         this machine (RAY_ADDRESS is not set)
+tracking        sqlite:///mlflow.db (set in the spec)
 
 all checks passed; nothing was started
 """
