@@ -111,7 +111,7 @@ def write_timing_results(run: OpenRun, ending: RunEnd, summary: Summary) -> None
 
 def finish_failed_run(run: OpenRun, core: Core | None, failed: RunFailed, writer: ModelWriter) -> RunEnd:
     """Build the end state of a failed run. Save the model if it is final, or is that of a Flower project."""
-    ending = RunEnd("failed", str(failed))
+    ending = RunEnd("failed", str(failed), cause=failed.reason)
     if core is not None and core.strategy.model is not None and core.strategy.final_metrics is not None:
         with ending.tolerate_failure("the model"):
             write_model(run, ending, core.strategy, writer)

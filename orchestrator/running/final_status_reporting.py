@@ -12,6 +12,7 @@ from typing import Literal
 import structlog
 from msgspec import structs
 
+from ripieno.orchestrator.running.model_settings import add_settings
 from ripieno.orchestrator.running.run_folder_creation import get_model_files
 from ripieno.orchestrator.running.run_storage_handles import OpenRun
 from ripieno.orchestrator.running.waiting_report import explain_waiting
@@ -21,6 +22,7 @@ from ripieno.orchestrator.summary.run_outcome_file import save_outcome
 from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN, Outcome, Waiting
 from ripieno.orchestrator.summary.run_statistics import Summary, select_latest_metrics
 from ripieno.orchestrator.tracking import FinalRecord, Tracker, TrackingReport
+from ripieno.orchestrator.tracking.failure_tags import make_failure_tags
 from ripieno.orchestrator.tracking.tracking_outcome import apply_report
 from ripieno.orchestrator.verbs.common.selection_metric_summary import describe_selection_metrics
 from ripieno.orchestrator.verbs.registry import Results, list_used_splits
@@ -43,6 +45,8 @@ def report_outcome(
     recorded = None
     if tracker is not None:
         final = _build_final(run, ending, summary, peak_memory_bytes)
+        with ending.tolerate_failure("the model's settings"):
+            final = add_settings(final, run.spec, run.files)
         recorded = tracker.finish(final if waiting is None else _add_waiting(final, waiting), TRACKER_TIMEOUT_S)
         if not recorded.complete:
             _log.warning("tracking_incomplete", message=recorded.message)
@@ -56,6 +60,11 @@ def report_outcome(
 
 def _build_final(run: OpenRun, ending: RunEnd, summary: Summary, peak_memory_bytes: int) -> FinalRecord:
     results = ending.results
+    tags = dict(results.tags)
+    if results.warnings:
+        tags["ripieno.warnings"] = "\n".join(results.warnings)
+    if ending.outcome == "failed":
+        tags |= make_failure_tags(run.files.path, ending.cause or ending.reason, ending.reason)
     return FinalRecord(
         ending.outcome,
         ending.metrics(summary),
@@ -63,7 +72,7 @@ def _build_final(run: OpenRun, ending: RunEnd, summary: Summary, peak_memory_byt
         run.files.results if run.files.results.exists() else None,
         results.children,
         run.spec.section.registered_as,
-        {**results.tags, **({"ripieno.warnings": "\n".join(results.warnings)} if results.warnings else {})},
+        tags,
         figures={**compute_run_metrics(summary, peak_memory_bytes), **ending.training_loss(summary), **results.metrics},
         measured=summary.measured,
         splits=list_used_splits(run.spec, summary.metrics),
@@ -153,6 +162,7 @@ class RunEnd:
         weights_sha256: Hash of the model, once it is saved.
         final_metrics: Metrics of the saved model.
         missing: Summary rows (label, reason) for outputs that could not be produced, or only with changes.
+        cause: The sentence of `reason` that says why the run failed, if `reason` has more.
     """
 
     outcome: Literal["done", "failed", "interrupted"]
@@ -161,6 +171,7 @@ class RunEnd:
     final_metrics: Mapping[str, float] | None = None
     results: Results = field(default_factory=Results)
     missing: list[tuple[str, str]] = field(default_factory=list)
+    cause: str = ""
 
     def metrics(self, summary: Summary) -> Mapping[str, float]:
         """Return the saved model's metrics, or the latest value of each metric if there is no model."""

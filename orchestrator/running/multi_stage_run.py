@@ -15,6 +15,7 @@ from ripieno.orchestrator.replay.stored_run_reader import read_replayable
 from ripieno.orchestrator.running.existing_run_detection import clean_up_failed_start
 from ripieno.orchestrator.running.final_status_reporting import TRACKER_TIMEOUT_S
 from ripieno.orchestrator.running.last_run_lookup import resolve_last
+from ripieno.orchestrator.running.model_settings import add_chain_settings
 from ripieno.orchestrator.running.run_backup import back_up_run
 from ripieno.orchestrator.running.run_folder_creation import (
     build_start_record,
@@ -35,7 +36,8 @@ from ripieno.orchestrator.summary.registration_outcome import apply_registration
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome, save_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.text_formatting import format_metric
-from ripieno.orchestrator.tracking import FinalRecord, ParentRun, Tracker
+from ripieno.orchestrator.tracking import FinalRecord, ParentRun, Tracker, load_final
+from ripieno.orchestrator.tracking.failure_tags import FAILURE_TAGS
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import list_used_splits
@@ -138,10 +140,13 @@ def _run_stages(
         if tracker is not None:
             model = get_model_files(stage, RunFolder(trained.folder)) if last.model_file is not None else None
             tags = {"ripieno.stages": ", ".join(outcome.run for outcome in outcomes)}
+            if last.outcome == "failed" and (failed := load_final(last.folder)):
+                tags |= {name: text for name, text in failed.tags.items() if name in FAILURE_TAGS}
             parents = (ParentRun(trained.mlflow_run_id),) if model is not None and trained.mlflow_run_id else ()
             final = FinalRecord(
                 last.outcome, trained.metrics, model, tags=tags, splits=tuple(sorted(used)), parents=parents
             )
+            final = add_chain_settings(final, spec, files.run, outcomes[: outcomes.index(trained) + 1])
             report = tracker.finish(final, TRACKER_TIMEOUT_S)
         outcome = Outcome(
             run=files.run,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from pathlib import Path
 
 FIRST = "output.log"
@@ -18,6 +19,20 @@ def list_output_files(folder: Path) -> dict[int, Path]:
     """Return a run's output files by ascending part number. Part 0 is the start."""
     found = ((_PART.fullmatch(path.name), path) for path in folder.glob("output*.log"))
     return dict(sorted((int(match[1] or 0), path) for match, path in found if match))
+
+
+def read_last_lines(folder: Path, max_bytes: int) -> list[str]:
+    """Return the whole lines among the last `max_bytes` of a run's output."""
+    data = b""
+    for path in reversed(list_output_files(folder).values()):
+        with suppress(OSError), path.open("rb") as file:
+            wanted = max_bytes - len(data)
+            start = file.seek(max(0, path.stat().st_size - wanted))
+            data = file.read(wanted) + data
+            if start:
+                data = data.partition(b"\n")[2]
+                break
+    return data.decode(errors="replace").splitlines()
 
 
 class OutputLog:

@@ -10,7 +10,7 @@ from mlflow.entities import DatasetInput
 
 from ripieno.cluster.text_sanitizing import sanitize_cell
 from ripieno.orchestrator.tracking.dataset_description import profile_samples
-from ripieno.orchestrator.tracking.dataset_record import RECORDED, SEED, DataProfile, add_files, join_some
+from ripieno.orchestrator.tracking.dataset_record import RECORDED, SEED, UNKNOWN, DataProfile, add_files, join_some
 from ripieno.orchestrator.tracking.file_digests import hash_file, hash_files
 from ripieno.run_logging import mute_logging
 from ripieno.trainers import Split, Task
@@ -28,7 +28,8 @@ def compare_datasets(recorded: Sequence[DatasetInput], task: Task) -> list[str]:
 
     Cost: Loads the task's data, and hashes as much of them as the run did.
     """
-    latest = {used.dataset.name: used for used in sorted(recorded, key=lambda used: _read_number(used, RECORDED))}
+    ordered = sorted(recorded, key=lambda used: (_read_number(used, RECORDED), UNKNOWN not in used.dataset.digest))
+    latest = {used.dataset.name: used for used in ordered}
     with mute_logging():
         return [sanitize_cell(f"The data of {name} {_compare(latest[name], task)}.") for name in sorted(latest)]
 

@@ -22,7 +22,14 @@ from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.safe_file_writes import read_file, write_durably
 from ripieno.orchestrator.storage.user_logged_data import read_stamps
-from ripieno.orchestrator.tracking.dataset_record import CHANGED, DataProfile, DatasetRecord, FileRecord, add_files
+from ripieno.orchestrator.tracking.dataset_record import (
+    CHANGED,
+    DataProfile,
+    DatasetRecord,
+    FileRecord,
+    add_files,
+    join_some,
+)
 from ripieno.orchestrator.tracking.file_digests import TABLE_SUFFIXES, hash_files, select_data_files
 from ripieno.orchestrator.tracking.final_results_payload import FinalRecord
 from ripieno.orchestrator.tracking.params_and_tags import get_start_ms
@@ -63,9 +70,16 @@ def describe_datasets(started: Started, folder: Path, final: FinalRecord, early:
     with mute_logging():
         profiles = _profile_run(spec, started, folder, final.splits, early)
     records = [DatasetRecord(spec.task, split, spec.seed, ended_ms, profile) for split, profile in profiles.items()]
-    with suppress(OSError):
-        write_durably(folder / FILE, [msgspec.json.encode(records)])
+    if all(profile.problem in ("", CHANGED_FILES) for profile in profiles.values()):  # else `track sync` tries again
+        with suppress(OSError):
+            write_durably(folder / FILE, [msgspec.json.encode(records)])
     return records
+
+
+def describe_changes(datasets: Sequence[DatasetRecord]) -> str:
+    """Return a warning about the files that are no longer as the run read them, or ""."""
+    names = sorted({file.name for dataset in datasets for file in dataset.profile.files if file.problem})
+    return f"The data have no digest, because {CHANGED_FILES}: {sanitize_text(join_some(names))}." if names else ""
 
 
 def profile_samples(task: Task, split: Split, seed: int, budget_s: float = BUDGET_S) -> tuple[DataProfile, set[str]]:
@@ -96,8 +110,12 @@ def _profile_run(
 ) -> dict[str, DataProfile]:
     add_import_paths(*started.paths)
     stamps = read_stamps(folder)
-    with watch_files(early):
-        task = load_task_with_previous(spec, RunFolder(folder))
+    try:
+        with watch_files(early):
+            task = load_task_with_previous(spec, RunFolder(folder))
+    except Exception as error:  # the task may read its data when it is imported
+        unknown = _add_verified_files(_describe_error(error), stamps.keys(), stamps, get_start_ms(started))
+        return dict.fromkeys(splits, unknown)
     with watch_files() as watched:
         found = {split: profile_samples(task, Split(split), spec.seed) for split in splits}
     opened = {name for _, names in found.values() for name in names}

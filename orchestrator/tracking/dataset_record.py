@@ -15,6 +15,7 @@ SEED = "ripieno.seed"
 RECORDED = "ripieno.recorded_ms"
 CHANGED = "changed"
 MISSING = "missing"
+UNKNOWN = "unknown-"
 DIGEST_LENGTH = 32
 LISTED_FILES = 200
 SHOWN_FILES = 5
@@ -63,7 +64,7 @@ class DataProfile(msgspec.Struct, frozen=True, omit_defaults=True):
         digest = self.sha256 or self.sampled_sha256
         if self.files or self.problem:
             digest = hashlib.sha256(f"{digest}{self.files_sha256}{self.problem}".encode()).hexdigest()
-        prefix = "unknown-" if self.problem else "" if self.sha256 else "sampled-"
+        prefix = UNKNOWN if self.problem else "" if self.sha256 else "sampled-"
         return (prefix + digest)[:DIGEST_LENGTH]
 
     def describe(self) -> str:

@@ -22,12 +22,16 @@ class ModelFiles(msgspec.Struct, frozen=True):
         task: The task, as `package.module:Class`.
         arguments: The arguments of `Task.model`.
         example: A safetensors file with one batch of model inputs.
+        name: The model's name in MLflow.
+        settings: The parameters that made the model. A section of the spec among them replaces that of the run.
     """
 
     weights: Path
     task: str
     arguments: dict[str, Any]
     example: Path
+    name: str = "model"
+    settings: Mapping[str, str] = {}
 
 
 CHILD = "ripieno.child"
@@ -51,6 +55,7 @@ class ChildRun(msgspec.Struct, frozen=True):
         ended_s: The end, in seconds of run time.
         model: The child's model, if any.
         outcome: "done" or "failed".
+        config: The configuration of a Task's trial, as JSON.
     """
 
     key: str
@@ -62,6 +67,7 @@ class ChildRun(msgspec.Struct, frozen=True):
     model: ModelFiles | None = None
     outcome: str = "done"
     tags: Mapping[str, str] = {}
+    config: str = "{}"
 
 
 class ChildSource(Protocol):
@@ -97,6 +103,7 @@ class FinalRecord(msgspec.Struct, frozen=True):
         splits: The dataset splits that the run used.
         parents: The runs from which the model derives.
         divided: Tags of the training dataset that describe its partition among clients.
+        params: Parameters in addition to the spec's.
     """
 
     outcome: str
@@ -112,6 +119,7 @@ class FinalRecord(msgspec.Struct, frozen=True):
     splits: tuple[str, ...] = ()
     parents: tuple[ParentRun, ...] = ()
     divided: Mapping[str, str] = {}
+    params: Mapping[str, str] = {}
 
 
 def save_final(folder: Path, final: FinalRecord) -> None:

@@ -2,99 +2,66 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
-import logging
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
-from typing import Any
 
-import torch
-from mlflow.data.code_dataset_source import CodeDatasetSource
-from mlflow.entities import Dataset, DatasetInput, InputTag, LoggedModelInput
+from mlflow.entities import LoggedModelInput, Metric
 from mlflow.exceptions import MlflowException
-from mlflow.utils.mlflow_tags import MLFLOW_DATASET_CONTEXT, MLFLOW_PARENT_RUN_ID
-from torch.utils._pytree import tree_leaves
+from mlflow.utils.mlflow_tags import MLFLOW_PARENT_RUN_ID
 
-from ripieno.orchestrator.journal.records import Started
-from ripieno.orchestrator.models.previous_stage_artifacts import load_task_with_previous
-from ripieno.orchestrator.spec.stored_spec_loading import parse_stored
-from ripieno.orchestrator.storage.run_folder import RunFolder
+from ripieno.orchestrator.tracking.dataset_record import RECORDED, DatasetRecord
 from ripieno.orchestrator.tracking.final_results_payload import CHILD, ParentRun
-from ripieno.orchestrator.tracking.mlflow_logged_model import find_logged_model
+from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
-from ripieno.orchestrator.user_code.import_path import add_import_paths
-from ripieno.run_logging import mute_logging
-from ripieno.trainers import Split, Task
-from ripieno.trainers.tensors.safetensors_encoding import view_bytes
+from ripieno.orchestrator.tracking.mlflow_searches import find_final_model
 
-CONTEXTS = {Split.TRAIN: "training"}  # MLflow's term
-HASHED_SAMPLES = 16
 PARENTS = "ripieno.parents"
+DATA = "ripieno.data."
+"""The prefix of the tags that describe each split to people."""
 
-_log = logging.getLogger("ripieno.tracking")
 
-
-def log_inputs(
-    run: MlflowRun,
-    started: Started,
-    folder: Path,
-    splits: Sequence[str],
-    parents: Sequence[ParentRun],
-    partition_tags: Mapping[str, str],
+def log_datasets(
+    run: MlflowRun, datasets: Sequence[DatasetRecord], points: Sequence[Point], partition_tags: Mapping[str, str] = {}
 ) -> None:
-    """Log the datasets and parent models, except those that cannot be read here, such as a site's data. Idempotent.
+    """Log a run's datasets, and link its model's metrics to the model and to their datasets. Idempotent.
 
     For `partition_tags`, see `FinalRecord`.
-
-    Cost: Loads the task's data.
     """
+    found = run.client.get_run(run.run_id).inputs
+    stored = found.dataset_inputs if found else []
+    of_earlier_release = {used.dataset.name for used in stored if all(tag.key != RECORDED for tag in used.tags)}
+    datasets = [dataset for dataset in datasets if dataset.name not in of_earlier_release]
+    by_split = {dataset.split: dataset for dataset in datasets}
+    tags = {DATA + split: dataset.profile.describe() for split, dataset in by_split.items()}
+    if datasets:
+        inputs = [dataset.to_input(partition_tags if dataset.split == "train" else {}) for dataset in datasets]
+        run.client.log_inputs(run.run_id, inputs)
+        run.set_tags(tags)
+    if (logged := find_final_model(run.client, run.run_id)) is None:
+        return
+    if tags:
+        run.client.set_logged_model_tags(logged.model_id, tags)
+    # MLflow fails on a metric that is linked again with another dataset.
+    linked = {(metric.key, metric.timestamp, metric.step) for metric in logged.metrics or ()}
+    metrics = []
+    for point in points:
+        if (point.key, point.timestamp_ms, point.step) not in linked:
+            dataset = by_split.get(point.key.partition("_")[0])
+            name, digest = (dataset.name, dataset.profile.digest) if dataset else (None, None)
+            metrics.append(Metric(*point, model_id=logged.model_id, dataset_name=name, dataset_digest=digest))
+    run.client.log_batch(run.run_id, metrics=metrics, synchronous=True)
+
+
+def log_parents(run: MlflowRun, parents: Sequence[ParentRun]) -> None:
+    """Log the models from which a run's model derives. Idempotent."""
     found = run.client.get_run(run.run_id).inputs
     logged = {model.model_id for model in (found.model_inputs if found else [])}
     models = [model_id for model_id in _find_parent_models(run, parents) if model_id not in logged]
-    with mute_logging():
-        datasets = list(_describe_datasets(started, folder, splits, partition_tags))
-    run.client.log_inputs(run.run_id, datasets, [*map(LoggedModelInput, models)])
-    if models and (logged_model := find_logged_model(run)) is not None:
-        run.client.set_logged_model_tags(logged_model.model_id, {PARENTS: json.dumps(sorted({*models, *logged}))})
-
-
-def hash_split(task: Task, split: Split) -> tuple[str, int]:
-    """Return a hash of the split's size and of evenly spaced samples, and the size."""
-    data: Any = task.data(split)
-    count = len(data)
-    hashed = hashlib.sha256(str(count).encode())
-    for number in sorted({count * part // HASHED_SAMPLES for part in range(HASHED_SAMPLES)} if count else ()):
-        for leaf in tree_leaves(data[number]):
-            hashed.update(view_bytes(leaf) if torch.is_tensor(leaf) else repr(leaf).encode())
-    return hashed.hexdigest()[:32], count
-
-
-def _describe_datasets(
-    started: Started, folder: Path, splits: Sequence[str], partition_tags: Mapping[str, str]
-) -> Iterator[DatasetInput]:
-    if not splits:
+    if not models:
         return
-    add_import_paths(*started.paths)
-    spec = parse_stored(started.spec)
-    task_path, task = spec.task, load_task_with_previous(spec, RunFolder(folder))
-    source = CodeDatasetSource({"mlflow.source.name": task_path}).to_json()
-    for split in map(Split, splits):
-        try:
-            hashed, samples = hash_split(task, split)
-        except Exception:  # the user's code may raise anything
-            _log.warning("data_not_described", exc_info=True, extra={"split": split})
-            continue
-        profile = json.dumps({"num_rows": samples})
-        name = task_path.rpartition(":")[2]
-        tags = {
-            MLFLOW_DATASET_CONTEXT: CONTEXTS.get(split, str(split)),
-            **(partition_tags if split is Split.TRAIN else {}),
-        }
-        yield DatasetInput(
-            Dataset(f"{name}.{split}", hashed, "code", source, profile=profile),
-            [InputTag(key, value) for key, value in tags.items()],
-        )
+    if (final := find_final_model(run.client, run.run_id)) is not None:
+        run.client.set_logged_model_tags(final.model_id, {PARENTS: json.dumps(sorted({*models, *logged}))})
+    run.client.log_inputs(run.run_id, [], [*map(LoggedModelInput, models)])
 
 
 def _find_parent_models(run: MlflowRun, parents: Sequence[ParentRun]) -> Iterator[str]:
@@ -102,7 +69,7 @@ def _find_parent_models(run: MlflowRun, parents: Sequence[ParentRun]) -> Iterato
     for parent in dict.fromkeys(parents):
         for run_id in _find_parent_runs(run, parent):
             try:
-                found = find_logged_model(MlflowRun(run.client, run_id))
+                found = find_final_model(run.client, run_id)
             except MlflowException:
                 continue  # the run was deleted
             if found is not None:

@@ -21,7 +21,13 @@ from mlflow.entities.model_registry import ModelVersion
 from mlflow.exceptions import MlflowException
 
 from ripieno.orchestrator.storage.mlflow_uris import is_unity_catalog
-from ripieno.orchestrator.tracking.mlflow_searches import FINAL_MODEL, iter_versions, list_logged_models, open_registry
+from ripieno.orchestrator.tracking.mlflow_searches import (
+    FINAL_MODEL,
+    find_final_model,
+    iter_versions,
+    list_logged_models,
+    open_registry,
+)
 
 MODEL_FILE = "model.safetensors"
 SEARCH_FILES = ("spec.json", "results/trials.arrow")
@@ -32,9 +38,10 @@ def fetch_model(uri: str, run_id: str, target: str) -> None:
     """Download the run's final model, or else its newest safetensors model, to `target`."""
     mlflow.set_tracking_uri(uri)
     client = MlflowClient(tracking_uri=uri)
-    models = [*list_logged_models(client, run_id, FINAL_MODEL), *list_logged_models(client, run_id)]
-    for model in models:
-        location = f"{model.artifact_location.rstrip('/')}/{MODEL_FILE}"
+    models = [*filter(None, [find_final_model(client, run_id)]), *list_logged_models(client, run_id)]
+    roots = [model.artifact_location for model in models]
+    for root in roots or [f"{client.get_run(run_id).info.artifact_uri}/{FINAL_MODEL}"]:
+        location = f"{root.rstrip('/')}/{MODEL_FILE}"
         with tempfile.TemporaryDirectory(dir=Path(target).parent) as folder:
             try:
                 file = download_artifacts(artifact_uri=location, dst_path=folder)

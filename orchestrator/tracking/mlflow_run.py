@@ -7,7 +7,7 @@ import fcntl
 import getpass
 import json
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -26,6 +26,7 @@ from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_writer_connection import Hello
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 from ripieno.orchestrator.tracking.params_and_tags import (
+    CHANGED,
     VALUE_LENGTH,
     get_section,
     get_start_ms,
@@ -69,11 +70,9 @@ class MlflowRun:
     def __init__(self, client: MlflowClient, run_id: str) -> None:
         self.client, self.run_id = client, run_id
 
-    def log(self, points: Sequence[Point], model_id: str | None = None, params: Sequence[Param] = ()) -> None:
-        """Log points, linked to `model_id` if given. MLflow takes 1,000 per request and ignores duplicates."""
-        metrics = [
-            Metric(point.key, point.value, point.timestamp_ms, point.step, model_id=model_id) for point in points
-        ]
+    def log(self, points: Sequence[Point], params: Sequence[Param] = ()) -> None:
+        """Log points. MLflow takes 1,000 per request and ignores duplicates."""
+        metrics = [Metric(point.key, point.value, point.timestamp_ms, point.step) for point in points]
         self.client.log_batch(self.run_id, metrics=metrics, params=params, synchronous=True)
 
     def read_logged(self, key: str) -> set[tuple[int, int]]:
@@ -95,9 +94,23 @@ class MlflowRun:
         text = json.dumps(redact_spec(started.spec), indent=2, ensure_ascii=False)
         self.client.log_text(self.run_id, text, "spec.json")
 
-    def end(self, outcome: str, ended_ms: int | None, tags: Mapping[str, str]) -> None:
+    def add_params(self, params: Mapping[str, str]) -> None:
+        """Log parameters. A second value of one goes to a tag."""
+        stored = self.client.get_run(self.run_id).data.params
+        self.log((), [Param(name, text) for name, text in params.items() if name not in stored])
+        self.set_tags({CHANGED + name: text for name, text in params.items() if stored.get(name, text) != text})
+
+    def set_tags(self, tags: Mapping[str, str]) -> None:
         run_tags = [RunTag(sanitize_name(name), text[:VALUE_LENGTH]) for name, text in tags.items()]
-        self.client.log_batch(self.run_id, tags=[*run_tags, RunTag("ripieno.outcome", outcome)], synchronous=True)
+        self.client.log_batch(self.run_id, tags=run_tags, synchronous=True)
+
+    def delete_tags(self, names: Iterable[str]) -> None:
+        """Delete those of these tags that the run has."""
+        for name in self.client.get_run(self.run_id).data.tags.keys() & names:
+            self.client.delete_tag(self.run_id, name)
+
+    def end(self, outcome: str, ended_ms: int | None, tags: Mapping[str, str]) -> None:
+        self.set_tags({**tags, "ripieno.outcome": outcome})
         self.client.set_terminated(self.run_id, _STATUS.get(outcome, "KILLED"), ended_ms)
 
 

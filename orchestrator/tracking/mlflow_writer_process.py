@@ -29,6 +29,7 @@ from ripieno.orchestrator.journal import record_serialization
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.access_problems import Problem, find_refusal, summarize_error
+from ripieno.orchestrator.tracking.failure_tags import CAUSE, FAILURE_TAGS, make_failure_tags
 from ripieno.orchestrator.tracking.final_results_payload import FinalRecord, ModelFiles, ParentRun
 from ripieno.orchestrator.tracking.lazy_mlflow_import import import_for_metrics, import_for_models
 from ripieno.orchestrator.tracking.metrics_from_events import Point, make_points
@@ -62,6 +63,7 @@ from ripieno.orchestrator.tracking.run_id_file import (
     save_registry,
 )
 from ripieno.orchestrator.tracking.trial_backlog import TrialBacklog
+from ripieno.run_logging.data_files import WatchedFiles, watch_files
 
 
 class RedactingFormatter(logging.Formatter):
@@ -102,6 +104,7 @@ SEARCH_IMPORT_DELAY_S = 3.0  # the workers of a search over a function start soo
 REFUSALS = ("INVALID_PARAMETER_VALUE", "RESOURCE_DOES_NOT_EXIST", "INVALID_STATE")
 BATCH, SMALLEST_BATCH = 1000, 50  # metrics per request; reduced for a server that times out
 ABANDONED = "abandoned"  # outcome of a run whose engine died; a resume continues it
+ABANDONED_CAUSE = "the run's engine was killed or crashed before it recorded an outcome; resume the run"
 COLLECTORS = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 
 _log = logging.getLogger("ripieno.tracking")
@@ -132,6 +135,7 @@ class Writer:
         self._spans: RunTrace | None = None
         self._outcome = ABANDONED
         self._has_spec = False
+        self._task_files = WatchedFiles()  # read during exports, after which the task may have them cached
         self._uri = self._artifact_uri = self._registry = ""
         self._model_uri = ""  # set once the model is registered
 
@@ -167,7 +171,9 @@ class Writer:
             while self._inbox.take():
                 pass  # drain the connection, so that the engine's buffer never fills
             return Report([f"{subject} ({error})"], "")
-        final = goodbye.final if goodbye else FinalRecord(ABANDONED)
+        final = (
+            goodbye.final if goodbye else FinalRecord(ABANDONED, tags=make_failure_tags(hello.folder, ABANDONED_CAUSE))
+        )
         self._outcome = final.outcome
         self._backlog_limit = goodbye.backlog_limit if goodbye else 0  # a resume sends them
         return self._conclude(run, started, hello.folder, final, records)
@@ -202,12 +208,12 @@ class Writer:
         model_points = to_points(final.metrics)
         points = model_points + to_points(final.figures)
         self._try("the final metrics", lambda: run.log(points))
-        self._try("the outcome", lambda: run.end(final.outcome, self._get_end_ms() or final.ended_ms, final.tags))
+        self._try("the outcome", lambda: self._end(run, final))
         if artifacts := final.artifacts:
             self._try("the result files", lambda: run.upload(artifacts))
         register = None
         if model := final.model:
-            logged = self._try("the model", lambda: _log_model(run, model, started.paths, model_points, self._exported))
+            logged = self._try("the model", lambda: self._log_model(run, model, started.paths, folder))
             if logged and final.registered:
                 register = partial(self._register, run, final.registered, started.run, folder, model)
         if register is not None and self._registry == self._uri:
@@ -221,13 +227,60 @@ class Writer:
         self._try("what the task logged", lambda: _send_user_records(records, inf))
         if self._backlog:
             self._try("the trials", self._finish_backlog)
+        if final.params:  # those that the task has logged take precedence
+            self._try("the learning rate", lambda: run.add_params(final.params))
         parents = [*final.parents, *(ParentRun(run.run_id, child.key) for child in final.children if child.model)]
-        if final.splits or parents:
-            self._try("the datasets and parent models", lambda: _log_inputs(run, started, folder, final, parents))
+        if parents:
+            self._try("the parent models", lambda: _log_parents(run, parents))
+        if final.splits or final.model:
+            log = partial(self._log_datasets, run, started, folder, final, records, model_points)
+            self._try("the datasets and the model's metrics", log)
         if register is not None and self._registry != self._uri:  # last, so that its outage delays nothing else
             self._try_separate_registry(register)
         missing = [f"{', '.join(items)} ({reason})" for reason, items in self._missing.items()]
-        return Report(missing, " ".join(dict.fromkeys(self._remarks)), self._model_uri)
+        remark = " ".join(dict.fromkeys(self._remarks))
+        is_unregistered = final.outcome == "done" and final.registered and final.model and not self._model_uri
+        if is_unregistered and not self._timed_out:
+            cause = f"the model is not registered as {final.registered}: {'; '.join(missing) or remark}"
+            with contextlib.suppress(Exception):  # the report has the cause too
+                run.set_tags({CAUSE: redact_credentials(cause)})
+        return Report(missing, remark, self._model_uri)
+
+    def _end(self, run: MlflowRun, final: FinalRecord) -> None:
+        """End the run, and remove what it says about an earlier failure."""
+        run.end(final.outcome, self._get_end_ms() or final.ended_ms, final.tags)
+        if final.outcome != "interrupted" or not self._catching_up:  # an abandoned run has no final record
+            run.delete_tags(name for name in FAILURE_TAGS if name not in final.tags)
+
+    def _log_model(self, run: MlflowRun, files: ModelFiles, paths: Sequence[str], folder: Path) -> str:
+        import_for_models()
+        from ripieno.orchestrator.tracking.model_upload import log_model
+
+        with watch_files(self._task_files):
+            return log_model(run, files, paths, self._exported, folder)
+
+    def _log_datasets(
+        self,
+        run: MlflowRun,
+        started: Started,
+        folder: Path,
+        final: FinalRecord,
+        records: UserRecords,
+        points: Sequence[Point],
+    ) -> str:
+        """Log the datasets of the run and of its models. Return a warning about changed files, or ""."""
+        import_for_models()
+        from ripieno.orchestrator.tracking.dataset_description import describe_changes, describe_datasets
+        from ripieno.orchestrator.tracking.lineage import log_datasets
+
+        datasets = describe_datasets(started, folder, final, self._task_files) if final.splits else []
+        log_datasets(run, datasets, points, final.divided)
+        has_folds = get_section(started.spec, "search").get("folds")  # trials then validate on training data
+        of_trials = [dataset for dataset in datasets if not (has_folds and dataset.split == "validation")]
+        for child in final.children:
+            if child.model:
+                records.trials.log_datasets(child, of_trials, self._zero_ms)
+        return describe_changes(datasets)
 
     def _finish_backlog(self) -> str:
         self._backlog.discard_logged()
@@ -283,7 +336,7 @@ class Writer:
                     self._backlog.add(message.children)
                 elif isinstance(message, ModelReady):
                     with contextlib.suppress(Exception):  # tried again after the run has been ended
-                        self._exported = _export_model(run, message.model, paths)
+                        self._exported = _export_model(run, message.model, paths, self._task_files)
                 elif isinstance(message, Goodbye):
                     goodbye = message
             while pending:
@@ -454,11 +507,12 @@ def _send_user_records(records: UserRecords, budget_s: float) -> str:
     return records.describe_rejected()
 
 
-def _export_model(run: MlflowRun, files: ModelFiles, paths: Sequence[str]) -> Export:
+def _export_model(run: MlflowRun, files: ModelFiles, paths: Sequence[str], watched: WatchedFiles) -> Export:
     import_for_models()
     from ripieno.orchestrator.tracking.mlflow_logged_model import export_model
 
-    return export_model(run, files, paths)
+    with watch_files(watched):
+        return export_model(run, files, paths)
 
 
 @contextlib.contextmanager
@@ -472,22 +526,10 @@ def _pause_gc() -> Iterator[None]:
         gc.enable()
 
 
-def _log_model(
-    run: MlflowRun, files: ModelFiles, paths: Sequence[str], final: Sequence[Point], exported: Export | None
-) -> str:
-    import_for_models()
-    from ripieno.orchestrator.tracking.mlflow_logged_model import log_model
+def _log_parents(run: MlflowRun, parents: Sequence[ParentRun]) -> None:
+    from ripieno.orchestrator.tracking.lineage import log_parents
 
-    return log_model(run, files, paths, final, exported)
-
-
-def _log_inputs(
-    run: MlflowRun, started: Started, folder: Path, final: FinalRecord, parents: Sequence[ParentRun]
-) -> None:
-    import_for_models()
-    from ripieno.orchestrator.tracking.lineage import log_inputs
-
-    log_inputs(run, started, folder, final.splits, parents, final.divided)
+    log_parents(run, parents)
 
 
 if __name__ == "__main__":

@@ -15,10 +15,11 @@ from mlflow.types import ColSpec, Schema
 from mlflow.types.schema import AnyType
 
 from ripieno.orchestrator.storage.mlflow_uris import is_unity_catalog
-from ripieno.orchestrator.tracking.mlflow_logged_model import EXPORT_ERROR, NAME, find_logged_model
+from ripieno.orchestrator.tracking.mlflow_logged_model import EXPORT_ERROR, NAME
 from ripieno.orchestrator.tracking.mlflow_preflight import PROXIED, SERVERS
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun, lock_database
-from ripieno.orchestrator.tracking.mlflow_searches import iter_versions
+from ripieno.orchestrator.tracking.mlflow_searches import find_final_model, iter_versions
+from ripieno.orchestrator.tracking.model_linking import describe_run_artifact
 from ripieno.orchestrator.tracking.request_timeouts import LONGEST_TIMEOUT_S, extend_timeout
 from ripieno.orchestrator.tracking.unity_catalog_rules import adapt_tag_key, adapt_tags, describe_refused_name
 from ripieno.trainers.model_interface import flatten_names
@@ -50,8 +51,7 @@ def register(run: MlflowRun, registry: str, registered: str, run_name: str, inpu
     if known is not None:
         version = client.get_model_version(name, known.version)
     else:
-        logged = find_logged_model(run)
-        assert logged is not None, "logged before it is registered"
+        logged = find_final_model(run.client, run.run_id) or describe_run_artifact(run.client.get_run(run.run_id))
         if EXPORT_ERROR in logged.tags:
             return ""
         tags = {RUN: run_name} | ({INPUTS: input_warning} if input_warning else {})
@@ -80,6 +80,8 @@ def _create_version(
                 copy = Path(download_artifacts(logged.artifact_location, dst_path=str(Path(folder, NAME))))
                 mlmodel.save(str(copy / "MLmodel"))
                 return _create_from_source(name, str(copy), run.run_id, tags)
+    if not logged.model_id:
+        return _create_from_source(name, logged.artifact_location, run.run_id, tags)
     return mlflow.register_model(f"models:/{logged.model_id}", name, await_registration_for=0, tags=tags)
 
 

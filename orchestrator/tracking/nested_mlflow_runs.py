@@ -11,22 +11,22 @@ from mlflow.utils.mlflow_tags import MLFLOW_PARENT_RUN_ID
 from msgspec.structs import replace
 
 from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.tracking.dataset_record import DatasetRecord
+from ripieno.orchestrator.tracking.failure_tags import LOG_TAIL, read_trial_tail
 from ripieno.orchestrator.tracking.final_results_payload import CHILD, ChildRun, ModelFiles
 from ripieno.orchestrator.tracking.lazy_mlflow_import import import_for_models
+from ripieno.orchestrator.tracking.lineage import log_datasets
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 from ripieno.orchestrator.tracking.nested_runs_lock import lock_nested_runs
-from ripieno.orchestrator.tracking.params_and_tags import VALUE_LENGTH
+from ripieno.orchestrator.tracking.params_and_tags import CHANGED, VALUE_LENGTH
 from ripieno.orchestrator.tracking.request_timeouts import LONGEST_TIMEOUT_S, extend_timeout
 
 INHERITED = ("mlflow.user", "mlflow.source.name", "mlflow.source.type", "mlflow.source.git.commit")
 PAGE = 1000
 ENDED = "ripieno.ended_ms"
 """The tag with a child's end on the run's clock, which lags behind the times at which a trial logs."""
-
-CHANGED = "ripieno.latest."
-"""The prefix of a tag with the new value of a parameter, which MLflow does not let change."""
 
 
 @dataclass(slots=True)
@@ -72,12 +72,22 @@ class TrialRuns:
         run = MlflowRun(self._run.client, known.run_id)
         remark = ""
         if known.ended_ms != ended_ms:
-            remark = _log_child(run, replace(child, params=params), paths, ended_ms, is_new=found is None)
+            tail = read_trial_tail(self._folder, child.name) if child.outcome == "failed" else ""
+            child = replace(child, params=params, tags={**child.tags, LOG_TAIL: tail})
+            remark = _log_child(run, child, paths, ended_ms, is_new=found is None)
         elif added := [Param(name, text) for name, text in params.items() if name not in known.params]:
             run.log((), params=added)
         known.ended_ms = ended_ms
         known.params = {*known.params, *params}
         return remark
+
+    def log_datasets(self, child: ChildRun, datasets: Sequence[DatasetRecord], zero_ms: int) -> None:
+        """Log the datasets of a child that has been logged, and link its last metrics to its model."""
+        if (known := self._find(child.key)) is not None:
+            points = _make_points(child, _to_unix_ms(zero_ms, child.ended_s))
+            last = max((point.step for point in points), default=0)
+            run = MlflowRun(self._run.client, known.run_id)
+            log_datasets(run, datasets, [point for point in points if point.step == last])
 
     def has_logged(self, child: ChildRun, zero_ms: int) -> bool:
         known = self._find(child.key)
@@ -139,8 +149,12 @@ def _create_child_run(run: MlflowRun, parent: Run, child: ChildRun, zero_ms: int
     )
 
 
+def _make_points(child: ChildRun, ended_ms: int) -> list[Point]:
+    return [Point(sanitize_name(name), value, ended_ms, step) for name, value, step in child.metrics]
+
+
 def _log_child(run: MlflowRun, child: ChildRun, paths: Sequence[str], ended_ms: int, *, is_new: bool) -> str:
-    points = [Point(sanitize_name(name), value, ended_ms, step) for name, value, step in child.metrics]
+    points = _make_points(child, ended_ms)
     before = None if is_new else run.client.get_run(run.run_id)
     stored = before.data if before else RunData()
     params = [Param(name, text) for name, text in child.params.items() if name not in stored.params]
@@ -152,18 +166,17 @@ def _log_child(run: MlflowRun, child: ChildRun, paths: Sequence[str], ended_ms: 
         for key in {point.key for point in points}:
             logged |= {(key, old.value, old.step) for old in run.client.get_metric_history(run.run_id, key)}
     run.log([point for point in points if (point.key, point.value, point.step) not in logged], params=params)
-    remark = _log_model(run, child.model, paths, points) if child.model else ""
+    remark = _log_model(run, child.model, paths) if child.model else ""
     started_ms = before.info.start_time if before else 0
     run.end(child.outcome, max(started_ms, ended_ms), {**tags, ENDED: str(ended_ms)})
     return remark
 
 
-def _log_model(run: MlflowRun, model: ModelFiles, paths: Sequence[str], points: Sequence[Point]) -> str:
+def _log_model(run: MlflowRun, model: ModelFiles, paths: Sequence[str]) -> str:
     import_for_models()
-    from ripieno.orchestrator.tracking.mlflow_logged_model import log_model
+    from ripieno.orchestrator.tracking.model_upload import log_model
 
-    last = max((point.step for point in points), default=0)
-    return log_model(run, model, paths, [point for point in points if point.step == last])
+    return log_model(run, model, paths)
 
 
 def _to_unix_ms(zero_ms: int, time_s: float) -> int:

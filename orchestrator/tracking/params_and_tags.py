@@ -21,6 +21,9 @@ VALUE_LENGTH = 5000  # characters; MLflow's own limits are 6,000 (parameters) an
 NO_COMMIT = "none"
 _COMMIT = re.compile(r"\b[0-9a-f]{40}\b")
 
+CHANGED = "ripieno.latest."
+"""The prefix of a tag with the new value of a parameter, which MLflow does not let change."""
+
 QUEUE_TAGS_ENV = "RIPIENO_QUEUED"
 
 usage_tags: dict[str, dict[str, str]] = {}

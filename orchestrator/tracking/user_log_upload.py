@@ -18,7 +18,7 @@ from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.storage.user_logged_data import ARTIFACTS, read_records
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
-from ripieno.orchestrator.tracking.mlflow_searches import FINAL_MODEL
+from ripieno.orchestrator.tracking.mlflow_searches import FINAL_MODEL, has_logged_models
 from ripieno.orchestrator.tracking.model_linking import link_model
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
 from ripieno.orchestrator.tracking.nested_mlflow_runs import TrialRuns
@@ -75,7 +75,7 @@ class UserRecords:
         prefixed = [_add_prefix(record) for record in records if _is_prefixed(record)]
         self._send_values(self._run, prefixed)
         for name in dict.fromkeys(record["file"] for record in records if "file" in record):
-            path, folder = str(self._folder / ARTIFACTS / name), posixpath.dirname(name) or None
+            path, folder = str(self._folder / ARTIFACTS / name), self._choose_folder(name) or None
             self.send_or_reject(name, partial(self._run.client.log_artifact, self._run.run_id, path, folder))
         models = {(record.get("child", ""), record["model"]): record for record in records if "model" in record}
         for (child, name), record in models.items():
@@ -90,6 +90,13 @@ class UserRecords:
         return (
             f"MLflow did not accept these logged items: {', '.join(names)}. Training is not affected." if names else ""
         )
+
+    def _choose_folder(self, name: str) -> str:
+        """Return a file's folder among the artifacts. Without logged models, the final model needs its own."""
+        top, slash, rest = posixpath.dirname(name).partition("/")
+        if top in self._renamed and not has_logged_models(self._run.client, self._run.run_id):
+            top = self._renamed[top]
+        return top + slash + rest
 
     def _send_values(self, run: MlflowRun, records: Sequence[Mapping[str, Any]]) -> None:
         points = [

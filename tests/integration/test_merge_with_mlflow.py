@@ -130,10 +130,11 @@ def test_each_verb_logs_its_datasets_and_equal_data_have_equal_digests(state: Pa
 
 
 def compute_digest(samples: list[tuple[torch.Tensor, torch.Tensor]]) -> str:
-    """Return the digest of the sample count and sixteen samples."""
-    count = len(samples)
-    parts = [part for number in range(16) for part in samples[count * number // 16]]
-    data = b"".join(part.numpy().tobytes() for part in parts)
+    """Return the digest of the sample count and of all samples, in batches of 256."""
+    count, data = len(samples), b""
+    for first in range(0, count, 256):
+        columns = map(torch.stack, zip(*samples[first : first + 256], strict=True))
+        data += b"[%b]" % b"".join(f"{x.dtype}{list(x.shape)}".encode() + x.numpy().tobytes() for x in columns)
     return hashlib.sha256(str(count).encode() + data).hexdigest()[:32]
 
 

@@ -1,6 +1,5 @@
 """Batch inference, and stages that read the previous one, in one process."""
 
-import json
 import shutil
 
 import pyarrow.parquet as pq
@@ -22,10 +21,12 @@ from ripieno.orchestrator.running.run_lifecycle import resume, start
 from ripieno.orchestrator.simulation import Assumptions, CannotSimulate, simulate_quorums
 from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.orchestrator.storage.run_folder import RunFolder, get_shared_memory_path
-from ripieno.orchestrator.tracking.lineage import _describe_datasets
+from ripieno.orchestrator.tracking import FinalRecord
+from ripieno.orchestrator.tracking.dataset_description import describe_datasets
 from ripieno.orchestrator.verbs.common.data_leakage import warn_about_leakage
 from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.workers.model_loading import open_previous
+from ripieno.run_logging.data_files import WatchedFiles
 from ripieno.trainers import Context, run_kind
 from ripieno.trainers.tabular_files.prediction_table import decode_table
 from ripieno.trainers.tasks.example_model_inputs import CallUnknown
@@ -319,5 +320,5 @@ def test_lineage_and_the_leakage_check_see_the_data_that_previous_selects(predic
     assert [log["event"] for log in logs] == ["data_leakage"]
     folder = start(spec, open_pool=open_inline_pool).folder
     shutil.rmtree(predicted / "z-predicted")
-    (used,) = _describe_datasets(read_run(folder).started, folder, ["test"], {})
-    assert json.loads(used.dataset.profile) == {"num_rows": 1200}
+    (used,) = describe_datasets(read_run(folder).started, folder, FinalRecord("done", splits=("test",)), WatchedFiles())
+    assert used.profile.num_rows == 1200

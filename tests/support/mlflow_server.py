@@ -7,6 +7,7 @@ import os
 import signal
 import socket
 from pathlib import Path
+from typing import Any
 from urllib.error import URLError
 from urllib.request import urlopen
 
@@ -31,9 +32,13 @@ class MlflowServer:
     Args:
         login: Require a login, as with `--app-name basic-auth`. `credentials` has the administrator's variables.
         python: The interpreter whose MLflow serves. By default the server is forked, which is faster.
+        logged_models: If False, their endpoints answer 404, as in MLflow 2.
     """
 
-    def __init__(self, folder: Path, *, login: bool = False, python: Path | str = "") -> None:
+    def __init__(
+        self, folder: Path, *, login: bool = False, python: Path | str = "", logged_models: bool = True
+    ) -> None:
+        self._has_logged_models = logged_models
         self.folder, self._python = folder, str(python)
         self.credentials = {"MLFLOW_TRACKING_USERNAME": ADMIN, "MLFLOW_TRACKING_PASSWORD": PASSWORD} if login else {}
         self._port = socket.socket()  # stays bound, so that the port is reserved while the server is down
@@ -55,6 +60,8 @@ class MlflowServer:
             "_MLFLOW_SERVER_SERVE_ARTIFACTS": "true",
         }
         app = ["mlflow.server.fastapi_app:app"]
+        if not self._has_logged_models:
+            app = [f"{__name__}:serve_without_logged_models"]
         if self.credentials:
             app = ["mlflow.server.auth:create_app", "--factory"]
             (self.folder / "auth.ini").write_text(AUTH_CONFIG)
@@ -95,6 +102,15 @@ class MlflowServer:
                 return bool(answer.status == 200)
         except (URLError, OSError):
             return False
+
+
+async def serve_without_logged_models(scope: Any, receive: Any, send: Any) -> None:
+    """MLflow's ASGI application without the endpoints that MLflow 3 added for models."""
+    from mlflow.server.fastapi_app import app
+
+    if any(part in scope.get("path", "") for part in ("/logged-models", "/runs/outputs")):
+        scope = {**scope, "path": "/api/2.0/mlflow/absent"}
+    await app(scope, receive, send)
 
 
 def serve(argument: str) -> None:

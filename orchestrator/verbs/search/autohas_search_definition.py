@@ -168,6 +168,7 @@ def write_results(finished: FinishedRun, autohas: Autohas | SupernetSearch, upda
     best = ranking[0]
     runs = len(rows) // len(autohas.final_selection.confirmation.configs)
     tags = {"ripieno.chosen": json.dumps(best.config), "ripieno.chosen_trial": str(autohas.final_selection.chosen)}
+    tags |= kept.tags
     compared = []
     if len(ranking) >= MIN_COMPARED:
         tau = compute_rank_agreement([ranked.candidate for ranked in ranking])

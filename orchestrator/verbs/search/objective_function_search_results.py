@@ -18,6 +18,7 @@ from ripieno.orchestrator.result_files.result_writer_interface import FinishedRu
 from ripieno.orchestrator.search_objectives.shared_paths import describe_shared_paths
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.tracking.failure_tags import tag_failed_trials
 from ripieno.orchestrator.verbs.search.failed_leaders import (
     find_failed_leaders,
     summarize_failed_leaders,
@@ -91,14 +92,14 @@ def write_objective_results(finished: FinishedRun) -> Results:
     tracked = [] if finished.spec.tracking.trial_runs == "none" else best
     children = [build_trial_run(strategy, row.trial, is_kept=True) for row in tracked]
     trials_folder = finished.files.path / "trials"
-    tags: dict[str, str] = {}
+    tags = tag_failed_trials({row.trial: row.cause for row in rows})
     summary = [*_summarize_trials(strategy, rows)]
     if not search.has_metric:
         summary.append(("chosen", "none, because the sweep has no metric. The table has the logged metrics"))
     elif best:
         chosen = best[0]
         leaders = find_failed_leaders(state.trials, chosen.trial, search.direction)
-        tags = {"ripieno.chosen_trial": str(chosen.trial), "ripieno.chosen": json.dumps(chosen.config)}
+        tags |= {"ripieno.chosen_trial": str(chosen.trial), "ripieno.chosen": json.dumps(chosen.config)}
         tags |= tag_failed_leaders(leaders)
         summary += _summarize_choice(rows, chosen, search.metric, trials_folder / str(chosen.trial))
         summary += summarize_failed_leaders(leaders)

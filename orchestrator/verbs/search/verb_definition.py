@@ -173,6 +173,7 @@ def _write_results(finished: FinishedRun) -> Results:
         "ripieno.chosen_trial": str(chosen.trial),
         "ripieno.chosen": json.dumps(chosen.config),
         **tag_failed_leaders(leaders),
+        **kept.tags,
         **lineage.tags,
     }
     return Results(

@@ -6,6 +6,7 @@ from ripieno.orchestrator.core.engine_interfaces import Strategy
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.tracking import ChildRun
+from ripieno.orchestrator.tracking.failure_tags import CAUSE
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import format_config_value
 from ripieno.orchestrator.verbs.search.strategy.objective_function_search import ObjectiveTrials
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Status
@@ -74,5 +75,5 @@ def build_trial_run(strategy: ObjectiveTrials, number: int, *, is_kept: bool = F
         trial.began_s,
         max(trial.began_s, trial.ended_s),
         outcome="failed" if trial.status in (Status.FAILED, Status.DIVERGED) else "done",
-        tags={"ripieno.status": trial.status.value, "ripieno.cause": trial.cause},
+        tags={"ripieno.status": trial.status.value, CAUSE: trial.cause},
     )

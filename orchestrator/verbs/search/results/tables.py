@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -21,6 +22,7 @@ from ripieno.orchestrator.searching.searcher_interface import TrialRecord
 from ripieno.orchestrator.searching.trial_score import WORST
 from ripieno.orchestrator.spec import Federate, Search
 from ripieno.orchestrator.tracking import ChildRun, ModelFiles
+from ripieno.orchestrator.tracking.failure_tags import CAUSE, LISTED_TRIALS, tag_failed_trials
 from ripieno.orchestrator.verbs.federate.results.method_names import METHOD_TAG
 from ripieno.orchestrator.verbs.search.federated.table_notes import find_federation
 from ripieno.orchestrator.verbs.search.results.charts import TrialCharts, chart_importance
@@ -65,7 +67,7 @@ def write_search(
     objectives: SearchObjectives,
     chosen: int,
 ) -> Results:
-    """Write the table, the plots and the best models. Return a nested run for each kept or federated trial.
+    """Write the table, the plots and the best models. Return a nested run for each kept, federated or failed trial.
 
     Args:
         rows: All trials.
@@ -77,17 +79,19 @@ def write_search(
     kept = _save_kept_models(finished, best, objectives)
     write_trial_files(rows, objectives, chosen, files.results)
     saved = {trial.row.trial for trial in best}
-    others = [row for row in rows if row.trial not in saved] if finished.spec.federate else []
+    others = [row for row in rows if row.trial not in saved]
+    if not finished.spec.federate:
+        others = [row for row in others if row.status == Status.FAILED.value][:LISTED_TRIALS]
     children = [*kept.children, *(_build_child_run(row, objectives) for row in others)]
     if base := finished.spec.federate:
         described = [*(trial.row for trial in best), *others]
         children = [_tag_method(child, base, row) for child, row in zip(children, described, strict=True)]
-    return replace(kept, children=children)
+    return replace(kept, children=children, tags=tag_failed_trials({row.trial: row.cause for row in rows}))
 
 
 def _tag_method(child: ChildRun, base: Federate, row: TrialRow) -> ChildRun:
     federate = find_federation(base, row.config)
-    return structs.replace(child, tags={METHOD_TAG: federate.aggregation.method}) if federate else child
+    return structs.replace(child, tags={**child.tags, METHOD_TAG: federate.aggregation.method}) if federate else child
 
 
 def write_trial_files(rows: Sequence[TrialRow], objectives: SearchObjectives, chosen: int, folder: Path) -> None:
@@ -149,6 +153,9 @@ def _build_child_run(
         started_s=row.began_s,
         ended_s=row.ended_s,
         model=model,
+        outcome="failed" if row.status in (Status.FAILED.value, Status.DIVERGED.value) else "done",
+        tags={CAUSE: row.cause} if row.cause else {},
+        config=json.dumps(row.config),
     )
 
 
