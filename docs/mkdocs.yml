@@ -94,6 +94,7 @@ nav:
       - fault-tolerance.md
       - security.md
       - mlflow.md
+      - mlflow-record.md
       - web-ui.md
       - monitoring.md
       - troubleshooting.md
