@@ -111,7 +111,7 @@ def _dry_run_stage(stage: _Stage, planned: StageDryRun, context: Context) -> Ite
     split = Split.TRAIN if stage.spec.search and stage.spec.search.folds else Split.VALIDATION
     known = metrics.get(split)
     federate = stage.spec.federate
-    clients_validate = federate and federate.own_training and federate.evaluate_clients
+    clients_validate = federate and federate.own_training and federate.evaluate_clients and not federate.keep_best
     if known is None and not findings and not context.samples(split):
         if clients_validate:
             for found in choose_client_metric(stage.spec, context):

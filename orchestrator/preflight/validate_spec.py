@@ -126,7 +126,8 @@ def _report(source: Source, spec: Spec, broken: Sequence[Problem], violations: I
             continue
         if not any(_overlaps(keys, problem.keys) for keys in violation.paths for problem in broken):
             keys = violation.paths[0]
-            problems.append(Problem(source.place(keys), keys, collapse_lines(violation.message)))
+            if (found := Problem(source.place(keys), keys, collapse_lines(violation.message))) not in problems:
+                problems.append(found)
     if problems:
         raise SpecInvalid(source.sort_problems(problems))
     return spec

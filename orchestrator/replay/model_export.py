@@ -48,7 +48,7 @@ def load(run: str, state: Path, client: int | str | None = None) -> nn.Module:
 
     Args:
         run: Run name, a unique prefix of it, or "last".
-        client: The federated client whose personal tensors replace the global ones.
+        client: The number or name of the federated client whose personal tensors replace the global ones.
 
     Raises:
         NoSuchRun: No single run matches.
@@ -60,8 +60,10 @@ def load(run: str, state: Path, client: int | str | None = None) -> nn.Module:
     files, _, _, spec = read_run(_find_model_run(run, state))
     if spec.verb != "federate" or spec.federate is None or not spec.federate.personal:
         raise SourceMissing(run, "has no personal models: it is not a `federate` run with federate.personal")
+    names = spec.federate.partition.natural.names if spec.federate.partition.natural else []
+    number = names.index(client) if isinstance(client, str) and client in names else client
     try:
-        own = read_personal_value(files.results, str(client))
+        own = read_personal_value(files.results, str(number))
     except KeyError:
         problem = f"has no model of client {client}. Use one from 0 to {spec.federate.population - 1} that has trained"
         raise SourceMissing(run, problem) from None

@@ -108,16 +108,17 @@ def check_for_debugging(spec_input: SpecInput) -> Spec:
 
 
 def _check_without_dry_run(spec: Spec) -> Sequence[Violation]:
-    """Check the spec's inputs. Make a silent dry run only to choose the metric, or for `Task.fit_client`."""
+    """Check the spec's inputs. Make a silent dry run only to choose the metric, or for a federation's clients."""
     stages = [preview_stage(spec, number) for number in range(len(spec.then) + 1)]
-    has_own_training = any(map(_has_own_training, stages))
+    has_natural_clients = any(stage.federate and stage.federate.partition.natural for stage in stages)
+    asks_task = has_natural_clients or any(map(_has_own_training, stages))
     plans = filter(None, (get_verb(stage).dry_run(stage) for stage in stages))
     chosen = (metric for plan in plans for _, metric in plan.metrics)
-    if all("metric" in metric.model_fields_set for metric in chosen) and not has_own_training:
+    if all("metric" in metric.model_fields_set for metric in chosen) and not asks_task:
         return check_without_task(spec)
     with patch("sys.breakpointhook"), redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
         found = check_user_code(spec)
-        if has_own_training:  # errors of the task's code are left for the debugger
+        if asks_task:  # errors of the task's code are left for the debugger
             return [violation for violation in found if violation.paths[0][-1] not in ("task", "model")]
         return [*check_without_task(spec), *(violation for violation in found if violation.fallback)]
 

@@ -21,7 +21,7 @@ from ripieno.orchestrator.spec.shared_sections import (
     VerbSection,
     Workers,
 )
-from ripieno.orchestrator.spec.train_section import Schedule
+from ripieno.orchestrator.spec.train_section import Best, Schedule
 from ripieno.trainers.aggregation import RULES, Rule, make_rule
 from ripieno.trainers.aggregation.flower_server import FlowerServer
 from ripieno.trainers.training.privacy_accounting import compute_sampling
@@ -105,6 +105,19 @@ class DrawnOptions(Section):
 
 class NaturalOptions(Section):
     """The dataset's own assignment of samples to clients."""
+
+    by: str = Field(
+        default="",
+        max_length=1000,
+        description="name of the dataset column that holds each sample's client. Results then show the clients' names. "
+        "Default: the dataset's `clients` or `client_of`, and clients are shown by number",
+    )
+    names: list[str] = Field(
+        default=[],
+        max_length=10_000,
+        description="the clients' names in sorted order, which must be those in the data. Default: read from the "
+        "column `by` when the run is checked",
+    )
 
 
 class Partition(OneOf):
@@ -331,7 +344,8 @@ class Federate(VerbSection):
     )
     clients: Annotated[int, Field(ge=1, le=1_000_000)] | Sites = Field(
         default=20,
-        description="number of simulated clients. Write `sites` instead to use real clients on their own machines",
+        description="number of simulated clients. Write `sites` instead to use real clients on their own machines. "
+        "With the partition `natural`, the default is the number of clients in the data",
     )
     clients_per_round: int | None = Field(
         default=None,
@@ -445,6 +459,11 @@ class Federate(VerbSection):
         description="how often to evaluate on the validation data, written as {rounds: N}. The final model is always "
         "evaluated",
     )
+    keep_best: Annotated[Best | None, BeforeValidator(read_switch)] = Field(
+        default=None,
+        description="makes the evaluated round with the best validation metric the run's model. Write true, or a "
+        "mapping of options. Default: the last round's model",
+    )
     evaluate_clients: Annotated[EvaluateClients | None, BeforeValidator(read_switch)] = Field(
         default=None,
         description="federated evaluation on the clients' own held-out data. Write true, or a mapping of options. "
@@ -455,6 +474,11 @@ class Federate(VerbSection):
     def has_real_sites(self) -> bool:
         """True if the clients are real sites with their own data."""
         return self.clients == "sites"
+
+    @property
+    def awaits_client_count(self) -> bool:
+        """True until the preflight checks have counted the clients of a natural partition."""
+        return self.partition.natural is not None and "clients" not in self.model_fields_set
 
     @property
     def follows_weights(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,6 +29,10 @@ class ClientTracker:
 
     def __init__(self) -> None:
         self.clients = defaultdict[str, ClientStatistics](ClientStatistics)
+
+    def label(self, labels: Mapping[str, str]) -> dict[str, ClientStatistics]:
+        """Return the statistics by the clients' labels, where they have any."""
+        return {labels.get(client, client): statistics for client, statistics in self.clients.items()}
 
     def observe(self, actions: Actions) -> None:
         for completed in actions.completed:

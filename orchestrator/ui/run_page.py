@@ -58,6 +58,7 @@ from ripieno.orchestrator.ui.run_logs import collect_logs, explain_failure
 from ripieno.orchestrator.ui.search_trials import Trials
 from ripieno.orchestrator.ui.tables import Column, build_table, format_age
 from ripieno.orchestrator.ui.worker_tables import build_lost_ranks, build_worker_sections, describe_stragglers
+from ripieno.orchestrator.verbs.federate.natural_partition import label_clients
 from ripieno.orchestrator.verbs.search.results.trial_table_rows import TRIALS
 from ripieno.orchestrator.verbs.spec_summary import summarize_stored_spec
 
@@ -276,8 +277,9 @@ class _RunPage:
         if self._stored is None:
             return PageContent({"clients": build_client_table(self._url, {}, None)})
         tables = {name: table for name, table in self._tables.items() if name in CLIENT_TABLES}
+        labels = label_clients(self._follower.spec.federate)
         clients = self._follower.read_state(
-            lambda seen: build_client_table(self._url, seen.clients.clients, tables.get(CLIENT_METRICS))
+            lambda seen: build_client_table(self._url, seen.clients.label(labels), tables.get(CLIENT_METRICS))
         )
         return PageContent({"clients": clients, "drawn": None}, lambda: chart_tables(tables))
 

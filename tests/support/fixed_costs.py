@@ -88,11 +88,11 @@ def _draw_each_plot_once() -> None:
                 setattr(module, original.__name__, wraps(original)(replacement))
 
 
-def _draw_once(draw: Callable[..., None], *arguments: Any) -> None:
+def _draw_once(draw: Callable[..., None], *arguments: Any, **options: Any) -> None:
     """Call `draw`, whose last argument is the output file, unless that file name was drawn before."""
     file: Path = arguments[-1]
     if _reuse_images and file.name in _images:
         file.write_bytes(_images[file.name])
     else:
-        draw(*arguments)
+        draw(*arguments, **options)
         _images.setdefault(file.name, file.read_bytes())

@@ -121,6 +121,7 @@ FEDERATE: Options = {
     "server_optimizer": [{"name": "adam", "lr": 0.01}, {"name": "sgd", "lr": 1.0, "momentum": 0.9}],
     "compression": COMPRESSIONS,
     "evaluate_every": [{"rounds": 2}],
+    "keep_best": [{"metric": "loss", "mode": "max"}],
     "evaluate_clients": [True, {"every": {"rounds": 1}, "clients": 3}],
 }
 SIMULATED = {"prefetch", "together", "draw", "partition", "personal"}

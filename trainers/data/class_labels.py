@@ -69,11 +69,27 @@ def read_classes(dataset: Dataset[Any], by: str = "", read_class: ReadClass | No
     try:
         return _read_class_column(dataset, by)
     except LabelsMissing:
-        count = len(dataset)  # type: ignore[arg-type]  # torch's Dataset does not declare __len__
-        if not (read_class and count and isinstance(dataset[0], Mapping)):
+        if (values := _read_rows(dataset, by, read_class)) is None:
             raise
-    values = np.asarray([_read_row_class(dataset[index], index, by, read_class) for index in range(count)])
     return torch.from_numpy(values if values.dtype == np.int64 else np.unique(values, return_inverse=True)[1])
+
+
+def read_column(dataset: Dataset[Any], by: str, read_class: ReadClass | None = None) -> np.ndarray[Any, Any]:
+    """Return each sample's value in the column `by`, which is found as in `read_classes`. Raises LabelsMissing."""
+    try:
+        return _read_whole_column(dataset, by)
+    except LabelsMissing:
+        if (values := _read_rows(dataset, by, read_class)) is None:
+            raise
+    return values
+
+
+def _read_rows(dataset: Dataset[Any], by: str, read_class: ReadClass | None) -> np.ndarray[Any, Any] | None:
+    """Return each sample's value, or None unless the samples are mappings."""
+    count = len(dataset)  # type: ignore[arg-type]  # torch's Dataset does not declare __len__
+    if not (read_class and count and isinstance(dataset[0], Mapping)):
+        return None
+    return np.asarray([_read_row_class(dataset[index], index, by, read_class) for index in range(count)])
 
 
 def _read_row_class(row: Mapping[str, Any], index: int, by: str, read_class: ReadClass) -> Any:
@@ -91,13 +107,19 @@ def _read_class_column(dataset: Dataset[Any], by: str) -> Tensor:
         return read_labels(dataset)
     if isinstance(dataset, Subset):
         return _read_class_column(dataset.dataset, by)[torch.as_tensor(dataset.indices)]
+    return torch.from_numpy(np.unique(_read_whole_column(dataset, by), return_inverse=True)[1])
+
+
+def _read_whole_column(dataset: Dataset[Any], by: str) -> np.ndarray[Any, Any]:
+    if isinstance(dataset, Subset):
+        return _read_whole_column(dataset.dataset, by).take(np.asarray(dataset.indices, dtype=np.int64))
     count = len(dataset)  # type: ignore[arg-type]  # torch's Dataset does not declare __len__
     found = dataset.column(by) if hasattr(dataset, "column") else getattr(dataset, by, None)
     values = np.asarray(found)
     if values.shape != (count,):
         shape = f"has shape {list(values.shape)} for {count:,} samples"
         raise LabelsMissing(f"it has no column {by!r}" if found is None else f"its column {by!r} {shape}")
-    return torch.from_numpy(np.unique(values, return_inverse=True)[1])
+    return values
 
 
 def _get_label(sample: Any) -> Any:

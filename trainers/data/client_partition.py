@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, Subset
 
-from ripieno.trainers.data.class_labels import ReadClass, read_classes
-from ripieno.trainers.errors import ClientIdsMissing, PartitionImpossible
+from ripieno.trainers.data.class_labels import ReadClass, read_classes, read_column
+from ripieno.trainers.errors import ClientIdsMissing, DataInvalid, LabelsMissing, PartitionImpossible
 from ripieno.trainers.rng_seeding import derive_seed
 
 
@@ -90,9 +90,10 @@ class Drawn(msgspec.Struct, frozen=True, tag_field="kind", tag="drawn"):
 
 
 class Natural(msgspec.Struct, frozen=True, tag_field="kind", tag="natural"):
-    """The dataset assigns the samples to clients; see `read_client_ids`. `clients` must match their number."""
+    """The dataset assigns the samples to clients; see `read_clients`. `clients` must match their number."""
 
     clients: int
+    by: str = ""
 
 
 Partition: TypeAlias = Iid | Dirichlet | Shards | Quantity | Drawn | Natural
@@ -113,7 +114,7 @@ def partition_dataset(
     Cost: 30 ms for 55,000 samples, and 8 bytes per sample and per client; `Drawn` stores nothing per client.
     """
     if isinstance(description, Natural):
-        return _split_by_client(read_client_ids(dataset), description.clients)
+        return _split_by_client(read_clients(dataset, description.by, read_class)[1], description.clients)
     samples = len(dataset)  # type: ignore[arg-type]  # torch's Dataset does not declare __len__
     if isinstance(description, Drawn):
         classes = [np.arange(samples)]
@@ -205,17 +206,34 @@ def _enforce_minimum(
     return [np.array(client, dtype=np.int64) for client in shuffled]
 
 
-def read_client_ids(dataset: Dataset[Any]) -> Tensor:
-    """Return each sample's client, int64 [samples]. Clients are numbered from 0 in the order of their names.
+def read_clients(dataset: Dataset[Any], by: str = "", read_class: ReadClass | None = None) -> tuple[list[str], Tensor]:
+    """Return the clients' sorted names, and each sample's index into them, int64 [samples].
 
-    Uses the attribute `clients` (one number or string per sample), else the method `client_of(index)`.
+    Uses the column `by` (see `read_column`), else the attribute `clients` (one number or string per sample), else the
+    method `client_of(index)`.
 
     Raises:
-        ClientIdsMissing: The dataset has neither, or not one value per sample.
+        ClientIdsMissing: The dataset has none of them, or not one value per sample.
     """
+    owners = _read_owner_column(dataset, by, read_class) if by else _read_declared_owners(dataset)
+    names, numbers = np.unique(owners, return_inverse=True)
+    return [*map(str, names)], torch.from_numpy(numbers)
+
+
+def _read_owner_column(dataset: Dataset[Any], by: str, read_class: ReadClass | None) -> np.ndarray[Any, Any]:
+    try:
+        owners = read_column(dataset, by, read_class)
+    except (LabelsMissing, DataInvalid) as error:
+        raise ClientIdsMissing(f"the dataset's column {by!r} cannot be read: {error.problem}") from error
+    for row, owner in enumerate(owners.tolist(), 1):
+        if owner is None or str(owner) in ("", "nan"):
+            raise ClientIdsMissing(f"row {row:,} has no value in the column {by!r}")
+    return owners
+
+
+def _read_declared_owners(dataset: Dataset[Any]) -> np.ndarray[Any, Any]:
     if isinstance(dataset, Subset):
-        owners = read_client_ids(dataset.dataset)[torch.as_tensor(dataset.indices)].numpy()
-        return torch.from_numpy(np.unique(owners, return_inverse=True)[1])
+        return _read_declared_owners(dataset.dataset).take(np.asarray(dataset.indices, dtype=np.int64))
     count = len(dataset)  # type: ignore[arg-type]  # torch's Dataset does not declare __len__
     if hasattr(dataset, "clients"):
         names = np.asarray(dataset.clients)
@@ -224,14 +242,14 @@ def read_client_ids(dataset: Dataset[Any]) -> Tensor:
     else:
         raise ClientIdsMissing(
             "the dataset has neither an attribute `clients` nor a method `client_of`; "
-            "add one that gives each sample's client ID"
+            "add one that gives each sample's client ID, or in `federate` name a column, as in {natural: {by: region}}"
         )
     if names.shape != (count,):
         raise ClientIdsMissing(
             f"the dataset's `clients` has shape {list(names.shape)} for {count:,} samples, but must hold one client "
             "ID per sample"
         )
-    return torch.from_numpy(np.unique(names, return_inverse=True)[1])
+    return names
 
 
 class ClientIndices(Protocol):

@@ -11,6 +11,7 @@ from ripieno.orchestrator.spec.federate_section import Federate, Local
 from ripieno.orchestrator.spec.quorum_options import list_quorums_without
 from ripieno.orchestrator.spec.top_level_schema import Spec
 from ripieno.orchestrator.spec.validation_errors import Keys, Violation, format_keys, reject
+from ripieno.orchestrator.verbs.federate.natural_partition import choose_clients
 from ripieno.trainers.tasks.dataset_splits import Split
 from ripieno.trainers.tasks.flower.project_file import find_server_of_task, flatten_table
 
@@ -28,7 +29,8 @@ def detects_own_training(spec: Spec, task: Task) -> bool:
 
 
 def choose_task_defaults(spec: Spec, context: Context) -> Iterator[Violation]:
-    """Yield, as fallbacks, the values that depend on whether the task trains its own clients."""
+    """Yield, as fallbacks, the values that depend on the task's data, and on whether it trains its own clients."""
+    yield from choose_clients(spec, context)
     federate = spec.federate
     if federate is None or not (federate.own_training or detects_own_training(spec, context.task)):
         return

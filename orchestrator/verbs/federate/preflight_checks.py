@@ -18,7 +18,9 @@ from ripieno.orchestrator.verbs.common.check_initial_weights import check_start
 from ripieno.orchestrator.verbs.common.check_optimizer import check_optimizer_section, check_scheduler
 from ripieno.orchestrator.verbs.common.verb_interface import StageDryRun
 from ripieno.orchestrator.verbs.federate.inherited_privacy_loss import list_events, load_prior_record
+from ripieno.orchestrator.verbs.federate.natural_partition import check_clients
 from ripieno.orchestrator.verbs.federate.own_training_checks import check_own_training
+from ripieno.orchestrator.verbs.federate.spec_validation import validate_federate
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
@@ -32,6 +34,8 @@ def check_federate(spec: Spec, context: Context | None) -> Iterator[Violation]:
     """Run the preflight checks of `federate`. Cost: loads the training and validation data."""
     federate = spec.federate
     assert federate is not None
+    if federate.partition.natural is not None:  # the clients may have been counted since the spec was validated
+        yield from validate_federate(spec)
     yield from check_optimizer_section(("federate", "local", "optimizer"), federate.local.optimizer)
     if (schedule := federate.local.learning_rate_schedule) is not None:
         yield from check_scheduler("federate.local", schedule, federate.local.optimizer, federate.rounds - 1)
@@ -58,7 +62,7 @@ def _check_data(context: Context, federate: Federate) -> Iterator[Violation]:
     if train is not None and (_count_samples(train) or not federate.own_training):
         samples = _count_samples(train)
         minimum = federate.partition.min_samples
-        if samples < (needed := federate.population * minimum):
+        if samples < (needed := federate.population * minimum) and federate.partition.natural is None:
             why = (
                 f"is {federate.population} and each client needs at least {minimum} training samples ({needed:,} in "
                 f"total), but there are only {samples:,}. Use at most {samples // minimum:,} clients, or lower the "
@@ -69,7 +73,7 @@ def _check_data(context: Context, federate: Federate) -> Iterator[Violation]:
             read = partial(read_classes, train, federate.partition.options.by, context.task._read_class)
             yield from _check_labels(("federate", "partition"), read, "iid", needed=True)
         if federate.partition.natural is not None:
-            yield from _check_client_ids(train, federate.population)
+            yield from check_clients(context, federate)
     validation = _load_split(context, Split.VALIDATION) if federate.aggregation.rule.uses_proxy else None
     if validation is not None:
         yield from _check_labels(("federate", "aggregation"), partial(read_labels, validation), "fedavg", needed=False)
@@ -222,34 +226,6 @@ def _count_samples(dataset: Dataset[Any]) -> int:
     return len(dataset)  # type: ignore[arg-type]  # torch's Dataset does not declare __len__
 
 
-def _check_client_ids(train: Dataset[Any], clients: int) -> Iterator[Violation]:
-    from ripieno.trainers.data.client_partition import read_client_ids
-    from ripieno.trainers.dry_run import describe_user_error
-    from ripieno.trainers.errors import ClientIdsMissing
-
-    keys: Keys = ("federate", "partition")
-    try:
-        found = int(read_client_ids(train).max()) + 1
-    except ClientIdsMissing as error:
-        yield reject(
-            keys,
-            f"is `natural`, which splits the data by each sample's client ID, but {error.problem}. Fix the dataset, "
-            "or change federate.partition.",
-            ("task",),
-        )
-    except Exception as error:  # the user's dataset may raise anything
-        yield reject(
-            keys,
-            f"needs each sample's client ID, but reading the IDs raises {describe_user_error(error)}. Fix the "
-            "dataset, or change federate.partition.",
-            ("task",),
-        )
-    else:
-        if found != clients:
-            why = f"is {clients}, but the training data has {found:,} clients. Use clients: {found}."
-            yield reject(("federate", "clients"), why, keys, ("task",))
-
-
 def _count_samples_per_client(context: Context | None, federate: Federate) -> int:
     """Return the mean number of samples per simulated client; 0 for sites, or if unknown."""
 
@@ -297,4 +273,5 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
         together=federate.group_size > 1,
         federated=True,
     )
-    return StageDryRun(plan, {name: keys for name, (_, keys) in stepping.items()})
+    metrics = ((("federate", "keep_best"), federate.keep_best),) if federate.keep_best else ()
+    return StageDryRun(plan, {name: keys for name, (_, keys) in stepping.items()}, metrics)

@@ -34,6 +34,8 @@ def validate_single_federation(spec: Spec) -> Iterator[Violation]:
 def validate_federate(spec: Spec) -> Iterator[Violation]:
     federate = spec.federate
     assert federate is not None
+    if federate.awaits_client_count:  # `check_federate` calls this again
+        return
     yield from _validate_cohort(federate)
     yield from _validate_proxy(federate)
     if federate.draw != Draw():
@@ -244,6 +246,9 @@ def _validate_secure(federate: Federate) -> Iterator[Violation]:
 
 def _validate_personal(federate: Federate) -> Iterator[Violation]:
     keys, rule = ("federate", "personal"), federate.aggregation
+    if federate.keep_best:
+        why = "cannot be combined with federate.personal, whose tensors fit only the last round. Remove one of them."
+        yield reject(("federate", "keep_best"), why, keys)
     if federate.has_real_sites:
         why = (
             "is not supported with real clients (sites), because the server would store their personal parameters. "

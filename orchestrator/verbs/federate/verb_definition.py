@@ -23,6 +23,7 @@ from ripieno.orchestrator.verbs.federate.inherited_privacy_loss import (
     load_prior_record,
     save_privacy_events,
 )
+from ripieno.orchestrator.verbs.federate.natural_partition import label_clients
 from ripieno.orchestrator.verbs.federate.own_training_checks import describe_unused_server
 from ripieno.orchestrator.verbs.federate.preflight_checks import check_federate, plan_dry_run
 from ripieno.orchestrator.verbs.federate.privacy_report import (
@@ -111,6 +112,8 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
         own_training=bool(federate.own_training),
         counts_trained=bool(federate.own_training) and behaviors.counts_trained_clients(spec.behavior),
         sites=spec.served.sites if spec.served else (),
+        labels=label_clients(federate),
+        keep_best=(federate.keep_best.metric, federate.keep_best.direction) if federate.keep_best else None,
     )
     if aggregation.rule.is_buffered:
         return BufferedFederation(settings, aggregation.options.max_staleness)
@@ -177,6 +180,8 @@ def _build_client_sampling(spec: Spec, federate: Federate) -> ClientSampling:
 
 def _encode_partition(spec: Spec, federate: Federate) -> Mapping[str, Json]:
     options: Mapping[str, Any] = federate.partition.options.model_dump()
+    if natural := federate.partition.natural:
+        options = {"by": natural.by} if natural.by else {}
     return {"kind": federate.partition.name, "clients": federate.population, "seed": spec.seed, **options}
 
 
@@ -262,7 +267,9 @@ def _describe_clients(federate: Federate) -> str:
 
 def _describe_partition(federate: Federate) -> str:
     configured = {
-        name: value for name, value in federate.partition.options.model_dump().items() if value not in (None, "")
+        name: value
+        for name, value in federate.partition.options.model_dump(exclude={"names"}).items()
+        if value not in (None, "")
     }
     options = ", ".join(f"{name} {value}" for name, value in configured.items())
     return f"{federate.partition.name} ({options})" if options else federate.partition.name
@@ -309,11 +316,16 @@ def _write_results(finished: FinishedRun) -> Results:
     if sums:
         save_privacy_events(sums, finished.files.results)
     private = [*report_client_privacy(finished.spec), *report_sample_privacy(finished.spec, sums)]
-    rows = [*write_client_metrics(finished.strategy.state.versions, finished.files.results), *written.rows]
+    labels, kept = finished.strategy.settings.labels, _describe_kept_round(finished.strategy)
+    rows = [
+        *kept.rows,
+        *write_client_metrics(finished.strategy.state.versions, finished.files.results, labels),
+        *written.rows,
+    ]
     rows = [*_describe_personal(finished), *rows, *finished.strategy.state.versions.weighting.list_warnings()]
-    rows = [*rows, *private, *finished.strategy.excluded.rows(), *finished.strategy.state.traffic.rows()]
+    rows = [*rows, *private, *finished.strategy.excluded.rows(labels), *finished.strategy.state.traffic.rows()]
     rows += [("warning", notice) for notice in describe_unused_server(finished.spec)]
-    tags = {**lineage.tags, **written.tags, **{f"ripieno.{name}": text for name, text in private}}
+    tags = {**lineage.tags, **written.tags, **kept.tags, **{f"ripieno.{name}": text for name, text in private}}
     return Results(
         tags=tags,
         rows=rows,
@@ -321,6 +333,18 @@ def _write_results(finished: FinishedRun) -> Results:
         partition_tags=_make_partition_tags(_get_section(finished.spec)),
         warnings=_warn_of_untrained_clients(finished.strategy),
     )
+
+
+def _describe_kept_round(strategy: FederatedStrategy) -> Results:
+    if not (selection := strategy.state.versions.selection) or not strategy.finished:
+        return Results()
+    best = selection.best
+    if not best.weights:
+        return Results(
+            rows=[("warning", f"kept the last round, because validation {selection.metric} was never finite")]
+        )
+    kept = f"the model of round {best.step:,}, validation {selection.metric} {best.value:.4g}"
+    return Results(rows=[("kept", kept)], tags={"ripieno.kept_round": str(best.step)})
 
 
 def _warn_of_untrained_clients(strategy: FederatedStrategy) -> list[str]:

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from ripieno.data import ArrowData
-from ripieno.trainers.data.client_partition import read_client_ids
+from ripieno.trainers.data.client_partition import read_clients
 from ripieno.trainers.errors import DataInvalid
 
 
@@ -34,7 +34,7 @@ def test_users_may_be_empty_or_spread_over_files(tmp_path: Path, caplog: pytest.
     data = read(tmp_path / "train")
     expected = torch.tensor([[0.1, 1], [0, 0.2], [0.3, 0.4]]), torch.tensor([3, 4, 5])
     torch.testing.assert_close(data.batch_of(torch.arange(3)), expected, rtol=0, atol=0)
-    assert read_client_ids(data).tolist() == [1, 0, 1]
+    assert read_clients(data)[1].tolist() == [1, 0, 1]
     assert "'nobody'" in caplog.text
     assert read(tmp_path / "test").labels.tolist() == [6]
 

@@ -8,7 +8,7 @@ import msgspec
 import torch
 
 from ripieno.trainers.data.class_labels import read_classes
-from ripieno.trainers.data.client_partition import Dirichlet, Partition, Shards, count_client_labels
+from ripieno.trainers.data.client_partition import Dirichlet, Natural, Partition, Shards, count_client_labels
 from ripieno.trainers.errors import LabelsMissing
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -58,7 +58,8 @@ def describe_partition(inputs: Mapping[str, Tensors], params: Mapping[str, Json]
 
 
 def _read_labels(partition: Partition, context: Context) -> torch.Tensor:
-    """Return the training labels. Those of mappings take a pass over the data, so only a skew by label reads them."""
-    if isinstance(partition, Dirichlet | Shards) and not partition.by:
+    """Return the training labels. Those of mappings take a pass over the data, so few partitions read them."""
+    is_named = isinstance(partition, Natural) and partition.by
+    if is_named or (isinstance(partition, Dirichlet | Shards) and not partition.by):
         return read_classes(context.dataset(Split.TRAIN), read_class=context.task._read_class)
     return context.labels(Split.TRAIN)

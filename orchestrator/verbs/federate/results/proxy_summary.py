@@ -11,7 +11,6 @@ KEPT_ROUNDS = "fedlaw_kept_rounds"
 TRAINED = "fine_tuned"
 TRAINED_ROUNDS = "server_trained_rounds"
 GAMMA = "gamma"
-LAMBDA = "lambda."  # prefix of a client's aggregation weight
 LACKS = "proxy_lacks."  # prefix of a class without proxy samples
 
 PROBLEMS = {

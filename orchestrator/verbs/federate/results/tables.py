@@ -16,6 +16,7 @@ from ripieno.orchestrator.result_files.arrow_tables import write_arrow
 from ripieno.orchestrator.result_files.png_charts import draw_charts, save_figure
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
 from ripieno.orchestrator.searching.trial_score import infer_direction
+from ripieno.orchestrator.verbs.federate.natural_partition import label_clients
 from ripieno.orchestrator.verbs.federate.results.charts import (
     chart_client_metrics,
     chart_client_weights,
@@ -23,9 +24,9 @@ from ripieno.orchestrator.verbs.federate.results.charts import (
     chart_evaluations,
 )
 from ripieno.orchestrator.verbs.federate.results.method_names import METHOD_TAG, describe_departure
-from ripieno.orchestrator.verbs.federate.results.proxy_summary import LAMBDA, count_proxy_use, summarize_proxy_use
+from ripieno.orchestrator.verbs.federate.results.proxy_summary import count_proxy_use, summarize_proxy_use
 from ripieno.orchestrator.verbs.federate.strategy.global_model_versions import GlobalModel
-from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import METRIC
+from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import LAMBDA, METRIC
 
 if TYPE_CHECKING:
     from ripieno.trainers import Tensors
@@ -36,6 +37,7 @@ MAX_WEIGHT_COLUMNS = 1000
 MAX_LISTED, MAX_REASON_CHARACTERS = 3, 200
 
 MAX_BARS = 100
+MAX_TICK_CHARACTERS = 20
 
 
 def write_federation(finished: FinishedRun, partition: Tensors) -> Results:
@@ -55,8 +57,9 @@ def write_federation(finished: FinishedRun, partition: Tensors) -> Results:
         pairs += [("warning", warning)] if warning else []
     pairs += summarize_proxy_use([row.metrics for row in rounds])
     pairs += _summarize_client_spread(rounds[-1].metrics if rounds else {})
+    names = list(label_clients(finished.spec.federate).values())
     if partition:
-        write_partition(partition, folder / "partition.arrow")
+        write_partition(partition, folder / "partition.arrow", names)
         sizes = partition["sizes"]
         population = finished.spec.federate.population if finished.spec.federate else len(sizes)
         listed = "" if population == len(sizes) else f" ({len(sizes):,} listed)"
@@ -64,7 +67,7 @@ def write_federation(finished: FinishedRun, partition: Tensors) -> Results:
         samples = f"{smallest:,} to {largest:,} samples" if smallest < largest else f"{largest:,} samples each"
         pairs.append(("clients", f"{population:,} with {samples}{listed}"))
     if "histogram" in partition:
-        draw_histogram(partition["histogram"], partition["labels"], folder / "partition.png")
+        draw_histogram(partition["histogram"], partition["labels"], folder / "partition.png", names=names)
     return Results(rows=pairs, tags=tags)
 
 
@@ -91,11 +94,11 @@ def _name_worst_end(metric: str) -> str:
     return "highest" if infer_direction(metric) == "min" else "lowest"
 
 
-def write_partition(partition: Tensors, file: Path) -> None:
+def write_partition(partition: Tensors, file: Path, names: Sequence[str] = ()) -> None:
     """Write an Arrow file with one row per client: client, samples (training indices) and label.<class> counts."""
     sizes = partition["sizes"].tolist()
     columns: dict[str, Sequence[object]] = {
-        "client": list(range(len(sizes))),
+        "client": list(names or range(len(sizes))),
         "samples": [part.tolist() for part in partition["indices"].split_with_sizes(sizes)],
     }
     if "histogram" in partition:
@@ -132,13 +135,14 @@ def _build_label_columns(labels: Tensor, histogram: Tensor) -> dict[str, Sequenc
     return {f"label.{label}": histogram[:, column].tolist() for column, label in enumerate(labels.tolist())}
 
 
-def write_client_metrics(versions: GlobalModel, folder: Path) -> Pairs:
+def write_client_metrics(versions: GlobalModel, folder: Path, names: Mapping[str, str] = {}) -> Pairs:
     """Write client_metrics.arrow, with one row per client that answered, and return rows for the summary."""
     if (evaluation := versions.on_clients) is None:
         return ()
     if evaluation.is_futile:
         return [("not evaluated", next(iter(evaluation.failures.values())))]
-    answers, failures = dict(sorted(evaluation.answers.items())), sorted(evaluation.failures.items())
+    answers = {names.get(client, client): answer for client, answer in sorted(evaluation.answers.items())}
+    failures = [(names.get(client, client), reason) for client, reason in sorted(evaluation.failures.items())]
     columns = {name: [answer.get(METRIC + name) for answer in answers.values()] for name in versions.client_metrics}
     columns = {name: column for name, column in columns.items() if name != "client"}
     samples = [answer["samples"] for answer in answers.values()]
@@ -151,7 +155,7 @@ def write_client_metrics(versions: GlobalModel, folder: Path) -> Pairs:
     return [*pairs, ("not evaluated", "; ".join([*reasons, *overflow]))] if failures else pairs
 
 
-def draw_histogram(histogram: Tensor, labels: Tensor, file: Path) -> None:
+def draw_histogram(histogram: Tensor, labels: Tensor, file: Path, *, names: Sequence[str] = ()) -> None:
     """Save a stacked bar chart of samples per client and class. `histogram` has shape [clients, classes].
 
     With more than `MAX_BARS` clients, plot that many, evenly spaced by dataset size.
@@ -177,6 +181,8 @@ def draw_histogram(histogram: Tensor, labels: Tensor, file: Path) -> None:
     axes.locator_params(integer=True, min_n_ticks=1)
     if note:
         axes.set_xticks([])
+    elif names:
+        axes.set_xticks(range(clients), [name[:MAX_TICK_CHARACTERS] for name in names], rotation=90, parse_math=False)
     axes.margins(y=0.05)
     if classes <= 20:
         figure.legend(loc="outside right upper", title="class", fontsize="small")

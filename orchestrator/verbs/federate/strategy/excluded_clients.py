@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
@@ -32,10 +32,11 @@ class ExcludedClients(Struct):
         self.times[client] = self.times.get(client, 0) + 1
         self.reasons[client] = failure.message[:MAX_REASON_CHARS]
 
-    def rows(self) -> Sequence[tuple[str, str]]:
+    def rows(self, names: Mapping[str, str] = {}) -> Sequence[tuple[str, str]]:
         """Return (label, text) rows for the summary."""
         rows = [
-            f"client {client}, {_format_count(count)}: {self.reasons[client]}" for client, count in self.times.items()
+            f"client {names.get(client, client)}, {_format_count(count)}: {self.reasons[client]}"
+            for client, count in self.times.items()
         ]
         if self.others:
             rows.append(f"other clients, {_format_count(self.others)} in total")

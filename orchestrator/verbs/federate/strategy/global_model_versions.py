@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from enum import StrEnum
+from math import nan
 from typing import Protocol
 
 from msgspec import UNSET, Struct, UnsetType, field
@@ -21,6 +22,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     WorkResult,
 )
 from ripieno.orchestrator.errors import RunFailed
+from ripieno.orchestrator.searching.trial_score import Mode
 from ripieno.orchestrator.strategies.model_evaluation import (
     EVALUATED_SPLITS,
     EVALUATIONS,
@@ -28,6 +30,7 @@ from ripieno.orchestrator.strategies.model_evaluation import (
     FinalEvaluation,
     read_split_sizes,
 )
+from ripieno.orchestrator.strategies.training.early_stopping import BestVersion
 from ripieno.orchestrator.strategies.worker_operation_request import START, WorkRequest
 from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import EVALUATE_CLIENT, ClientEvaluation
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import SAMPLES
@@ -47,8 +50,23 @@ MAX_EMPTY_VERSIONS = 3  # consecutive versions without a usable update that end 
 class Phase(StrEnum):
     BEGIN = "begin"  # initialize the weights and the partition
     OPEN = "open"  # clients train
+    VALIDATE = "validate"  # training waits, because `keep_best` must not skip a validation
     TEST = "test"  # evaluate the last version on the server's data
     DONE = "done"
+
+
+class Selection(Struct):
+    """The choice of the best version. `started` is the newest version whose validation has begun."""
+
+    metric: str
+    mode: Mode
+    best: BestVersion = field(default_factory=BestVersion)
+    started: int = 0
+    is_ending: bool = False  # the newest version is the last
+
+    def observe(self, evaluation: Evaluation) -> None:
+        value = evaluation.metrics().get(f"validation_{self.metric}", nan)
+        self.best.observe(value, evaluation.step, evaluation.weights, self.mode, 0.0)
 
 
 class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "exposed", "empty_versions": "wasted"}):
@@ -67,6 +85,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
         on_clients: The latest federated evaluation; at most one runs at a time.
         client_metrics: The names of the metrics that clients have reported.
         trained: With `counts_trained`, the clients that have contributed an update.
+        selection: With `keep_best`, the best version. It replaces `weights` before the final evaluation.
     """
 
     phase: Phase = Phase.BEGIN
@@ -86,6 +105,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
     client_metrics: list[str] = []
     weighting: ClientWeighting = field(default_factory=ClientWeighting)
     trained: dict[str, None] | UnsetType = UNSET
+    selection: Selection | UnsetType = UNSET
 
     def take_requests(
         self, settings: FederationSettings, sites: Set[str] = frozenset(), own: Mapping[str, Ref] = {}
@@ -99,6 +119,8 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
                 params = {"partition": settings.partition, "sizes": settings.needs_sizes}
                 params |= {"may_be_empty": True} if settings.own_training else {}
                 yield WorkRequest("partition", {}, params, Place(role=AGGREGATOR), Counts.REQUIRED)
+        if self.phase is Phase.VALIDATE and self.evaluation is None:
+            self._continue_selection(settings)
         if self.evaluation is not None:
             yield from (part._replace(place=settings.model_place) for part in self.evaluation.take_requests())
         if self.final is not None:
@@ -142,16 +164,41 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
                 "federate.local.optimizer.lr"
             )
         is_last = self.number >= rounds.rounds or self.stopping
-        client_evaluation = None if self.on_clients and self.on_clients.is_futile else settings.client_evaluation
-        if client_evaluation is not None and (
-            is_last or (self.number % client_evaluation.every == 0 and not self._awaits_clients)
-        ):
+        on_clients = settings.client_evaluation
+        if on_clients and not is_last and self.number % on_clients.every == 0 and not self._awaits_clients:
+            self._evaluate_on_clients(settings)
+        is_due = is_last or self.number % rounds.evaluate_every == 0
+        if settings.keep_best and is_due and self.samples["validation"]:
+            self.selection = self.selection or Selection(*settings.keep_best)
+            self.selection.is_ending = is_last
+            self.phase = Phase.VALIDATE
+        elif is_last:
+            self._start_final_evaluation(settings)
+        elif is_due and self.evaluation is None and self.samples["validation"]:
+            self._start_validation()
+
+    def _continue_selection(self, settings: FederationSettings) -> None:
+        """Validate the newest version or, once the last one is validated, go back to the best."""
+        assert self.selection is not UNSET
+        if self.selection.started < self.number:
+            self.selection.started = self.number
+            self._start_validation()
+            self.phase = Phase.VALIDATE if self.selection.is_ending else Phase.OPEN
+        else:
+            self.weights = self.selection.best.weights or self.weights
+            self._start_final_evaluation(settings)
+
+    def _start_validation(self) -> None:
+        self.evaluation = Evaluation("validation", self.number, self.weights, self.samples["validation"])
+
+    def _evaluate_on_clients(self, settings: FederationSettings) -> None:
+        if settings.client_evaluation is not None and not (self.on_clients and self.on_clients.is_futile):
             self.on_clients = ClientEvaluation(self.number, self.weights)
-        if is_last:
-            self.evaluation, self.final = None, FinalEvaluation.start(self.weights, self.samples, self.number)
-            self._end_if_evaluated()
-        elif self.number % rounds.evaluate_every == 0 and self.evaluation is None and self.samples["validation"]:
-            self.evaluation = Evaluation("validation", self.number, self.weights, self.samples["validation"])
+
+    def _start_final_evaluation(self, settings: FederationSettings) -> None:
+        self._evaluate_on_clients(settings)
+        self.evaluation, self.final = None, FinalEvaluation.start(self.weights, self.samples, self.number)
+        self._end_if_evaluated()
 
     def build_local_params(self, client: str, settings: FederationSettings) -> Mapping[str, Json]:
         """Build the parameters of "local_update" for a client that starts from the newest weights."""
@@ -178,6 +225,7 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
             self.trained.update(dict.fromkeys(update.client for update in updates))
         if settings.unbiased:
             metrics = {**metrics, "step_scale": float(str(completed.work.params.get("scale", 1)))}
+        metrics = {settings.label_metric(name): value for name, value in metrics.items()}
         return Row(self.number, summarize_round(self.number, updates, metrics))
 
     def model(self, arguments: Mapping[str, Json]) -> Model | None:
@@ -197,7 +245,8 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
         evaluated = () if self.evaluation is None else self.evaluation.refs()
         final = () if self.final is None else self.final.refs()
         on_clients = self.on_clients.weights if self.on_clients is not None and self._awaits_clients else NONE
-        return (start, self.weights, self.partition, on_clients, *evaluated, *final)
+        best = NONE if self.selection is UNSET else self.selection.best.weights
+        return (start, self.weights, best, self.partition, on_clients, *evaluated, *final)
 
     @property
     def _awaits_clients(self) -> bool:
@@ -224,6 +273,8 @@ class GlobalModel(Struct, rename={"requested": "asked", "private_steps": "expose
             rows = self.final.record_result(completed)
             self._end_if_evaluated()
         elif self.evaluation is not None and (rows := self.evaluation.record_result(completed)):
+            if self.selection is not UNSET:
+                self.selection.observe(self.evaluation)
             self.evaluation = None
         return rows
 

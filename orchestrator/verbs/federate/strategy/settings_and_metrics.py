@@ -24,7 +24,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Ref,
 )
 from ripieno.orchestrator.errors import RunFailed
-from ripieno.orchestrator.searching.trial_score import infer_direction
+from ripieno.orchestrator.searching.trial_score import Mode, infer_direction
 from ripieno.orchestrator.strategies.worker_metric_aggregation import MIN_STEP_LENGTH, weighted_mean
 from ripieno.orchestrator.verbs.federate.strategy.client_sampling import ClientSampling
 from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import ExcludedClients
@@ -44,6 +44,9 @@ PERSONAL_PREFIX = "own_"
 
 METRIC = "metric."
 """Prefix of the task's metrics in a client's result."""
+
+LAMBDA = "lambda."
+"""Prefix of the weight that a rule learned for a client."""
 
 MAX_NAMES = 50  # different metrics, since sites choose the names
 
@@ -119,6 +122,8 @@ class FederationSettings:
         own_training: `Task.fit_client` replaces the local training.
         counts_trained: Record which clients have ever contributed an update.
         sites: The names of the sites that may connect.
+        labels: The simulated clients' names in metrics, by number. Empty if they have none.
+        keep_best: The validation metric and its direction that select the run's model; None keeps the last version.
     """
 
     seed: int
@@ -158,6 +163,13 @@ class FederationSettings:
     own_training: bool = False
     counts_trained: bool = False
     sites: Sequence[str] = ()
+    labels: Mapping[str, str] = field(default_factory=dict)
+    keep_best: tuple[str, Mode] | None = None
+
+    def label_metric(self, name: str) -> str:
+        """Return a metric's name, with the client's label in place of its number."""
+        client = name.removeprefix(LAMBDA)
+        return LAMBDA + self.labels.get(client, client) if name.startswith(LAMBDA) else name
 
     def encode_own_training(self, client: str) -> Mapping[str, Json]:
         """Return the work parameters that select the task's own methods, whose errors concern only this client."""

@@ -15,7 +15,8 @@ from ripieno.orchestrator.result_files.chart_types import PALETTE, Chart, Series
 from ripieno.orchestrator.result_files.png_charts import draw_charts
 from ripieno.orchestrator.spec.federated_search import SEED
 from ripieno.orchestrator.verbs.federate.results.charts import chart_client_weights
-from ripieno.orchestrator.verbs.federate.results.proxy_summary import GAMMA, LAMBDA
+from ripieno.orchestrator.verbs.federate.results.proxy_summary import GAMMA
+from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import LAMBDA
 from ripieno.orchestrator.verbs.search.strategy.trial_records import Trial
 
 MAX_PLOTTED_ROWS = 6

@@ -68,7 +68,9 @@ def validate_federated_search(spec: Spec) -> Iterator[Violation]:
         yield reject(("search", "extends"), "cannot extend the table of a federated grid search. Remove it.")
     if search.autohas is not None:
         yield reject(("search", "method"), "is autohas, which cannot search a federation. Use asha.", ("federate",))
-    yield from [*_validate_names(search)] or _check_trials(spec, _validate_trial, combined=True)
+    yield from (invalid_names := [*_validate_names(search)])
+    if not invalid_names and not federate.awaits_client_count:
+        yield from _check_trials(spec, _validate_trial, combined=True)
 
 
 def _validate_names(search: Search) -> Iterator[Violation]:
@@ -97,6 +99,7 @@ def _validate_trial(spec: Spec) -> Iterator[Violation]:
         ("deadline_s",): (federate.deadline_s, one_by_one),
         ("prefetch",): (federate.prefetch > 1, one_by_one),
         ("over_sample",): (federate.over_sample > 1 and not federate.draw.speeds, f"{one_by_one}, without draw.speeds"),
+        ("keep_best",): (federate.keep_best, "the search selects the model, by search.metric"),
         ("privacy",): (federate.privacy, unaccounted),
         ("local", "privacy"): (federate.local.privacy, unaccounted),
     }
@@ -109,7 +112,10 @@ def _validate_trial(spec: Spec) -> Iterator[Violation]:
 
 def check_federated_search(spec: Spec, context: Context | None) -> Iterator[Violation]:
     """Run the preflight checks of `federate` once for each choice and each end of a range."""
-    if not any(validate_federated_search(spec)):
+    conflicts = [*validate_federated_search(spec)]
+    if _get_sections(spec)[1].partition.natural:  # the clients may have been counted since the spec was validated
+        yield from conflicts
+    if not conflicts:
         yield from _check_trials(spec, lambda trial: _check_trial(trial, context), combined=False)
         if context is not None and _has_flower_row(spec):
             yield from _check_flower_row(spec, context)

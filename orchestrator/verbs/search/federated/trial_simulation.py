@@ -20,12 +20,12 @@ from ripieno.orchestrator.core.event_and_action_types import (
 from ripieno.orchestrator.verbs.federate.results.proxy_summary import (
     GAMMA,
     KEPT,
-    LAMBDA,
     TRAINED,
     is_proxy_problem,
 )
 from ripieno.orchestrator.verbs.federate.strategy.client_evaluation import ClientEvaluation
 from ripieno.orchestrator.verbs.federate.strategy.fedbuff import BufferedFederation
+from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import LAMBDA
 from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation, list_clients
 from ripieno.orchestrator.verbs.search.federated.spec_validation import MAX_STATE_BYTES
 from ripieno.orchestrator.verbs.search.strategy.trial_records import MIXTURE
