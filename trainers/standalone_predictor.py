@@ -608,12 +608,15 @@ class Predictor:
         return continue_prompts(self.model, self.tokenizer, [prompt], options)[0]
 
     def _label_texts(self, logits: Tensor) -> Any:
-        config = self.model.config
-        if not has_one_score(config):
-            return self._name_outputs(logits, config.problem_type)
-        scores, best = (logits if logits.shape[1] == 1 else logits.softmax(1)).max(1)
-        labels = [config.id2label[index] for index in best.tolist()]
-        return import_module("pandas").DataFrame({"label": labels, "score": scores.tolist()})
+        """Return what a member's pipeline would: the best label with its score, or else all in ranked columns."""
+        config, scores = self.model.config, logits
+        if config.problem_type != "regression":
+            scores = logits.sigmoid() if config.problem_type == MULTI_LABEL else logits.softmax(1)
+        ranked = [
+            [{"label": config.id2label[index], "score": float(row[index])} for index in order]
+            for row, order in zip(scores, scores.argsort(dim=1, descending=True, stable=True).tolist(), strict=True)
+        ]
+        return import_module("pandas").DataFrame([row[0] for row in ranked] if has_one_score(config) else ranked)
 
     def _name_outputs(self, outputs: Tensor, problem: str | None) -> Any:
         frame = import_module("pandas").DataFrame

@@ -109,7 +109,7 @@ def _save_pipeline(
     model: Any, tokenizer: Any, objective: str, folder: Path, mlmodel: Model, generation: Mapping[str, Any]
 ) -> None:
     options: dict[str, Any] = {"truncation": True} if objective == "classification" else {**generation}
-    if objective == "classification" and model.config.problem_type == "multi_label_classification":
+    if objective == "classification" and not has_one_score(model.config):
         options["top_k"] = None
     if objective == "tagging":  # by default "O" is left out, and MLflow fails on a text that has no other tag
         options["ignore_labels"] = []
@@ -138,8 +138,7 @@ def export_classifier(task: Task, model: Any, example: Call, folder: Path, logge
     if interface.kind == "text":  # an ensemble takes the requests of its members' pipeline
         names = PAIR if len(interface.columns) == 2 else (None,)
         interface = replace(interface, columns=[name or "text" for name in names])
-        outputs = LABEL_AND_SCORE if has_one_score(model.config) else None
-        mlmodel.signature = ModelSignature(Schema([ColSpec("string", name) for name in names]), outputs)
+        mlmodel.signature = ModelSignature(Schema([ColSpec("string", name) for name in names]), LABEL_AND_SCORE)
     _save_with_predictor(task, model.merge_and_unload() if is_adapter(model) else model, interface, folder, mlmodel)
     with torch.no_grad():
         actual = mlflow.pyfunc.load_model(str(folder)).get_raw_model().model(*example.args, **example.kwargs).logits
