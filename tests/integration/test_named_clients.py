@@ -1,5 +1,7 @@
 """A federation that is partitioned by a column, and one that keeps its best round."""
 
+from pathlib import Path
+
 import pandas as pd
 import pytest
 import torch
@@ -8,9 +10,11 @@ import ripieno
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.spec import SpecInvalid
+from ripieno.orchestrator.ui.run_data_cache import Source
 from tests.support import raw_input_tasks
 from tests.support.model_routes import LOOP, run
 from tests.support.soak_marks import soak_only
+from tests.support.web_pages import read_rows, read_view
 
 pytestmark = pytest.mark.slow
 
@@ -49,6 +53,8 @@ def test_a_column_gives_the_clients_and_their_names():
     assert NAMES[1] in dict(outcome.rows)["not evaluated"]
     assert (outcome.folder / "results/rounds.png").exists()
     assert (outcome.folder / "results/partition.png").exists()
+    page = read_view(Source(Path("runs"), str), f"/runs/{outcome.run}?tab=clients")
+    assert sorted(row["client"] for row in read_rows(page, "clients")) == NAMES
     assert replay(outcome.folder).same
 
 

@@ -121,7 +121,6 @@ FEDERATE: Options = {
     "server_optimizer": [{"name": "adam", "lr": 0.01}, {"name": "sgd", "lr": 1.0, "momentum": 0.9}],
     "compression": COMPRESSIONS,
     "evaluate_every": [{"rounds": 2}],
-    "keep_best": [{"metric": "loss", "mode": "max"}],
     "evaluate_clients": [True, {"every": {"rounds": 1}, "clients": 3}],
 }
 SIMULATED = {"prefetch", "together", "draw", "partition", "personal"}
@@ -215,6 +214,7 @@ ANY: Options = {
 }
 NOT_VARIED = {
     "own_training",  # needs a task with fit_client
+    "keep_best",  # see tests/integration/test_named_clients.py
     *("workers", "clients", "rounds", "trials", "space", "mode"),  # set in every spec here
     *("start_from", "continues", "registered_as", "sources", "base", "weights_in"),  # need other runs or MLflow
     *("trainer", "budget_gpu_s"),  # set by the caller, or needs GPUs
