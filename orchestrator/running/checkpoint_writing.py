@@ -74,16 +74,21 @@ class ModelWriter:
         description = ModelDescription(self._executor.spec.task, {**strip_freeze_patterns(arguments)}, other=metadata)
         return _encode(state, description.to_metadata())
 
-    def save_example(self, arguments: Mapping[str, Any], file: Path) -> None:
-        """Write the model's input for two samples, or the reason why it cannot be determined."""
+    def save_example(self, weights: Ref, arguments: Mapping[str, Any], file: Path) -> None:
+        """Write the model's input and outputs for two samples, or the reason why they cannot be determined."""
         from ripieno.trainers.tensors.safetensors_encoding import view_bytes
 
-        file.write_bytes(view_bytes(self._request("record_example", {"model": arguments}, "example")["file"]))
+        spec = self._executor.spec
+        needs_gang = spec.compute.shards_weights or (spec.passes_on_workers and not spec.builds_on_workers)
+        inputs = {} if needs_gang else {"weights": weights}
+        file.write_bytes(view_bytes(self._request("record_example", {"model": arguments}, "example", inputs)["file"]))
 
-    def _request(self, kind: str, params: Mapping[str, Any], output: str) -> Tensors:
+    def _request(self, kind: str, params: Mapping[str, Any], output: str, inputs: Mapping[str, Ref] = {}) -> Tensors:
         spec = self._executor.spec
         role = WORKER if spec.builds_on_workers or has_single_worker(spec) else AGGREGATOR
-        work = Work(next(self._ids), 0, kind, PREVIOUS if spec.previous else {}, params, Place(role=role))
+        work = Work(
+            next(self._ids), 0, kind, {**inputs, **(PREVIOUS if spec.previous else {})}, params, Place(role=role)
+        )
         ref, values = Ref(f"{work.id}.{output}"), self._executor.values
         self._executor.execute([work], [ref])
         value = values.get(ref)

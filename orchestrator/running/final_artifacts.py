@@ -61,7 +61,7 @@ def write_model(run: OpenRun, ending: RunEnd, strategy: Strategy, writer: ModelW
     if run.spec.predict is not None:  # MLflow already has the model, and the training data may be elsewhere
         return
     with ending.tolerate_failure("an example of the model's input"):
-        writer.save_example(model.arguments, run.files.example)
+        writer.save_example(model.weights, model.arguments, run.files.example)
 
 
 def write_table(run: OpenRun, ending: RunEnd, strategy: Strategy) -> None:

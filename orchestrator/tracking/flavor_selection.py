@@ -12,6 +12,7 @@ from mlflow.entities import LoggedModel
 from mlflow.models import Model
 from torch import nn
 
+from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tracking.final_results_payload import ModelFiles
 from ripieno.orchestrator.tracking.pytorch_flavor import export_traced
 from ripieno.orchestrator.tracking.transformers_flavor import export_classifier, export_text_model, is_text_model
@@ -20,6 +21,7 @@ from ripieno.trainers import Context, Split, Task
 from ripieno.trainers.tasks.example_model_inputs import Call, load_call, record_call
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask
 from ripieno.trainers.tasks.huggingface_export import is_adapter, is_pretrained_ensemble
+from ripieno.trainers.tasks.recorded_outputs import check_outputs
 from ripieno.trainers.tensors.allocator_tuning import memory_bytes
 
 EXPORT_COPIES = 3  # the model, its serialized form, and the copy that is loaded to check it
@@ -37,6 +39,8 @@ def write_flavor(files: ModelFiles, paths: Sequence[str], folder: Path, logged: 
             f"exporting the model needs {needed_bytes / 1e9:,.1f} GB, which is more than this host's memory"
         )
     task, model = load_trained_model(files.task, files.arguments, files.weights, paths, for_export=True)
+    is_final = files.weights == RunFolder(files.example.parent).model  # a search's other trials share its example
+    unchecked = check_outputs(model, files.example) if is_final else ""
     interface, is_text = task._trained, is_text_model(task, model)
     is_media = isinstance(task, HuggingFaceTask) and bool(task._media_kind and interface.kind)
     is_media = is_media and interface.prepared_by != "collate" and hasattr(model, "save_pretrained")
@@ -54,6 +58,7 @@ def write_flavor(files: ModelFiles, paths: Sequence[str], folder: Path, logged: 
         export_text_model(task, model, folder, logged)
     mlmodel = Model.load(str(folder))
     known = {"classes": interface.classes, "columns": interface.columns, "inputs": interface.input_warning}
+    known["outputs_not_checked"] = unchecked
     mlmodel.metadata = (mlmodel.metadata or {}) | {name: value for name, value in known.items() if value}
     mlmodel.save(str(folder / "MLmodel"))
 

@@ -17,11 +17,12 @@ from torch import Tensor
 from ripieno.trainers.merging.io.peft_base_checkpoint import find_base_reference
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split
-from ripieno.trainers.tasks.example_model_inputs import CallUnknown, record_call, save_call
+from ripieno.trainers.tasks.example_model_inputs import Call, CallUnknown, record_call, save_call
+from ripieno.trainers.tasks.recorded_outputs import RecordedOutputs, record_outputs
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, view_bytes
 from ripieno.trainers.training.task_interface import describe_task
 from ripieno.trainers.training.worker_context import Context
-from ripieno.trainers.weights.compressed_model_file import COMPRESSED
+from ripieno.trainers.weights.compressed_model_file import COMPRESSED, CompressedModel
 from ripieno.trainers.weights.flat_parameter_layout import BUFFER, FROZEN, PARAMETERS
 
 EXAMPLE_SAMPLES = 2  # samples in MLflow's input example; tracing with one would fix the batch dimension
@@ -98,15 +99,32 @@ def fill_template(template: Tensors, weights: Tensors) -> tuple[dict[str, Tensor
 
 
 def record_example(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
-    """Output "example": the bytes of a file with the model's input for two samples, or with why it is unknown."""
-    module = context.outline(msgspec.convert(params["model"], dict[str, Any])).module
+    """Output "example": the bytes of a file with the model's input for two samples, or with why it is unknown.
+
+    Given the input "weights", the file also has the outputs of the model with those weights.
+    """
+    arguments = msgspec.convert(params["model"], dict[str, Any])
+    module = context.outline(arguments).module
     with TemporaryDirectory() as folder:
         file = Path(folder) / "example"
         try:
-            save_call(record_call(context.task, module, _get_example_batch(context)), file)
+            call = record_call(context.task, module, _get_example_batch(context))
+            save_call(call, file, _record_outputs(inputs.get("weights"), arguments, call, context).to_metadata())
         except CallUnknown as unknown:
             save_call(unknown, file)
         return {"example": {"file": _to_tensor(file.read_bytes())}}, {}
+
+
+def _record_outputs(
+    weights: Tensors | None, arguments: Mapping[str, Any], call: Call, context: Context
+) -> RecordedOutputs:
+    if weights is None:
+        return RecordedOutputs(problem="the run called the model only in workers of several processes")
+    model = context.model(arguments)
+    if COMPRESSED in weights:
+        weights = model.layout.flatten_state(CompressedModel(weights[COMPRESSED], "the model").decode_all())
+    model.load(weights)
+    return record_outputs(model.module, call, context.device)
 
 
 def _get_example_batch(context: Context) -> Any:

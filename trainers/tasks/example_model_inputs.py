@@ -178,7 +178,7 @@ def _record_calls(
     return calls, problem
 
 
-def save_call(call: Call | CallUnknown, file: Path) -> None:
+def save_call(call: Call | CallUnknown, file: Path, other_metadata: Mapping[str, str] = {}) -> None:
     """Save a call as safetensors, with scalars and structure in the metadata; for CallUnknown, save the reason.
 
     Raises:
@@ -191,7 +191,11 @@ def save_call(call: Call | CallUnknown, file: Path) -> None:
     metadata = json.dumps(
         [[passed[f"x{number}"] for number in range(len(call.args))], {k: passed[k] for k in call.kwargs}]
     )
-    save_file({name: tensor.cpu().contiguous().clone() for name, tensor in call.tensors()}, file, {CALL: metadata})
+    save_file(
+        {name: tensor.cpu().contiguous().clone() for name, tensor in call.tensors()},
+        file,
+        {**other_metadata, CALL: metadata},
+    )
 
 
 def load_call(file: Path) -> Call:
