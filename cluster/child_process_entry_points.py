@@ -6,6 +6,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from ripieno.code_importer import follow_import_path, is_copy
+
 
 def make_python_command(module: str, *arguments: str) -> list[str]:
     """Return the command that runs a module without the working directory on sys.path."""
@@ -20,13 +22,14 @@ def make_pythonpath_env() -> dict[str, str]:
 def call_entry(entry: str, argument: str, path: Sequence[str]) -> None:
     """Call `module:function` with `argument`, after prepending the parent's `path` to `sys.path`."""
     prepend_sys_path(path)
+    follow_import_path()
     module, _, function = entry.partition(":")
     getattr(importlib.import_module(module), function)(argument)
 
 
 def prepend_sys_path(path: Sequence[str]) -> None:
-    """Prepend these folders to `sys.path`."""
-    sys.path[:] = dict.fromkeys([*path, *sys.path])
+    """Prepend these folders to `sys.path`, and drop the code of any earlier run."""
+    sys.path[:] = dict.fromkeys([*path, *(folder for folder in sys.path if not is_copy(folder))])
 
 
 def reopen_standard_streams() -> None:

@@ -3,25 +3,48 @@
 from __future__ import annotations
 
 import io
+import os
 import shutil
 import stat
 import zipfile
 from collections.abc import Iterable
 from pathlib import Path
+from typing import NamedTuple
 
 EXECUTABLE = (stat.S_IFREG | 0o755) << 16
 """External attributes of an executable file."""
 
 
+class FileContent(NamedTuple):
+    """What a ZIP file keeps of a file."""
+
+    data: bytes
+    is_executable: bool = False
+
+
+def read_content(file: Path | str) -> FileContent:
+    with io.FileIO(file) as opened:
+        return FileContent(opened.readall(), bool(os.fstat(opened.fileno()).st_mode & stat.S_IXUSR))
+
+
+def read_member(archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> FileContent:
+    return FileContent(archive.read(info), info.external_attr == EXECUTABLE)
+
+
 def zip_files(folder: Path, files: Iterable[str], compression: int = zipfile.ZIP_DEFLATED) -> bytes:
     """Zip files given relative to `folder`. `compression` is a `zipfile` constant; none is 25 times faster."""
+    return zip_contents(((file, read_content(folder / file)) for file in files), compression)
+
+
+def zip_contents(contents: Iterable[tuple[str, FileContent]], compression: int = zipfile.ZIP_DEFLATED) -> bytes:
+    """Zip pairs of a name and a content."""
     out = io.BytesIO()
     with zipfile.ZipFile(out, "w") as archive:
-        for file in files:
-            info = zipfile.ZipInfo(file)
-            if (folder / file).stat().st_mode & stat.S_IXUSR:
+        for name, content in contents:
+            info = zipfile.ZipInfo(name)
+            if content.is_executable:
                 info.external_attr = EXECUTABLE
-            archive.writestr(info, (folder / file).read_bytes(), compression)
+            archive.writestr(info, content.data, compression)
     return out.getvalue()
 
 

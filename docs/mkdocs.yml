@@ -90,6 +90,7 @@ nav:
       - nodes.md
       - ray-jobs.md
       - autoscaling.md
+      - run-code.md
       - storage.md
       - fault-tolerance.md
       - security.md

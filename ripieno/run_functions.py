@@ -16,6 +16,7 @@ from ripieno.orchestrator.running.garbage_collection import collect_rarely
 if TYPE_CHECKING:
     from torch import nn
 
+    from ripieno.orchestrator.preflight.validate_spec import SpecInput
     from ripieno.orchestrator.replay.run_status import Run
     from ripieno.orchestrator.simulation import SimulationResult
     from ripieno.orchestrator.spec import Spec
@@ -76,7 +77,8 @@ def run(
     In a submitted script, or in a Ray job that names a controller, the run takes its turn in that controller's queue.
 
     Args:
-        spec: A `Spec`, a mapping, or the path of a YAML or JSON file.
+        spec: A `Spec`, a mapping, or the path of a YAML or JSON file. In a mapping, `task` may be the class
+            itself. A class of this script or notebook can also be named as `__main__:Class`.
         ray_address: host:port of a Ray cluster, or "local" for this machine. Default: the cluster that the script is
             connected to. Without one, Ray is started on this machine, with a warning if `RAY_ADDRESS` is set.
         debug: Run in this process without Ray. `breakpoint()` stops in your code, and its first exception is raised.
@@ -103,18 +105,21 @@ def run(
             print(outcome.metrics["test_accuracy"])
         ```
     """
+    from ripieno.orchestrator.running.notebook_task import store_main_tasks
     from ripieno.orchestrator.running.script_calls import describe_call
+    from ripieno.orchestrator.user_code.kept_code import freeze_code
 
     for callback in callbacks:
         from ripieno.orchestrator.user_code.callback_loading import require_callback
 
         require_callback(callback)
     call = describe_call(PYTHON_RUN, ray_address, debug=debug)
-    with delegate(None):  # a run that a callback starts has its own entry point
-        return _debug(call, spec, callbacks) if debug else _start(call, spec, callbacks)
+    # A run that a callback starts has its own entry point.
+    with delegate(None), store_main_tasks(spec) as importable, freeze_code():
+        return _debug(call, importable, callbacks) if debug else _start(call, importable, callbacks)
 
 
-def _start(call: Call, spec: Spec | Mapping[str, Any] | Path | str, callbacks: Sequence[Callback]) -> Outcome:
+def _start(call: Call, spec: SpecInput, callbacks: Sequence[Callback]) -> Outcome:
     from ripieno.orchestrator.location.decision import choose_location
     from ripieno.orchestrator.preflight import check
     from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
@@ -134,7 +139,7 @@ def _start(call: Call, spec: Spec | Mapping[str, Any] | Path | str, callbacks: S
         return launch_run(checked_spec, prestart, callbacks=callbacks)
 
 
-def _debug(call: Call, spec: Spec | Mapping[str, Any] | Path | str, callbacks: Sequence[Callback]) -> Outcome:
+def _debug(call: Call, spec: SpecInput, callbacks: Sequence[Callback]) -> Outcome:
     from ripieno.orchestrator.preflight.locate_spec import locate_spec
     from ripieno.orchestrator.running.debug_run import UserCodeRaised, check_for_debugging, debug_run
 

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import io
-import secrets
+import os
 import zipfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import chdir, contextmanager, suppress
+from contextlib import chdir, contextmanager, nullcontext
 from pathlib import Path
-from tempfile import gettempdir
 from typing import Any
 
 import ray
 
-from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.cluster.shared_memory_cleanup import reap
+from ripieno.cluster.scratch_folders import make_code_folder
 from ripieno.cluster.zip_archives import extract_files
-
-PREFIX = "ripieno-code-"
+from ripieno.code_importer import COPY_SUFFIX, is_copy
 
 
 class CodeUnavailable(Exception):
@@ -38,7 +35,7 @@ class CodeUnavailable(Exception):
 def unpack_code(path: Sequence[str], code: Mapping[str, Any]) -> Iterator[Sequence[str]]:
     """Unpack the code folders that this node lacks, and yield `path` with the copies substituted.
 
-    The first unpacked folder becomes the working directory.
+    The first unpacked folder of the project becomes the working directory.
 
     Args:
         path: The driver's `sys.path`.
@@ -47,25 +44,26 @@ def unpack_code(path: Sequence[str], code: Mapping[str, Any]) -> Iterator[Sequen
     Raises:
         CodeUnavailable: A missing folder was not packed.
     """
-    missing = [folder for folder in code if not Path(folder).is_dir()]
+    missing = [
+        folder for folder in code if not (os.access(folder, os.R_OK) if is_copy(folder) else Path(folder).is_dir())
+    ]
     if not missing:
         yield path
         return
-    with suppress(OSError):  # another process may be cleaning up too
-        reap(Path(gettempdir()), PREFIX)  # folders of killed processes
-    parent = SharedFolder(Path(gettempdir()) / f"{PREFIX}{secrets.token_hex(4)}", create=True)
-    try:
-        copies = {folder: str(parent.path / str(number)) for number, folder in enumerate(missing)}
+    with make_code_folder() as parent:
+        copies = {
+            folder: str(parent / f"{number}{COPY_SUFFIX if is_copy(folder) else ''}")
+            for number, folder in enumerate(missing)
+        }
         for folder, copy in copies.items():
             files = ray.get(code[folder])
             if isinstance(files, str):
                 raise CodeUnavailable(folder, files)
             with zipfile.ZipFile(io.BytesIO(files)) as package:
                 extract_files(package, Path(copy))
-        with chdir(copies[missing[0]]):
+        project = [copy for copy in copies.values() if not is_copy(copy)]
+        with chdir(project[0]) if project else nullcontext():
             yield [_relocate(folder, copies) for folder in path]
-    finally:
-        parent.close()
 
 
 def _relocate(path: str, copies: Mapping[str, str]) -> str:

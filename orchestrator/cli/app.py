@@ -202,13 +202,16 @@ def run(
     from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
     from ripieno.orchestrator.preflight.locate_spec import locate_spec
     from ripieno.orchestrator.storage.run_lookup import remember_state_folder
+    from ripieno.orchestrator.user_code.kept_code import freeze_code
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     derived, show = build_default_spec(spec) if spec else None, _select_output_mode(json, quiet)
     add_import_paths(*([derived.folder] if derived else []), Path.cwd(), *([spec.absolute().parent] if spec else []))
     call = Call(RUN_SPEC if spec else RUN_COMMAND, debug=debug)
     overrides += _make_flag_overrides(serve, state)
-    source, location = locate_spec(call, derived.spec if derived else spec or {}, overrides)
+    source, location = locate_spec(call, derived.spec if derived else _read_spec_argument(spec, overrides), overrides)
+    log_to_stderr("warning")
+    context.with_resource(freeze_code())
     folder = spec.absolute().parent if spec and not derived else Path.cwd()
     restored = restore_for_resume(source, location, folder, name, seeds) if resume and name and not check else None
     if debug:
@@ -216,7 +219,6 @@ def run(
             raise typer.BadParameter("--debug starts a single run, so it cannot be used with --check or --seeds.")
         _exit(_debug(source, location, name, show, resume=resume))
     with Prestart(location.cluster.value) as prestart:
-        log_to_stderr("warning")
         begin = (
             partial(_prestart_for_check, prestart) if check else partial(_prestart, prestart, name if resume else None)
         )
@@ -235,6 +237,14 @@ def run(
             _run_seeds(checked, seeds, run_one, name, json=json)
         outcome = run_one(checked, name)
     _exit(outcome)
+
+
+def _read_spec_argument(spec: Path | None, overrides: list[str]) -> SpecInput:
+    if spec is None or not str(spec).startswith("mlflow:") or spec.exists():
+        return spec or {}
+    from ripieno.orchestrator.cli.rerun import prepare_rerun
+
+    return prepare_rerun(str(spec), overrides)
 
 
 def _make_flag_overrides(serve: str | None, state: Path | None) -> list[str]:
@@ -332,6 +342,7 @@ def predict(
     from ripieno.orchestrator.preflight import check
     from ripieno.orchestrator.preflight.check_cluster_capacity import make_capacity_check
     from ripieno.orchestrator.preflight.locate_spec import locate_spec
+    from ripieno.orchestrator.user_code.kept_code import freeze_code
     from ripieno.orchestrator.user_code.working_directory import use_original_directory
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
@@ -342,7 +353,7 @@ def predict(
     section = {"workers": workers, "split": split, "files": paths, "format": file_format}
     spec = predict_command.build_predict_spec(trained, section)
     add_import_paths(*trained.started.paths, Path.cwd())
-    with use_original_directory(trained.started):
+    with use_original_directory(trained.started), freeze_code():
         source, location = locate_spec(Call(PREDICT), spec, overrides or ())
         with Prestart(location.cluster.value) as prestart:
             checked = check(source, (), make_capacity_check(prestart), prestart.begin, prestart)

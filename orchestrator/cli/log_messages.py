@@ -37,6 +37,12 @@ SENTENCES = {
     "site_not_accepted": "could not accept a site's connection",
     "certificates_renewed": "loaded the new certificates in {folder}",
     "certificates_not_renewed": "could not load the new certificates, so the previous ones stay in use",
+    # code
+    "code_changed": "{files} changed since the run's code was recorded, so this start uses version {version}",
+    "code_copied_in_part": "{folder} has too much code, so the run keeps only {files} files and reads the others where "
+    "they are. Start from the project's own folder",
+    "code_not_recorded": "could not record the command's code",
+    "source_code_changed": "{files} changed since the training of {runs}",
     # files
     "snapshot_written": "writing a snapshot took {took_s} s; the next one is due in {next_in_s} s",
     "snapshot_passed_over": "skipped a snapshot",

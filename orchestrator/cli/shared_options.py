@@ -48,7 +48,8 @@ SpecOrTask = Annotated[
     typer.Argument(
         metavar="SPEC",
         help="Spec file (YAML or JSON), a Flower project's folder, or a Python file with a Task class to train with "
-        "default settings. To run a program instead, write -- followed by its command line.",
+        "default settings. mlflow:RUN_ID downloads the code of that run into this folder, and executes it again. "
+        "To run a program instead, write -- followed by its command line.",
     ),
 ]
 Overrides = Annotated[

@@ -27,11 +27,11 @@ from ripieno.orchestrator.spec.environment_section import Environment
 from ripieno.orchestrator.spec.run_references import RunReference, list_references, rename_runs
 from ripieno.orchestrator.spec.validation_errors import Problem, SpecInvalid
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
+from ripieno.orchestrator.storage.git_status import get_git_commit, mark_dirty
 from ripieno.orchestrator.storage.run_folder import RUN_NAME_PATTERN
 from ripieno.orchestrator.storage.run_lookup import LAST
 from ripieno.orchestrator.storage.user_code_archive import has_untracked_files, pack_folder
 from ripieno.orchestrator.supported_platforms import is_linux
-from ripieno.orchestrator.tracking.git_commit import get_git_commit
 from ripieno.orchestrator.user_code.import_path import import_temporarily
 from ripieno.protos import controller_pb2 as pb
 
@@ -153,7 +153,10 @@ def check_locally(drafts: Sequence[Draft], queued: Mapping[str, SubmittedRun]) -
             if waits or not known.issuperset(draft.spec.schedule.after):
                 check_waiting(draft.source, draft.spec, known)
                 return draft
-            checked = check(draft.source)
+            from ripieno.orchestrator.user_code.kept_code import freeze_code  # needs Linux
+
+            with freeze_code() if named else nullcontext():  # the check may need the code of a named run
+                checked = check(draft.source)
         sections = draft.spec.model_dump(mode="json", exclude_unset=True, include={draft.spec.verb, "then"})
         if earlier and sections.items() <= earlier.spec.items():  # it was first submitted without those defaults
             return draft
@@ -186,8 +189,8 @@ def prepare_submission(draft: Draft, *, upload: bool) -> tuple[pb.SubmitRequest,
         )
     required = _list_required_files(spec, folder)
     package = pack_folder(folder, required=required, warn=lambda message: print(message, file=sys.stderr))
-    if request.commit and not request.commit.endswith("-dirty") and has_untracked_files(folder, package):
-        request.commit += "-dirty"
+    if request.commit and has_untracked_files(folder, package):
+        request.commit = mark_dirty(request.commit)
     return request, package
 
 

@@ -29,6 +29,7 @@ from ripieno.orchestrator.controller.node_pools import make_label_selector, pars
 from ripieno.orchestrator.controller.run_accounting import build_usage_tags
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
 from ripieno.orchestrator.controller.run_submission import (
+    get_submitted_code,
     locate_code,
     make_submission_environment,
     prepare_code,
@@ -37,6 +38,7 @@ from ripieno.orchestrator.controller.run_submission import (
 from ripieno.orchestrator.errors import JournalDamaged
 from ripieno.orchestrator.replay.run_status import find_engine, is_held_elsewhere
 from ripieno.orchestrator.spec.stored_spec_loading import upgrade
+from ripieno.orchestrator.storage.code_copies import find_latest_version
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import list_run_folders
 from ripieno.orchestrator.storage.safe_file_writes import private_files, write_durably
@@ -206,8 +208,11 @@ class LocalEngines:
             refusal.unlink(missing_ok=True)
             self._reset_start_report(entry)
             write_durably(spec, [json.dumps(data).encode()])
+        path = [make_pythonpath_env()["PYTHONPATH"], folders.spec_folder]
+        if code := find_latest_version(get_submitted_code(self._folder, entry.run).absolute()):
+            path.append(str(code))
         return ["--refusal-file", str(refusal), "run", str(spec), "--name", entry.run, "--resume"], {
-            "PYTHONPATH": f"{make_pythonpath_env()['PYTHONPATH']}{os.pathsep}{folders.spec_folder}",
+            "PYTHONPATH": os.pathsep.join(path),
             ENGINE_VARIABLE: str(self._folder / FILE),
             SUBMITTED_VARIABLE: repr(entry.submitted_s),
             OWNER_VARIABLE: f"{name_owner(self._folder)}-{entry.run}",

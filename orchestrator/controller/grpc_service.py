@@ -45,6 +45,7 @@ from ripieno.orchestrator.controller.remote_command_service import CommandServic
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, require_role
 from ripieno.orchestrator.controller.run_descriptions import RunDescriber
 from ripieno.orchestrator.controller.run_queue import Entry, Queue, has_allocation
+from ripieno.orchestrator.controller.run_submission import copy_submitted_code, lock_name
 from ripieno.orchestrator.controller.scheduling_policy_inputs import list_worker_counts
 from ripieno.orchestrator.controller.submission_service import require_own_engine
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES, Packages
@@ -165,6 +166,9 @@ class _Service(AdminService, AttachmentService, CommandService):
         if request.wish == DesiredState.RUN and entry.status in (Status.FAILED, Status.CANCELLED):
             require_own_engine(entry)
             self._require_queue_space(self._load_rules(), entry.account)
+        if request.wish == DesiredState.RUN and entry.is_idle and entry.attachment is None:
+            with lock_name(entry.run):
+                copy_submitted_code(self._queue.folder, entry)  # a resume by hand takes a fix
         if request.HasField("wish"):
             self._queue.set_desired_state(request.run, DesiredState(request.wish), time.time())
         if request.HasField("priority"):

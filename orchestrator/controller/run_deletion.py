@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -19,7 +20,11 @@ from ripieno.orchestrator.controller.engine_processes import (
     get_start_report_path,
 )
 from ripieno.orchestrator.controller.run_queue import Entry, Queue
-from ripieno.orchestrator.controller.run_submission import get_private_directory, get_submission_path
+from ripieno.orchestrator.controller.run_submission import (
+    get_private_directory,
+    get_submission_path,
+    get_submitted_code,
+)
 from ripieno.orchestrator.controller.uploaded_code_store import NAME, PACKAGES, Packages
 from ripieno.orchestrator.errors import RipienoError
 from ripieno.orchestrator.replay.stored_run_reader import read_run
@@ -96,6 +101,7 @@ def _list_package_names(folder: Path | str) -> set[str]:
 
 def _remove_controller_files(queue: Queue, entry: Entry) -> None:
     get_private_directory(queue.folder, entry.run).remove()
+    shutil.rmtree(get_submitted_code(queue.folder, entry.run), ignore_errors=True)
     getters = (get_log_path, get_spec_path, get_refusal_path, get_start_report_path, get_submission_path)
     legacy_spec = queue.folder / f"{entry.run}.json"
     for file in {legacy_spec, *(get(queue.folder, entry.run) for get in getters)} - {queue.folder / FILE}:

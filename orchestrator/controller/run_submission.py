@@ -6,6 +6,7 @@ The submitter's commit and secrets are kept in a private file rather than in the
 from __future__ import annotations
 
 import filecmp
+import shutil
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -21,10 +22,12 @@ from ripieno.orchestrator.controller.run_queue import Entry, NameTaken, Queue, i
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES
 from ripieno.orchestrator.environment.secrets import SECRETS_FILE_ENV
 from ripieno.orchestrator.replay.stored_run_reader import Resubmission
+from ripieno.orchestrator.storage.code_copies import add_version, copy_folders
+from ripieno.orchestrator.storage.git_status import COMMIT_ENV
 from ripieno.orchestrator.storage.private_working_directory import UNPACKED, PrivateDirectory
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.safe_file_writes import private_files, write_durably
-from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
+from ripieno.orchestrator.user_code.import_path import list_code_folders, list_user_folders
 
 MAX_FILES_SHOWN = 3
 FROM_SPEC = ("account", "priority", "preemptible", "retries", *RunResources._fields)
@@ -79,6 +82,28 @@ def release_code(folder: Path, run: str) -> None:
         get_private_directory(folder, run).release()
 
 
+def get_submitted_code(folder: Path, run: str) -> Path:
+    """Return the folder with the source files of a run that was submitted without an upload; see `code_copies`."""
+    return folder / "code" / run
+
+
+def copy_submitted_code(folder: Path, entry: Entry) -> None:
+    """Copy the present source files for a run's next starts. An upload cannot change, so it needs no such copy.
+
+    Raises:
+        Refused: The copy cannot be written.
+    """
+    code = get_submitted_code(folder, entry.run)
+    if _is_uploaded(folder, entry):
+        shutil.rmtree(code, ignore_errors=True)
+        return
+    try:
+        copy = copy_folders(list_code_folders([entry.cwd, entry.folder, *list_user_folders()]))
+        add_version(copy, code, code.parent.glob("*"))
+    except OSError as error:
+        raise Refused(f"the code of run {entry.run} cannot be copied to {code}: {error}") from None
+
+
 def lock_name(run: str) -> AbstractContextManager[object]:
     """Return the lock that excludes other submissions of this name."""
     return _name_locks[hash(run) % len(_name_locks)]
@@ -117,6 +142,8 @@ def submit(queue: Queue, known: Entry | None, entry: Entry, submission: Submissi
         release_code(queue.folder, entry.run)
         code = Resubmission(folders.cwd, folders.spec_folder, entry.spec.get("environment", {}))
         write_durably(files.resubmission, [msgspec.json.encode(code)])
+    if known is None or known.is_idle:
+        copy_submitted_code(queue.folder, entry if known is None else msgspec.structs.replace(known, **changes))
     if changes:
         queue.change(entry.run, **changes)
     queue.add(entry)

@@ -17,6 +17,7 @@ from ripieno.cluster.log_streaming.log_sender import OUTPUT_ENV, SOURCE_ENV
 from ripieno.cluster.peer_host_connections import PEER_HOSTS_ENV, find_interface
 from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV, SCRIPT_VARIABLE, SUBMITTED_VARIABLE, build_search_path
 from ripieno.cluster.worker_connections import SessionCredentials
+from ripieno.code_importer import is_copy
 from ripieno.orchestrator.external_programs.arguments import build_arguments
 from ripieno.orchestrator.external_programs.script_hooks import HOOKS
 from ripieno.orchestrator.storage.run_folder import RunFolder, locate_command_checkpoints
@@ -192,7 +193,9 @@ def _inherit_environment(replaced: Sequence[str]) -> dict[str, str]:
     variables = {name: value for name, value in os.environ.items() if name not in hidden}
     variables["PATH"] = build_search_path()
     # An engine passes its whole sys.path, whose standard library would break any other Python.
-    folders = [Path(folder) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder]
+    folders = [
+        Path(folder) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder and not is_copy(folder)
+    ]
     libraries = [Path(prefix, sys.platlibdir) for prefix in (sys.prefix, sys.base_prefix)]
     libraries.append(import_path.ROOT / ".editable")  # where an editable install has Ripieno
     if kept := [str(folder) for folder in folders if not any(map(folder.is_relative_to, libraries))]:

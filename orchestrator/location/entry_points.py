@@ -36,6 +36,7 @@ _ARGUMENT = 'pass tracking={{"{key}": {python}}}'
 
 RUN_SPEC = EntryPoint("ripieno run SPEC", "command", _OPTION)
 RUN_COMMAND = EntryPoint("ripieno run -- COMMAND", "command", _OPTION, follows_mlflow="variables")
+RERUN = EntryPoint("ripieno run mlflow:RUN_ID", "command", _OPTION, follows_mlflow="variables")
 PREDICT = EntryPoint("ripieno predict", "command", _OPTION)
 DOWNLOAD = EntryPoint("ripieno download", "command", follows_mlflow="variables")
 SUBMIT = EntryPoint("ripieno submit", "submission", _OPTION, follows_ray_address=False)

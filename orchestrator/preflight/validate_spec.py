@@ -87,6 +87,11 @@ def check(
     elif source.data.get("environment"):  # without it, the other checks would report false errors
         return _report(source, spec, broken, contradictory)
     fork_server = None if problems or contradictory else prestart(spec)
+    if not problems and not contradictory:
+        from ripieno.orchestrator.preflight.source_run_code import choose_code
+
+        if conflicts := [*choose_code(spec)]:
+            return _report(source, spec, broken, conflicts)
     if fork_server is not None:
         check_task = partial(check_in_child, fork_server, source)
     if cluster is not None and not problems and not contradictory:

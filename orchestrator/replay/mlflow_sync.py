@@ -24,6 +24,7 @@ from ripieno.orchestrator.tracking.mlflow_destination import Destination, get_de
 from ripieno.orchestrator.tracking.mlflow_preflight import find_problem
 from ripieno.orchestrator.tracking.store_schemes import describe_file_store
 from ripieno.orchestrator.tracking.tracking_outcome import apply_report
+from ripieno.orchestrator.user_code.kept_code import use_run_code
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.uri_detection import describe_database_uri
@@ -83,7 +84,7 @@ def sync_tracking(folder: Path, to: str | None = None, registry: str | None = No
     if registry is not None:
         destination = replace(destination, registry=_check_uri("--registry", registry))
         options += f" --registry {shlex.quote(redact_credentials(registry))}"
-    with use_original_directory(run.started):
+    with use_original_directory(run.started), use_run_code(run.files, run.started):
         if not options and not run.started.parent:
             for notice in choose_location(Call(STORED_RUN), stored).notices:
                 print(f"warning: {notice.message}", file=sys.stderr)
@@ -106,7 +107,7 @@ def retry_registration(outcome: Outcome) -> Outcome:
         return outcome
     for folder in dict.fromkeys([outcome.folder, *list_stage_folders(outcome.folder)]):
         run = read_run(folder.absolute())
-        with use_original_directory(run.started):
+        with use_original_directory(run.started), use_run_code(run.files, run.started):
             _send_missing(run, get_destination(run.spec, run.files, run.started))
     return load_outcome(outcome.folder) or outcome
 

@@ -16,6 +16,7 @@ from ripieno.orchestrator.replay.stored_run_reader import find_model_folder, lis
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
+from ripieno.orchestrator.user_code.kept_code import use_run_code
 from ripieno.orchestrator.verbs.federate.results.personal_models import read_personal_value
 from ripieno.orchestrator.workers.model_loading import load_trained_model
 from ripieno.trainers import Task
@@ -54,10 +55,11 @@ def load(run: str, state: Path, client: int | str | None = None) -> nn.Module:
         NoSuchRun: No single run matches.
         SourceMissing: The run has no model, or the file was modified.
     """
-    model = _load_with_task(run, state)[1]
+    files, _, started, spec = read_run(_find_model_run(run, state))
+    with use_run_code(files, started):
+        model = _load_with_task(run, state)[1]
     if client is None:
         return model
-    files, _, _, spec = read_run(_find_model_run(run, state))
     if spec.verb != "federate" or spec.federate is None or not spec.federate.personal:
         raise SourceMissing(run, "has no personal models: it is not a `federate` run with federate.personal")
     names = spec.federate.partition.natural.names if spec.federate.partition.natural else []
@@ -109,6 +111,12 @@ def export(run: str, state: Path, folder: Path, checkpoint: Path | None = None) 
         raise NotExported(run, f"{folder} already exists; choose a new folder")
     files, _, started, spec = read_run(find_run_anywhere(run, state))
     activate_for_reading(spec, started, files.state)
+    trained = read_run(_find_model_run(run, state))
+    with use_run_code(trained.files, trained.started):
+        _write_export(run, state, folder, checkpoint)
+
+
+def _write_export(run: str, state: Path, folder: Path, checkpoint: Path | None) -> None:
     try:
         task, model = _load_with_task(run, state, checkpoint, for_export=True)
     except DataInvalid as error:

@@ -11,11 +11,13 @@ from shutil import copystat
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from ripieno.code_importer import SourceFiles
 from ripieno.orchestrator.core.event_and_action_types import Event, EventBatch, Failure, Result
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.journal.file_journal import FileJournal
 from ripieno.orchestrator.journal.records import Ended, Record, Started
 from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, list_stage_folders, read_replayable
+from ripieno.orchestrator.storage.code_copies import find_latest_version
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.uris import redact_credentials, redact_spec
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome, save_outcome
@@ -54,7 +56,7 @@ def write_bundle(folder: Path, target: Path, logs: Iterable[Path] = ()) -> Seque
         for part in dict.fromkeys([folder, *list_stage_folders(folder)]):
             run = read_replayable(part)
             _copy_run(run, RunFolder(top / part.name))
-            _copy_code(run.started, top / CODE)
+            _copy_code(run, top / CODE)
         for log in logs:
             _copy_text(log, top / folder.name / log.name)
         packages = sorted(f"{package.name}=={package.version}" for package in distributions())
@@ -123,13 +125,19 @@ def _strip_secrets(event: Event) -> Event:
     return event._replace(failure=Failure(cause, redact_credentials(message), redact_credentials(traceback)))
 
 
-def _copy_code(started: Started, target: Path) -> None:
-    """Copy the task's source files that still exist."""
+def _copy_code(run: RecordedRun, target: Path) -> None:
+    """Copy the task's source files from the run's own copy, or else from the project if they still exist."""
     target.mkdir(exist_ok=True)
-    for name, _ in started.sources:
-        for file in [Path(path) / name for path in started.paths if (Path(path) / name).is_file()][:1]:
-            (target / name).parent.mkdir(parents=True, exist_ok=True)
-            _copy_text(file, target / name)
+    version = find_latest_version(run.files.code)
+    kept = None if version is None else SourceFiles(version)
+    for name, _ in run.started.sources:
+        for file in (Path(path) / name for path in run.started.paths):
+            source = None if kept is None else kept.read(str(file))
+            if source is not None or file.is_file():
+                text = (file.read_bytes() if source is None else source).decode(errors="replace")
+                (target / name).parent.mkdir(parents=True, exist_ok=True)
+                (target / name).write_text(redact_credentials(text), encoding="utf-8")
+                break
 
 
 def _copy_text(file: Path, target: Path) -> None:

@@ -36,6 +36,7 @@ from ripieno.orchestrator.preflight.check_environment import check_user_code, ch
 from ripieno.orchestrator.preflight.validate_spec import SpecInput
 from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.running import run_lifecycle
+from ripieno.orchestrator.running.checkpoint_writing import FIRST_WORK_ID
 from ripieno.orchestrator.running.existing_run_detection import find_existing_run, has_started
 from ripieno.orchestrator.running.external_program_launch import describe_command_members
 from ripieno.orchestrator.running.multi_stage_run import resume_chain, run_chain
@@ -54,7 +55,7 @@ from ripieno.orchestrator.user_code.callback_api import Callback
 from ripieno.orchestrator.verbs.federate.own_training_checks import detects_own_training
 from ripieno.orchestrator.verbs.registry import get_verb
 from ripieno.orchestrator.worker_pools.executor_interface import Execute, WorkFailed
-from ripieno.orchestrator.worker_pools.in_process_pool import InlinePool
+from ripieno.orchestrator.worker_pools.in_process_pool import DebugPool
 from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 from ripieno.orchestrator.workers.search_trial_worker import make_debug_executor
 from ripieno.orchestrator.workers.work_item_execution import classify_error
@@ -211,13 +212,15 @@ class _InlineWorkers:
                         loaded.append(_load_executor(started, spec, SharedValues(values), self))
                     return loaded[0](work)
             except Exception as error:
+                if work.id >= FIRST_WORK_ID:  # the engine's own work; training has ended
+                    raise
                 failure, raised = classify_error(error), error.__cause__ if isinstance(error, WorkFailed) else error
                 if failure.cause is not Cause.USER_ERROR or raised is None:
                     raise WorkFailed(failure) from error
                 self._error = raised
                 raise WorkFailed(Failure(Cause.PREEMPTED, f"stopped by --debug at {failure.message}")) from error
 
-        return InlinePool(spec.section.initial_worker_count, execute, labels={ADDRESS: LOOPBACK})
+        return DebugPool(spec.section.initial_worker_count, execute, labels={ADDRESS: LOOPBACK})
 
     def raise_error(self) -> None:
         """Raise UserCodeRaised if user code has failed, unless it was the user who quit the debugger."""

@@ -40,7 +40,7 @@ RESOLVED_KEYS = re.compile(
 """Spec keys that `Verb.resolved` fills in from other runs."""
 
 STARTUP_FILES = frozenset(
-    {"spec.json", "spec.json.tmp", "journal", "kept", "snapshots", "values", "resubmission.json", "backup.json"}
+    {"spec.json", "spec.json.tmp", "code", "journal", "kept", "snapshots", "values", "resubmission.json", "backup.json"}
 )
 """Files that a run folder may contain before the first journal record is written."""
 

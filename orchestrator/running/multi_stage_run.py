@@ -39,6 +39,7 @@ from ripieno.orchestrator.text_formatting import format_metric
 from ripieno.orchestrator.tracking import FinalRecord, ParentRun, Tracker, load_final
 from ripieno.orchestrator.tracking.failure_tags import FAILURE_TAGS
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
+from ripieno.orchestrator.user_code.kept_code import keep_new_code, keep_resumed_code
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import list_used_splits
 from ripieno.trainers.weights.model_description import read_model_arguments
@@ -68,7 +69,7 @@ def run_chain(
     """
     spec = resolve_previous(resolve_last(spec))  # resolve now, or `last` would be this chain itself
     files = create_run_folder(spec, name)
-    with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal:
+    with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal, keep_new_code(files):
         started = build_start_record(spec, files.run)
         with back_up_run(spec, files, journal) as backup:
             journal.append(started)
@@ -95,7 +96,7 @@ def resume_chain(
         *_, last = journal.records()
         if (outcome := get_done_outcome(last, files)) is not None:
             return complete_done_run(recorded, journal, outcome)
-        with use_original_directory(started):
+        with use_original_directory(started), keep_resumed_code(files, started):
             spec = parse_stored(started.spec)
             # the state folder may have moved
             overrides = {"state": str(files.state), "resources": resources or spec.resources}

@@ -24,6 +24,7 @@ from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.storage.safe_file_writes import write_durably
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.tensor_store.persistent_store import PersistedValues
+from ripieno.orchestrator.user_code.kept_code import use_run_code
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
@@ -73,7 +74,7 @@ def save_newest_checkpoint(run: RecordedRun, file: Path) -> str:
         NotExported: The run has stored no trained weights, or its task cannot build the model.
     """
     run = read_run(run.files.path.absolute())
-    with use_original_directory(run.started):
+    with use_original_directory(run.started), use_run_code(run.files, run.started):
         for _ in range(ATTEMPTS):
             for candidate in sorted([*_list_files(run), *_list_snapshots(run)], key=lambda item: -item.step):
                 try:

@@ -66,7 +66,7 @@ class DirectExecutor:
         outputs: list[Ref] = []
         for work in items:
             if (result := results.get(work.id)) is None:
-                outputs += self._execute_here(work)[0].values()
+                outputs += self.execute_here(work)[0].values()
             elif result.failure is not None:
                 raise WorkFailed(result.failure)
             else:
@@ -74,7 +74,8 @@ class DirectExecutor:
         return outputs
 
     @cached_property
-    def _execute_here(self) -> Execute:
+    def execute_here(self) -> Execute:
+        """The executor of this process. Unless one is assigned, the task is loaded on first use."""
         from ripieno.orchestrator.workers.in_process_task_loading import LocalTask
 
         return LocalTask(self.spec, self._paths).execute(self.values)

@@ -26,8 +26,8 @@ from ripieno.orchestrator.summary.model_hash_verification import are_models_unch
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.tracking import ModelFiles, load_final
-from ripieno.orchestrator.tracking.git_commit import get_code_commit
 from ripieno.orchestrator.user_code.import_path import list_user_folders
+from ripieno.orchestrator.user_code.kept_code import get_code_commit
 from ripieno.orchestrator.workers.python_hash_seed import get_hash_seed
 from ripieno.orchestrator.workers.worker_process_setup import GPU
 from ripieno.trainers.tasks.source_code_hashes import hash_sources

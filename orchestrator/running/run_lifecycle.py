@@ -28,6 +28,7 @@ from ripieno.orchestrator.running.advisor_attachment import attach_advisor
 from ripieno.orchestrator.running.callback_runner import CallbackRunner
 from ripieno.orchestrator.running.checkpoint_writing import CheckpointFiles, ModelWriter
 from ripieno.orchestrator.running.client_state_spill import ClientStateSpill
+from ripieno.orchestrator.running.command_code_watch import CommandCodeWatch
 from ripieno.orchestrator.running.engine_event_loop import Engine, freeze_gc, reconcile, run_now
 from ripieno.orchestrator.running.existing_run_detection import clean_up_failed_start
 from ripieno.orchestrator.running.final_artifacts import (
@@ -83,12 +84,14 @@ from ripieno.orchestrator.tensor_store.garbage_collection_roots import find_live
 from ripieno.orchestrator.tracking import Tracker
 from ripieno.orchestrator.tracking.mlflow_destination import get_destination
 from ripieno.orchestrator.user_code.callback_api import Callback
+from ripieno.orchestrator.user_code.kept_code import keep_new_code, keep_resumed_code, use_run_code
 from ripieno.orchestrator.user_code.working_directory import use_original_directory
 from ripieno.orchestrator.verbs.registry import Verb, get_verb
 from ripieno.orchestrator.verbs.search.strategy.advised_search import keep_missed_calls
 from ripieno.orchestrator.verbs.state_machine_factory import build_core
 from ripieno.orchestrator.worker_pools.command_hang_detection import HangDetector
 from ripieno.orchestrator.worker_pools.export_storage import ExportStorage
+from ripieno.orchestrator.worker_pools.in_process_pool import DebugPool
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.worker_pools.worker_demand import DemandPublisher
 from ripieno.orchestrator.workers.start_report import start_reporter
@@ -147,7 +150,11 @@ def start(
     _configure_torch(spec)
     spec = get_verb(spec).resolved(resolve_previous(spec))
     files = create_run_folder(spec, name, is_stage=bool(parent))
-    with clean_up_failed_start(files), closing(FileJournal(files.journal, files.run)) as journal:
+    with (
+        clean_up_failed_start(files),
+        closing(FileJournal(files.journal, files.run)) as journal,
+        keep_new_code(files, runs_in_place=spec.runs_command),
+    ):
         started = build_start_record(spec, files.run, parent, gpu)
         with (
             back_up_run(spec, files, journal, is_stage=bool(started.parent), stopped=stop or bool) as backup,
@@ -195,7 +202,9 @@ def resume(
         (last,) = journal.records(since=journal.position - 1)
         if (outcome := get_done_outcome(last, files)) is not None:
             return complete_done_run(recorded, journal, outcome, stop or bool)
-        with use_original_directory(started):
+        is_trained = isinstance(last, Ended) and last.outcome == "done"  # new code would not fit its weights
+        use_code = use_run_code if is_trained else partial(keep_resumed_code, runs_in_place=recorded.spec.runs_command)
+        with use_original_directory(started), use_code(files, started):
             spec = parse_stored(started.spec)
             spec = spec.resume_with(resources or spec.resources).model_copy(update={"state": str(files.state)})
             _configure_torch(spec)
@@ -269,12 +278,16 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
             if lost is not None:
                 with abandon_without_workers(hooks.stop):
                     recompute(lost, executor, find_live_refs(restored), "the previous engine")
+            if isinstance(pool, DebugPool):
+                executor.execute_here = pool.executor
             start_reporter.report_beginning()
             core = restored
             if tracker:
                 tracker.follow(run.verb.children(run.spec, core.strategy))
             watching = [*hooks.observers, *recording, callbacks, preloader, WarningLog(run.verb, core.strategy)]
             watching.append(CheckpointFiles(run, core.strategy, writer, callbacks.report_checkpoint))
+            if run.spec.runs_command:
+                watching.append(CommandCodeWatch(run.files, run.started.folder))
             if isinstance(pool, RemotePool) and follows_demand(run.spec):
                 watching.insert(0, DemandPublisher(core, partial(setattr, pool, "demand")))
             if (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import pickle
+import re
 import sys
 import zlib
 from base64 import b64decode, b64encode
@@ -15,6 +16,8 @@ from typing import IO, Any
 import cloudpickle
 
 from ripieno.orchestrator.search_objectives.ray_in_trials import list_ray_types, reduce_ray_object
+
+CLASS_ID = re.compile("[0-9a-f]{32}")
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -30,6 +33,16 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if is_lazy and sys.modules.get(name := obj.__name__) is obj:
             return import_module, (name,)
         return super().reducer_override(obj)
+
+
+class _CopyingPickler(_Pickler):
+    def reducer_override(self, obj: Any) -> Any:
+        """Drop the random ID by which cloudpickle would find a class in this process, and overwrite its methods."""
+        reduced = super().reducer_override(obj)
+        if not isinstance(obj, type) or not isinstance(reduced, tuple):
+            return reduced
+        create, arguments, *rest = reduced
+        return create, tuple(None if isinstance(a, str) and CLASS_ID.fullmatch(a) else a for a in arguments), *rest
 
 
 class _SharingPickler(_Pickler):
@@ -70,6 +83,13 @@ def load_bytes(data: bytes, shared: Mapping[Any, Any] = {}) -> Any:
 def dump_text(value: Any, shared: Mapping[Any, Any] = {}) -> str:
     """Pickle a value as one line of text, which a work item or a trial's record can hold."""
     return b64encode(zlib.compress(dump_bytes(value, shared), 1)).decode()
+
+
+def dump_class(value: type) -> str:
+    """Like `dump_text`, for a class that loads as an independent copy even in this process."""
+    file = io.BytesIO()
+    _CopyingPickler(file).dump(value)
+    return b64encode(zlib.compress(file.getvalue(), 1)).decode()
 
 
 def load_text(text: str, shared: Mapping[Any, Any] = {}) -> Any:

@@ -329,6 +329,11 @@ class Tracking(Section):
         "script's run",
     )
     tags: dict[str, str] = Field(default={}, description="tags of the MLflow run")
+    upload_code: bool = Field(
+        default=True,
+        description="upload the source files that the run uses, except those that Git ignores. Without them, "
+        "`ripieno run mlflow:RUN_ID` cannot repeat the run",
+    )
     trial_runs: Literal["auto", "all", "best", "none"] = Field(
         default="auto",
         description="trials of a search over a function or command that get a nested MLflow run. `auto` is `best` for "

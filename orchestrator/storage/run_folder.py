@@ -55,6 +55,16 @@ class RunFolder:
         return self.path / "resubmission.json"
 
     @property
+    def code(self) -> Path:
+        """The versions of the run's source files; see `code_copies`."""
+        return self.path / "code"
+
+    @property
+    def script(self) -> Path:
+        """A file with the path of the program that started the run."""
+        return self.code / "script.txt"
+
+    @property
     def journal(self) -> Path:
         return self.path / "journal"
 

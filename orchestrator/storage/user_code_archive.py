@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import io
 import json
-import os
-import subprocess
 import zipfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from ripieno.cluster.zip_archives import zip_files
+from ripieno.cluster.zip_archives import FileContent, read_content, zip_contents
 from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.storage.git_status import list_git_files
 
 MAX_PACKAGE_BYTES = 100 << 20
 """Size limit of a package, which is meant for code rather than data."""
@@ -44,12 +43,21 @@ def pack_folder(
     *,
     required: Iterable[str] = (),
     warn: Callable[[str], None] = lambda message: None,
+    replaced: Mapping[str, FileContent] = {},
 ) -> bytes:
-    """Zip the files of `list_package_files` and the `required` ones, deterministically. Raises FolderTooLarge."""
-    files = sorted({*list_package_files(folder, warn), *required})
+    """Zip the files of `list_package_files` and the `required` ones, deterministically.
+
+    Args:
+        replaced: Files that are packed with this content, whatever the folder has now.
+
+    Raises:
+        FolderTooLarge: The files exceed `MAX_PACKAGE_BYTES`.
+    """
+    files = {*list_package_files(folder, warn), *required} - replaced.keys()
     if (size := sum((folder / file).stat().st_size for file in files)) > MAX_PACKAGE_BYTES:
         raise FolderTooLarge(str(folder), size)
-    return zip_files(folder, files, compression)
+    names = sorted({*files, *replaced})
+    return zip_contents(((name, replaced.get(name) or read_content(folder / name)) for name in names), compression)
 
 
 def list_package_files(folder: Path, warn: Callable[[str], None] = lambda message: None) -> Sequence[str]:
@@ -64,7 +72,7 @@ def list_package_files(folder: Path, warn: Callable[[str], None] = lambda messag
 
 def has_untracked_files(folder: Path, package: bytes) -> bool:
     """Return whether a folder's package has a file that Git does not track, directly or through a symbolic link."""
-    tracked = _ask_git(folder, "--cached", "--recurse-submodules")
+    tracked = list_git_files(folder, "--cached", "--recurse-submodules")
     with zipfile.ZipFile(io.BytesIO(package)) as archive:
         return any(tracked.isdisjoint([name, *map(str, Path(name).parents)]) for name in archive.namelist())
 
@@ -75,7 +83,10 @@ def _list_files(folder: Path, above: Sequence[Path], omit: Callable[[Path, str],
         return
     tracked, untracked = set[str](), set[str]()
     if not above or folder.is_symlink() or (folder / ".git").exists():
-        tracked, untracked = _ask_git(folder, "--cached"), _ask_git(folder, "--others", "--exclude-standard")
+        tracked, untracked = (
+            list_git_files(folder, "--cached"),
+            list_git_files(folder, "--others", "--exclude-standard"),
+        )
     in_git = bool(tracked or untracked)
     for name in sorted(tracked | untracked if in_git else (path.name for path in folder.iterdir())):
         path = folder / name
@@ -115,12 +126,3 @@ def _is_access_file(file: Path) -> bool:
     except (ValueError, RecursionError):
         return False
     return isinstance(content, dict) and content.keys() >= ACCESS_KEYS
-
-
-def _ask_git(folder: Path, *options: str) -> set[str]:
-    """Return the output of `git ls-files`, or nothing if Git is not installed or this is not a repository."""
-    try:
-        listed = subprocess.run(["git", "-C", folder, "ls-files", "-z", *options], capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
-        return set()
-    return set(os.fsdecode(listed.stdout).split("\0")) - {"", "./"}

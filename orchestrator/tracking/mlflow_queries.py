@@ -12,6 +12,8 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import redirect_stdout
+from functools import partial
 from pathlib import Path
 
 import mlflow
@@ -71,6 +73,36 @@ def fetch_search(uri: str, run_id: str, target: str) -> None:
         run.rename(target)
 
 
+def fetch_code(uri: str, run_id: str, target: str) -> None:
+    """Download the last version of a run's code, its spec and its tags into the folder `target`."""
+    from ripieno.orchestrator.tracking.code_record import VERSIONS_TAG, name_artifacts
+
+    tags = MlflowClient(tracking_uri=uri).get_run(run_id).data.tags
+    if VERSIONS_TAG not in tags:
+        parent = tags.get("mlflow.parentRunId")
+        fix = f"use its parent, mlflow:{parent}" if parent else "runs up to release 0.4.0 recorded none"
+        raise LookupError(f"the run has no code; {fix}")
+    mlflow.set_tracking_uri(uri)
+    with tempfile.TemporaryDirectory() as folder:
+        download = partial(download_artifacts, run_id=run_id, dst_path=folder, tracking_uri=uri)
+        shutil.copytree(download(artifact_path=name_artifacts(int(tags[VERSIONS_TAG]))), target, dirs_exist_ok=True)
+        shutil.copy(download(artifact_path="spec.json"), target)
+    Path(target, "tags.json").write_text(json.dumps(tags))
+
+
+def compare_data(uri: str, run_id: str, task: str) -> str:
+    """Say, in one line for each dataset, whether a task reads the data that a run has recorded."""
+    from ripieno.orchestrator.tracking.dataset_comparison import compare_datasets
+    from ripieno.trainers import load_task
+
+    inputs = MlflowClient(tracking_uri=uri).get_run(run_id).inputs
+    try:
+        with redirect_stdout(sys.stderr):
+            return "\n".join(compare_datasets(inputs.dataset_inputs if inputs else [], load_task(task)))
+    except Exception as error:  # raised by user code
+        return f"The data cannot be compared, because the task does not load ({type(error).__name__}: {error})."
+
+
 def fetch_registered(uri: str, registry: str, registered: str, target: str) -> None:
     """Download the safetensors file of a model version to `target`, without looking for its run."""
     client = open_registry(uri, registry)
@@ -125,6 +157,8 @@ def list_versions(uri: str, registry: str, names: Sequence[str]) -> dict[str, st
 
 
 QUERIES: Mapping[str, Callable[..., str | None]] = {
+    "code": fetch_code,
+    "data": compare_data,
     "model": fetch_model,
     "registered": fetch_registered,
     "search": fetch_search,

@@ -6,7 +6,6 @@ import contextlib
 import fcntl
 import getpass
 import json
-import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import wraps
 from pathlib import Path
@@ -21,7 +20,6 @@ from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.mlflow_uris import SQLITE
 from ripieno.orchestrator.storage.uris import redact_spec
 from ripieno.orchestrator.tracking.access_problems import ExperimentDeleted
-from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
 from ripieno.orchestrator.tracking.metrics_from_events import Point
 from ripieno.orchestrator.tracking.mlflow_writer_connection import Hello
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
@@ -30,7 +28,6 @@ from ripieno.orchestrator.tracking.params_and_tags import (
     VALUE_LENGTH,
     get_section,
     get_start_ms,
-    make_commit_tags,
     make_params,
     make_tags,
     read_queue_tags,
@@ -130,10 +127,6 @@ def open_run(hello: Hello, started: Started) -> MlflowRun:
         spec = redact_spec(started.spec)
         client.log_batch(run_id, params=[Param(*pair) for pair in make_params(spec).items()], synchronous=True)
         save_identity(hello.folder, hello.uri, run_id)
-    if COMMIT_ENV in os.environ and (
-        tags := make_commit_tags(client.get_run(run_id).data.tags, os.environ[COMMIT_ENV])
-    ):
-        client.log_batch(run_id, tags=[RunTag(*pair) for pair in tags.items()], synchronous=True)
     client.update_run(run_id, status=RunStatus.to_string(RunStatus.RUNNING))
     return MlflowRun(client, run_id)
 

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, TypeVar
 from ripieno.cluster.log_streaming import redact_own_output
 from ripieno.orchestrator.journal import record_serialization
 from ripieno.orchestrator.journal.records import Started
+from ripieno.orchestrator.storage.code_copies import CodeDamaged
 from ripieno.orchestrator.storage.uris import redact_credentials
 from ripieno.orchestrator.tracking.access_problems import Problem, find_refusal, summarize_error
 from ripieno.orchestrator.tracking.failure_tags import CAUSE, FAILURE_TAGS, make_failure_tags
@@ -164,6 +165,7 @@ class Writer:
                 self._artifact_uri = run.client.get_run(run.run_id).info.artifact_uri
                 run.upload_spec(started)
                 self._has_spec = True
+                _upload_code(run, started, hello.folder)
             records = _open_user_records(run, hello, started)
             self._backlog = TrialBacklog(records, started.paths, self._zero_ms)
             goodbye = self._log_all(run, messages, hello, started.paths, records)
@@ -211,6 +213,7 @@ class Writer:
         self._try("the outcome", lambda: self._end(run, final))
         if artifacts := final.artifacts:
             self._try("the result files", lambda: run.upload(artifacts))
+        self._try("the code", lambda: _upload_code(run, started, folder))  # the model takes over its tags
         register = None
         if model := final.model:
             logged = self._try("the model", lambda: self._log_model(run, model, started.paths, folder))
@@ -422,7 +425,7 @@ class Writer:
             return self._catching_up or self._inbox.ends_within(0.0)
         refused = getattr(error, "error_code", "") in REFUSALS
         waits_for_other = isinstance(error, ParentMissing | NestedRunsBusy)
-        return refused or isinstance(error, FileNotFoundError) or (self._catching_up and waits_for_other)
+        return refused or isinstance(error, FileNotFoundError | CodeDamaged) or (self._catching_up and waits_for_other)
 
 
 def serve(_: str = "") -> None:
@@ -524,6 +527,12 @@ def _pause_gc() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+def _upload_code(run: MlflowRun, started: Started, folder: Path) -> None:
+    from ripieno.orchestrator.tracking.code_upload import upload_code
+
+    upload_code(run, started, folder)
 
 
 def _log_parents(run: MlflowRun, parents: Sequence[ParentRun]) -> None:

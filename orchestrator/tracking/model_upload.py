@@ -14,7 +14,7 @@ from ripieno.orchestrator.tracking.mlflow_logged_model import DIGEST, EXPORT_ERR
 from ripieno.orchestrator.tracking.mlflow_run import MlflowRun
 from ripieno.orchestrator.tracking.mlflow_searches import MODEL_NAME, find_final_model, has_logged_models
 from ripieno.orchestrator.tracking.model_linking import MLMODEL, describe_run_artifact, identify_model, link_output
-from ripieno.orchestrator.tracking.params_and_tags import CHANGED
+from ripieno.orchestrator.tracking.params_and_tags import CHANGED, CODE_TAGS
 
 MAX_COPIED_BYTES = 500_000_000
 """Larger weights keep the name "model". With any other name, `runs:/ID/model` needs a copy in the run's artifacts."""
@@ -75,6 +75,8 @@ def _open_model(run: MlflowRun, files: ModelFiles, folder: Path | None) -> Logge
         )
     elif changed := [name for name, text in files.settings.items() if logged.params.get(name) != text]:
         _set_tags(run, logged, {CHANGED + name: files.settings[name] for name in changed})
+    if code := {name: found.data.tags[name] for name in CODE_TAGS if name in found.data.tags}:
+        _set_tags(run, logged, code)
     link_output(run, logged)
     return logged
 

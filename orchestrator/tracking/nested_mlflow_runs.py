@@ -23,7 +23,7 @@ from ripieno.orchestrator.tracking.nested_runs_lock import lock_nested_runs
 from ripieno.orchestrator.tracking.params_and_tags import CHANGED, VALUE_LENGTH
 from ripieno.orchestrator.tracking.request_timeouts import LONGEST_TIMEOUT_S, extend_timeout
 
-INHERITED = ("mlflow.user", "mlflow.source.name", "mlflow.source.type", "mlflow.source.git.commit")
+INHERITED = ("mlflow.user", "mlflow.source.name", "mlflow.source.type", "mlflow.source.git.commit", "ripieno.dirty")
 PAGE = 1000
 ENDED = "ripieno.ended_ms"
 """The tag with a child's end on the run's clock, which lags behind the times at which a trial logs."""

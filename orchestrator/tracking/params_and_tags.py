@@ -24,6 +24,16 @@ _COMMIT = re.compile(r"\b[0-9a-f]{40}\b")
 CHANGED = "ripieno.latest."
 """The prefix of a tag with the new value of a parameter, which MLflow does not let change."""
 
+CODE_TAGS = (
+    "mlflow.source.git.commit",
+    "ripieno.commit",
+    "ripieno.commits",
+    "ripieno.dirty",
+    "ripieno.source_files",
+    "ripieno.rerun",
+)
+"""The tags of a run that its models repeat."""
+
 QUEUE_TAGS_ENV = "RIPIENO_QUEUED"
 
 usage_tags: dict[str, dict[str, str]] = {}

@@ -6,17 +6,22 @@ no installed `utils` shadows the user's.
 
 from __future__ import annotations
 
+import json
+import os
 import sys
 import sysconfig
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from urllib.parse import unquote, urlsplit
 
 import ripieno
 from ripieno.aliases import is_ripieno_checkout
+from ripieno.code_importer import follow_import_path, get_active_files, is_copy
 
 ROOT = Path(ripieno.__file__).resolve().parents[1]
 """The folder that contains the running `ripieno` package."""
+STDLIB = sysconfig.get_path("stdlib") + os.sep
 INSTALLED = {"site-packages", "dist-packages"}
 
 
@@ -32,6 +37,7 @@ def add_import_paths(*folders: Path | str) -> None:
     users = [folder for folder in paths if folder not in copies]
     last = [str(ROOT), *copies] if copies else []
     sys.path[:] = dict.fromkeys([*others[:index], *users, *others[index:], *last])
+    follow_import_path()
 
 
 @contextmanager
@@ -62,8 +68,35 @@ def add_package_path(packages: str) -> None:
 def list_user_folders() -> tuple[str, ...]:
     """Return the entries of sys.path that are not the standard library, installed packages or installed programs."""
     programs = sysconfig.get_path("scripts")  # on the path of a process that was started as `ripieno`
-    folders = (folder for folder in sys.path if folder and not _is_installed(folder) and not _is_stdlib(folder))
-    return tuple(folder for folder in folders if folder != programs and Path(folder).is_dir())
+    folders = (folder for folder in sys.path if folder and is_user_path(folder) and not is_copy(folder))
+    return tuple(folder for folder in folders if folder != programs and _has_code(folder))
+
+
+def is_user_path(path: str) -> bool:
+    """Return whether a path is outside the standard library and the installed packages."""
+    return not _is_stdlib(path) and not _is_installed(path)
+
+
+def list_code_folders(folders: Iterable[str]) -> list[str]:
+    """Return the real paths of those folders that exist, and of the editable packages that have none of them."""
+    paths = [Path(folder).resolve() for folder in folders if folder]
+    paths += [project for project in _iter_editable_projects() if not any(p.is_relative_to(project) for p in paths)]
+    return [str(path) for path in dict.fromkeys(paths) if os.access(path, os.R_OK) and path != path.parent]
+
+
+def _iter_editable_projects() -> Iterator[Path]:
+    """Yield the folders of the packages that `pip install -e` has installed, except Ripieno; see PEP 610."""
+    for folder in filter(_is_installed, sys.path):
+        for record in Path(folder).glob("*.dist-info/direct_url.json"):
+            with suppress(OSError, ValueError, LookupError):
+                origin = json.loads(record.read_bytes())
+                if origin["dir_info"]["editable"] and not record.parent.name.startswith("ripieno-"):
+                    yield Path(unquote(urlsplit(origin["url"]).path)).resolve()
+
+
+def _has_code(folder: str) -> bool:
+    copied = get_active_files()
+    return Path(folder).is_dir() or (copied is not None and copied.has_folder(folder))
 
 
 def _is_another_ripieno(folder: str) -> bool:
@@ -75,4 +108,4 @@ def _is_installed(folder: str) -> bool:
 
 
 def _is_stdlib(folder: str) -> bool:
-    return Path(folder).is_relative_to(sysconfig.get_path("stdlib")) and not _is_installed(folder)
+    return f"{folder}{os.sep}".startswith(STDLIB) and not _is_installed(folder)

@@ -90,3 +90,11 @@ class InlinePool:
 
     def _now_s(self) -> float:
         return self._clock() - self._started_s
+
+
+class DebugPool(InlinePool):
+    """The pool of a debug run, whose task also does the engine's own work, such as recording the model's outputs."""
+
+    @property
+    def executor(self) -> Execute:
+        return self._execute

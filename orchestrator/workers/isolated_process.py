@@ -13,6 +13,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from ripieno.cluster.child_process_entry_points import make_pythonpath_env
 from ripieno.cluster.connected_command import connect_to_parent, start_connected
 from ripieno.cluster.forkserver import ForkServer
+from ripieno.code_importer import follow_import_path
 from ripieno.orchestrator.core.event_and_action_types import Cause, Failure
 from ripieno.orchestrator.search_objectives.trial_forking import finish_fork
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
@@ -102,6 +103,7 @@ def _serve_parent(connection: Connection) -> None:
     attach_to_run()
     try:
         sys.path[:], module = connection.recv()
+        follow_import_path()
         import_module(module).serve(connection, connection.recv())
     except BaseException as error:  # user code may also exit
         with suppress(OSError):  # the error may be that the parent has closed the connection

@@ -27,6 +27,8 @@ from ripieno.cluster.launchers.granted_ray_launcher import GrantedRayLauncher
 from ripieno.cluster.launchers.node_grant import get_grant_channel
 from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.worker_connections import SessionCredentials
+from ripieno.cluster.zip_archives import FileContent, read_member, zip_files
+from ripieno.code_importer import get_active_copy, get_active_files
 from ripieno.orchestrator.core.engine_interfaces import Pool
 from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, WORKER
 from ripieno.orchestrator.errors import NoPlace
@@ -181,11 +183,23 @@ def pack_code(working_folder: str, paths: Sequence[str]) -> Mapping[str, bytes |
             private = None if folder in tasks else PrivateDirectory.find(folder)
             if private:  # the upload itself, whatever the run has written since
                 found[folder] = private.upload.with_suffix(ARCHIVE).read_bytes()
-            else:
-                found[folder] = pack_folder(Path(folder), ZIP_STORED)  # uncompressed, since every cluster run does this
+            else:  # uncompressed, since every cluster run does this
+                found[folder] = pack_folder(Path(folder), ZIP_STORED, replaced=_read_kept_sources(folder))
         except (FolderTooLarge, OSError) as error:
             found[folder] = str(error)
+    if copy := get_active_copy():
+        found[str(copy)] = zip_files(copy, sorted(file.name for file in copy.iterdir()), ZIP_STORED)
     return found
+
+
+def _read_kept_sources(folder: str) -> Mapping[str, FileContent]:
+    """Return a folder's source files as the run has copied them."""
+    kept = get_active_files()
+    prefix = f"{Path(folder).resolve()}/"
+    members = {} if kept is None else kept.members
+    return {
+        file.removeprefix(prefix): read_member(*member) for file, member in members.items() if file.startswith(prefix)
+    }
 
 
 def find_own_host(address: str | None) -> str:

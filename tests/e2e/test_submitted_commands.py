@@ -1,4 +1,4 @@
-"""Submitted commands on a real controller: their working directories, and runs that must not start twice."""
+"""Submitted commands on a real controller: their working directories and code, and runs that must not start twice."""
 
 import json
 import signal
@@ -9,7 +9,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+import ripieno
+from ripieno.code_importer import SourceFiles
 from ripieno.orchestrator.client.controller_client import Client
+from ripieno.orchestrator.storage.code_copies import list_versions
+from tests.support import edited_project
+from tests.support.edited_project import project  # noqa: F401
 from tests.support.forked_command import Command
 from tests.support.remote_worker import wait_until
 from tests.support.user_projects import write_files
@@ -106,3 +111,52 @@ def test_a_run_without_requeue_fails_instead_of_starting_again_and_resumes_by_ha
     client.set_maintenance("")
     client.resume(run)
     assert (client.wait(run).status, starts.read_text()) == ("done", "start\n" * 2)
+
+
+def read_versions(state, run, file):
+    return [SourceFiles(version).read(file).decode() for version in list_versions(state / run / "code")]
+
+
+@pytest.mark.usefixtures("project")
+def test_runs_that_wait_keep_their_code_and_a_command_records_what_it_executes(state):
+    scripts = ["exit 9", "echo true >next; mv next fit.sh; exit 1", "true\n"]
+    write_files(Path.cwd(), {**edited_project.FILES, "fit.sh": scripts[0]})
+    client = Client(state)
+    gate = client.submit(describe("sh", "-c", "until test -e go; do sleep 0.1; done"))
+    waits = {"schedule": {"after": [gate]}, "tracking": {"enabled": False}}
+    task = client.submit(edited_project.SPEC | waits)
+    command = client.submit({"command": {"args": ["sh", "fit.sh"], "retries": 1}, **waits})
+    Path("kept_task.py").unlink()  # as on another branch
+    write_files(Path.cwd(), {"kept_layers.py": "raise ValueError", "fit.sh": scripts[1], "go": ""})
+    trained = client.wait(task)
+    assert (trained.status, client.wait(command).status) == ("done", "done"), trained.why
+    loss = edited_project.compute_test_loss(ripieno.load(task, state=state))
+    assert loss == pytest.approx(trained.outcome.metrics["test_loss"], rel=1e-4)
+    assert read_versions(state, command, "fit.sh") == scripts[1:]
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("project")
+def test_replacements_keep_the_code_and_a_resume_by_hand_takes_a_fix(state):
+    loss = """
+    calls = 0
+
+    def loss(self, model, batch):
+        self.calls += 1
+        if self.calls > 8 and not Path("killed").exists():
+            Path("killed").touch()
+            Path(__file__).write_text("raise ValueError('edited')")
+            __import__("os").kill(__import__("os").getpid(), 9)
+        if Path("killed").exists():
+            raise ValueError("as submitted")
+        return super().loss(model, batch)
+"""
+    write_files(Path.cwd(), edited_project.FILES | {"kept_task.py": edited_project.TASK + loss})
+    client = Client(state)
+    spec = {**edited_project.SPEC, "tracking": {"enabled": False}}
+    failed = client.wait(run := client.submit(spec, local_checks=False))
+    assert (failed.status, "as submitted" in failed.outcome.reason) == ("failed", True), failed.why
+    write_files(Path.cwd(), edited_project.FILES)
+    client.resume(run)
+    assert client.wait(run).status == "done"
+    assert read_versions(state, run, "kept_task.py") == [edited_project.TASK + loss, edited_project.TASK]

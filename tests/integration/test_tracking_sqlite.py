@@ -10,8 +10,8 @@ import mlflow
 import pytest
 from mlflow import MlflowClient
 
+from ripieno.orchestrator.storage.git_status import COMMIT_ENV
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
-from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
 from ripieno.orchestrator.tracking.params_and_tags import QUEUE_TAGS_ENV, encode_queue_tags, get_start_ms
 from ripieno.orchestrator.tracking.run_id_file import load_identity
 from tests.support.fork_server import get_fork_server

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from ripieno.code_importer import is_copy
 from ripieno.run_logging import contain_logging
 from ripieno.trainers.errors import suggest_name
 from ripieno.trainers.rng_seeding import seed_rngs
@@ -77,6 +78,6 @@ def _import_module(name: str) -> ModuleType:
 
 def _list_user_folders() -> list[str]:
     """Return the `sys.path` folders after the standard library, without site-packages."""
-    others = [folder for folder in sys.path if not INSTALLED.search(folder)]
+    others = [folder for folder in sys.path if not INSTALLED.search(folder) and not is_copy(folder)]
     pythons = max((number for number, folder in enumerate(others, start=1) if folder.startswith(STDLIB)), default=0)
     return [folder for folder in others[pythons:] if Path(folder).is_dir()]

@@ -12,6 +12,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import TypeAlias
 
+from ripieno.code_importer import read_source
 from ripieno.run_logging import contain_logging
 
 Sources: TypeAlias = tuple[tuple[str, str], ...]
@@ -87,6 +88,6 @@ def _iter_imported_files(root: Path) -> Iterator[Path]:
 def _hash_file(file: Path) -> str:
     """Return the file's hash, or "" if it cannot be read."""
     try:
-        return sha256(file.read_bytes()).hexdigest()[:DIGITS]
+        return sha256(read_source(file)).hexdigest()[:DIGITS]
     except OSError:
         return ""

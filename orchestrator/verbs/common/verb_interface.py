@@ -110,6 +110,7 @@ class Verb:
         result_modules: Slow imports of `results`, which an idle engine makes in advance.
         notices: Warnings about the spec, for `--check` and the start of the run.
         processes, profile: Describe the run to the controller.
+        keeps_source_models: True if the models of the runs that it names must compute what they did in those runs.
         validate: Finds conflicts between the verb's options, without I/O.
         preflight: Checks the options against the task, which is None if it failed to load, and against files.
         dry_run: Plans the dry run; None if `preflight` runs the model itself.
@@ -134,6 +135,7 @@ class Verb:
     notices: Callable[[Spec], Iterable[str]] = _no_notices
     processes: Callable[[Spec], Processes] = describe_processes
     profile: Callable[[Spec], RunProfile] = build_task_profile
+    keeps_source_models: bool = False
     validate: Callable[[Spec], Iterator[Violation]]
     preflight: Callable[[Spec, Context | None], Iterator[Violation]]
     dry_run: Callable[[Spec], StageDryRun | None]

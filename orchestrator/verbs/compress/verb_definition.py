@@ -80,6 +80,7 @@ COMPRESS = Verb(
     results=_write_results,
     preparation=_build_preparation,
     resolved=lambda spec: inherit_model_arguments(resolve_start(spec)),
+    keeps_source_models=True,
     validate=validate_compress,
     preflight=check_compress,
     dry_run=plan_dry_run,

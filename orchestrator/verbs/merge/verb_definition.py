@@ -168,6 +168,7 @@ MERGE = Verb(
     preparation=_build_preparation,
     resolved=_resolve,
     profile=_build_profile,
+    keeps_source_models=True,
     validate=validate_merge,
     preflight=check_merge,
     dry_run=plan_dry_run,

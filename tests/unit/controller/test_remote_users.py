@@ -34,9 +34,9 @@ from ripieno.orchestrator.environment.secrets import SecretInvalid
 from ripieno.orchestrator.journal.records import Ended, Started
 from ripieno.orchestrator.replay.stored_run_reader import read_run
 from ripieno.orchestrator.spec import SpecInvalid
+from ripieno.orchestrator.storage.git_status import COMMIT_ENV
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.model_hash_verification import hash_model_files
-from ripieno.orchestrator.tracking.git_commit import COMMIT_ENV
 from ripieno.protos import controller_pb2 as pb
 from tests.support.message_assertions import Mentions
 from tests.support.remote_worker import wait_until

@@ -18,6 +18,7 @@ import msgspec
 import torch
 
 from ripieno import behaviors
+from ripieno.code_importer import get_active_files, is_copy
 from ripieno.orchestrator.core.event_and_action_types import Json
 from ripieno.orchestrator.user_code.private_working_copy import WorkingCopy
 from ripieno.orchestrator.user_code.written_files import WrittenFiles
@@ -124,7 +125,10 @@ def serve(connection: Connection, settings: TaskSettings) -> None:
         segment: _Segment = connection.recv()
         copy = WorkingCopy(Path.cwd(), Path(root))
         copy.write_changes(segment.files)
-        sys.path[:] = map(copy.translate, sys.path)  # so that paths from `__file__` are private too
+        # so that paths from `__file__` are private too
+        sys.path[:] = [folder if is_copy(folder) else copy.translate(folder) for folder in sys.path]
+        if sources := get_active_files():
+            sources.add_locations(copy.translate)
         os.chdir(copy.folder)
         written = WrittenFiles()
         context = init_worker_context(settings)

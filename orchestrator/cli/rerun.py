@@ -1,0 +1,141 @@
+"""`ripieno run mlflow:RUN_ID`, which repeats a run from the code and the spec that MLflow has."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from hashlib import sha256
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import msgspec
+
+from ripieno.cluster.text_sanitizing import sanitize_cell
+from ripieno.orchestrator.environment.environment_activation import activate_environment
+from ripieno.orchestrator.errors import BadInput
+from ripieno.orchestrator.location.entry_points import RERUN, Call
+from ripieno.orchestrator.models.model_reference_resolution import query_run
+from ripieno.orchestrator.preflight.locate_spec import locate_spec
+from ripieno.orchestrator.preflight.validate_spec import check_statically
+from ripieno.orchestrator.spec.stored_spec_loading import upgrade
+from ripieno.orchestrator.tracking.code_record import PACKAGES, RECORD, SOURCES, CodeRecord, list_packages
+from ripieno.orchestrator.user_code.import_path import add_import_paths
+from ripieno.orchestrator.user_code.kept_code import name_files
+
+PLACE_KEYS = ("state", "storage", "schedule")
+"""Spec keys that belong to the first run's machine or queue."""
+
+KEPT_TRACKING_KEYS = ("experiment", "tags", "trial_runs", "upload_code")
+
+
+def prepare_rerun(reference: str, overrides: Sequence[str]) -> dict[str, Any]:
+    """Download a run's code into the working directory, say what will be executed, and return the new run's spec.
+
+    Raises:
+        BadInput: MLflow lacks the run or some of its code, or a different file is in the way. Nothing was executed.
+    """
+    uri = _find_server(overrides)
+    with TemporaryDirectory() as temporary:
+        download = Path(temporary)
+        query_run(reference, uri, "code", temporary)
+        record, origin, stored = _read_download(reference, download)
+        _install_files(reference, record, download / SOURCES)
+        packages = (download / PACKAGES).read_text(errors="replace").split()
+    if (stored.get("search") or {}).get("pickled"):
+        raise BadInput(
+            f"{reference} searched over the Python objects of a script or notebook, so only that can repeat it. "
+            + (f"Its code is now here; run: python {shlex.quote(record.script)}" if record.script else "Run it again.")
+        )
+    data = _make_spec(stored, reference, uri)
+    for sentence in _describe_rerun(record, origin, packages):
+        print(sanitize_cell(sentence), file=sys.stderr, flush=True)
+    spec = check_statically(data, overrides)
+    activate_environment(spec, Path(spec.state))
+    add_import_paths(*(Path.cwd() / path for path in (*record.paths, ".")))
+    comparison = query_run(reference, uri, "data", spec.task).strip() if spec.task else ""
+    print(comparison or "The run recorded no data, so they cannot be compared.", file=sys.stderr, flush=True)
+    return data
+
+
+def _find_server(overrides: Sequence[str]) -> str:
+    given = [override for override in overrides if override.startswith(("tracking.uri=", "tracking="))]
+    choice = locate_spec(Call(RERUN), {"command": {"args": ["true"]}}, given)[1].tracking.get("uri")
+    if choice is None or choice.is_default or not choice.value:
+        raise BadInput("no MLflow server is named for the run; set MLFLOW_TRACKING_URI, or pass --set tracking.uri=URI")
+    return choice.value
+
+
+def _read_download(reference: str, folder: Path) -> tuple[CodeRecord, dict[str, str], dict[str, Any]]:
+    try:
+        record = msgspec.json.decode((folder / RECORD).read_bytes(), type=CodeRecord)
+        stored = msgspec.json.decode((folder / "spec.json").read_bytes(), type=dict[str, Any])
+    except (OSError, msgspec.DecodeError) as error:
+        raise BadInput(f"the artifacts of {reference} are damaged ({error}); run it from its project") from None
+    for name in (*record.files, *record.paths):
+        if Path(name).is_absolute() or any(part.startswith(".") for part in Path(name).parts):
+            raise BadInput(f"{RECORD} of {reference} names {name!r}, which is not in a project; do not trust that run")
+    return record, json.loads((folder / "tags.json").read_bytes()), stored
+
+
+def _install_files(reference: str, record: CodeRecord, sources: Path) -> None:
+    """Write the files that are not here yet. The user may have added the withheld ones, or restored credentials."""
+    new = {}
+    for name, file in record.files.items():
+        if os.path.lexists(name):
+            if file.sha256 and not file.redacted and _hash_file(Path(name)) != file.sha256:
+                raise BadInput(f"{name} in this folder differs from that of {reference}; use an empty folder")
+        elif not file.withheld:
+            if _hash_file(sources / name) != file.sha256:
+                raise BadInput(f"the artifact {name} of {reference} is missing or has changed; run it from its project")
+            new[name] = file
+    for name, file in new.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).touch(0o777 if file.executable else 0o666)
+        Path(name).write_bytes((sources / name).read_bytes())
+    if missing := [name for name in record.files if not Path(name).exists()]:
+        raise BadInput(
+            f"MLflow does not have {name_files(missing, '.')} of {reference}, because "
+            f"{record.files[missing[0]].withheld}. Copy the missing files into this folder, and repeat the command."
+        )
+
+
+def _hash_file(file: Path) -> str:
+    return sha256(file.read_bytes()).hexdigest() if file.is_file() else ""
+
+
+def _make_spec(stored: Mapping[str, Any], reference: str, uri: str) -> dict[str, Any]:
+    data = _remove_registration({key: value for key, value in upgrade(stored).items() if key not in PLACE_KEYS})
+    data["then"] = [*map(_remove_registration, data.get("then", ()))]
+    tracking = {key: value for key, value in data.get("tracking", {}).items() if key in KEPT_TRACKING_KEYS}
+    tags = {**tracking.get("tags", {}), "rerun_of": reference.partition(":")[2]}
+    return {**data, "tracking": {**tracking, "uri": uri, "tags": tags}}
+
+
+def _remove_registration(stage: Mapping[str, Any]) -> dict[str, Any]:
+    """A repetition must not take an alias from the model that is being served."""
+    return {
+        key: {**value, "registered_as": None} if isinstance(value, Mapping) and "registered_as" in value else value
+        for key, value in stage.items()
+    }
+
+
+def _describe_rerun(record: CodeRecord, tags: Mapping[str, str], packages: Sequence[str]) -> Iterator[str]:
+    owner = f"{tags.get('ripieno.run', '')} by {tags.get('mlflow.user', 'an unknown user')}"
+    yield f"This executes the code of run {owner} on your account: {name_files([*record.files], '.') or 'its spec'}."
+    if (versions := tags.get("ripieno.code_versions", "1")) != "1":
+        yield f"The run had {versions} versions of its code; this is the last."
+    if redacted := [name for name, file in record.files.items() if file.redacted]:
+        yield f"Credentials were removed from {name_files(redacted, '.')}."
+    installed = list_packages()
+    recorded = (package.partition("==") for package in packages)
+    if others := [
+        f"{name} {installed.get(name, 'missing')} instead of {number}"
+        for name, _, number in recorded
+        if installed.get(name) != number
+    ]:
+        yield f"The packages differ: {name_files(others, '.')}."
+    yield "The new model is registered only if you set registered_as."

@@ -1,0 +1,178 @@
+"""Imports from a run's copy of its source files.
+
+A copy is a folder with a manifest and one ZIP file for each copied folder. It is active while it is on `sys.path`, so
+it reaches every process that inherits the import path. A module gets its text from the copy, but keeps its original
+`__file__`, so that paths to data beside it stay valid. Modules that the copy lacks are imported as usual.
+"""
+
+# ruff: noqa: PTH100, PTH112, PTH116, PTH118 (every import passes through here, and pathlib is slow)
+
+from __future__ import annotations
+
+import io
+import json
+import linecache
+import os
+import sys
+import zipfile
+from collections.abc import Callable, Mapping, Sequence
+from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import decode_source, spec_from_file_location
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+COPY_SUFFIX = ".ripieno-sources"
+MANIFEST = "manifest.json"
+
+
+class SourceFiles:
+    """The files of a copy by their original absolute paths, held in memory. Raises OSError if the copy is damaged."""
+
+    def __init__(self, copy: Path | str) -> None:
+        self.members: dict[str, tuple[zipfile.ZipFile, zipfile.ZipInfo]] = {}
+        self.folders: set[str] = set()
+        self.roots: list[str] = []
+        self.manifest = Path(copy, MANIFEST).read_bytes()
+        try:
+            for folder in json.loads(self.manifest)["folders"]:
+                self.roots.append(folder["path"])
+                archive = zipfile.ZipFile(io.BytesIO(Path(copy, f"{folder['sha256']}.zip").read_bytes()))
+                for info in archive.infolist():
+                    self._add(f"{folder['path'].rstrip('/')}/{info.filename}", (archive, info))
+        except (ValueError, LookupError, TypeError, zipfile.BadZipFile) as error:
+            raise OSError(f"{copy} is damaged ({error})") from None
+        self.module_names = {path.rpartition("/")[2].removesuffix(".py") for path in (*self.members, *self.folders)}
+
+    def read(self, file: str) -> bytes | None:
+        """Return a file's content, or None if the copy lacks it."""
+        member = self.members.get(os.path.abspath(file)) or self.members.get(os.path.realpath(file))
+        return None if member is None else member[0].read(member[1])
+
+    def has_folder(self, folder: str) -> bool:
+        return os.path.abspath(folder) in self.folders or os.path.realpath(folder) in self.folders
+
+    def find_module_file(self, folder: str, name: str) -> str | None:
+        """Return the file that `import name` would find in a folder of the import path."""
+        stem = os.path.join(os.path.abspath(folder), *name.split("."))
+        return next((file for file in (f"{stem}/__init__.py", f"{stem}.py") if self.read(file) is not None), None)
+
+    def add_locations(self, translate: Callable[[str], str]) -> None:
+        """Also offer each file under the path that `translate` returns for it."""
+        for file, member in [*self.members.items()]:
+            self._add(translate(file), member)
+
+    def _add(self, file: str, member: tuple[zipfile.ZipFile, zipfile.ZipInfo]) -> None:
+        self.members[file] = member
+        while (file := file.rpartition("/")[0]) and file not in self.folders:
+            self.folders.add(file)
+
+
+class CopyLoader(SourceFileLoader):
+    """Loads the text `source` as the file `path`. It shares the file's cached bytecode while the two are equal."""
+
+    def __init__(self, name: str, path: str, source: bytes) -> None:
+        super().__init__(name, path)
+        self.source = source
+
+    def get_data(self, path: str) -> bytes:
+        if path == self.path:
+            return self.source
+        if os.fspath(path).endswith(".pyc") and os.stat(path).st_mtime_ns < os.stat(self.path).st_ctime_ns:
+            raise OSError(f"{path} is stale")  # Python compares only whole seconds
+        return super().get_data(path)
+
+    def path_stats(self, path: str) -> Mapping[str, Any]:
+        stats = super().path_stats(path)
+        if super().get_data(path) != self.source:
+            raise OSError(f"{path} has changed")
+        return stats
+
+    def exec_module(self, module: ModuleType) -> None:
+        # Tracebacks, TorchScript and Triton read the text from here. An entry without a time is never read again.
+        lines = io.StringIO(decode_source(self.source)).readlines()
+        linecache.cache[self.path] = (len(self.source), None, lines, self.path)
+        super().exec_module(module)
+
+
+class _CopyFinder:
+    """The finder on `sys.meta_path`. It follows the order of the import path, as Python's own does."""
+
+    files: SourceFiles | None = None
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
+        files = self.files
+        last = name.rpartition(".")[2]
+        if files is None or last not in files.module_names or name.partition(".")[0] == "ripieno":
+            return None
+        folders = [folder for folder in (sys.path if path is None else path) if isinstance(folder, str)]
+        for folder in folders:
+            present = PathFinder.find_spec(name, [folder])
+            loader = None if present is None else present.loader
+            if not isinstance(loader, ExtensionFileLoader) and (file := files.find_module_file(folder, last)):
+                return _make_spec(name, file, files)
+            if loader is not None:
+                return None
+        return _find_deleted_namespace(name, folders, files) or _find_editable(name, path, files)
+
+
+_finder = _CopyFinder()
+
+
+def _make_spec(name: str, file: str, files: SourceFiles) -> ModuleSpec | None:
+    source = files.read(file)
+    return None if source is None else spec_from_file_location(name, file, loader=CopyLoader(name, file, source))
+
+
+def _find_deleted_namespace(name: str, folders: Sequence[str], files: SourceFiles) -> ModuleSpec | None:
+    """Return a package without `__init__.py`, if one of its folders exists only in the copy."""
+    candidates = (os.path.abspath(os.path.join(folder, name.rpartition(".")[2])) for folder in folders)
+    portions = [folder for folder in candidates if files.has_folder(folder) or os.path.isdir(folder)]
+    if all(map(os.path.isdir, portions)):
+        return None
+    spec = ModuleSpec(name, None)
+    spec.submodule_search_locations = portions
+    return spec
+
+
+def _find_editable(name: str, path: Sequence[str] | None, files: SourceFiles) -> ModuleSpec | None:
+    """Return a copied module that a later finder locates, as that of an editable install does."""
+    for finder in sys.meta_path[sys.meta_path.index(_finder) + 1 :]:
+        if not hasattr(finder, "find_spec") or getattr(finder, "__name__", "") == "AliasFinder":  # it asks all others
+            continue
+        if spec := finder.find_spec(name, path):
+            return _make_spec(name, spec.origin, files) if spec.origin else None
+    return None
+
+
+def is_copy(folder: object) -> bool:
+    """Return whether an entry of the import path is a copy."""
+    return str(folder).endswith(COPY_SUFFIX)
+
+
+def get_active_copy() -> Path | None:
+    """Return the first copy on the import path."""
+    return next((Path(folder) for folder in sys.path if is_copy(folder)), None)
+
+
+def get_active_files() -> SourceFiles | None:
+    """Return the files that this process imports from."""
+    return _finder.files
+
+
+def follow_import_path() -> None:
+    """Import from the first copy on `sys.path`, or from none. Raises OSError if that copy is damaged."""
+    copy = get_active_copy()
+    if copy is None:
+        _finder.files = None
+        return
+    if _finder.files is None or _finder.files.manifest != (copy / MANIFEST).read_bytes():
+        _finder.files = SourceFiles(copy)
+    if _finder not in sys.meta_path:
+        sys.meta_path.insert(sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0, _finder)
+
+
+def read_source(file: Path) -> bytes:
+    """Return the text that an import of this file would execute. Raises OSError."""
+    copied = None if _finder.files is None else _finder.files.read(str(file))
+    return file.read_bytes() if copied is None else copied
