@@ -117,6 +117,8 @@ GOALS = (
           select("step / baseline", {"started by": "torchrun"}, trainer="ddp"), "≤", 1.03),
     Check("gangs", "Start-up of a worker with two processes, over Ray Train's",
           select("start-up / baseline", {"started by": "Ray Train"}), "≤", 0.2),
+    Check("start_up", "Seconds that the copy of 2,000 source files adds to a start",
+          select("copy, s", {"copied by": "Ripieno"}), "≤", 0.5),
     Check("start_up", "From `submit` to the first step on a warm cluster, over Ray Train's time",
           divide("first round, s", "system", "ripieno submit, warm cluster", "Ray Train, warm cluster"), "≤", 0.333),
     Check("data_loading", "Steps/s with slow reads, over a DataLoader loop's", select("ratio"), "≥", 0.95),

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.goodput.ray_train_environment import REQUIREMENTS, ensure_ray_train_python
 from benchmarks.harness import Report, describe_range
-from benchmarks.start_up import model_and_data
+from benchmarks.start_up import code_copy, model_and_data
 from benchmarks.start_up.launch import SystemFailed, Timing, time_ray_train, time_run, time_submit
 from benchmarks.start_up.running_cluster import start_cluster
 
@@ -41,7 +41,9 @@ SUBMITTED, PEER_THERE = System("ripieno submit, warm cluster", False), System("R
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
-    """Run "alone", "cluster", or both ("")."""
+    """Run "alone", "cluster", both (""), or "code"."""
+    if part == "code":
+        return code_copy.measure(quick=quick)
     repetitions = QUICK if quick else REPETITIONS
     settings: dict[str, Any] = {"quick": quick, "repetitions": repetitions, "workers": model_and_data.WORKERS}
     report = Report("start_up", {**settings, "rounds": model_and_data.ROUNDS, "peer": " ".join(REQUIREMENTS)})
