@@ -11,15 +11,14 @@ from torch import Tensor, nn
 
 from ripieno.orchestrator.environment.environment_activation import activate_for_reading
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.models.model_reference_resolution import SourceMissing, find_models
-from ripieno.orchestrator.replay.stored_run_reader import find_model_folder, list_stage_folders, read_run
+from ripieno.orchestrator.models.model_reference_resolution import FoundModel, SourceMissing, find_models
+from ripieno.orchestrator.replay.stored_run_reader import RecordedRun, find_model_folder, list_stage_folders, read_run
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.run_lookup import find_run_anywhere
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.user_code.kept_code import use_run_code
 from ripieno.orchestrator.verbs.federate.results.personal_models import read_personal_value
 from ripieno.orchestrator.workers.model_loading import load_trained_model
-from ripieno.trainers import Task
 from ripieno.trainers.errors import DataInvalid
 from ripieno.trainers.models.flat_parameters import unflatten
 from ripieno.trainers.models.reserved_kwarg_names import strip_freeze_patterns
@@ -55,9 +54,11 @@ def load(run: str, state: Path, client: int | str | None = None) -> nn.Module:
         NoSuchRun: No single run matches.
         SourceMissing: The run has no model, or the file was modified.
     """
-    files, _, started, spec = read_run(_find_model_run(run, state))
+    folder = _find_model_run(run, state)
+    found = _find_model(folder)
+    files, _, started, spec = read_run(folder)
     with use_run_code(files, started):
-        model = _load_with_task(run, state)[1]
+        _, model = load_trained_model(found.task, found.arguments or {}, found.path, started.paths)
     if client is None:
         return model
     if spec.verb != "federate" or spec.federate is None or not spec.federate.personal:
@@ -85,14 +86,8 @@ def _find_model_run(run: str, state: Path) -> Path:
     return folder
 
 
-def _load_with_task(
-    run: str, state: Path, checkpoint: Path | None = None, *, for_export: bool = False
-) -> tuple[Task, nn.Module]:
-    folder = _find_model_run(run, state)
-    found = find_models(str(checkpoint or f"run:{folder.name}"), folder.parent, with_base=False)[0]
-    return load_trained_model(
-        found.task, found.arguments or {}, found.path, read_run(folder).started.paths, for_export=for_export
-    )
+def _find_model(folder: Path, checkpoint: Path | None = None) -> FoundModel:
+    return find_models(str(checkpoint or f"run:{folder.name}"), folder.parent, with_base=False)[0]
 
 
 def export(run: str, state: Path, folder: Path, checkpoint: Path | None = None) -> None:
@@ -113,18 +108,22 @@ def export(run: str, state: Path, folder: Path, checkpoint: Path | None = None) 
     activate_for_reading(spec, started, files.state)
     trained = read_run(_find_model_run(run, state))
     with use_run_code(trained.files, trained.started):
-        _write_export(run, state, folder, checkpoint)
+        _write_export(run, trained, folder, checkpoint)
 
 
-def _write_export(run: str, state: Path, folder: Path, checkpoint: Path | None) -> None:
+def _write_export(run: str, recorded: RecordedRun, folder: Path, checkpoint: Path | None) -> None:
+    trained = recorded.files
+    found = _find_model(trained.path, checkpoint)
     try:
-        task, model = _load_with_task(run, state, checkpoint, for_export=True)
+        task, model = load_trained_model(
+            found.task, found.arguments or {}, found.path, recorded.started.paths, for_export=True
+        )
     except DataInvalid as error:
         raise NotExported(run, str(error)) from error
     is_ensemble = is_pretrained_ensemble(task, model)
     is_pretrained = is_ensemble or callable(getattr(model, "save_pretrained", None))
-    interface, trained = task._trained, RunFolder(_find_model_run(run, state))
-    is_winner = checkpoint is None and read_run(trained.path).spec.search is not None
+    interface = task._trained
+    is_winner = checkpoint is None and recorded.spec.search is not None
     is_plain = not is_pretrained and (interface.kind != "table" or bool(interface.prepared_by))
     if is_plain and checkpoint is None and not is_winner:
         problem = f"the model has no save_pretrained() method. {interface.input_warning}"
@@ -156,7 +155,7 @@ def _write_export(run: str, state: Path, folder: Path, checkpoint: Path | None) 
 
 
 def _save_arguments(files: RunFolder, folder: Path) -> None:
-    found = find_models(f"run:{files.path.name}", files.path.parent, with_base=False)[0]
+    found = _find_model(files.path)
     (folder / ARGUMENTS_FILE).write_text(json.dumps(strip_freeze_patterns(found.arguments or {}), indent=2) + "\n")
 
 
