@@ -12,7 +12,7 @@ from pathlib import Path
 from ripieno.orchestrator.tracking.dataset_record import MISSING, FileRecord
 from ripieno.run_logging.data_files import WatchedFiles, name_file
 from ripieno.trainers.data.prediction_inputs import MEDIA_SUFFIXES
-from ripieno.trainers.tabular_files.path_resolution import COMPRESSIONS, FORMATS
+from ripieno.trainers.tabular_files.path_resolution import COMPRESSIONS, FORMATS, get_suffix
 
 BUDGET_BYTES = 1 << 30
 MAX_SAMPLED_FILES = 256
@@ -20,11 +20,12 @@ MAX_WHOLE_FILES = 20_000
 BLOCKS = 16
 BLOCK_BYTES = 1 << 16
 
-TABLE_SUFFIXES = frozenset({*FORMATS, *COMPRESSIONS, ".npy", ".npz", ".h5", ".hdf5", ".xlsx"} - {".json"})
+TABLE_SUFFIXES = frozenset({*FORMATS, ".npy", ".npz", ".h5", ".hdf5", ".xlsx"} - {".json"})
 """Suffixes that mean data even while a model is being built."""
 
 DATA_SUFFIXES = TABLE_SUFFIXES.union(
     (".json", ".txt", ".xml", ".pt", ".pth", ".pkl", ".pickle", ".bin", ".dat", ".data", ".mat", ".tar", ".zip", ".xz"),
+    COMPRESSIONS,
     *MEDIA_SUFFIXES.values(),
 )
 
@@ -34,7 +35,8 @@ def select_data_files(watched: WatchedFiles, suffixes: Collection[str] = DATA_SU
     libraries = tuple(f"{folder}/" for folder in (sysconfig.get_path("stdlib"), *site.getsitepackages()))
     names = set(map(name_file, watched.reported))
     for file in watched.opened:
-        if file.suffix.lower() not in suffixes or str(file).startswith(libraries):
+        has_suffix = file.suffix.lower() in suffixes or get_suffix(file) in suffixes
+        if not has_suffix or str(file).startswith(libraries):
             continue
         name = name_file(file)
         is_hidden = any(part.startswith(".") and part != ".." for part in Path(name).parts)

@@ -3,6 +3,7 @@
 import hashlib
 import json
 import shutil
+import sys
 from functools import partial
 from pathlib import Path
 
@@ -22,9 +23,10 @@ from ripieno.orchestrator.tracking.dataset_comparison import compare_datasets
 from ripieno.orchestrator.tracking.mlflow_queries import fetch_model
 from ripieno.run_logging import log_to
 from tests.support.digits_runs import open_inline_pool
+from tests.support.forked_command import start_command
 from tests.support.mlflow_server import MlflowServer
 from tests.support.recorded_task import BROKEN_WIDTH, Signs, write_files
-from tests.support.tracked_runs import sqlite_uri, until
+from tests.support.tracked_runs import only_run, sqlite_uri, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked_writers")]
 
@@ -144,6 +146,17 @@ def test_a_failure_is_explained_without_secrets_until_a_resume_succeeds(client, 
     data = client.get_run(outcome.mlflow_run_id).data
     assert not data.tags.keys() & {"ripieno.cause", "ripieno.failure", "ripieno.log_tail"}
     assert data.params["optimizer.lr"] == "0.125"
+
+
+@pytest.mark.soak
+def test_a_failed_command_has_its_exit_code_and_output(client):
+    command = {"args": [sys.executable, "-c", "print('last words'); exit(7)"], "workers": 1, "retries": 0}
+    Path("spec.json").write_text(json.dumps({"command": command}))
+    with start_command("run", "spec.json", output=Path.cwd() / "out", folder=Path.cwd()) as process:
+        assert process.wait(150), process.read_output()
+    tags = only_run(client, "ripieno").data.tags
+    assert "code 7" in tags["ripieno.cause"]
+    assert "last words" in tags["ripieno.log_tail"]
 
 
 @pytest.mark.soak

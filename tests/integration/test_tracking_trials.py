@@ -76,6 +76,7 @@ def test_each_trial_is_a_nested_run_while_the_search_continues(client):
     outcome = start(spec, open_pool=open_pool)
     assert sorted(row["status"] for row in read_table(outcome)) == ["done", "done", "failed"]
     assert_has_every_trial(client, outcome)
+    assert "two" in client.get_run(outcome.mlflow_run_id).data.tags["ripieno.failed_trials"]
 
 
 @pytest.mark.soak
