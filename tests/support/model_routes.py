@@ -42,6 +42,11 @@ def predict(task, trained, **source):
 def load_logged(outcome):
     """Write the folder that a tracked run uploads to MLflow, and load it."""
     import mlflow.pyfunc
+
+    return mlflow.pyfunc.load_model(str(write_logged(outcome)))
+
+
+def write_logged(outcome):
     from mlflow.entities import LoggedModel, LoggedModelStatus
 
     from ripieno.orchestrator.replay.stored_run_reader import read_run
@@ -51,7 +56,7 @@ def load_logged(outcome):
     stored, folder = read_run(outcome.model_file.parent), Path(f"logged-{outcome.run}").absolute()
     logged = LoggedModel("0", "m-1", "model", folder.as_uri(), 0, 0, status=LoggedModelStatus.PENDING)
     write_flavor(get_model_files(stored.spec, stored.files), (), folder, logged)
-    return mlflow.pyfunc.load_model(str(folder))
+    return folder
 
 
 def invoke(model, body, content_type="application/json"):
