@@ -490,3 +490,14 @@ def describe_unmatched_pattern(pattern: str, names: Sequence[str]) -> str:
     """Return the message for a pattern that matches no parameter, listing the first few `names`."""
     listed = ", ".join(names[:MAX_LISTED_NAMES]) + (", …" if len(names) > MAX_LISTED_NAMES else "")
     return f"no parameter matches {pattern!r}. The model's parameters are {listed}"
+
+
+class PredictionsInvalid(TrainersError):
+    """The members' predictions cannot form an ensemble."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(problem)
+        self.problem = problem
+
+    def __str__(self) -> str:
+        return f"predictions cannot be combined: {self.problem}"

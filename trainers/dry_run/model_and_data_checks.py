@@ -27,10 +27,9 @@ from ripieno.trainers.dry_run.errors import (
 )
 from ripieno.trainers.dry_run.input_and_report_types import DryRunPlan
 from ripieno.trainers.dry_run.state_dict_completeness import ModelPair
-from ripieno.trainers.errors import MetricsInvalid, NotVectorizable
+from ripieno.trainers.errors import MetricsInvalid, NotVectorizable, PredictionsInvalid
 from ripieno.trainers.merging.ensembles.conformal_intervals import require_calibration_samples
 from ripieno.trainers.merging.ensembles.predictions import MemberPredictions
-from ripieno.trainers.merging.errors import PredictionsInvalid
 from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.model_interface import find_differences
 from ripieno.trainers.models.flat_parameters import FlatModel

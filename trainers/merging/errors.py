@@ -221,14 +221,3 @@ class DiskTooSmall(MergeError):
             f"the merge needs {needed} in {self.folder}, but only {free} is available. Free up disk space or use "
             "another folder."
         )
-
-
-class PredictionsInvalid(MergeError):
-    """The members' predictions cannot form an ensemble."""
-
-    def __init__(self, problem: str) -> None:
-        super().__init__(problem)
-        self.problem = problem
-
-    def __str__(self) -> str:
-        return f"predictions cannot be combined: {self.problem}"

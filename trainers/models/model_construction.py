@@ -10,9 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ripieno.trainers.errors import FreezePatternUnmatched
+from ripieno.trainers.errors import FreezePatternUnmatched, PredictionsInvalid
 from ripieno.trainers.merging.ensembles.ensemble import Ensemble, Quantiles, Stacked
-from ripieno.trainers.merging.errors import PredictionsInvalid
 from ripieno.trainers.model_interface import list_label_names
 from ripieno.trainers.models.activation_checkpointing import enable_checkpointing
 from ripieno.trainers.models.reserved_kwarg_names import (

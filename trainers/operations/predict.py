@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from ripieno import behaviors
-from ripieno.trainers.merging.errors import PredictionsInvalid
+from ripieno.trainers.errors import PredictionsInvalid
 from ripieno.trainers.models.flat_parameters import FlatModel
 from ripieno.trainers.operations.operation_interface import Json, Outputs
 from ripieno.trainers.tasks.dataset_splits import Split

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from ripieno import behaviors
-from ripieno.trainers.merging.errors import PredictionsInvalid
+from ripieno.trainers.errors import PredictionsInvalid
 from ripieno.trainers.model_interface import ModelInterface, find_order, list_label_names
 from ripieno.trainers.rng_seeding import seed_shared_rngs
 from ripieno.trainers.standalone_predictor import MULTI_LABEL, load_processor

@@ -10,8 +10,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from ripieno.trainers.merging.ensembles.ensemble import Ensemble
 from ripieno.trainers.standalone_predictor import ENSEMBLE_FILE, MEMBER_FOLDER
+from ripieno.trainers.tasks.ensemble_interface import EnsembleBase
 from ripieno.trainers.tasks.huggingface import HuggingFaceTask, silence_transformers
 from ripieno.trainers.tasks.task_base_class import Task
 from ripieno.trainers.tensors.safetensors_encoding import same_bits
@@ -32,7 +32,7 @@ def get_base(model: Any) -> Any:
 
 def is_pretrained_ensemble(task: Task, model: Any) -> bool:
     """Return whether this is an ensemble of a `HuggingFaceTask` that `save_pretrained` can write."""
-    if not (isinstance(task, HuggingFaceTask) and isinstance(model, Ensemble)):
+    if not (isinstance(task, HuggingFaceTask) and isinstance(model, EnsembleBase)):
         return False
     if not task._trained.kind or task._objective != "classification":
         return False
@@ -59,7 +59,7 @@ def save_pretrained(task: Task, model: Any, folder: Path) -> None:
     is saved next to it, where transformers looks first. An ensemble gets a subfolder for each member, and its members'
     adapters are merged into their bases in place.
     """
-    if isinstance(model, Ensemble):
+    if isinstance(model, EnsembleBase):
         _save_ensemble(task, model, folder)
         return
     model.save_pretrained(folder)

@@ -9,8 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from ripieno.trainers.errors import PredictionsInvalid
 from ripieno.trainers.merging.ensembles.predictions import FOLDS, MemberPredictions
-from ripieno.trainers.merging.errors import PredictionsInvalid
 
 ROUNDING = 1e-9
 

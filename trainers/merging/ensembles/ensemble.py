@@ -10,10 +10,11 @@ import torch
 from torch import Tensor, nn
 
 from ripieno.trainers.standalone_predictor import combine_logits, combine_outputs
+from ripieno.trainers.tasks.ensemble_interface import EnsembleBase
 from ripieno.trainers.tasks.model_outputs import get_config, get_logits, is_transformers_output
 
 
-class Ensemble(nn.Module):
+class Ensemble(EnsembleBase):
     """A weighted ensemble that returns the log-probabilities log Σᵢ wᵢ·softmax(memberᵢ(x)).
 
     The buffer `weights` has shape [members], is non-negative, sums to 1 and starts uniform.
@@ -22,8 +23,6 @@ class Ensemble(nn.Module):
         members: Classifiers with outputs [B, classes, …].
         is_regression: The members are regression models; return Σᵢ wᵢ·memberᵢ(x).
     """
-
-    weights: Tensor
 
     def __init__(self, members: Sequence[nn.Module], *, is_regression: bool = False) -> None:
         super().__init__()

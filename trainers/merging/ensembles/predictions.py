@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import one_hot
 
-from ripieno.trainers.merging.errors import PredictionsInvalid
+from ripieno.trainers.errors import PredictionsInvalid
 
 FOLDS = 5
 """Number of cross-validation folds."""

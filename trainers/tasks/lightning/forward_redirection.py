@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from ripieno.trainers.merging.ensembles.ensemble import Ensemble
-from ripieno.trainers.merging.errors import PredictionsInvalid
+from ripieno.trainers.errors import PredictionsInvalid
+from ripieno.trainers.tasks.ensemble_interface import EnsembleBase
 
 
 class ObservedModule(nn.Module):
@@ -28,7 +28,7 @@ class ObservedModule(nn.Module):
 
 def get_step_owner(model: nn.Module) -> Any:
     """Return the LightningModule whose step methods and hooks run for this model."""
-    return get_step_owner(model.members[0]) if isinstance(model, Ensemble | ObservedModule) else model
+    return get_step_owner(model.members[0]) if isinstance(model, EnsembleBase | ObservedModule) else model
 
 
 @contextmanager
@@ -45,7 +45,9 @@ def redirect_forward(model: nn.Module, step: str) -> Iterator[None]:
         yield
         return
     only_records_inputs = step == "training_step" and not model.training
-    redirection = _Redirection(model, owner, step, is_strict=isinstance(model, Ensemble) and not only_records_inputs)
+    redirection = _Redirection(
+        model, owner, step, is_strict=isinstance(model, EnsembleBase) and not only_records_inputs
+    )
     with ExitStack() as stack:
         for name, module in owner.named_modules():
             if _count_parameters(module):
@@ -99,8 +101,8 @@ def _count_parameters(module: nn.Module) -> int:
 
 def update_devices(model: Any) -> None:
     """Set the members' `device`, which Lightning does not update when a plain parent module moves."""
-    for member in model.members if isinstance(model, Ensemble) else ():
-        if isinstance(member, Ensemble):
+    for member in model.members if isinstance(model, EnsembleBase) else ():
+        if isinstance(member, EnsembleBase):
             update_devices(member)
         elif member.device != model.weights.device:
             member.to(model.weights.device)

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from sklearn.metrics import mean_pinball_loss
 from torch import Tensor
 
+from ripieno.trainers.errors import PredictionsInvalid
 from ripieno.trainers.merging.ensembles.conformal_intervals import (
     calibrate_quantiles,
     minimize_pinball_loss,
@@ -24,7 +25,6 @@ from ripieno.trainers.merging.ensembles.ensemble_weight_fitting import (
     make_uniform_weights,
 )
 from ripieno.trainers.merging.ensembles.predictions import MemberPredictions
-from ripieno.trainers.merging.errors import PredictionsInvalid
 from ripieno.trainers.tasks.metrics import compute_coverage, compute_pinball_loss
 from tests.unit.trainers.merging.test_ensemble import Constant
 

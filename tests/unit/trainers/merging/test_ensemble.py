@@ -15,10 +15,10 @@ from scipy.optimize import minimize
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, one_hot
 
+from ripieno.trainers.errors import PredictionsInvalid
 from ripieno.trainers.merging.ensembles.ensemble import Ensemble
 from ripieno.trainers.merging.ensembles.ensemble_weight_fitting import fit_exact_weights, minimize_on_simplex
 from ripieno.trainers.merging.ensembles.predictions import MemberPredictions
-from ripieno.trainers.merging.errors import PredictionsInvalid
 
 seeds = st.integers(0, 2**32)
 
