@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable
 from functools import lru_cache
 from pathlib import Path
 
+from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.tracking.dataset_record import MISSING, FileRecord
 from ripieno.run_logging.data_files import WatchedFiles, name_file
 from ripieno.trainers.data.prediction_inputs import MEDIA_SUFFIXES
@@ -40,10 +41,19 @@ def select_data_files(watched: WatchedFiles, suffixes: Collection[str] = DATA_SU
             continue
         name = name_file(file)
         is_hidden = any(part.startswith(".") and part != ".." for part in Path(name).parts)
-        is_metadata = file.parent.suffix in (".egg-info", ".dist-info")
+        is_metadata = file.parent.suffix in (".egg-info", ".dist-info") or _is_run_state(file)
         if not is_hidden and not is_metadata and file.is_file():
             names.add(name)
     return names - set(map(name_file, watched.wrote))
+
+
+def _is_run_state(file: Path) -> bool:
+    """Return whether a file is part of a run's own records, which Ripieno reads while it loads the task."""
+    for run in map(RunFolder, file.absolute().parents[:3]):
+        is_output = file.absolute().is_relative_to(run.results) or file.absolute().is_relative_to(run.checkpoints)
+        if not is_output and run.spec.exists() and run.journal.is_dir():
+            return True
+    return False
 
 
 def hash_files(names: Iterable[str]) -> list[FileRecord]:

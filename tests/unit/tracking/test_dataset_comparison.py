@@ -17,6 +17,7 @@ from ripieno.orchestrator.tracking.dataset_description import profile_samples
 from ripieno.orchestrator.tracking.dataset_record import DatasetRecord, add_files
 from ripieno.orchestrator.tracking.file_digests import hash_files
 from ripieno.trainers import Split
+from tests.support.user_projects import write_files
 
 
 @pytest.fixture(autouse=True)
@@ -96,3 +97,10 @@ def test_hidden_files_are_not_recorded():
 @pytest.mark.parametrize(("name", "profile"), [("A.train", '{"num_rows": 1}'), ("A.train", None), ("own", "{}")])
 def test_other_records_are_not_called_the_same(name, profile):
     assert "cannot be compared" in compare(DatasetInput(Dataset(name, "0", "code", "{}", profile=profile)), lambda: [1])
+
+
+def test_a_runs_records_are_not_data_but_its_results_are():
+    names = ["spec.json", "journal/segment-000001.log.gz", "code/1.ripieno-sources/a.zip", "results/rows.csv"]
+    run = write_files(Path("runs/first"), dict.fromkeys(names, "1"))
+    task = make_task(lambda: [(run / name).read_text() for name in names])
+    assert profile_samples(task, Split.TRAIN, 0)[1] == {"runs/first/results/rows.csv"}
