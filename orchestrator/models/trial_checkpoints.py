@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.models.model_cache import download_folder
 from ripieno.orchestrator.search_objectives.tune_session import format_trial_id
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.search_section import Search
@@ -179,6 +178,8 @@ def _locate_checkpoint(files: RunFolder, spec: Spec, trial: int, version: int) -
         return reported
     if spec.search is not None and spec.search.command:
         uri = join_uri(locate_command_checkpoints(spec.storage, files), f"trial-{trial}")
+        from ripieno.orchestrator.models.model_cache import download_folder  # imports torch
+
         folder = download_folder(uri, version) if is_object_store(uri) else Path(uri.removeprefix("file://"))
         if any(folder.glob("[!.]*")):
             return folder

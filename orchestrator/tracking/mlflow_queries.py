@@ -56,6 +56,7 @@ def fetch_model(uri: str, run_id: str, target: str) -> None:
 
 def fetch_search(uri: str, run_id: str, target: str) -> None:
     """Download a search's spec and trials into the folder `target`, laid out like a run's."""
+    mlflow.set_tracking_uri(uri)
     with tempfile.TemporaryDirectory(dir=Path(target).parent) as folder:
         run = Path(folder) / "run"
         for file in SEARCH_FILES:
@@ -107,7 +108,6 @@ def fetch_registered(uri: str, registry: str, registered: str, target: str) -> N
     """Download the safetensors file of a model version to `target`, without looking for its run."""
     client = open_registry(uri, registry)
     version = _find_version(client, registered)
-    mlflow.set_tracking_uri(client.tracking_uri)
     mlflow.set_registry_uri(registry)
     with tempfile.TemporaryDirectory(dir=Path(target).parent) as folder:
         file = Path(download_artifacts(f"{REGISTRY}{version.name}/{version.version}", dst_path=folder), MODEL_FILE)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import lru_cache
 
-from mlflow import MlflowClient
+from mlflow import MlflowClient, set_tracking_uri
 from mlflow.entities import LoggedModel
 from mlflow.entities.model_registry import ModelVersion
 from mlflow.exceptions import MlflowException
@@ -26,7 +26,9 @@ MISSING = ("RESOURCE_DOES_NOT_EXIST", "NOT_FOUND")
 
 def open_registry(tracking_uri: str, registry: str) -> MlflowClient:
     """Return a client for reading a registry. It does not create a missing tracking database, as MLflow's would."""
-    return MlflowClient(f"{SQLITE}:memory:" if is_missing_database(tracking_uri) else tracking_uri, registry)
+    uri = f"{SQLITE}:memory:" if is_missing_database(tracking_uri) else tracking_uri
+    set_tracking_uri(uri)  # SageMaker's plug-in signs its requests for the process's URI
+    return MlflowClient(uri, registry)
 
 
 def iter_versions(client: MlflowClient, name: str = "") -> Iterator[ModelVersion]:

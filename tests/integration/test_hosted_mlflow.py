@@ -48,6 +48,7 @@ def test_a_run_is_logged_and_registered_through_a_plugin(uri, tmp_path, monkeypa
     client = MlflowClient(store, store)
     assert client.get_model_version_by_alias("digits", "best").run_id == only_run(client, "ripieno").info.run_id
     assert not Path("mlflow.db").exists()
+    assert "digits/1" in CliRunner().invoke(app, ["delete", "a"]).output, "the registry can be read"
 
 
 @pytest.mark.parametrize(
