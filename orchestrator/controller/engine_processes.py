@@ -67,10 +67,14 @@ MODULES = (
     *WORKERS,
     "ripieno.orchestrator.cli.foreground_run",
     "ripieno.orchestrator.preflight.dry_run",
+    "ripieno.orchestrator.preflight.locate_spec",
+    "ripieno.orchestrator.preflight.source_run_code",
     "ripieno.orchestrator.running.start_and_resume",
     "ripieno.orchestrator.workers.in_process_task_loading",
     "ripieno.orchestrator.html_report",
-    "ripieno.orchestrator.tracking.mlflow_logged_model",
+    "ripieno.orchestrator.tracking.model_upload",
+    "ripieno.orchestrator.tracking.code_upload",
+    "ripieno.orchestrator.tracking.dataset_description",
     "ripieno.orchestrator.cli.engine_preload",
 )
 """Modules that an engine, its workers and its MLflow writer import. All runs share their memory."""

@@ -28,7 +28,7 @@ def hide_stale_modules(files: SourceFiles, paths: Sequence[str] = ()) -> Iterato
         paths: The import folders of a stored run. With them, modules of the same name from other projects are hidden
             too, and so are modules whose constants differ.
     """
-    before = _list_user_modules()
+    before = _list_user_modules(files)
     stale = {name for name, module in before.items() if _is_stale(name, module, files, paths)}
     hidden = _add_dependents(stale, before, files)
     for name in hidden:
@@ -36,7 +36,7 @@ def hide_stale_modules(files: SourceFiles, paths: Sequence[str] = ()) -> Iterato
     try:
         yield
     finally:
-        modules = _list_user_modules()
+        modules = _list_user_modules(files)
         added = {name: module for name, module in modules.items() if module is not before.get(name)}
         loaders = {name: loader for name in added if isinstance(loader := _get_loader(added[name]), CopyLoader)}
         differs = bool(hidden) or any(_read_file(loader.path) != loader.source for loader in loaders.values())
@@ -55,20 +55,29 @@ def _forget_module(name: str, kept: Mapping[str, ModuleType]) -> None:
         delattr(kept[package], attribute)
 
 
-def _list_user_modules() -> dict[str, ModuleType]:
-    """Return the modules from users' files, and the packages above them. Lazy modules are not touched."""
-    modules = {name: module for name, module in [*sys.modules.items()] if type(module) is ModuleType}
+def _list_user_modules(files: SourceFiles) -> dict[str, ModuleType]:
+    """Return the users' modules that are named like a file of the copy, and the packages above them.
+
+    They are looked up by name. Reading all of `sys.modules` would copy memory that a forked engine shares.
+    """
     found = {}
-    for name, module in modules.items():
-        loader = _get_loader(module)
-        if loader is None or loader.name.startswith(("ripieno.", "__main__", "__mp_main__")) or name == "__main__":
-            continue
-        if name != "ripieno" and "-packages/" not in loader.path and is_user_path(loader.path):
+    for name in _iter_module_names(files):
+        module = sys.modules.get(name)
+        loader = _get_loader(module) if type(module) is ModuleType else None  # a lazy module is not touched
+        if loader is not None and not loader.name.startswith("ripieno.") and is_user_path(loader.path):
             package = name
-            while package in modules:
-                found[package] = modules[package]
+            while package in sys.modules:
+                found[package] = sys.modules[package]
                 package = package.rpartition(".")[0]
     return found
+
+
+def _iter_module_names(files: SourceFiles) -> Iterator[str]:
+    """Yield the names under which the copy's files may have been imported."""
+    imported = {name for name in files.module_names - {"ripieno", "__main__"} if name in sys.modules}
+    for file in files.members if imported else ():
+        parts = file.removesuffix(".py").removesuffix("/__init__").split("/")
+        yield from (".".join(parts[start:]) for start, part in enumerate(parts) if part in imported)
 
 
 def _get_loader(module: ModuleType) -> SourceFileLoader | None:
@@ -96,7 +105,7 @@ def _add_dependents(stale: set[str], modules: Mapping[str, ModuleType], files: S
 
 def _is_stale(name: str, module: ModuleType, files: SourceFiles, paths: Sequence[str]) -> bool:
     loader = _get_loader(module)
-    if loader is None or name.rpartition(".")[2] not in files.module_names:
+    if loader is None:
         return False
     wanted = next(filter(None, (files.find_module_file(folder, name) for folder in paths)), loader.path)
     if (source := files.read(wanted)) is None:
