@@ -24,6 +24,7 @@ from ripieno.orchestrator.spec import SpecInvalid
 from ripieno.orchestrator.tracking import mlflow_writer_connection
 from tests.integration.test_model_routes import files, make_request  # noqa: F401
 from tests.support import plain_mlflow_user, task_kinds
+from tests.support.digits_runs import open_inline_pool
 from tests.support.huggingface_tasks import WORDS
 from tests.support.model_routes import LOOP, TRAIN, predict, run, write_logged
 from tests.support.raw_input_tasks import CLASSES
@@ -53,6 +54,7 @@ def project(files, request, monkeypatch):  # noqa: F811
         monkeypatch.setattr(mlflow_writer_connection, "_spawn_writer", fork_writer)
     monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
     monkeypatch.chdir(files)
+    monkeypatch.syspath_prepend(files)
     monkeypatch.setenv("HOME", str(files))
 
 
@@ -81,10 +83,20 @@ def ask_mlflow(tmp_path_factory):
 
 
 def name_task(kind):
+    """Return the task's import path. A tracked kind has a file in the project, which its run then breaks."""
+    module = task_kinds.__name__
     if kind == "Flower":
         pytest.importorskip("flwr")
-        return "tests.support.flower_kind:Flower"
-    return f"{task_kinds.__name__}:{kind}"
+        module = "tests.support.flower_kind"
+    if kind not in TRACKED_KINDS:
+        return f"{module}:{kind}"
+    Path(f"edited_{kind}.py").write_text(f"from {module} import {kind}")
+    return f"edited_{kind}:{kind}"
+
+
+def edit_and_open_pool(started, spec, values):
+    Path(f"{spec.task.partition(':')[0]}.py").write_text("raise ValueError('the next experiment')")
+    return open_inline_pool(started, spec, values)
 
 
 @cache
@@ -125,7 +137,7 @@ def register(kind, verb):
         client.create_registered_model(name)
         client.create_model_version(name, write_logged(outcome).as_uri())
         return outcome, registry, f"models:/{name}/1"
-    outcome = run(task, tracking={"uri": registry}, **{key: section | {"registered_as": name}})
+    outcome = run(task, edit_and_open_pool, tracking={"uri": registry}, **{key: section | {"registered_as": name}})
     logged = client.get_run(client.get_model_version(name, "1").run_id).data
     assert logged.metrics["test_loss"] == pytest.approx(outcome.metrics["test_loss"])
     if "partition" in section:

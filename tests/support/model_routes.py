@@ -22,12 +22,12 @@ TRAIN = {"workers": 1, **LOOP}
 STILL = {**TRAIN, "epochs": 1, "optimizer": {"name": "sgd", "lr": 1e-20}}
 
 
-def run(task, **sections):
+def run(task, open_pool=open_inline_pool, **sections):
     task = task if ":" in task or not task else f"tests.support.raw_input_tasks:{task}"
     spec = check({**({"task": task} if task else {}), "tracking": {"enabled": False}, **sections})
 
     def run_stage(spec, run=None, parent=""):
-        return start(spec, open_pool=open_inline_pool, name=run, parent=parent)
+        return start(spec, open_pool=open_pool, name=run, parent=parent)
 
     outcome = run_chain(spec, do=run_stage) if spec.then else run_stage(spec)
     assert outcome.outcome == "done", outcome.reason
