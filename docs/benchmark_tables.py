@@ -340,6 +340,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
         {"System": "system", "MLflow": "MLflow", "First round, s": with_range("first round, s"),
          "Exit, s": with_range("whole, s")},
     ),
+    "code_copy": Table(
+        "start_up --part code", "start_up_code",
+        {"Copied by": "copied by", "Time per run, s": with_range("copy, s"), "Disk space, in copies": "copies"},
+    ),
     "tracking": Table(
         "tracking --quick", "tracking", {"Case": "case"},
         pivot=(lambda row: f"{row['workers']} workers",

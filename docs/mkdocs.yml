@@ -45,6 +45,7 @@ nav:
       - logging.md
       - fine-tuning.md
       - huggingface.md
+      - task-kinds.md
       - elastic.md
       - gpus.md
       - fsdp-deepspeed.md
