@@ -333,6 +333,6 @@ def test_a_lightning_step_that_would_score_only_one_member_is_refused(score, mon
 
 def test_a_task_that_does_not_name_its_targets_is_refused(monkeypatch):
     section = make_section("Mappings", "ensemble")
-    monkeypatch.delattr(task_kinds.Mappings, "select_targets")
+    monkeypatch.delattr(task_kinds.Mappings, "select_batch_targets")
     with pytest.raises(SpecInvalid, match=find_refusal("Task", "ensemble") or "no entry in the manual"):
         run(name_task("Mappings"), merge=section)

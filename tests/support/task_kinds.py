@@ -23,7 +23,7 @@ class Mappings(Table):
     def loss(self, model, batch):
         return cross_entropy(model(batch["features"]), batch["level"])
 
-    def select_targets(self, batch):
+    def select_batch_targets(self, batch):
         return batch["level"]
 
 

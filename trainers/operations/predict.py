@@ -96,5 +96,5 @@ def _validate_targets(targets: Any, task: str) -> Tensor:
         found = "unknown" if targets is None else f"a {type(targets).__name__}"
     raise PredictionsInvalid(
         f"the targets of {task} are {found}, but must be one int64 class index per sample, or floats. Make the "
-        f"batches (inputs, targets), or define {task}.select_targets(batch)"
+        f"batches (inputs, targets), or define {task}.select_batch_targets(batch)"
     )

@@ -249,7 +249,7 @@ class Task(ABC):
         accuracy = compute_accuracy(outputs, targets)
         return {"loss": loss} if accuracy is None else {"accuracy": accuracy, "loss": loss}
 
-    def select_targets(self, batch: Any) -> Any:
+    def select_batch_targets(self, batch: Any) -> Any:
         """Return the targets of a batch, for ensembles, `merge.negative_flips` and the default `predict`.
 
         Define it if a batch is not a tuple that ends with its targets. The model's inputs are then those that `loss`
@@ -307,7 +307,7 @@ class Task(ABC):
         else:
             call = record_inference_call(self, self._expose_calls(model), batch)
         outputs = model(*call.args, **call.kwargs)
-        targets = self.select_targets(batch)
+        targets = self.select_batch_targets(batch)
         classifies = type(self).loss is Task.loss and not self.quantiles
         with_logits = behaviors.adds_class_columns_for_logits(self._compute.behavior)
         make_columns = make_columns_with_logits if with_logits else make_default_columns
@@ -369,7 +369,7 @@ class Task(ABC):
 
     @property
     def _has_custom_targets(self) -> bool:
-        return type(self).select_targets is not Task.select_targets
+        return type(self).select_batch_targets is not Task.select_batch_targets
 
     @property
     def _has_custom_collate(self) -> bool:
@@ -392,7 +392,7 @@ class Task(ABC):
 
     def _align_targets(self, model: nn.Module, batch: Any) -> Any:
         """Return a batch's targets, with the classes numbered like this model's outputs."""
-        return self.select_targets(batch)
+        return self.select_batch_targets(batch)
 
     def _restore(self, labels: dict[str, Any] | None, interface: ModelInterface) -> None:
         """Follow a trained model's description, whatever the data are now. Adapters to other libraries extend it."""
@@ -404,7 +404,7 @@ class Task(ABC):
     def _read_class(self, row: Mapping[str, Any], by: str) -> Any:
         """Return, for a partition, a row's value in the column `by` or else its label. None if it has none."""
         if not by and self._has_custom_targets:
-            targets = self.select_targets(self.collate([row]))
+            targets = self.select_batch_targets(self.collate([row]))
             return None if targets is None else targets[0]
         return row.get(by) if by else row.get("label", row.get("labels"))
 
