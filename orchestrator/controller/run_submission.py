@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import filecmp
 import shutil
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from threading import Lock
@@ -22,7 +22,7 @@ from ripieno.orchestrator.controller.run_queue import Entry, NameTaken, Queue, i
 from ripieno.orchestrator.controller.uploaded_code_store import PACKAGES
 from ripieno.orchestrator.environment.secrets import SECRETS_FILE_ENV
 from ripieno.orchestrator.replay.stored_run_reader import Resubmission
-from ripieno.orchestrator.storage.code_copies import add_version, copy_folders
+from ripieno.orchestrator.storage.code_copies import CodeCopy, add_version, copy_folders
 from ripieno.orchestrator.storage.git_status import COMMIT_ENV
 from ripieno.orchestrator.storage.private_working_directory import UNPACKED, PrivateDirectory
 from ripieno.orchestrator.storage.run_folder import RunFolder
@@ -87,7 +87,12 @@ def get_submitted_code(folder: Path, run: str) -> Path:
     return folder / "code" / run
 
 
-def copy_submitted_code(folder: Path, entry: Entry) -> None:
+def read_project(*folders: str) -> CodeCopy:
+    """Read the source files that an engine with these folders could import."""
+    return copy_folders(list_code_folders([*folders, *list_user_folders()]))
+
+
+def copy_submitted_code(folder: Path, entry: Entry, read: Callable[..., CodeCopy] = read_project) -> None:
     """Copy the present source files for a run's next starts. An upload cannot change, so it needs no such copy.
 
     Raises:
@@ -98,8 +103,7 @@ def copy_submitted_code(folder: Path, entry: Entry) -> None:
         shutil.rmtree(code, ignore_errors=True)
         return
     try:
-        copy = copy_folders(list_code_folders([entry.cwd, entry.folder, *list_user_folders()]))
-        add_version(copy, code, code.parent.glob("*"))
+        add_version(read(entry.cwd, entry.folder), code, code.parent.glob("*"))
     except OSError as error:
         raise Refused(f"the code of run {entry.run} cannot be copied to {code}: {error}") from None
 
@@ -118,8 +122,17 @@ def lock_names(runs: Iterable[str]) -> Iterator[None]:
         yield
 
 
-def submit(queue: Queue, known: Entry | None, entry: Entry, submission: Submission) -> None:
+def submit(
+    queue: Queue,
+    known: Entry | None,
+    entry: Entry,
+    submission: Submission,
+    read: Callable[..., CodeCopy] = read_project,
+) -> None:
     """Queue a new run, or resume the known one with the code and environment of `entry`. Hold `lock_name`.
+
+    Args:
+        read: Stands for `read_project`, so that the runs of one submission can share its result.
 
     Raises:
         NameTaken: The name belongs to a run that started with another spec.
@@ -143,7 +156,7 @@ def submit(queue: Queue, known: Entry | None, entry: Entry, submission: Submissi
         code = Resubmission(folders.cwd, folders.spec_folder, entry.spec.get("environment", {}))
         write_durably(files.resubmission, [msgspec.json.encode(code)])
     if known is None or known.is_idle:
-        copy_submitted_code(queue.folder, entry if known is None else msgspec.structs.replace(known, **changes))
+        copy_submitted_code(queue.folder, entry if known is None else msgspec.structs.replace(known, **changes), read)
     if changes:
         queue.change(entry.run, **changes)
     queue.add(entry)

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 
 from msgspec import structs
@@ -29,7 +30,7 @@ from ripieno.orchestrator.controller.resource_request import RunResources, compu
 from ripieno.orchestrator.controller.rpc_authorization import MAX_SHOWN_CHARS, GuardedService, require_role
 from ripieno.orchestrator.controller.run_descriptions import RunDescriber
 from ripieno.orchestrator.controller.run_queue import Entry, is_same_spec
-from ripieno.orchestrator.controller.run_submission import Submission, lock_names, plan_changes, submit
+from ripieno.orchestrator.controller.run_submission import Submission, lock_names, plan_changes, read_project, submit
 from ripieno.orchestrator.controller.uploaded_code_store import Packages
 from ripieno.orchestrator.environment.secrets import read_secrets
 from ripieno.orchestrator.errors import BadInput
@@ -82,8 +83,9 @@ class SubmissionService(GuardedService):
             added = (name for name, entry in known.items() if entry is None or entry.status in FINISHED_STATUSES)
             for account, count in Counter(entries[name].account for name in added).items():
                 self._require_queue_space(self._load_rules(), account, count)
+            read_once = cache(read_project)
             for name in sort_parents_first(entries, self._queue):  # a scheduling pass may come in between
-                submit(self._queue, known[name], entries[name], submissions[name])
+                submit(self._queue, known[name], entries[name], submissions[name], read_once)
         self._heartbeats.reconcile_requested.set()
         return [entries[name] if known[name] is None else self._get_entry(name) for name in names]
 

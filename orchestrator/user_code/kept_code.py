@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 
@@ -57,8 +57,7 @@ def adopt_run_code(files: RunFolder, started: Started) -> None:
     stack.enter_context(use_run_code(files, started))
 
 
-@contextmanager
-def keep_new_code(files: RunFolder, *, runs_in_place: bool = False) -> Iterator[None]:
+def keep_new_code(files: RunFolder, *, runs_in_place: bool = False) -> AbstractContextManager[None]:
     """Store the code of a new run in its folder, and use that copy.
 
     Args:
@@ -70,12 +69,12 @@ def keep_new_code(files: RunFolder, *, runs_in_place: bool = False) -> Iterator[
         report_changes(submitted, version, str(Path.cwd()))
     if script := getattr(sys.modules.get("__main__"), "__file__", None):
         files.script.write_bytes(os.fsencode(Path(script).resolve()))
-    with use_copy(version):
-        yield
+    return use_copy(version)
 
 
-@contextmanager
-def keep_resumed_code(files: RunFolder, started: Started, *, runs_in_place: bool = False) -> Iterator[None]:
+def keep_resumed_code(
+    files: RunFolder, started: Started, *, runs_in_place: bool = False
+) -> AbstractContextManager[None]:
     """Use the submitted copy or else the project's present files, and store them if they are a new version.
 
     A folder that has been deleted is taken from the previous version. Raises CodeDamaged.
@@ -93,8 +92,7 @@ def keep_resumed_code(files: RunFolder, started: Started, *, runs_in_place: bool
     version = store_version(copy, files)
     if previous is not None and version != previous and not has_moved:
         report_changes(previous, version, started.folder, [name for name, _ in started.sources])
-    with use_copy(version):
-        yield
+    return use_copy(version)
 
 
 @contextmanager
@@ -167,6 +165,7 @@ def get_code_commit() -> str:
 @contextmanager
 def _use_scratch_copy(copy: CodeCopy, paths: Sequence[str] = ()) -> Iterator[None]:
     with make_code_folder() as folder, use_copy(write_scratch_copy(copy, folder), paths):
+        del copy  # the importer has read its own
         yield
 
 
