@@ -80,7 +80,7 @@ class ModelWriter:
 
         spec = self._executor.spec
         needs_gang = spec.compute.shards_weights or (spec.passes_on_workers and not spec.builds_on_workers)
-        inputs = {} if needs_gang else {"weights": weights}
+        inputs = {} if needs_gang else {"trained": weights}
         file.write_bytes(view_bytes(self._request("record_example", {"model": arguments}, "example", inputs)["file"]))
 
     def _request(self, kind: str, params: Mapping[str, Any], output: str, inputs: Mapping[str, Ref] = {}) -> Tensors:

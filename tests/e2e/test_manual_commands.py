@@ -61,6 +61,8 @@ COVERED_BY = {
     "cross-silo.md": "tests/e2e/test_sites.py",
     "extending.md": "tests/unit/spec/test_plugins.py",
     "mlflow.md": "tests/integration/test_tracking_settings.py",
+    "mlflow-record.md": "tests/integration/test_edited_projects.py",
+    "run-code.md": "tests/e2e/test_submitted_commands.py",
     "multi-node.md": "tests/e2e/test_remote_workers.py",
     "parallel-runs.md": "tests/e2e/test_parallel_runs.py",
     "predict.md": "tests/e2e/test_predict_command.py",

@@ -14,6 +14,8 @@ from typer.testing import CliRunner
 from ripieno.orchestrator.cli import app
 from ripieno.orchestrator.journal.reader import JournalReader
 from ripieno.orchestrator.replay.weight_verification import replay
+from ripieno.orchestrator.storage.code_copies import copy_folders
+from ripieno.orchestrator.user_code.import_path import list_code_folders, list_user_folders
 from tests.support.digits_runs import digits_spec, make_virtual_opener
 from tests.support.soak_marks import soak_only
 
@@ -81,12 +83,18 @@ def test_a_run_that_cannot_start_on_a_full_disk_leaves_nothing_and_can_be_restar
     assert code == 0, output
 
 
+def measure_code_kilobytes() -> int:
+    """Return the pages that a run's copy of its code takes, with its manifest and the script's name."""
+    archives = copy_folders(list_code_folders([str(Path.cwd()), *list_user_folders()])).archives
+    return 4 * (2 + sum(len(archive) // 4096 + 1 for archive in archives.values()))
+
+
 @pytest.mark.parametrize("kilobytes", [96, *soak_only(64, 150)])
 def test_a_full_disk_is_reported_and_the_run_resumes_once_there_is_space(
     disk: Disk, command: list[str], kilobytes: int
 ) -> None:
     state = disk.folder / "runs"
-    disk.grow(kilobytes)
+    disk.grow(kilobytes + measure_code_kilobytes())
     code, output = ripieno(*command)
     assert code == 1
     assert str(state / RUN) in output

@@ -10,6 +10,7 @@ import mlflow
 import pytest
 from mlflow import MlflowClient
 
+from ripieno.orchestrator.storage.code_copies import add_version, copy_folders
 from ripieno.orchestrator.storage.git_status import COMMIT_ENV
 from ripieno.orchestrator.tracking import Destination, FinalRecord, Tracker
 from ripieno.orchestrator.tracking.params_and_tags import QUEUE_TAGS_ENV, encode_queue_tags, get_start_ms
@@ -61,6 +62,7 @@ def test_a_run_is_tracked_completely_across_a_resume(
     queue_tags = encode_queue_tags("ann", waited_s=2.5, evictions=1, part="GPU H100")
     monkeypatch.setenv(QUEUE_TAGS_ENV, queue_tags[QUEUE_TAGS_ENV])
     monkeypatch.setenv(COMMIT_ENV, "f" * 40)
+    add_version(copy_folders([str(Path.cwd())]), folder / "code")  # as the resumed engine does
     tracker = Tracker.start(started(), folder, destination)
     track(tracker, history[half - 20 :])  # events after the last snapshot are observed again
     last = history[-1][1].rows[-1].metrics

@@ -1,5 +1,8 @@
 """Every verb and every operation gives the CPU's values on the stand-in GPU, and the aggregator runs no pass."""
 
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
 import pytest
 import torch
 from torch import nn
@@ -7,6 +10,7 @@ from torch.utils.data import TensorDataset
 
 from ripieno.trainers import KINDS, Context, Each, Split, Task, make_deterministic, run_kind
 from ripieno.trainers.operations.model_file_export import describe_weights
+from ripieno.trainers.tasks.recorded_outputs import OutputsDiffer, check_outputs
 from tests.support import standin
 from tests.support.soak_marks import soak_only
 from tests.support.standin.cpu_comparison import compare_with_cpu, run_in_process
@@ -144,6 +148,18 @@ def test_the_other_operations_give_the_values_of_the_cpu():
         expected, found = (run_kind(kind, start, {"model": {}, **params}, context) for context in (cpu, device))
         torch.testing.assert_close(found[0], expected[0])
         assert found[1] == pytest.approx(expected[1])
+
+
+def test_outputs_that_a_device_recorded_tell_models_apart_on_the_cpu():
+    cpu, device = Context(Blobs(), 0), Context(Blobs(), 1, standin.get_device())
+    weights = run_kind("init", {}, {"model": {}}, device)[0]["weights"]
+    example = run_kind("record_example", {"trained": weights}, {"model": {}}, device)[0]["example"]
+    with TemporaryDirectory() as folder:
+        (file := Path(folder, "example")).write_bytes(example["file"].numpy().tobytes())
+        with pytest.raises(OutputsDiffer):
+            check_outputs(cpu.model({}).module, file)
+        cpu.model({}).load(weights)
+        assert check_outputs(cpu.model({}).module, file) == ""
 
 
 @pytest.mark.soak

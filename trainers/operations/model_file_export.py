@@ -101,7 +101,7 @@ def fill_template(template: Tensors, weights: Tensors) -> tuple[dict[str, Tensor
 def record_example(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
     """Output "example": the bytes of a file with the model's input for two samples, or with why it is unknown.
 
-    Given the input "weights", the file also has the outputs of the model with those weights.
+    Given the input "trained", the file also has the outputs of the model with those weights.
     """
     arguments = msgspec.convert(params["model"], dict[str, Any])
     module = context.outline(arguments).module
@@ -109,7 +109,7 @@ def record_example(inputs: Mapping[str, Tensors], params: Mapping[str, Json], co
         file = Path(folder) / "example"
         try:
             call = record_call(context.task, module, _get_example_batch(context))
-            save_call(call, file, _record_outputs(inputs.get("weights"), arguments, call, context).to_metadata())
+            save_call(call, file, _record_outputs(inputs.get("trained"), arguments, call, context).to_metadata())
         except CallUnknown as unknown:
             save_call(unknown, file)
         return {"example": {"file": _to_tensor(file.read_bytes())}}, {}
