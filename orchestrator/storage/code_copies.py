@@ -28,6 +28,9 @@ from ripieno.orchestrator.storage.safe_file_writes import private_files, sync_fo
 from ripieno.orchestrator.storage.source_listing import MAX_FILES, list_source_names
 from ripieno.orchestrator.storage.user_code_archive import MAX_PACKAGE_BYTES
 
+SCRATCH_COPY = f"0{COPY_SUFFIX}"
+"""The name of a temporary copy. Stored versions count from 1."""
+
 _log = structlog.get_logger()
 
 
@@ -127,15 +130,15 @@ def read_manifest(copy: Path) -> tuple[CopiedFolder, ...]:
         raise CodeDamaged(copy.parent, error) from None
 
 
-def read_copy(copy: Path) -> CodeCopy:
-    """Read and verify a stored copy. Raises CodeDamaged."""
+def read_copy(copy: Path, *, verify: bool = True) -> CodeCopy:
+    """Read a stored copy, and `verify` its checksums. Raises CodeDamaged."""
     folders = read_manifest(copy)
     try:
         archives = {folder.sha256: (copy / f"{folder.sha256}.zip").read_bytes() for folder in folders}
     except OSError as error:
         raise CodeDamaged(copy.parent, error) from None
     for digest, archive in archives.items():
-        if sha256(archive).hexdigest() != digest:
+        if verify and sha256(archive).hexdigest() != digest:
             raise CodeDamaged(copy.parent, f"{digest}.zip fails its checksum")
     return CodeCopy(folders, archives)
 
@@ -158,7 +161,7 @@ def find_latest_version(code: Path) -> Path | None:
 
 def write_scratch_copy(copy: CodeCopy, parent: Path) -> Path:
     """Write a copy that need not survive a power loss, and return its folder."""
-    target = parent / f"0{COPY_SUFFIX}"
+    target = parent / SCRATCH_COPY
     target.mkdir()
     for folder in copy.folders:
         (target / f"{folder.sha256}.zip").write_bytes(copy.archives[folder.sha256])
@@ -195,7 +198,7 @@ def add_version(copy: CodeCopy, code: Path, neighbours: Iterable[Path] = ()) -> 
 def _link_equal_files(code: Path, target: Path, missing: dict[str, bytes]) -> None:
     """Link those of the `missing` files that a version in `code` has, and remove them from `missing`."""
     with suppress(OSError):  # the folder was deleted or is another user's, or there are no hard links
-        for version in code.iterdir():
+        for version in list_versions(code):
             for file in version.iterdir():
                 if file.name in missing and file.read_bytes() == missing[file.name]:
                     os.link(file, target / file.name)

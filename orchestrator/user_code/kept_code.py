@@ -16,6 +16,7 @@ from ripieno.cluster.scratch_folders import make_code_folder
 from ripieno.code_importer import SourceFiles, follow_import_path, get_active_copy, get_active_files
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.code_copies import (
+    SCRATCH_COPY,
     CodeCopy,
     add_version,
     copy_folders,
@@ -180,7 +181,7 @@ def _copy_again(copy: CodeCopy) -> CodeCopy:
 def _complete_active_copy(folders: Iterable[str]) -> CodeCopy:
     """Return the active copy, if there is one, with the present files of those folders that it lacks."""
     active = get_active_copy()
-    known = CodeCopy() if active is None else read_copy(active)
+    known = CodeCopy() if active is None else read_copy(active, verify=active.name != SCRATCH_COPY)
     follow_import_path()
     files = get_active_files()
     copied = {folder.path for folder in known.folders}

@@ -178,6 +178,7 @@ def test_a_hundred_runs_store_unchanged_code_once(tmp_path):
     for number in range(100):
         (folder := tmp_path / "runs" / str(number)).mkdir(parents=True)
         version = store_version(copy, RunFolder(folder))
+        write_files(version.parent, dict.fromkeys(["script.txt", ".DS_Store", f"note {number}"], ""))
     assert int(subprocess.check_output(["du", "-sb", tmp_path / "runs"]).split()[0]) < 6 << 20
     shutil.rmtree(tmp_path / "runs" / "0")
     assert read_copy(version) == copy
