@@ -29,6 +29,11 @@ def parse_shard(text):
     return number, count
 
 
+def parse_turn(text):
+    """Like `parse_shard`. In "*/N", each case has a turn of its own, for which I is None."""
+    return (None, int(text[2:])) if text.startswith("*/") else parse_shard(text)
+
+
 def read_entries(file):
     """Return the first word and the test's name of each line of ROTATION or MAIN_PATHS."""
     lines = file.read_text().splitlines() if file.exists() else []
@@ -43,7 +48,7 @@ def read_main_paths(root):
 @cache
 def read_rotation(root):
     """Return the turn, as (I, N), of each file, test function or case that ROTATION lists."""
-    return {name: parse_shard(turn) for turn, name in read_entries(root / ROTATION)}
+    return {name: parse_turn(turn) for turn, name in read_entries(root / ROTATION)}
 
 
 def list_names(item):
@@ -64,6 +69,7 @@ def is_due(item, shard):
     rotation = read_rotation(item.config.rootpath)
     if listed := [rotation[name] for name in list_names(item) if name in rotation]:
         turn, period = listed[0]
+        turn = turn or crc32(item.nodeid.encode())
         return (number - turn) % gcd(period, count) == 0
     return not item.get_closest_marker("soak") or crc32(item.nodeid.encode()) % count == number - 1
 
