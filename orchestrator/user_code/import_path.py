@@ -78,8 +78,12 @@ def is_user_path(path: str) -> bool:
 
 
 def list_code_folders(folders: Iterable[str]) -> list[str]:
-    """Return the real paths of those folders that exist, and of the editable packages that have none of them."""
+    """Return the real paths of those folders that exist, and of the editable packages that have none of them.
+
+    The first folder is the working directory. Any other is left out if `pip install --target` has filled it.
+    """
     paths = [Path(folder).resolve() for folder in folders if folder]
+    paths[1:] = [path for path in paths[1:] if os.access(path, os.R_OK) and not any(path.glob("*.dist-info"))]
     paths += [project for project in _iter_editable_projects() if not any(p.is_relative_to(project) for p in paths)]
     return [str(path) for path in dict.fromkeys(paths) if os.access(path, os.R_OK) and path != path.parent]
 

@@ -124,6 +124,13 @@ def test_an_editable_package_with_its_own_finder_is_kept(tmp_path, monkeypatch):
         assert importlib.import_module("kept_library").VALUE == "old"
 
 
+def test_libraries_on_the_import_path_are_not_copied(tmp_path, monkeypatch):
+    target = write_files(tmp_path / "libraries", {"kept_library.py": "", "kept_library-1.dist-info/RECORD": ""})
+    monkeypatch.syspath_prepend(target)
+    with freeze_code():
+        assert str(target) not in SourceFiles(get_active_copy()).roots
+
+
 def test_only_source_files_are_copied():
     others = [".env", ".hidden/a.py", "env/pyvenv.cfg", "env/bin/a.py", "runs/r/a.py", "data/rows.csv"]
     others += ["state/r/spec.json", "state/r/journal/lock", "state/r/trials/a.py"]
