@@ -28,19 +28,22 @@ def upload_code(run: MlflowRun, started: Started, folder: Path) -> None:
         with TemporaryDirectory() as temporary:
             record = write_record(version, files, started, Path(temporary))
             run.client.log_artifacts(run.run_id, temporary, name_artifacts(number))
-        changes = _make_tags(run, tags, record, number)
+        changes = _make_tags(run, tags, record, number, is_stage=bool(started.parent))
         run.set_tags(changes)
         tags |= changes
 
 
-def _make_tags(run: MlflowRun, before: Mapping[str, str], record: CodeRecord, number: int) -> dict[str, str]:
+def _make_tags(
+    run: MlflowRun, before: Mapping[str, str], record: CodeRecord, number: int, *, is_stage: bool
+) -> dict[str, str]:
     is_first = number == 1 and before.get("ripieno.commit", "").removesuffix(DIRTY) == record.commit.removesuffix(DIRTY)
     is_dirty = not record.commit or record.commit.endswith(DIRTY) or before.get("ripieno.dirty") == "true"
+    repeated = before.get("mlflow.parentRunId", run.run_id) if is_stage else run.run_id  # it needs the earlier stages
     server = f"tracking.uri={redact_credentials(make_absolute(run.client.tracking_uri))}"
     return {
         **({"ripieno.commit": record.commit} if is_first else make_commit_tags(before, record.commit)),
         "ripieno.dirty": str(is_dirty).lower(),
         "ripieno.source_files": ", ".join(record.files)[:VALUE_LENGTH],
-        "ripieno.rerun": shlex.join(["ripieno", "run", f"mlflow:{run.run_id}", "--set", server]),
+        "ripieno.rerun": shlex.join(["ripieno", "run", f"mlflow:{repeated}", "--set", server]),
         VERSIONS_TAG: str(number),
     }

@@ -275,9 +275,11 @@ class Writer:
         import_for_models()
         from ripieno.orchestrator.tracking.dataset_description import describe_changes, describe_datasets
         from ripieno.orchestrator.tracking.lineage import log_datasets
+        from ripieno.orchestrator.tracking.model_note import describe_final_model
 
         datasets = describe_datasets(started, folder, final, self._task_files) if final.splits else []
         log_datasets(run, datasets, points, final.divided)
+        describe_final_model(run)
         has_folds = get_section(started.spec, "search").get("folds")  # trials then validate on training data
         of_trials = [dataset for dataset in datasets if not (has_folds and dataset.split == "validation")]
         for child in final.children:

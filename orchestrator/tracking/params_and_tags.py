@@ -25,6 +25,9 @@ CHANGED = "ripieno.latest."
 """The prefix of a tag with the new value of a parameter, which MLflow does not let change."""
 
 CODE_TAGS = (
+    "mlflow.user",
+    "mlflow.source.name",
+    "mlflow.source.type",
     "mlflow.source.git.commit",
     "ripieno.commit",
     "ripieno.commits",

@@ -86,6 +86,7 @@ def test_mlflow_has_the_trained_model_and_the_code_to_repeat_it(tmp_path):
     assert "hunter2" not in "".join(code.values())
     for tags in (client.get_run(outcome.mlflow_run_id).data.tags, logged.tags):
         assert (tags["ripieno.commit"], tags["ripieno.dirty"]) == (f"{commit}-dirty", "true"), "a file is ignored"
+    assert logged.tags["ripieno.rerun"] in logged.tags["mlflow.note.content"]
 
     words = [*shlex.split(logged.tags["ripieno.rerun"])[1:], "--debug", "--set", "tracking.enabled=false"]
     sys.path.remove(str(Path.cwd()))
