@@ -12,6 +12,7 @@ import sys
 import sysconfig
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -21,7 +22,6 @@ from ripieno.code_importer import follow_import_path, get_active_files, is_copy
 
 ROOT = Path(ripieno.__file__).resolve().parents[1]
 """The folder that contains the running `ripieno` package."""
-STDLIB = sysconfig.get_path("stdlib") + os.sep
 INSTALLED = {"site-packages", "dist-packages"}
 
 
@@ -111,5 +111,10 @@ def _is_installed(folder: str) -> bool:
     return not INSTALLED.isdisjoint(Path(folder).parts)
 
 
+@cache
+def _locate_stdlib() -> str:
+    return sysconfig.get_path("stdlib") + os.sep
+
+
 def _is_stdlib(folder: str) -> bool:
-    return f"{folder}{os.sep}".startswith(STDLIB) and not _is_installed(folder)
+    return f"{folder}{os.sep}".startswith(_locate_stdlib()) and not _is_installed(folder)

@@ -83,7 +83,7 @@ def test_a_run_is_tracked_completely_across_a_resume(
     assert run.data.params["train.optimizer.lr"] == "0.05"
     assert run.data.params["storage"] == "s3://bucket"
     assert "secret" not in mlflow.artifacts.load_text(f"{run.info.artifact_uri}/spec.json")
-    assert [file.path for file in client.list_artifacts(run.info.run_id)] == ["spec.json"]
+    assert [file.path for file in client.list_artifacts(run.info.run_id)] == ["code", "spec.json"]
     assert run.info.artifact_uri.startswith((folder.parent.parent / "mlartifacts").as_uri())
     stored = stored_points(client, run.info.run_id)
     whole = set(expected_points(history))
