@@ -12,6 +12,7 @@ SELECTIONS = (
     ("train", "early_stopping"),
     ("train", "learning_rate_plateau"),
     ("train", "checkpoints", "best"),
+    ("federate", "keep_best"),
     ("search",),
     ("merge",),
     ("compress",),
