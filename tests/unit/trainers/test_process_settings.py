@@ -56,6 +56,7 @@ EXAMPLES = [
     errors.AggregationDiverged("fedlaw_paper"),
     errors.ClientDiverged("7", 1, 2),
     errors.Overflowed(),
+    errors.PredictionsInvalid("their shapes differ"),
 ]
 
 
