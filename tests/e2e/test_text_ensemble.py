@@ -120,7 +120,7 @@ def test_a_searched_ensemble_is_served_on_raw_text_and_explained_by_mlflow(serve
             page.set_default_timeout(120_000)
             page.goto(f"{server.uri}/#/experiments/{experiment}/{path}")
             page.get_by_text("optimizer.lr").first.wait_for(state="attached")
-            page.screenshot(path=tmp_path / f"{path.partition('/')[0]}.png")  # the manual shows the run's
+            page.screenshot(path=tmp_path / f"{path.partition('/')[0]}.png")  # the manual shows the model's
             for answer in (
                 commit[:6],
                 "task.py",
