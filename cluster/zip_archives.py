@@ -16,7 +16,7 @@ EXECUTABLE = (stat.S_IFREG | 0o755) << 16
 
 
 class FileContent(NamedTuple):
-    """What a ZIP file keeps of a file."""
+    """The bytes and the executable bit of a file."""
 
     data: bytes
     is_executable: bool = False

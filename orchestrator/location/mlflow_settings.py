@@ -1,4 +1,4 @@
-"""What the user's shell and script have chosen in MLflow.
+"""The MLflow settings of the user's environment and script.
 
 `mlflow.set_tracking_uri` and `mlflow.set_experiment` export their choices, so the variables have them too.
 """

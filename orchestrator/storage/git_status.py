@@ -1,4 +1,4 @@
-"""What Git knows about a folder: its commit, and the files that it tracks or ignores."""
+"""The Git commit of a folder, and its tracked and ignored files."""
 
 import os
 import subprocess

@@ -59,7 +59,9 @@ def redirect_forward(model: nn.Module, step: str) -> Iterator[None]:
 
 class _Redirection:
     def __init__(self, model: nn.Module, owner: nn.Module, step: str, *, is_strict: bool) -> None:
-        self.model, self.owner, self.step = model, owner, step
+        self.model = model
+        self.owner = owner
+        self.step = step
         self.is_strict = is_strict
         self.calls = 0
         self._is_inside = False
