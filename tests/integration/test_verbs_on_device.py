@@ -150,6 +150,12 @@ def test_the_other_operations_give_the_values_of_the_cpu():
         assert found[1] == pytest.approx(expected[1])
 
 
+def test_a_repeated_example_has_the_same_bytes():
+    context = Context(Blobs(), 0)
+    files = [run_kind("record_example", {}, {"model": {}}, context)[0]["example"]["file"] for _ in range(20)]
+    assert all(torch.equal(file, files[0]) for file in files)
+
+
 def test_outputs_that_a_device_recorded_tell_models_apart_on_the_cpu():
     cpu, device = Context(Blobs(), 0), Context(Blobs(), 1, standin.get_device())
     weights = run_kind("init", {}, {"model": {}}, device)[0]["weights"]

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 import numpy
 import torch
 from safetensors import safe_open
-from safetensors.torch import save_file
+from safetensors.torch import save, save_file
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
@@ -191,11 +191,16 @@ def save_call(call: Call | CallUnknown, file: Path, other_metadata: Mapping[str,
     metadata = json.dumps(
         [[passed[f"x{number}"] for number in range(len(call.args))], {k: passed[k] for k in call.kwargs}]
     )
-    save_file(
-        {name: tensor.cpu().contiguous().clone() for name, tensor in call.tensors()},
-        file,
-        {**other_metadata, CALL: metadata},
-    )
+    tensors = {name: tensor.cpu().contiguous().clone() for name, tensor in call.tensors()}
+    file.write_bytes(_sort_header(save(tensors, {**other_metadata, CALL: metadata})))
+
+
+def _sort_header(data: bytes) -> bytes:
+    """Give equal files equal bytes, as a repeated work item must. safetensors writes metadata in a random order."""
+    end = 8 + int.from_bytes(data[:8], "little")
+    header = json.dumps(json.loads(data[8:end]), sort_keys=True).encode()
+    header += b" " * (-len(header) % 8)
+    return len(header).to_bytes(8, "little") + header + data[end:]
 
 
 def load_call(file: Path) -> Call:
