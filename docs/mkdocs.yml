@@ -59,6 +59,7 @@ nav:
       - federated-experiments.md
       - differential-privacy.md
       - cross-silo.md
+      - site-protection.md
       - federated-lora.md
       - flower.md
   - Search:

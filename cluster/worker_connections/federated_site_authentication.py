@@ -10,6 +10,9 @@ from ripieno.cluster.certificates import Identity
 from ripieno.cluster.worker_connections.addresses_and_credentials import Address, SessionCredentials
 from ripieno.protos import ripieno_pb2 as pb
 
+DECLINED = "the site cannot take part: "
+"""The start of the Goodbye of a site that does not accept the run."""
+
 GRACE_S = 30.0
 """Time that a site gets to reconnect. A new process with its name ends the wait."""
 

@@ -19,7 +19,7 @@ from ripieno.cluster.shared_memory import SharedFolder
 from ripieno.cluster.text_sanitizing import MAX_REASON_CHARS, sanitize_text
 from ripieno.cluster.worker_connections.addresses_and_credentials import SessionCredentials
 from ripieno.cluster.worker_connections.connected_worker_state import Access, Peer, Store, Stream
-from ripieno.cluster.worker_connections.federated_site_authentication import HEARTBEAT_S, Sites
+from ripieno.cluster.worker_connections.federated_site_authentication import DECLINED, HEARTBEAT_S, Sites
 from ripieno.cluster.worker_connections.frozen_weight_deduplication import MAX_SEGMENTS
 from ripieno.cluster.worker_connections.grpc_settings import (
     FRAMES_FILE,
@@ -354,7 +354,11 @@ class SessionServer:
         elif body == "segments":
             peer.segments = frozenset(message.segments.digests[:MAX_SEGMENTS])
         elif body == "goodbye":
-            peer.leave_reason = f"the worker disconnected: {sanitize_text(message.goodbye.reason, MAX_REASON_CHARS)}"
+            reason = sanitize_text(message.goodbye.reason, MAX_REASON_CHARS)
+            peer.leave_reason = f"the worker disconnected: {reason}"
+            if peer.site and self._sites is not None and reason.startswith(DECLINED):
+                log.warning("site_declined", worker=peer.worker, reason=reason.removeprefix(DECLINED))
+                self._sites.refused(peer.worker, reason)
             return False
         elif body == "relay" and not peer.site:
             for worker in message.relay.workers:

@@ -415,10 +415,13 @@ class WorkerSession:
             self._send(result, resend=True)
 
     def _handle_message(self, message: pb.ToWorker, body: str | None) -> None:
+        is_site = bool(self._endpoint.own_files)  # its server must not name files to link, or values to upload
         if body == "assignments":
+            for incoming in message.assignments.incoming if is_site else ():
+                incoming.folder = ""
             self._downloads.expect(message.assignments.incoming)
             self._ledger.enqueue(message.assignments.items)
-        elif body == "fetch":
+        elif body == "fetch" and not is_site:
             self._put_in_order(self._upload_deferred(self._epoch, message.fetch.name))
         elif body == "segments":
             self._engine_segments = frozenset(message.segments.digests)

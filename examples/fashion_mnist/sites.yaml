@@ -1,7 +1,8 @@
 # Federated learning with three real clients (sites) on their own machines. See docs/pages/cross-silo.md.
 #   ripieno certs init certificates --host HOST --site north --site south --site west
 #   ripieno run examples/fashion_mnist/sites.yaml --serve HOST:PORT
-#   ripieno site join HOST:PORT --data FOLDER --certificates site-north   # on each site, with its own certificate
+# On each site, with its own certificate and its own copy of this file:
+#   ripieno site join HOST:PORT --data FOLDER --certificates site-north --spec examples/fashion_mnist/sites.yaml
 task: examples.fashion_mnist.task:FashionMnist
 federate:
   clients: sites

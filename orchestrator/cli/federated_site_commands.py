@@ -42,6 +42,27 @@ def join(
             help="Folder with this site's TLS certificate, created by `ripieno certs init`.",
         ),
     ],
+    spec: Annotated[
+        Path | None,
+        typer.Option(
+            "--spec", metavar="FILE", help="Accept only this spec. Without it, the server chooses all settings."
+        ),
+    ] = None,
+    epsilon: Annotated[
+        float | None,
+        typer.Option("--epsilon", help="This site's privacy budget over all runs, if lower than the spec's."),
+    ] = None,
+    new_budget: Annotated[
+        bool, typer.Option("--new-budget", help="Start counting a privacy budget. Needed once, for a limit.")
+    ] = False,
+    state: Annotated[
+        Path | None,
+        typer.Option(
+            "--state",
+            metavar="FOLDER",
+            help="Folder for the site's privacy budget and logs. Default: under ~/.local/state/ripieno/sites.",
+        ),
+    ] = None,
     task: Annotated[
         str, typer.Option("--task", metavar="MODULE:CLASS", help="Accept only runs that use this Task class.")
     ] = "",
@@ -57,15 +78,18 @@ def join(
 ) -> None:
     """Join a federated server and train on local data. The task is imported from the current folder."""
     from ripieno.orchestrator.cli.log_config import log_to_stderr
-    from ripieno.orchestrator.workers.federated_client_process import SiteConfig
-    from ripieno.orchestrator.workers.federated_client_process import join as take_part
+    from ripieno.orchestrator.sites.site_config import SiteConfig
+    from ripieno.orchestrator.sites.site_process import join as take_part
 
     cwd = Path.cwd()
     add_import_paths(cwd)
     log_to_stderr("info")
     signal.signal(signal.SIGTERM, end_command)
+    config = SiteConfig(
+        address, certificates, data, task, (cwd,), device, patience, once, processes, spec, state, epsilon, new_budget
+    )
     try:
-        take_part(SiteConfig(address, certificates, data, task, (cwd,), device, patience, once, processes), _print_line)
+        take_part(config, _print_line)
     except KeyboardInterrupt:
         _print_line("interrupted; left the federation")
         raise typer.Exit(130) from None

@@ -42,7 +42,7 @@ EXAMPLES: Mapping[str, str] = {
     "access": "ann",
     "priority": "r-7f3a2c 5",
     "track sync": "last",
-    "site join": "server:7000 --data /data --certificates clinic-1",
+    "site join": "server:7000 --data /data --certificates clinic-1 --spec run.yaml",
     "site status": "last",
     "certs init": "certificates --site clinic-1 --site clinic-2",
     "controller": "--local",

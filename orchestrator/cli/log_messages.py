@@ -33,6 +33,7 @@ SENTENCES = {
     "session_refused": "refused the connection of {worker} from {peer}",
     "foreign_message_ignored": "ignored a stale message from {worker} (connection {epoch}, now {current})",
     "sites_awaited": "listening on {address} for the sites {sites}",
+    "site_declined": "site {worker} cannot take part",
     "site_refused": "refused the connection from {peer}",
     "site_not_accepted": "could not accept a site's connection",
     "certificates_renewed": "loaded the new certificates in {folder}",

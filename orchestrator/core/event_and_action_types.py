@@ -104,6 +104,9 @@ KILLED = "killed"
 OPTIONAL = "optional"
 """A parameter of work that the run can do without, so its failures never end the run."""
 
+WITHHELD = "losses_withheld"
+"""The metric that marks a site's DP-SGD update without its losses and its fraction of clipped gradients."""
+
 RETRY = "retry_of"
 """A parameter of quorum work whose data has missed a quorum before: the id of that work. Its round waits for it."""
 

@@ -135,5 +135,10 @@ def list_state_folders() -> Sequence[Path]:
 
 
 def _get_list_path() -> Path:
+    return get_state_home() / "states"
+
+
+def get_state_home() -> Path:
+    """Return the folder for this user's state that belongs to no run."""
     base = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
-    return require_path("XDG_STATE_HOME", base) / "ripieno" / "states"
+    return require_path("XDG_STATE_HOME", base) / "ripieno"

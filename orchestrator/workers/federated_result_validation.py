@@ -1,20 +1,21 @@
-"""Validation of sites' results. Sites are untrusted, and one bad value must not end the run."""
+"""The declared fields of sites' results. A site sends no others, and its server rejects a result that is invalid."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
 from ripieno.cluster.shared_memory import SharedFolder
-from ripieno.orchestrator.core.event_and_action_types import PREPARE, Json, Result, Work
+from ripieno.orchestrator.core.event_and_action_types import PREPARE, WITHHELD, Json, Result, Work
 from ripieno.trainers.errors import ValueDamaged
 from ripieno.trainers.operations.federate.client_evaluation import MAX_METRICS, METRIC
-from ripieno.trainers.operations.federate.local_client_training import OWN_TRAINING, get_update_schema
+from ripieno.trainers.operations.federate.local_client_training import CLIPPED, OWN_TRAINING, get_update_schema
 from ripieno.trainers.operations.federate.secure_aggregation import RESULT_SCHEMAS
 from ripieno.trainers.operations.model_update_compression import compress_schema
-from ripieno.trainers.operations.operation_interface import ResultSchema
+from ripieno.trainers.operations.operation_interface import Outputs, ResultSchema
 from ripieno.trainers.operations.worker_warm_up import get_prepare_schema
 from ripieno.trainers.tasks.metric_accumulation import MAX_NAME_LENGTH, SAMPLES, WEIGHT
 from ripieno.trainers.tensors.safetensors_encoding import Tensors, decode
+from ripieno.trainers.training.flops_and_latency import WORKLOAD_METRICS
 
 SHOWN_CHARACTERS = 80
 """Characters of a site-supplied name shown in errors."""
@@ -24,6 +25,9 @@ MAX_METRIC = 1e100
 
 METRIC_MINIMUMS = {"samples": 1.0, "weight": 1e-30, "reach": 0.0}
 """Lower bounds of specific metrics."""
+
+NOISELESS_METRICS = frozenset({"loss", "first_loss", CLIPPED, *WORKLOAD_METRICS})
+"""The metrics that depend on the contents of samples, and that DP-SGD's ε does not cover."""
 
 WEIGHTS = "weights"
 """The input whose layout a site's outputs must match."""
@@ -35,6 +39,28 @@ EXPECTED_RESULTS: Mapping[str, Callable[[Mapping[str, Json]], ResultSchema]] = {
     **RESULT_SCHEMAS,
 }
 """The expected result of each operation that sites run. Accepted results are journaled and their values stored."""
+
+
+def select_declared(kind: str, params: Mapping[str, Json], result: Outputs) -> Outputs:
+    """Return a site's outputs and metrics without those that the operation does not declare."""
+    outputs, metrics = result
+    prefixes: tuple[str, ...] = (METRIC,) if OWN_TRAINING in params else ()
+    if kind == "evaluate_client":
+        schema = ResultSchema({}, frozenset({SAMPLES}))
+        prefixes = (METRIC, WEIGHT)
+    else:
+        schema = EXPECTED_RESULTS[kind](params)
+    names = schema.metrics | schema.optional_metrics
+    return (
+        {name: value for name, value in outputs.items() if name in schema.outputs},
+        {name: value for name, value in metrics.items() if name in names or _is_task_metric(name, *prefixes)},
+    )
+
+
+def withhold_noiseless_metrics(metrics: Mapping[str, float]) -> Mapping[str, float]:
+    """Remove `NOISELESS_METRICS`, and mark a DP-SGD update as lacking them."""
+    kept = {name: value for name, value in metrics.items() if name not in NOISELESS_METRICS}
+    return {**kept, WITHHELD: 1.0} if CLIPPED in metrics else kept
 
 
 def make_result_validator(folder: SharedFolder) -> Callable[[Work, Result], str]:
@@ -60,6 +86,8 @@ def make_result_validator(folder: SharedFolder) -> Callable[[Work, Result], str]
 
 def _check_fields(work: Work, result: Result) -> str:
     expected = EXPECTED_RESULTS[work.kind](work.params)
+    if WITHHELD in result.metrics and CLIPPED in expected.metrics:
+        expected = expected._replace(metrics=(expected.metrics - NOISELESS_METRICS) | {WITHHELD})
     named = {name for name in result.metrics if OWN_TRAINING in work.params and _is_task_metric(name, METRIC)}
     optional = expected.optional_metrics | (named if len(named) <= MAX_METRICS else set())
     missing = [*(expected.outputs.keys() - result.outputs.keys()), *(expected.metrics - result.metrics.keys())]

@@ -142,9 +142,14 @@ def work_for_engine(settings: WorkerSettings, make_execute: MakeExecute) -> None
 
 
 def serve_work(
-    session: WorkerSession, execute: Execute, extra_s: Callable[[Work, float], float] = lambda work, computed_s: 0.0
+    session: WorkerSession,
+    execute: Execute,
+    extra_s: Callable[[Work, float], float] = lambda work, computed_s: 0.0,
+    screen: Callable[[Work, Result], Result] = lambda work, result: result,
 ) -> Iterator[tuple[Work, Result]]:
     """Execute and answer a session's work items, yielding each with its result.
+
+    `screen` returns the result that is sent in place of the computed one.
 
     Raises:
         Refused, EngineGone: See `WorkerSession.take`.
@@ -160,6 +165,7 @@ def serve_work(
         )
         if (sleep_s := extra_s(work, result.computed_s)) > 0:
             result = _delay_result(work, result, sleep_s, session.interrupted)
+        result = screen(work, result)
         try:
             message = result_to_proto(result)
         except ValueError as error:

@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 GPU = "gpu"
 """The `TaskSettings.device` of a worker that reserved a GPU: the accelerator that torch finds in its process."""
 
+SERVES_GUARDED_SITES = "serves_guarded_sites"
+"""Sent to sites since release 0.5.0: the server takes the results of a site with an accepted spec."""
+
 
 @dataclass(frozen=True, slots=True)
 class TaskSettings:
@@ -59,7 +62,7 @@ class TaskSettings:
     def encode_for_sites(self) -> bytes:
         """Serialize the settings that sites receive, as JSON."""
         names = ("task", "seed", "threads", "deterministic", "compute")
-        return msgspec.json.encode({name: getattr(self, name) for name in names})
+        return msgspec.json.encode({name: getattr(self, name) for name in names} | {SERVES_GUARDED_SITES: True})
 
     @classmethod
     def from_engine(cls, encoded: bytes) -> Self:

@@ -58,6 +58,7 @@ COVERED_BY = {
     "logging.md": "tests/integration/test_user_logging.py",
     "remote.md": "tests/e2e/test_remote_client.py",
     "controller.md": "tests/e2e/test_controller.py",
+    "site-protection.md": "tests/integration/test_site_guard.py",
     "cross-silo.md": "tests/e2e/test_sites.py",
     "extending.md": "tests/unit/spec/test_plugins.py",
     "mlflow.md": "tests/integration/test_tracking_settings.py",

@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+import yaml
 
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from tests.e2e.test_kill_and_resume import PATIENCE_S, RUN, family, have_exited, require_ended_as_its_replay, until
@@ -77,6 +78,33 @@ def test_secure_aggregation_survives_killing_a_site_and_the_server(ray_cluster: 
         resume_to_the_end(stage, sites, stack)
         for site in sites.values():
             assert "failed" not in site.read_output(), "a site can answer repeated requests"
+    require_ended_as_its_replay(stage.state)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("options", "local"),
+    [
+        (
+            "aggregation: scaffold, evaluate_clients: {split: test}",
+            "decay: 0.9, steps: 2, optimizer: {name: sgd, lr: 0.1}",
+        ),
+        ("aggregation: {fedbuff: {buffer: 2}}", "clip_norm: 1, learning_rate_schedule: {name: StepLR, step_size: 1}"),
+        ("aggregation: fedavg", "privacy: {noise_multiplier: 2}, steps: 1"),
+    ],
+    ids=["scaffold", "fedbuff", "dp-sgd"],
+)
+def test_sites_that_accept_a_spec_refuse_nothing_of_its_run(ray_cluster, tmp_path, options, local):
+    stage = BlockingSites(tmp_path, ray_cluster, RUN, SITES[:2], ROUNDS, "")
+    spec = yaml.safe_load(stage.spec.read_text())
+    spec["federate"] |= yaml.safe_load(f"{{{options}, local: {{{local}}}}}")
+    stage.spec.write_text(yaml.safe_dump(spec))
+    with stage.serve() as server, stage.join("north") as north, stage.join("south") as south:
+        for command in (server, north, south):
+            assert command.wait(PATIENCE_S) == 0, command.read_output()
+            assert "refused" not in command.read_output()
+            assert "failed" not in command.read_output()
+    assert len(stage.answered("update")) >= 2 * ROUNDS
     require_ended_as_its_replay(stage.state)
 
 

@@ -21,13 +21,9 @@ from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.cluster.worker_connections import Address
 from ripieno.cluster.worker_connections.federated_site_authentication import Sites
 from ripieno.orchestrator.core.event_and_action_types import Assignment, Joined, Left, Place, Ref, Result, Work
-from ripieno.orchestrator.workers.federated_client_process import (
-    CannotJoin,
-    ServerUnreachable,
-    SiteConfig,
-    SiteRejected,
-    join,
-)
+from ripieno.orchestrator.sites.site_config import SiteConfig
+from ripieno.orchestrator.sites.site_errors import CannotJoin, ServerUnreachable, SiteRejected
+from ripieno.orchestrator.sites.site_process import join
 from ripieno.orchestrator.workers.federated_result_validation import make_result_validator
 from ripieno.orchestrator.workers.worker_process_setup import TaskSettings
 from ripieno.trainers.models.flat_parameters import FlatModel
@@ -74,9 +70,10 @@ class SitePool:
         task: str = OWN,
         port: int = 0,
         weights: Tensors | None = None,
+        settings: bytes = b"",
         **options: Any,
     ) -> None:
-        settings = TaskSettings(task, seed=0, **options).encode_for_sites()
+        settings = settings or TaskSettings(task, seed=0, **options).encode_for_sites()
         identity = make_site_settings(certificates).identity
         sites = Sites(Address(HOST, port), identity, frozenset({"north"}), settings)
         shutil.rmtree(folder, ignore_errors=True)
@@ -88,8 +85,12 @@ class SitePool:
 
     def update(self, number: int, kind: str = "local_update", **more: Any) -> Result:
         """Wait for north's update and return it."""
+        return self.ask(Work(number, 1, kind, {"weights": Ref("0.weights")}, {**UPDATE, **more}, Place("north")))
+
+    def ask(self, work: Work) -> Result:
+        """Return north's answer."""
+        number = work.id
         self.history.until(lambda: "north" in self.history.free)
-        work = Work(number, 1, kind, {"weights": Ref("0.weights")}, {**UPDATE, **more}, Place("north"))
         self.pool.submit([Assignment(work, "north", 1)])
         self.history.until(lambda: any(result.work_id == number for result in self.history.results))
         return next(result for result in self.history.results if result.work_id == number)
@@ -124,7 +125,8 @@ class SiteThread:
 
 
 def site(served: SitePool, certificates: Path, data: Path, name: str = "north", **options: Any) -> SiteConfig:
-    return SiteConfig(served.pool.sites_at, certificates / f"site-{name}", data, **{"once": True, **options})
+    options = {"once": True, "state": certificates.with_name("records"), **options}
+    return SiteConfig(served.pool.sites_at, certificates / f"site-{name}", data, **options)
 
 
 def test_a_site_does_the_runs_work_on_its_own_data_and_leaves_when_it_is_over(
@@ -136,7 +138,9 @@ def test_a_site_does_the_runs_work_on_its_own_data_and_leaves_when_it_is_over(
         assert (result.failure, result.metrics["samples"]) == (None, 40.0)
     served.pool.close()
     assert joining.end() is None
-    first, *rounds, last = joining.messages
+    warning, _, first, _, settings, *rounds, last = joining.messages
+    assert "--spec" in warning
+    assert "batch_size=10" in settings
     assert first == f"joined run r-test at {served.pool.sites_at} as north: {OWN}, data {data}"
     assert [line.partition(" in ")[0] for line in rounds] == ["round 1: local_update done"] * 2
     assert all(", samples 40, loss " in line for line in rounds)
@@ -161,11 +165,14 @@ def test_a_failure_is_reported_on_both_sides(served: SitePool, certificates: Pat
     joining = SiteThread(site(served, certificates, data))
     failure = served.update(1).failure
     assert failure is not None
-    assert "user error: ValueError: invalid literal for int()" in failure.message
-    assert "site_task.py" in failure.traceback
+    told = re.fullmatch(r"user error: ValueError, (reference \w+) in the site's errors.log", failure.message)
+    assert failure.traceback == ""
+    kept = (certificates.with_name("records") / "errors.log").read_text().partition(told[1])[2]
+    assert "invalid literal for int()" in kept
+    assert "site_task.py" in kept
     served.pool.close()
     joining.end()
-    assert "round 1: local_update failed: ValueError: invalid literal" in joining.messages[1]
+    assert "round 1: local_update failed: ValueError: invalid literal" in joining.messages[-2]
 
 
 def test_after_a_run_a_site_waits_for_the_next_one_at_the_address(

@@ -30,6 +30,7 @@ from ripieno.orchestrator.running import controller_attachment
 from ripieno.orchestrator.running.script_runs import ATTACH_PATIENCE_S
 from ripieno.orchestrator.search_objectives import function_process, optuna_storage_views
 from ripieno.orchestrator.searching.advisor_interface import AdvisedRun, Request
+from ripieno.orchestrator.sites import site_process
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.external_program_section import Command
 from ripieno.orchestrator.storage import file_store
@@ -55,7 +56,6 @@ from ripieno.orchestrator.worker_pools.latency_models import Constant, Latency
 from ripieno.orchestrator.worker_pools.pending_request_timeouts import OutstandingAssignments
 from ripieno.orchestrator.worker_pools.simulated_pool import Faults
 from ripieno.orchestrator.worker_pools.worker_health_checks import DECAY_S, SilenceDetector
-from ripieno.orchestrator.workers import federated_client_process
 from tests.support.virtual_all_reduce import Simulation, make_latency, make_spec
 from tests.support.virtual_clock import VirtualClock
 from tests.unit.strategies.test_command import Gang
@@ -164,13 +164,13 @@ def test_a_site_gives_up_on_an_absent_server_each_time(monkeypatch, tmp_path):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"
-        site = federated_client_process.SiteConfig(address, tmp_path / "site-north", tmp_path)
+        site = site_process.SiteConfig(address, tmp_path / "site-north", tmp_path)
         for _ in TURNS:
             check_gives_up(
                 clock,
-                lambda: federated_client_process.join(site, print),
+                lambda: site_process.join(site, print),
                 site.patience_s,
-                federated_client_process.ServerUnreachable,
+                site_process.ServerUnreachable,
             )
 
 

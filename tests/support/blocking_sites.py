@@ -106,9 +106,14 @@ class BlockingSites:
         return self._start_command("resume", self.run, "--state", str(self.state))
 
     def join(self, site: str, address: str = "") -> Command:
-        """Start a site. It connects to `address`, or directly to the server if that is empty."""
+        """Start a site. It connects to `address`, or directly to the server if that is empty.
+
+        Every site but "west" accepts only the server's spec.
+        """
         folder = self.certificates / f"site-{site}"
         where = ("--data", str(self.data(site)), "--certificates", str(folder))
+        where += ("--state", str(self.folder / "records" / site))
+        where += () if site == "west" else ("--spec", str(self.spec))
         return self._start_command("site", "join", address or self.address, *where, "--once")
 
     def answered(self, output: str) -> list[str]:

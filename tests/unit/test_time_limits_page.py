@@ -30,7 +30,7 @@ ROWS = {
     "Optuna's database": "optuna_storage_views.OUTAGE_S",
     "Idle Tune searcher": "tune_advisor.MAX_IDLE_S",
     "Tune without workers": "tuner_settings.PATIENCE_S",
-    "Site without server": "federated_client_process.CONNECT_TIMEOUT_S",
+    "Site without server": "site_config.CONNECT_TIMEOUT_S",
     "Certificates": "key_and_certificate_generation.LEAF_DAYS self_signed_certificate.VALID",
     "Certificate authority": "key_and_certificate_generation.AUTHORITY_DAYS",
     "Stopping engine": "run_transitions.STOP_GRACE_S",

@@ -60,10 +60,19 @@ def _get_section(spec: Spec) -> Federate:
 
 def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFederation:
     federate = _get_section(spec)
+    settings = build_settings(spec)
+    if federate.aggregation.rule.is_buffered:
+        return BufferedFederation(settings, federate.aggregation.options.max_staleness)
+    return SecureFederation(settings) if federate.secure_aggregation else Federation(settings)
+
+
+def build_settings(spec: Spec) -> FederationSettings:
+    """Return the settings from which the server, and a site that accepts the spec, build their work items."""
+    federate = _get_section(spec)
     aggregation, local, schedule = federate.aggregation, federate.local, federate.local.learning_rate_schedule
     is_corrected = behaviors.corrects_partial_participation(spec.behavior)
     averages_on_workers = behaviors.averages_clients_on_workers(spec.behavior) and _needs_only_mean(federate)
-    settings = FederationSettings(
+    return FederationSettings(
         seed=spec.seed,
         rounds=Rounds(
             federate.rounds, federate.updates_per_round, federate.sampled_clients, federate.evaluate_every.rounds
@@ -115,9 +124,6 @@ def _build_strategy(spec: Spec) -> Federation | BufferedFederation | SecureFeder
         labels=label_clients(federate),
         keep_best=(federate.keep_best.metric, federate.keep_best.direction) if federate.keep_best else None,
     )
-    if aggregation.rule.is_buffered:
-        return BufferedFederation(settings, aggregation.options.max_staleness)
-    return SecureFederation(settings) if federate.secure_aggregation else Federation(settings)
 
 
 def _build_client_evaluation(spec: Spec, federate: Federate) -> ClientEvaluationSettings | None:
@@ -286,7 +292,8 @@ def _load_inputs(spec: Spec) -> Mapping[str, Path]:
     return locate_start(spec, _get_section(spec).start)
 
 
-def _build_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
+def build_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
+    """Return the parameters of "prepare", by role."""
     federate = _get_section(spec)
     local = federate.local
     if federate.own_training:
@@ -396,7 +403,7 @@ FEDERATE = Verb(
     _describe,
     _load_inputs,
     _write_results,
-    _build_preparation,
+    build_preparation,
     resolved=_resolve,
     notices=describe_unused_server,
     validate=validate_single_federation,

@@ -18,8 +18,9 @@ from torch.utils.data import TensorDataset
 
 from ripieno import Split
 from ripieno.data import ArrowData
+from ripieno.orchestrator.sites.site_errors import Refusal
+from ripieno.orchestrator.sites.site_task import require_same_interface, require_server_interface
 from ripieno.orchestrator.spec import Spec, SpecInvalid
-from ripieno.orchestrator.workers.federated_client_process import CannotJoin, _require_server_interface
 from ripieno.orchestrator.workers.federated_server_settings import _describe_server_model
 from ripieno.trainers import Context, load_task, run_kind
 from ripieno.trainers.data.dataset_interface import describe_dataset
@@ -150,13 +151,30 @@ def test_a_site_follows_the_servers_classes_and_columns():
     spec = Spec.model_validate({"task": "tests.support.raw_input_tasks:Unscaled", "federate": {"workers": 1}})
     site = load_task(spec.task, compute=_describe_server_model(spec, ()))
     site.folder = Path("site")
-    _require_server_interface(context := Context(site, 0))
+    require_server_interface(context := Context(site, 0))
     inputs, labels = context.batch(Split.TRAIN, torch.arange(len(rows)))
     np.testing.assert_allclose(inputs, rows[["morning", "evening"]], rtol=1e-6)
     assert [tasks.CLASSES[label] for label in labels] == list(rows.label)
     site.data = lambda split: make_tensors(["high", "mid", "low"])
-    with pytest.raises(CannotJoin, match=r"'high', 'mid'.*'low', 'mid'"):
-        _require_server_interface(Context(site, 0))
+    with pytest.raises(Refusal, match=r"'high', 'mid'.*'low', 'mid'"):
+        require_server_interface(Context(site, 0))
+
+
+@pytest.mark.parametrize(
+    ("step", "query", "subject"), [(-1, "label != ''", "columns"), (1, "label != 'low'", "classes")]
+)
+def test_a_site_with_an_accepted_spec_refuses_other_classes_and_columns(step, query, subject):
+    spec = Spec.model_validate({"task": "tests.support.raw_input_tasks:Unscaled", "federate": {"workers": 1}})
+    server = load_task(spec.task, compute=_describe_server_model(spec, ()))._trained
+    require_same_interface(Context(load_task(spec.task), 0), server)
+    Path("site").mkdir()
+    pd.read_csv("train.csv").iloc[:, ::step].query(query).to_csv("site/train.csv", index=False)
+    site = load_task(spec.task)
+    site.folder = Path("site")
+    with pytest.raises(Refusal) as refused:
+        require_same_interface(Context(site, 0), server)
+    assert subject in refused.value.reason
+    assert not any(name in refused.value.reason for name in ("mid", "morning"))
 
 
 def make_tensors(classes):

@@ -9,7 +9,7 @@ from statistics import median
 
 from msgspec import Struct
 
-from ripieno.orchestrator.core.event_and_action_types import OPTIONAL, Cause, Counts, Place, Ref, WorkResult
+from ripieno.orchestrator.core.event_and_action_types import OPTIONAL, Cause, Counts, Json, Place, Ref, WorkResult
 from ripieno.orchestrator.strategies.model_evaluation import SAMPLES, WEIGHT
 from ripieno.orchestrator.strategies.worker_operation_request import WorkRequest
 from ripieno.orchestrator.verbs.federate.strategy.settings_and_metrics import (
@@ -50,19 +50,17 @@ class ClientEvaluation(Struct, rename={"in_flight": "out"}):
         if self.in_flight is not None:
             return
         assert settings.client_evaluation is not None
-        _, limit, split = settings.client_evaluation
+        limit = settings.client_evaluation.clients
         population = range(settings.population) if settings.simulated else sorted(sites)
         if settings.personal:
             population, self.prefix = sorted(own), PERSONAL
         chosen = Random(f"{settings.seed} evaluating clients").sample(population, min(limit, len(population)))
         self.in_flight = dict.fromkeys(map(str, chosen))
         for client in self.in_flight:
-            simulated = {"number": int(client), "partition": settings.partition} if settings.simulated else None
-            params = {"client": client, "simulated": simulated, "split": split, "step": self.step, OPTIONAL: True}
+            params = build_evaluation_params(settings, client, self.step)
             place = Place() if settings.simulated else Place(worker=client)
             inputs = {"weights": self.weights, **({"own": own[client]} if client in own else {})}
-            options = {**settings.kept_on_clients, **settings.encode_own_training(client)}
-            yield WorkRequest(EVALUATE_CLIENT, inputs, {**params, **options}, place, Counts.ASIDE)
+            yield WorkRequest(EVALUATE_CLIENT, inputs, params, place, Counts.ASIDE)
 
     def record(self, completed: WorkResult) -> None:
         """Record a client's result, unless it belongs to an abandoned evaluation."""
@@ -110,6 +108,20 @@ class ClientEvaluation(Struct, rename={"in_flight": "out"}):
                 spread |= average_worst(name, values)
                 combined = {name: mean, **spread, **combined}  # a later name cannot replace an earlier one's spread
         return {self.prefix + name: value for name, value in {**combined, "evaluated": float(len(answers))}.items()}
+
+
+def build_evaluation_params(settings: FederationSettings, client: str, step: int) -> Mapping[str, Json]:
+    """Build the parameters of "evaluate_client" for version `step`."""
+    assert settings.client_evaluation is not None
+    return {
+        "client": client,
+        "simulated": {"number": int(client), "partition": settings.partition} if settings.simulated else None,
+        "split": settings.client_evaluation.split,
+        "step": step,
+        OPTIONAL: True,
+        **settings.kept_on_clients,
+        **settings.encode_own_training(client),
+    }
 
 
 def _read_weighted(answer: Mapping[str, float], name: str) -> tuple[float, float]:

@@ -6,6 +6,8 @@ from collections.abc import Iterator, Mapping
 
 from msgspec import Struct
 
+from ripieno.orchestrator.core.event_and_action_types import WITHHELD
+
 CLIPPED = "clipped_samples"
 """The metric that marks a DP-SGD update: the fraction of per-sample gradients that were clipped."""
 
@@ -18,7 +20,7 @@ class PrivateStepCounts(Struct):
 
     def add(self, client: str, metrics: Mapping[str, float]) -> None:
         """Record an update from its metrics."""
-        if CLIPPED in metrics:
+        if CLIPPED in metrics or WITHHELD in metrics:
             self.samples[client] = metrics["samples"]
             self.steps[client] = self.steps.get(client, 0.0) + metrics["steps"]
 

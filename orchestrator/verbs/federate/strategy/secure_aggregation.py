@@ -55,6 +55,11 @@ KINDS = ("secure_keys", "secure_shares", "secure_update", "secure_opening")
 OUTPUTS = ("keys", "sealed", "masked", "opened")
 
 
+def compute_threshold(sites: int) -> int:
+    """Return how many of a round's sites must finish it: a majority, so two halves cannot unmask different sums."""
+    return sites // 2 + 1
+
+
 class State(Struct, rename={"requested": "asked", "in_flight": "out", "stage_outputs": "told", "excluded": "left_out"}):
     """The state of `SecureFederation`. `stage_outputs` holds each site's output per stage."""
 
@@ -218,8 +223,7 @@ class SecureFederation(FederatedStrategy):
 
     @property
     def _threshold(self) -> int:
-        """The number of sites that must finish the round: a majority, so two halves cannot unmask different sums."""
-        return len(self.state.stage_outputs[0]) // 2 + 1
+        return compute_threshold(len(self.state.stage_outputs[0]))
 
     @property
     def _min_sites(self) -> int:

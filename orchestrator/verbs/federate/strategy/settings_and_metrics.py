@@ -16,6 +16,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     NONE,
     OPTIONAL,
     STOP_AFTER,
+    WITHHELD,
     WORKER,
     Cause,
     Failure,
@@ -427,10 +428,10 @@ def compute_gradient_signals(updates: Sequence[ClientUpdate], combined: Mapping[
     """Return quorum signals that treat each update as a mean gradient times its effective step length.
 
     So gᵢ = Δᵢ / reach, and the step along their mean has the learning rate `reach`. The result is empty if that length
-    is negligible, or unknown because clients do not use SGD.
+    is negligible, or unknown because clients do not use SGD, or if a site withholds its loss.
     """
     reach = sum(update.metrics.get("reach", -inf) for update in updates) / len(updates)
-    if reach < MIN_STEP_LENGTH:
+    if reach < MIN_STEP_LENGTH or any(WITHHELD in update.metrics for update in updates):
         return {}
     return {
         "loss": weighted_mean((update.metrics["first_loss"], update.weight) for update in updates),

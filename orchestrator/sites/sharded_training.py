@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from ripieno.orchestrator.core.event_and_action_types import GIVEN, PREPARE, Cause, Failure, Json, Ref, Work
+from ripieno.orchestrator.sites.allowed_requests import UPDATE
 from ripieno.orchestrator.tensor_store.in_process_store import MemoryValues
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.local_rank_supervision import GangEnded
@@ -16,7 +17,6 @@ from ripieno.trainers.distributed import RANKS, TRAINER
 from ripieno.trainers.operations.model_update_compression import with_compression
 from ripieno.trainers.operations.operation_interface import Kind, Outputs
 
-UPDATE = "local_update"
 UNSHARDED_PARAMS = ("control", "privacy")
 
 
