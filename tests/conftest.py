@@ -157,3 +157,11 @@ def _forget_mlflow_choices():
     yield
     for name in unset:
         os.environ.pop(name, None)
+
+
+@pytest.fixture(autouse=True)
+def _detach_from_run():
+    """A test that sets up a worker in this process would redirect the MLflow calls of all later tests."""
+    yield
+    if capture := sys.modules.get("ripieno.orchestrator.workers.output_capture"):
+        capture._attached.close()
