@@ -49,7 +49,9 @@ from ripieno.trainers.weights.privacy_loss_metadata import PrivacyEvent
 MAX_ANSWERS = {UPDATE: 3, EVALUATION: 3, SECURE_UPDATE: ATTEMPTS}
 """Answers for one round under an accepted spec. An honest server asks again after a crash or a failed secure sum."""
 
-NOT_SETTINGS = SERVERS_OWN | {OPTIONAL, "client", "round", "step", "turn", "progress", "scheduled.count"}
+COUNTERS = frozenset({"round", "step", "turn", "progress", "scheduled.count"})
+DERIVED = frozenset({OPTIONAL, "client", "seed_batches", "keyed_shuffle", "hooks.batch_size"})
+NOT_PRINTED = SERVERS_OWN | COUNTERS | DERIVED
 CANCELED = Failure(Cause.CANCELLED, "canceled by the server")
 
 
@@ -216,7 +218,7 @@ class RequestGuard:
 
 def format_changes(before: Mapping[str, Any], after: Mapping[str, Any]) -> str:
     """Return the flattened settings that differ, as `name=value`."""
-    names = [name for name in {**after, **before} if name not in NOT_SETTINGS and before.get(name) != after.get(name)]
+    names = [name for name in {**after, **before} if name not in NOT_PRINTED and before.get(name) != after.get(name)]
     return ", ".join(f"{name}={after.get(name)!r}" for name in names)
 
 

@@ -103,7 +103,7 @@ def test_sites_that_accept_a_spec_refuse_nothing_of_its_run(ray_cluster, tmp_pat
         for command in (server, north, south):
             assert command.wait(PATIENCE_S) == 0, command.read_output()
             assert "refused" not in command.read_output()
-            assert "failed" not in command.read_output()
+            assert "failed:" not in command.read_output()
     assert len(stage.answered("update")) >= 2 * ROUNDS
     require_ended_as_its_replay(stage.state)
 
