@@ -39,6 +39,11 @@ class Normalized(Blobs):
         return nn.Sequential(nn.BatchNorm1d(4), nn.Dropout(0.2), nn.Linear(4, 3))
 
 
+class BatchNormalized(Blobs):
+    def model(self):
+        return nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3))
+
+
 class OwnLoss(Blobs):
     def loss(self, model, batch):
         return nn.functional.mse_loss(model(batch[0]), batch[0][:, :3])
@@ -85,6 +90,7 @@ RUNS = {
         "local_update",
     ),
     "stacked": (Blobs, "federate", {**FEDERATE, "together": 2}, "local_updates"),
+    "stacked with batch norm": (BatchNormalized, "federate", {**FEDERATE, "together": 2}, "local_updates"),
     "stacked with own loss": (OwnLoss, "federate", {**FEDERATE, "together": 2}, "local_updates"),
     "secure": (
         Blobs,

@@ -16,6 +16,8 @@ from ripieno.trainers.optimizing.optimizer_construction import (
     set_options,
     step_once,
 )
+from ripieno.trainers.tensors.device_transfer import copy_to_host
+from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.local_training_results import TrainingPlan, TrainingResult
 from ripieno.trainers.training.subset_loader import SubsetLoader
 from ripieno.trainers.training.training_step import BatchResult
@@ -31,12 +33,14 @@ def train_stacked(
     into: Tensor,
     steps: int | None,
     scheduled: Mapping[str, Any],
-) -> Sequence[TrainingResult]:
+) -> tuple[Sequence[TrainingResult], Tensors]:
     """Train clients at once from the loaded weights, for `steps` steps or else the plan's epochs.
 
     The optimizer must be elementwise. The final parameters are written to `into` [clients, P]. Call this inside
     `context.randomness()`.
 
+    Returns:
+        Each client's result, and `StackedPasses.statistics` on the host.
     Raises:
         NotVectorizable, MetricsInvalid, OptimizerInvalid.
     Exact: Equals sequential training up to rounding and dropout masks. Clients do not affect each other.
@@ -44,12 +48,12 @@ def train_stacked(
         step.
     """
     longest_first = sorted(range(len(clients)), key=lambda client: -clients[client].batches)
-    stack, passes = _Stack(model, longest_first, plan), StackedPasses(context.task, model)
+    stack, passes = _Stack(model, longest_first, plan), StackedPasses(context.task, model, len(clients))
     set_options(stack.optimizer, scheduled)
     orders = [islice(chain.from_iterable(map(client.parts, range(steps or plan.epochs))), steps) for client in clients]
     results: list[list[BatchResult]] = [[] for _ in clients]
     split = clients[0].split
-    fill = can_pad(context, split, clients[0].indices)
+    fill = can_pad(context, model, split, clients[0].indices)
     while stack.clients:
         found, waiting = _StepGradients(), list(range(len(stack.clients)))
         while waiting:  # a batch of weight 0 is not a step: its client moves on to the next batch
@@ -57,7 +61,8 @@ def train_stacked(
             waiting = []
             for rows, samples in _group_by_size(drawn, fill):
                 batches = stack_batches(context, split, samples)
-                gradients, losses = passes.gradients(stack.select_parameters(rows), batches, len(samples[0]))
+                owners = [stack.clients[row] for row in rows]
+                gradients, losses = passes.gradients(stack.select_parameters(rows), batches, len(samples[0]), owners)
                 for row, (mean, weight), indices in zip(rows, losses, samples, strict=True):
                     results[stack.clients[row]].append(BatchResult(mean if weight else 0.0, weight, len(indices)))
                 waiting += found.add(gradients, rows, [bool(weight) for _, weight in losses])
@@ -68,7 +73,8 @@ def train_stacked(
         if active:
             stack.step(found.gather(active))
     passes.require_constant_buffers()
-    return [TrainingResult(own, client.batches) for own, client in zip(results, clients, strict=True)]
+    trained = [TrainingResult(own, client.batches) for own, client in zip(results, clients, strict=True)]
+    return trained, copy_to_host(passes.statistics)
 
 
 class _Stack:

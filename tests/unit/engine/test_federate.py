@@ -112,6 +112,15 @@ def test_vectorized_clients_give_the_same_model_as_sequential_ones(tmp_path: Pat
     assert len(hashes) == 1
 
 
+@pytest.mark.parametrize("rule", ["fedavg", *soak_only("median")])
+def test_vectorized_clients_give_the_same_batch_statistics(tmp_path: Path, rule: str) -> None:
+    task = {"task": "tests.unit.spec.test_federate:Normalized"}
+    specs = [federated(tmp_path, together=most, aggregation=rule, rounds=1).model_copy(update=task) for most in (1, 4)]
+    alone, stacked = (load_file(start(spec, open_pool=open_inline_pool).folder / "model.safetensors") for spec in specs)
+    assert alone["2.num_batches_tracked"] > 0
+    torch.testing.assert_close(stacked, alone, rtol=0, atol=1e-4)
+
+
 def test_a_run_fails_when_all_vectorized_clients_diverge(tmp_path: Path) -> None:
     local = {"epochs": 9, "optimizer": {"name": "sgd", "lr": 1e6, "weight_decay": 1.0}}
     outcome = start(federated(tmp_path, together=4, local=local), open_pool=open_inline_pool)

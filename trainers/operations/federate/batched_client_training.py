@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from math import isfinite, nan
-from typing import Any, Literal, NoReturn
+from typing import Any, Literal, TypeAlias
 
 import msgspec
 import torch
@@ -24,16 +24,25 @@ from ripieno.trainers.operations.federate.local_client_training import (
     train_client,
 )
 from ripieno.trainers.operations.operation_interface import Json, Outputs
-from ripieno.trainers.tasks.federated_client import provide_client
 from ripieno.trainers.tensors.deterministic_sums import add_to, squared_distance
 from ripieno.trainers.tensors.safetensors_encoding import Tensors
 from ripieno.trainers.training.local_training_results import TrainingPlan, TrainingResult
 from ripieno.trainers.training.subset_loader import SubsetLoader
 from ripieno.trainers.training.training_step import TrainingStep
 from ripieno.trainers.training.vmap_client_training import train_stacked
-from ripieno.trainers.training.vmap_forward_backward import require_constant_buffers, should_vmap
+from ripieno.trainers.training.vmap_forward_backward import (
+    ClientNeeded,
+    find_batch_norms,
+    forbid_client,
+    list_statistics,
+    require_constant_buffers,
+    should_vmap,
+)
 from ripieno.trainers.training.worker_context import Context
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
+
+_Clients: TypeAlias = Sequence[tuple[int, SubsetLoader]]
+"""Each client's index in the partition, and its data."""
 
 
 class LocalUpdatesParams(LocalTraining, frozen=True, kw_only=True):
@@ -57,9 +66,11 @@ def run_local_updates(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
     """Train several clients from the input "weights".
 
     Outputs "updates", [clients, P] under "parameters". With `summed` it outputs "sum" instead: float64 [P], Σ nᵢ·yᵢ
-    over the clients that have a positive weight and did not diverge.
+    over the clients that have a positive weight and did not diverge. BatchNorm's buffers are stacked or summed
+    likewise, except that a sum has the integer buffers of its first client.
 
-    Metrics: <name>.<client> for each metric of `local_update`, also for diverged clients.
+    Metrics: <name>.<client> for each metric of `local_update`, also for diverged clients. A client that is too small
+    for BatchNorm has only a weight of 0.
 
     Raises:
         NotVectorizable, PartitionImpossible, LabelsMissing.
@@ -74,22 +85,49 @@ def run_local_updates(inputs: Mapping[str, Tensors], params: Mapping[str, Json],
         request.make_loader(str(client), samples[client], context.for_work(id_))
         for id_, client in enumerate(request.clients, start=request.first_id)
     ]
-    train = _train_vectorized if should_vmap(model, context) and _is_plain(request, context) else _train_sequentially
-    trained = train(model, inputs["weights"], data, request, context)
-    shape, dtype = ((len(initial),), torch.float64) if request.summed else ((len(data), len(initial)), initial.dtype)
-    answer = context.room({PARAMETERS: torch.empty(shape, dtype=dtype, device="meta")})
-    into = answer[PARAMETERS].fill_(-0.0) if request.summed else answer[PARAMETERS]
-    metrics: dict[str, float] = {}
-    for row, (result, weights) in enumerate(trained):
-        norm2 = squared_distance(weights, initial) if isfinite(result.batches[-1].loss) else nan
+    usable = [
+        row
+        for row, client in enumerate(data)
+        if not _is_too_small(model, inputs["weights"], request.clients[row], client, request, context)
+    ]
+    clients = [(request.clients[row], data[row]) for row in usable]
+    is_vectorized = clients and should_vmap(model, context) and _is_plain(request, context)
+    train = _train_vectorized if is_vectorized else _train_sequentially
+    trained = train(model, inputs["weights"], clients, request, context)
+    changing = {name: inputs["weights"][name] for name in (PARAMETERS, *list_statistics(model))}
+    answer = _allocate_answer(changing, request, context)
+    metrics = {f"weight.{request.clients[row]}": 0.0 for row in sorted(set(range(len(data))) - set(usable))}
+    is_first = True
+    for row, (result, weights) in zip(usable, trained, strict=True):
+        norm2 = squared_distance(weights[PARAMETERS], initial) if isfinite(result.batches[-1].loss) else nan
         found = compute_client_metrics(request, result, data[row], norm2)
         metrics |= {f"{name}.{request.clients[row]}": metric for name, metric in found.items()}
         if not request.summed:
-            into[row] = weights
+            for name, into in answer.items():
+                into[row] = weights[name]
         elif found["weight"] and isfinite(found["loss"]) and isfinite(norm2):
             weight = 1.0 if request.summed == "equal" else found["weight"]
-            add_to(into, weights, weight * request.factors.get(str(request.clients[row]), 1.0))
+            weight *= request.factors.get(str(request.clients[row]), 1.0)
+            for name, into in answer.items():
+                if into.is_floating_point():
+                    add_to(into.view(-1), weights[name].reshape(-1), weight)
+                elif is_first:
+                    into.copy_(weights[name])
+            is_first = False
     return {"sum" if request.summed else "updates": answer}, metrics
+
+
+def _allocate_answer(changing: Tensors, request: LocalUpdatesParams, context: Context) -> Tensors:
+    """Return zeros for the sum of these tensors, or for a row of them per client."""
+    like = {}
+    for name, tensor in changing.items():
+        shape = tensor.shape if request.summed else (len(request.clients), *tensor.shape)
+        is_sum = request.summed and tensor.is_floating_point()
+        like[name] = torch.empty(shape, dtype=torch.float64 if is_sum else tensor.dtype, device="meta")
+    answer = context.room(like)
+    for tensor in answer.values():
+        tensor.fill_(-0.0)
+    return answer
 
 
 def _is_plain(request: LocalTraining, context: Context) -> bool:
@@ -97,31 +135,42 @@ def _is_plain(request: LocalTraining, context: Context) -> bool:
     return not (request.changes_gradient or request.micro_batch_size or has_step_hooks(context.task))
 
 
-class _ClientNeeded(BaseException):
-    """The task asked for its client in a vectorized pass. Its own `except Exception` must not catch this."""
-
-
-def _refuse_client() -> NoReturn:
-    raise _ClientNeeded
+def _is_too_small(
+    model: FlatModel, weights: Tensors, number: int, client: SubsetLoader, request: LocalUpdatesParams, context: Context
+) -> bool:
+    """Return whether BatchNorm rejects the client's only sample, which must not fail the other clients."""
+    if len(client.indices) > 1 or not find_batch_norms(model):
+        return False
+    try:
+        next(_train_sequentially(model, weights, [(number, client)], request, context))
+    except ValueError:
+        return True
+    finally:
+        model.load(weights)
+    return False
 
 
 def _train_vectorized(
-    model: FlatModel, weights: Tensors, clients: Sequence[SubsetLoader], request: LocalUpdatesParams, context: Context
-) -> Iterator[tuple[TrainingResult, Tensor]]:
-    """Train the clients with vmap. Return each one's result and final parameters. Raises NotVectorizable."""
+    model: FlatModel, weights: Tensors, clients: _Clients, request: LocalUpdatesParams, context: Context
+) -> Iterator[tuple[TrainingResult, Tensors]]:
+    """Train the clients with vmap. Return each one's result and final weights. Raises NotVectorizable."""
     rows = weights[PARAMETERS].new_empty((len(clients), len(weights[PARAMETERS])))
     plan = TrainingPlan(request.epochs, request.optimizer, request.proximal)
+    data = [client for _, client in clients]
     try:
-        with (clients[0].context if request.round else context).randomness(), provide_client(_refuse_client):
-            trained = train_stacked(model, context, clients, plan, rows, request.steps, request.get_scheduled(context))
-    except _ClientNeeded:
+        with (data[0].context if request.round else context).randomness(), forbid_client():
+            trained, statistics = train_stacked(
+                model, context, data, plan, rows, request.steps, request.get_scheduled(context)
+            )
+    except ClientNeeded:
         return _train_sequentially(model, weights, clients, request, context)
-    return zip(trained, rows, strict=True)
+    stacked = {PARAMETERS: rows, **statistics}
+    return ((result, {name: stacked[name][row] for name in stacked}) for row, result in enumerate(trained))
 
 
 def _train_sequentially(
-    model: FlatModel, weights: Tensors, clients: Sequence[SubsetLoader], request: LocalUpdatesParams, context: Context
-) -> Iterator[tuple[TrainingResult, Tensor]]:
+    model: FlatModel, weights: Tensors, clients: _Clients, request: LocalUpdatesParams, context: Context
+) -> Iterator[tuple[TrainingResult, Tensors]]:
     """Train the clients sequentially, yielding the same as `_train_vectorized`.
 
     Convolutions use channels-last format, which saves an eighth of the CPU time, unless the model fails with it, for
@@ -141,7 +190,8 @@ def _train_sequentially(
 
     reused = model.optimizer(request.optimizer) if request.uses_plain_sgd(context) else None  # it has no state
     channels_last = any(isinstance(layer, nn.Conv2d) for layer in model.module.modules())
-    for number, client in zip(request.clients, clients, strict=True):
+    statistics = list_statistics(model)
+    for number, client in clients:
         try:
             result = train(number, client, channels_last=channels_last)
         except RuntimeError:
@@ -149,8 +199,8 @@ def _train_sequentially(
                 raise
             channels_last = False
             result = train(number, client, channels_last=False)
-        require_constant_buffers(model, weights)
-        yield result, model.weights()[PARAMETERS]
+        require_constant_buffers(model, weights, statistics)
+        yield result, model.weights()
 
 
 class MeanUpdate(msgspec.Struct, frozen=True):

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from math import sqrt
 
 import msgspec
-import torch
+from torch import Tensor
 
 from ripieno.trainers.aggregation.model_averaging import average_models
 from ripieno.trainers.operations.federate.server_aggregation import UpdateInfo
@@ -29,8 +29,8 @@ def with_stacked_updates(kind: Kind) -> Kind:
         for name, value in inputs.items():
             if name.startswith(UPDATES):
                 others, first_id = select_mutable(inputs["weights"]), int(name.removeprefix(UPDATES))
-                for row, flat in enumerate(value[PARAMETERS]):
-                    split[f"{UPDATE}{first_id + row}"] = {**others, PARAMETERS: flat}
+                for row in range(len(value[PARAMETERS])):
+                    split[f"{UPDATE}{first_id + row}"] = {**others, **{key: rows[row] for key, rows in value.items()}}
             else:
                 split[name] = value
         return kind(split, params, context)
@@ -49,8 +49,7 @@ def with_summed_updates(kind: Kind) -> Kind:
         counts = [update.samples if update.weight is None else update.weight for update in updates]
         summed = sum(counts)
         if sums:
-            mean = {**select_mutable(weights), PARAMETERS: torch.empty_like(weights[PARAMETERS])}
-            weighted_sum([value[PARAMETERS] for value in sums.values()], [1 / summed] * len(sums), mean[PARAMETERS])
+            mean = _divide_sums(list(sums.values()), summed, weights)
         else:
             first_ids, totals = list(means), [0.0] * len(means)
             for u, count in zip(updates, counts, strict=True):
@@ -71,6 +70,16 @@ def with_summed_updates(kind: Kind) -> Kind:
         return outputs, {**metrics, **client_counts, "sum_norm2": sum(length**2 for length in norms), **extra}
 
     return run
+
+
+def _divide_sums(sums: Sequence[Tensors], total: float, weights: Tensors) -> dict[str, Tensor]:
+    """Return the mean model. Integer buffers are those of the first sum, and absent ones those of `weights`."""
+    mean = {**select_mutable(weights), **sums[0]}
+    for name, first in sums[0].items():
+        if first.is_floating_point():
+            mean[name] = weights[name].new_empty(first.shape)
+            weighted_sum([value[name].view(-1) for value in sums], [1 / total] * len(sums), mean[name].view(-1))
+    return mean
 
 
 def _select_groups(inputs: Mapping[str, Tensors], prefix: str) -> dict[int, Tensors]:

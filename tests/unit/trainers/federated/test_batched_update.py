@@ -21,6 +21,7 @@ from ripieno.trainers.tasks.metrics import IGNORE_INDEX, Weighted
 from ripieno.trainers.tensors.deterministic_sums import add_to, weighted_sum
 from ripieno.trainers.training.vmap_forward_backward import check_vmap
 from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
+from tests.support.soak_marks import soak_only
 
 pytestmark = pytest.mark.slow
 
@@ -53,6 +54,10 @@ def large_convolutions(flatten: nn.Module) -> nn.Module:
     return nn.Sequential(nn.Conv2d(1, 64, 3), nn.Tanh(), nn.Conv2d(64, 128, 3), flatten, nn.Linear(2048, 10))
 
 
+def normalize(*layers: nn.Module) -> nn.Module:
+    return nn.Sequential(nn.Conv2d(1, 4, 3, stride=2), *layers, nn.Tanh(), nn.Flatten(), nn.Linear(36, 10))
+
+
 MODELS: Mapping[str, Any] = {
     "linear": lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 10)),
     "mlp": lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 32), nn.Tanh(), nn.Linear(32, 10)),
@@ -61,6 +66,10 @@ MODELS: Mapping[str, Any] = {
     ),
     "dropout": lambda: nn.Sequential(nn.Flatten(), nn.Dropout(0.5), nn.Linear(64, 10)),
     "batch norm": lambda: nn.Sequential(nn.Flatten(), nn.BatchNorm1d(64), nn.Linear(64, 10)),
+    "batch norm 2d": lambda: normalize(nn.BatchNorm2d(4)),
+    "batch norm, cumulative": lambda: normalize(nn.BatchNorm2d(4, momentum=None)),
+    "batch norm, untracked": lambda: normalize(nn.BatchNorm2d(4, track_running_stats=False)),
+    "batch norm, twice": lambda: normalize(*[nn.BatchNorm2d(4)] * 2),
     "large": lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 1000), nn.Dropout(0.5), nn.Linear(1000, 10)),
     "large and counting": lambda: nn.Sequential(nn.Flatten(), Counting(), nn.Linear(64, 1000), nn.Linear(1000, 10)),
     "large convolutions": lambda: large_convolutions(nn.Flatten()),
@@ -146,6 +155,30 @@ def require_equal(task: Task, model: str, request: Mapping[str, Any]) -> None:
             atol=1e-4 * float(moved.abs().max()),
         )
         assert {name: metrics[f"{name}.{client}"] for name in values} == pytest.approx(values, rel=1e-4)
+        for name in alone["update"].keys() - {PARAMETERS}:
+            torch.testing.assert_close(outputs["updates"][name][row], alone["update"][name], rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    "model", ["batch norm", *soak_only(*(name for name in MODELS if "batch norm, " in name), "batch norm 2d")]
+)
+def test_each_client_has_its_own_batch_statistics(model: str) -> None:
+    context = Context(Small(), seed=3)
+    check_vmap(context, context.model({"name": model}), Split.TRAIN, torch.arange(8))
+    require_equal(Small(), model, settings(model, {**SGD, "lr": 0.01}, epochs=1))
+
+
+class Scarce(Small):
+    def data(self, split: Split) -> Dataset[Any]:
+        return TensorDataset(*(tensor[:5] for tensor in everything(split)))
+
+
+@pytest.mark.parametrize(("model", "weights"), [("batch norm", [0, 2, 2]), ("batch norm 2d", [1, 2, 2])])
+def test_a_client_too_small_for_batch_norm_leaves_the_others_alone(model: str, weights: list[int]) -> None:
+    context, partition = Context(Scarce(), seed=3), {"kind": "iid", "clients": 3, "seed": 0, "minimum": 1}
+    params = settings(model, SGD, clients=[0, 1, 2], first_id=0, partition=partition)
+    _, metrics = run_kind("local_updates", first(context, model), params, context)
+    assert sorted(metrics[f"weight.{client}"] for client in range(3)) == weights
 
 
 @pytest.mark.parametrize("optimizer", [SGD, ADAM], ids=["sgd", "adamw"])
@@ -281,7 +314,6 @@ def test_a_client_that_diverges_leaves_the_others_alone() -> None:
 @pytest.mark.parametrize(
     ("model", "why"),
     [
-        ("batch norm", "'1' is a BatchNorm"),
         ("centred", "other samples"),
         ("counting", "buffer 1.passes"),
     ],
