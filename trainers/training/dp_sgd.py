@@ -10,11 +10,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ripieno.trainers.data.batch_collation import load_batch
+from ripieno.trainers.data.batch_collation import CPU, load_batch, move_batch
 from ripieno.trainers.data.sequential_sample_cache import open_random_access
+from ripieno.trainers.mixed_precision import autocast
 from ripieno.trainers.rng_seeding import make_secret_rng
 from ripieno.trainers.tasks.dataset_splits import Split
+from ripieno.trainers.tasks.losses import start_loss
+from ripieno.trainers.tensors.device_transfer import Scalar
+from ripieno.trainers.training.clipped_gradient_sum import ClippedSum, SingleGradient
 from ripieno.trainers.training.privacy_accounting import compute_epsilon, compute_sampling
+from ripieno.trainers.training.sample_gradient_chunks import SampleChunks
 from ripieno.trainers.training.training_step import BatchResult, TrainingStep
 from ripieno.trainers.weights.privacy_loss_metadata import PrivacyEvent
 
@@ -47,8 +52,8 @@ class SamplePrivacy(msgspec.Struct, frozen=True):
 class PrivateStep(TrainingStep):
     """A training step with the gradient (Σᵢ gᵢ·min(1, C/‖gᵢ‖) + N(0, (z·C)²)) / batch_size.
 
-    Loss weights are ignored. Buffers and the loss scale are restored after each sample, since they would let one sample
-    affect the other gradients.
+    Each gᵢ is the gradient of a batch that was collated from sample i alone. Loss weights other than 0 are ignored.
+    Buffers and the loss scale are restored after each pass, since they would let one sample affect the other gradients.
 
     Sampling and noise use the operating system's randomness, so the result is not reproducible. The reported losses
     have no noise and are not covered by ε.
@@ -56,7 +61,7 @@ class PrivateStep(TrainingStep):
     Attributes:
         seen, clipped: The number of per-sample gradients, and of those that were clipped.
     Source: Abadi et al. 2016, arXiv:1607.00133, algorithm 1.
-    Cost: One forward and backward pass per sample.
+    Cost: One pass per chunk (`SampleChunks`), and two waits for the device. In float16, one more wait per sample.
     """
 
     def __init__(self, privacy: SamplePrivacy, samples: Tensor, *arguments: Any, **options: Any) -> None:
@@ -75,18 +80,44 @@ class PrivateStep(TrainingStep):
 
     def compute_gradient(self, indices: Tensor) -> BatchResult:
         limit, size = self._privacy.clip_norm, self.options.batch_size
-        total, loss = self.parameters[0].new_zeros(self.model.layout.size), 0.0
-        for sample in indices:
-            loss += super().compute_gradient(sample[None]).loss
-            gradient = torch.cat([(torch.zeros_like(p) if p.grad is None else p.grad).ravel() for p in self.parameters])
-            self.model.load_buffers(self._buffers)
-            length = float(gradient.norm())
-            total.add_(gradient, alpha=min(1.0, limit / length) if length else 1.0)
-            self.seen, self.clipped = self.seen + 1, self.clipped + (length > limit)
+        total = self.parameters[0].new_zeros(self.model.layout.size)
+        clipped_sum = ClippedSum(total, limit)
+        self.zero_grad()
+        if self.precision == "float16":
+            for sample in indices[:, None]:
+                result = super().compute_gradient(sample)  # repeats the pass after an overflow
+                clipped_sum.add_single(self._take_gradient(result.loss, result.weight))
+        else:
+            batches = (load_batch(self._dataset, sample, CPU, self.context.collate) for sample in indices[:, None])
+            chunks = SampleChunks(self, self._compute_alone, self._restore_buffers)
+            chunks.add_gradients(batches, len(indices), clipped_sum)
+        loss, clipped = clipped_sum.read_statistics()
+        self.seen += len(indices)
+        self.clipped += clipped
         total.add_(_sample_noise(self._rng, total, self._privacy.noise_multiplier * limit)).div_(size)
         for parameter, part in zip(self.parameters, self.model.layout.views(total), strict=True):
             parameter.grad = part
         return BatchResult(loss / size, len(self._samples) / self.per_epoch, size)
+
+    def _compute_alone(self, batch: Any) -> SingleGradient:
+        """Return the gradient of a host batch of one sample, without waiting for the device."""
+        self.zero_grad()
+        batch = move_batch(batch, self.context.device)
+        with autocast(self.precision, self.context.device):
+            loss, weight = start_loss(self.context.task, self.model.module, batch, 1)
+        if loss.requires_grad or weight:
+            self._backward(loss)
+        return self._take_gradient(loss, weight)
+
+    def _take_gradient(self, loss: Scalar, weight: Scalar) -> SingleGradient:
+        """Remove one sample's gradient from the model, and restore the buffers."""
+        flat = torch.cat([(torch.zeros_like(p) if p.grad is None else p.grad).ravel() for p in self.parameters])
+        self.zero_grad()
+        self._restore_buffers()
+        return SingleGradient(loss.detach() if isinstance(loss, Tensor) else loss, weight, flat)
+
+    def _restore_buffers(self) -> None:
+        self.model.load_buffers(self._buffers)
 
     def _load_batch(self, indices: Tensor) -> Any:
         return load_batch(self._dataset, indices, self.context.device, self.context.collate)
