@@ -119,6 +119,8 @@ def _dry_run_stage(stage: _Stage, planned: StageDryRun, context: Context) -> Ite
         else:
             known = frozenset()
     yield from _check_metrics(stage, planned, type(context.task).__name__, known)
+    if planned.advise is not None and not findings:
+        planned.advise(context)
     for label, plan in planned.extra_plans.items() if not findings else ():
         if monotonic() - start_s > BUDGET_S:
             return

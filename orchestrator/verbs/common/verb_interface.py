@@ -73,6 +73,7 @@ class StageDryRun:
         metrics: Each validation metric that the stage selects by, with its key path.
         extra_plans: Further configurations, by label, that are only trained and only while time remains.
         objectives: Names of further metrics or costs that the stage optimizes.
+        advise: Logs advice on the settings, after a dry run without findings.
     """
 
     plan: DryRunPlan
@@ -80,6 +81,7 @@ class StageDryRun:
     metrics: tuple[tuple[Keys, ByMetric], ...] = ()
     extra_plans: Mapping[str, DryRunPlan] = field(default_factory=dict)
     objectives: tuple[str, ...] = ()
+    advise: Callable[[Context], None] | None = None
 
 
 def get_distributed_trainer(spec: Spec) -> Mapping[str, Any] | None:

@@ -21,6 +21,7 @@ from ripieno.orchestrator.verbs.federate.inherited_privacy_loss import list_even
 from ripieno.orchestrator.verbs.federate.natural_partition import check_clients
 from ripieno.orchestrator.verbs.federate.own_training_checks import check_own_training
 from ripieno.orchestrator.verbs.federate.spec_validation import validate_federate
+from ripieno.orchestrator.verbs.federate.together_advice import advise_on_together
 from ripieno.trainers.tasks.dataset_splits import Split
 
 if TYPE_CHECKING:
@@ -274,4 +275,6 @@ def plan_dry_run(spec: Spec) -> StageDryRun:
         federated=True,
     )
     metrics = ((("federate", "keep_best"), federate.keep_best),) if federate.keep_best else ()
-    return StageDryRun(plan, {name: keys for name, (_, keys) in stepping.items()}, metrics)
+    return StageDryRun(
+        plan, {name: keys for name, (_, keys) in stepping.items()}, metrics, advise=partial(advise_on_together, spec)
+    )

@@ -350,7 +350,6 @@ class Counting(Digits):
 @pytest.mark.parametrize(
     ("task", "why"),
     [
-        ("Normalized", "federate.together … together … '2'"),
         ("Counting", "federate.together … RuntimeError: vmap"),
     ],
 )
@@ -359,6 +358,36 @@ def test_a_model_or_loss_that_cannot_be_vectorized_is_rejected(tmp_path: Path, t
     (messages,) = problems(tmp_path, task, together=2)
     assert messages.message == Mentions(why)
     assert problems(tmp_path, task) == []
+
+
+class Padded(Digits):
+    def model(self) -> nn.Module:
+        return nn.Sequential(nn.Embedding(20, 1, padding_idx=0), nn.Flatten(), nn.Linear(64, 10))
+
+    def collate(self, samples: list[Any]) -> Any:
+        images, labels = super().collate(samples)
+        return images.abs().long(), labels
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("task", "more", "advice"),
+    [
+        ("Normalized", {}, "federate.together: 20"),
+        ("Normalized", {"workers": {"min": 1, "max": 8}}, "federate.together: 10"),
+        ("Normalized", {"together": 20}, ""),
+        ("Normalized", {"together": 1}, ""),
+        ("Normalized", {"rounds": 5}, ""),
+        ("Normalized", {"clients_per_round": 8}, ""),
+        ("Normalized", {"compression": "int8"}, ""),
+        ("Counting", {}, ""),
+        ("Padded", {}, ""),
+        ("Padded", {"together": 20}, "padding_idx"),
+    ],
+)
+def test_a_run_is_told_when_together_would_pay(tmp_path, caplog, task, more, advice) -> None:
+    assert problems(tmp_path, f"{__name__}:{task}", **{"clients": 80, "rounds": 2000, **more}) == []
+    assert [text for text in caplog.messages if "together" in text] == ([Mentions(advice)] if advice else [])
 
 
 class Patients(Digits):

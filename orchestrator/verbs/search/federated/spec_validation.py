@@ -173,7 +173,10 @@ def plan_federated_dry_run(spec: Spec) -> StageDryRun | None:
     search, _ = _get_sections(spec)
     trial = find_first_trial(spec)
     stage = trial and FEDERATE.dry_run(trial)
-    return replace(stage, metrics=((("search",), search),), objectives=tuple(search.objectives)) if stage else None
+    if not stage:
+        return None
+    # Advice for one configuration may not suit the others.
+    return replace(stage, metrics=((("search",), search),), objectives=tuple(search.objectives), advise=None)
 
 
 def has_proxy_rule(spec: Spec) -> bool:
