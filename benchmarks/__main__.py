@@ -19,7 +19,7 @@ BENCHMARKS = {
     "compression": "gradient compression: bytes saved, codec time and accuracy on Fashion-MNIST",
     "controller_load": "50 clients, 10,000 runs on PostgreSQL through a failover; needs root; --part memory or ui",
     "data_loading": "steps/s with samples that are slow to read, against a plain loop with a DataLoader",
-    "federated_simulation": "against plain loops, pfl-research and Flower; --part mlp, cnn, small, project or state",
+    "federated_simulation": "against pfl-research, Flower, Opacus; --part mlp, cnn, small, project, state or privacy",
     "fedlaw": "aggregation rules on Fashion-MNIST; --part 0.1-5-1, a rule, default or imbalanced",
     "fine_tuning_memory": "peak memory of fine-tuning MiniLM, by process, against a plain loop; needs the Hub",
     "gallery": "scores of the tasks in examples/gallery against plain loops, and plots of their models; --part NAME",

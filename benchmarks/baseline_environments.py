@@ -28,3 +28,13 @@ def ensure_environment(peer: str, *requirements: str) -> Path:
                 "index, so that the comparison is fair."
             )
     return folder / "bin"
+
+
+def ensure_packages(peer: str, *requirements: str) -> Path:
+    """Return a folder for `sys.path` with only these packages, for a peer that runs on Ripieno's own libraries."""
+    folder = FOLDER / peer
+    if not (folder / ".complete").exists():
+        install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", str(folder)]
+        subprocess.run([*install, *requirements], check=True)
+        (folder / ".complete").touch()
+    return folder

@@ -36,6 +36,7 @@ from benchmarks.federated_simulation.launch import (
     Timing,
     run,
 )
+from benchmarks.federated_simulation.private_client import OPACUS, measure_private_client
 from benchmarks.harness import Report, describe_range
 
 MODELS: Mapping[str, Mapping[str, int]] = {
@@ -55,17 +56,19 @@ REPEATED: Mapping[str, Sequence[str]] = {
 
 
 def measure(*, quick: bool, part: str = "") -> Report:
-    """Run the benchmark. `part` is "mlp", "cnn", "small", "project", "state", or "" for all."""
+    """Run the benchmark. `part` is "mlp", "cnn", "small", "project", "state", "privacy", or "" for all."""
     repetitions, cores = QUICK if quick else REPETITIONS, len(os.sched_getaffinity(0))
     settings: dict[str, Any] = {"quick": quick, "repetitions": repetitions, "processes": cores, "part": part}
-    peers = {"pfl-research": " ".join(PFL), "Flower": " ".join(FLOWER)}
+    peers = {"pfl-research": " ".join(PFL), "Flower": " ".join(FLOWER), "Opacus": " ".join(OPACUS)}
     report = Report("federated_simulation", {**settings, **peers})
-    if part not in (*MODELS, "project", "state", ""):
-        raise SystemExit(f"--part is {part}, but must be one of {', '.join(MODELS)}, project and state")
+    if part not in (*MODELS, "project", "state", "privacy", ""):
+        raise SystemExit(f"--part is {part}, but must be one of {', '.join(MODELS)}, project, state and privacy")
     if part in ("project", ""):
         _measure_project(report, MODELS["mlp"]["quick" if quick else "rounds"], cores, repetitions)
     if part == "state" or not (part or quick):
         measure_client_state(report, cores)
+    if part == "privacy" or not (part or quick):
+        measure_private_client(report, repetitions)
     for model in (model for model in MODELS if part in (model, "")):
         rounds = MODELS[model]["quick" if quick else "rounds"]
         systems = SMALL_SYSTEMS if model == "small" else SYSTEMS
