@@ -420,6 +420,11 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "federated_simulation --part project", "federated_simulation_project",
         {"System": "system", "Median, s": "whole, s", "Fastest": "whole, s: from", "Slowest": "whole, s: to"},
     ),
+    "dp_sgd": Table(
+        "federated_simulation --part privacy", "federated_simulation_privacy",
+        {"Model": "model", "System": "system", "Step, ms": "step, ms", "Fastest": "step, ms: from",
+         "Slowest": "step, ms: to", "Memory, MB": "memory, MB", "Error": "error"},
+    ),
     "rules_one_epoch": compare_rules(1),
     "rules_five_epochs": compare_rules(5),
     "fedlaw_default": Table(
