@@ -85,4 +85,4 @@ def list_verdicts(kind: Kind) -> list[list[str]]:
 
 
 def _format_figure(value: float | None) -> str:
-    return "–" if value is None else f"{round(value, 3):,.4g}"
+    return "–" if value is None else f"{round(value, 3) or round(value, 9):,.4g}"
