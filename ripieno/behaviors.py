@@ -10,7 +10,7 @@ this module knows what a version means. Other code asks for a change by name:
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-BEHAVIOR: Final = 5
+BEHAVIOR: Final = 6
 """The version of new runs, and the newest one that this code can read."""
 
 FIRST_BEHAVIOR: Final = 1
@@ -331,3 +331,8 @@ isolates_flower_trials = _since(5)
 
 counts_trained_clients = _since(5)
 """A federation whose clients train themselves records which of them have ever contributed an update."""
+
+# -- Version 6 ---------------------------------------------------------------------------------------------------------
+
+runs_flower_clients_on_workers = _since(6)
+"""Each message of a Flower project is a work item, its server has an aggregator, and the run has its own `run_id`."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import json
-import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -13,11 +12,8 @@ import yaml
 
 from ripieno.orchestrator.cli.new_project import FILES
 from ripieno.orchestrator.errors import BadInput
-from ripieno.orchestrator.location.decision import find_command_cluster
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.flower_section import build_project_spec, is_project_folder
-
-MAX_CLIENT_PROCESSES = 8  # each loads the project's data
 
 DATA_MEMBERS = frozenset(("data", "data_module"))
 """Members that identify a task class. `data_module` is the one of a Lightning task."""
@@ -49,8 +45,7 @@ def build_default_spec(path: Path) -> DefaultSpec | None:
     The file is parsed, not imported, so that workers can start while its imports load. Raises TaskNotUnique.
     """
     if is_project_folder(path):
-        cores = 1 if find_command_cluster() else min(len(os.sched_getaffinity(0)), MAX_CLIENT_PROCESSES)
-        return DefaultSpec({**build_project_spec(path), "resources": {"per_worker": {"cpu": cores}}}, path.resolve())
+        return DefaultSpec(build_project_spec(path), path.resolve())
     name, _, task = path.name.partition(":")
     file = path.with_name(name)
     if file.suffix != ".py" or not file.is_file():

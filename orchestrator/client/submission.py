@@ -33,6 +33,7 @@ from ripieno.orchestrator.storage.run_lookup import LAST
 from ripieno.orchestrator.storage.user_code_archive import has_untracked_files, pack_folder
 from ripieno.orchestrator.supported_platforms import is_linux
 from ripieno.orchestrator.user_code.import_path import import_temporarily
+from ripieno.orchestrator.verbs.flower.client_resources import add_client_workers
 from ripieno.protos import controller_pb2 as pb
 
 SpecInput: TypeAlias = Mapping[str, Any] | Path | str
@@ -103,7 +104,7 @@ def draft_runs(
 
     def draft(label: str) -> Draft:
         given = specs[label]
-        source = apply_overrides(read_source(given), overrides)
+        source = add_client_workers(apply_overrides(read_source(given), overrides), on_cluster=True)
         spec = check_statically(source)
         is_parent = label in names and label in after
         if added := [parent for parent in after if not (is_parent and parent in names)]:

@@ -54,6 +54,9 @@ RESIDENT = "resident"
 """Prefix of outputs that stay on workers: the engine never holds, sends or persists them. Also the parameter of a
 `gradient` or `local_steps` work item whose weights and outputs are resident."""
 
+TRANSIENT = "transient"
+"""Prefix of outputs that are useless once their engine has ended. They are neither persisted nor recomputed."""
+
 LARGE_REPLICA_BYTES = 1 << 25
 """From this size of its weights, the values that a replica was loaded from move from shared memory to storage."""
 
@@ -81,7 +84,10 @@ FIND_PORT, COMMAND, TERMINATE = "find_port", "command", "terminate"
 """Operations of a command's workers. TERMINATE ends the COMMAND with the same parameter `start`."""
 
 FLOWER_ROUND = "flower_round"
-"""The operation that lets the server of a Flower project take its next round."""
+"""The operation that lets the server of a Flower project take its next round, with all clients on one worker."""
+
+FLOWER_SERVER, FLOWER_CLIENT = "flower_server", "flower_client"
+"""The operations that pass messages to a project's ServerApp and ClientApp. The latter also marks their PREPARE."""
 
 ON_OTHER_GPUS = "on_other_gpus"
 """A parameter of FIND_PORT: the next start is a free retry after a device error, and must not use the same GPUs."""
@@ -156,6 +162,11 @@ def make_resident_ref(work_id: int, output: str) -> Ref:
 
 def is_resident(ref: str) -> bool:
     return f".{RESIDENT}_" in ref
+
+
+def is_restored(ref: str) -> bool:
+    """Return whether a resumed engine must have this value. Workers recompute the resident ones."""
+    return not is_resident(ref) and f".{TRANSIENT}_" not in ref
 
 
 class Late(StrEnum):

@@ -13,6 +13,7 @@ from ripieno.orchestrator.preflight.validate_spec import PipedSource, SpecInput,
 from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.field_validation import validate_fields
 from ripieno.orchestrator.spec.yaml_loading import Source, apply_overrides
+from ripieno.orchestrator.verbs.flower.client_resources import add_client_workers
 
 
 def locate_spec(call: Call, spec_input: SpecInput, overrides: Sequence[str] = ()) -> tuple[Source, Location]:
@@ -21,7 +22,7 @@ def locate_spec(call: Call, spec_input: SpecInput, overrides: Sequence[str] = ()
     spec, broken = validate_fields(source)
     is_usable = not broken and _can_resolve(Path(spec.state))  # if not, `check` reports why
     location = choose_location(call, move_job_state(spec) if is_usable else None)
-    data = source.data
+    data = add_client_workers(source, on_cluster=location.cluster.value is not None).data
     places = dict(source.locations)
     if adopted := location.adopted:
         data = {**data, "tracking": _dump_tracking(spec) | adopted}

@@ -24,7 +24,7 @@ HOOK_VERBS = {"sparse": ("train", "federate", "search", "merge"), "watch": ("tra
 
 def validate_spec(spec: Spec) -> Iterator[Violation]:
     """Yield every conflict in a spec. Does no I/O."""
-    if not spec.task and spec.has_aggregator and not spec.of_files:
+    if not spec.task and spec.is_task_based and not spec.of_files:
         other = " To search a function, set search.objective instead." if spec.search else ""
         yield Violation(
             (("task",),), f"task: missing; set it to a ripieno.Task subclass, as package.module:Class.{other}"
@@ -51,7 +51,7 @@ def validate_spec(spec: Spec) -> Iterator[Violation]:
     yield from validate_registered_name(spec)
     yield from validate_previous(spec)
     yield from validate_serve(spec)
-    if spec.has_aggregator:  # their own rules reject a chain
+    if spec.is_task_based:  # their own rules reject a chain
         yield from _validate_stages(spec)
 
 

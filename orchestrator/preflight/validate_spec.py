@@ -143,6 +143,8 @@ def read_source(spec_input: SpecInput) -> Source:
     if isinstance(spec_input, Source):
         return spec_input
     if isinstance(spec_input, Spec):
+        if spec_input.flower and "workers" not in spec_input.flower.model_fields_set:  # see `add_client_workers`
+            return Source(spec_input.model_dump(mode="json", exclude_unset=True))
         tracking = spec_input.tracking.model_dump(mode="json", exclude_defaults=True)  # the others are yet to be chosen
         return Source({**spec_input.model_dump(mode="json"), "tracking": tracking})
     return Source(dict(spec_input)) if isinstance(spec_input, Mapping) else read_file(Path(spec_input))

@@ -119,6 +119,8 @@ def _dump_for_comparison(spec: Spec) -> dict[str, Any]:
     """Dump a spec, with `together: auto` as 1. That was the default before, and it gives the same weights."""
     data = spec.model_dump(mode="json")
     del data["schedule"]["after"]  # a controller adds the runs whose models the spec names
+    if data["flower"]:  # these follow from the machine and from `resources`
+        del data["flower"]["workers"], data["flower"]["server_on_worker"]
     for stage in (data, *data["then"]):
         if stage["federate"] and stage["federate"]["together"] == "auto":
             stage["federate"]["together"] = 1

@@ -109,7 +109,7 @@ def _build_outcome(
         goodput=summary.goodput,
         useful_time=summary.useful_time,
         speed=summary.speed.metrics,
-        workers=summary.workers if run.spec.has_aggregator or summary.time_saved else (),
+        workers=summary.workers if run.spec.is_task_based or summary.time_saved else (),
         faults=summary.faults,
         peak_memory_bytes=peak_memory_bytes,
         time_saved=summary.time_saved,

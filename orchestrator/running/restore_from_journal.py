@@ -8,7 +8,7 @@ from itertools import islice
 import structlog
 
 from ripieno.orchestrator.core import Core
-from ripieno.orchestrator.core.event_and_action_types import DEVICE, WORKER, Ref, is_resident
+from ripieno.orchestrator.core.event_and_action_types import DEVICE, WORKER, Ref, is_restored
 from ripieno.orchestrator.errors import JournalDamaged, RunFailed, ValueMissing
 from ripieno.orchestrator.journal.code_version import get_code_version
 from ripieno.orchestrator.journal.records import Ended
@@ -81,7 +81,7 @@ def _restore_from(run: OpenRun, points: Sequence[RestorePoint], tracker: Tracker
             _log.warning("trials_resampled", first=min(unverified), last=max(unverified), so=note)
         if run.spec.task and (splits := find_changed_splits(core, run.local())):
             _log.warning("data_changed", splits=", ".join(splits), so=DATA_CHANGED_NOTE)
-        needed = {ref for ref in find_live_refs(core) if not is_resident(ref)}  # workers recompute the resident ones
+        needed = {ref for ref in find_live_refs(core) if is_restored(ref)}
         run.shared.remove(set(run.shared.names()) - needed)  # drop a killed engine's unreferenced values
         return core, lineage.plan(needed, run.values, find_idle_refs(core, run.values))
     except RunFailed as failed:  # the previous engine was killed before it recorded the failure

@@ -33,6 +33,7 @@ from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.summary.run_outcome_file import load_outcome
 from ripieno.orchestrator.summary.run_outcome_types import Outcome
 from ripieno.orchestrator.user_code.callback_api import Callback
+from ripieno.orchestrator.verbs.flower.client_resources import add_client_workers
 from ripieno.orchestrator.workers.ray_prestart import Prestart
 from ripieno.protos import controller_pb2 as pb
 
@@ -51,7 +52,7 @@ def run_attached(
         Refused: The controller does not admit the run.
         RunFailed: The run was cancelled, or the controller ended it.
     """
-    source = read_source(spec_input)
+    source = add_client_workers(read_source(spec_input), on_cluster=True)
     spec = check_statically(source)
     call = _Call(spec, identify_call(spec), location)
     entry = call.attach()

@@ -8,11 +8,11 @@ from typing import Any, ClassVar
 
 from pydantic import Field, JsonValue
 
-from ripieno.orchestrator.spec.shared_sections import VerbSection
+from ripieno.orchestrator.spec.shared_sections import VerbSection, Workers
 from ripieno.trainers.tasks.flower.project_file import PROJECT_FILE
 
 WORKER_TASK = "ripieno.flower:FlowerTask"
-"""The task of the run's worker, which needs one. The project itself runs in processes that the worker starts."""
+"""The task of the run's workers, which need one. Each runs the project's code in a child process."""
 
 
 class Flower(VerbSection):
@@ -29,9 +29,19 @@ class Flower(VerbSection):
     run_config: dict[str, JsonValue] = Field(
         default={}, description="overrides of the project's run config, like those of `flwr run --run-config`"
     )
+    workers: Workers = Field(
+        default=1,
+        description="number of workers, each of which runs one client at a time, or {min: …, max: …}. Without this "
+        "key, it follows from the project's client-resources, and cores or GPUs in resources.per_worker are divided "
+        "among the clients",
+    )
+    server_on_worker: bool = Field(
+        default=False,
+        description="run the ServerApp on one of the workers, where it can use the GPU. Losing that worker then "
+        "repeats the finished rounds. It is the default if resources.per_worker is divided among the clients",
+    )
 
-    # A project runs on one worker and has no Task, so it rejects these keys of other verbs.
-    workers: ClassVar[int] = 1  # type: ignore[misc]
+    # A project has no Task, and goes on with any number of workers, so it rejects these keys of other verbs.
     min_workers: ClassVar[None] = None  # type: ignore[misc]
     model: ClassVar[dict[str, Any]] = {}  # type: ignore[misc]
     frozen: ClassVar[list[str]] = []  # type: ignore[misc]

@@ -112,7 +112,7 @@ class Stage(OneVerb):
 
 def _compute_default_threads(values: Mapping[str, Any]) -> int:
     """Compute the default of `threads` from the fields validated so far."""
-    if values.get("flower") is not None:  # each core runs a client
+    if values.get("flower") is not None:  # see `add_client_workers`
         return 1
     per_worker = values.get("resources", Resources()).per_worker
     first = (section.trainer for verb in MULTI_PROCESS_VERBS if (section := values.get(verb)))
@@ -193,7 +193,7 @@ class Spec(OneVerb):
         ge=1,
         le=1_024,
         description="number of torch threads in each worker process. Default: the number of cores in "
-        "resources.per_worker, rounded down, or 1 for a Flower project",
+        "resources.per_worker, rounded down, or those of one client of a Flower project",
         json_schema_extra={"default": 1},
     )
     deterministic: Literal["strict", "warn", "off"] = Field(
@@ -340,6 +340,13 @@ class Spec(OneVerb):
     @property
     def has_aggregator(self) -> bool:
         """True if the run launches an aggregator beside its workers."""
+        if self.flower is not None:  # it runs the ServerApp
+            return behaviors.runs_flower_clients_on_workers(self.behavior) and not self.flower.server_on_worker
+        return self.is_task_based
+
+    @property
+    def is_task_based(self) -> bool:
+        """False for a command, a Flower project, and a search over a function or command."""
         return self.command is None and self.flower is None and not self.searches_objective
 
     @property

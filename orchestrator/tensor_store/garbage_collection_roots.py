@@ -11,9 +11,12 @@ from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import (
     CHECKPOINT,
     EXPORT,
+    FLOWER_ROUND,
+    FLOWER_SERVER,
     LARGE_REPLICA_BYTES,
     LEASE,
     MISSING_INPUT,
+    NO_TIMEOUT_S,
     REPORT,
     RESIDUAL,
     SEND,
@@ -22,11 +25,12 @@ from ripieno.orchestrator.core.event_and_action_types import (
     STOP_AFTER,
     THRESHOLD,
     EventBatch,
+    Place,
     Ref,
     Result,
     Work,
     WorkResult,
-    is_resident,
+    is_restored,
 )
 from ripieno.trainers.distributed import RANKS, TRAINER
 
@@ -46,6 +50,8 @@ def make_reproducible(work: Work, result: Result) -> Work:
     """
     if result.report and work.kind == LEASE:
         return work._replace(params={"model": work.params["model"], REPORT: b64encode(result.report).decode()})
+    if work.kind == FLOWER_SERVER and CHECKPOINT in result.outputs:  # timing decides which work item has which message
+        return work._replace(kind=FLOWER_ROUND, inputs={}, place=Place(), timeout_s=NO_TIMEOUT_S)
     text = {STOP_AFTER: STEPS} if STOP_AFTER in work.params else {}
     text |= {RANKS: RANKS} if TRAINER in work.params else {}
     found = {param: int(result.metrics[metric]) for param, metric in text.items() if metric in result.metrics}
@@ -60,11 +66,11 @@ def make_reproducible(work: Work, result: Result) -> Work:
 
 
 def find_root_refs(core: Core) -> set[Ref]:
-    """Return the references from which every needed value can be recomputed, excluding worker-resident ones.
+    """Return the references from which every needed value can be recomputed, except resident and transient ones.
 
     These are the strategy's values, the inputs of unfinished work, and undelivered outputs that cannot be recomputed.
     """
-    return {ref for ref in _find_referenced(core) if not is_resident(ref)}
+    return {ref for ref in _find_referenced(core) if is_restored(ref)}
 
 
 def _find_referenced(core: Core) -> set[Ref]:
@@ -78,7 +84,7 @@ def _find_referenced(core: Core) -> set[Ref]:
 
 
 def find_live_refs(core: Core) -> set[Ref]:
-    """Return the references still in use: `find_root_refs`, worker-resident values and undelivered outputs."""
+    """Return the references still in use: `find_root_refs`, resident and transient values, and undelivered outputs."""
     return _find_referenced(core).union(*(completed.result.outputs.values() for completed in _iter_undelivered(core)))
 
 

@@ -22,20 +22,32 @@ class WrittenFiles:
     def __init__(self) -> None:
         self._record = Path(f"/proc/self/fd/{os.memfd_create('written files')}")
         self._recorder = WriteRecorder(str(self._record), 0, ())
+        self._taken_bytes = 0
         self._recorder.wrap_torch_save()
         sys.addaudithook(self._audit)
 
     def list_paths(self) -> list[str]:
         """Return the real paths of those files that still exist."""
-        lines = self._record.read_text().split("\n")[:-1]
-        paths = {Path(json.loads(line)[1]).resolve() for line in lines}
-        return sorted(str(path) for path in paths if path.is_file())
+        return _find_files(self._record.read_bytes())
+
+    def take_new_paths(self) -> list[str]:
+        """Return those of `list_paths` that were recorded since the previous call."""
+        with self._record.open("rb") as record:
+            record.seek(self._taken_bytes)
+            lines = record.read()
+        self._taken_bytes += lines.rfind(b"\n") + 1
+        return _find_files(lines)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "sqlite3.connect" or (event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)):
             self._recorder.record(arguments[0])
         else:
             self._recorder.audit(event, arguments)
+
+
+def _find_files(lines: bytes) -> list[str]:
+    paths = {Path(json.loads(line)[1]).resolve() for line in lines.split(b"\n")[:-1]}
+    return sorted(str(path) for path in paths if path.is_file())
 
 
 def format_paths(paths: list[str]) -> str:

@@ -7,7 +7,9 @@ import sys
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from importlib import import_module
+from math import inf
 from multiprocessing.connection import Connection
+from time import monotonic
 from typing import Any, Generic, Protocol, TypeVar
 
 from ripieno.cluster.child_process_entry_points import make_pythonpath_env
@@ -47,12 +49,27 @@ class IsolatedProcess:
 
     def ask(self, request: object, interrupted: Callable[[], bool]) -> Any:
         """Return the answer to a request. Raises WorkFailed, after ending the process."""
+        self.send(request)
+        return self.receive(interrupted)
+
+    def send(self, request: object) -> None:
         with suppress(OSError):  # it may have sent a failure and ended
             self._connection.send(request)
+
+    def wait(self, interrupted: Callable[[], bool], patience_s: float = inf) -> bool:
+        """Return whether the process answers or ends within `patience_s`. Raises as `ask`."""
+        deadline_s = monotonic() + patience_s
         while not self._connection.poll(POLL_S):
             if interrupted():
                 self.close(0.0)
                 raise WorkFailed(Failure(Cause.PREEMPTED, f"{self._name} was stopped"))
+            if monotonic() >= deadline_s:
+                return False
+        return True
+
+    def receive(self, interrupted: Callable[[], bool]) -> Any:
+        """Return the next answer. Raises as `ask`."""
+        self.wait(interrupted)
         try:
             answer = self._connection.recv()
         except (EOFError, OSError):
@@ -85,7 +102,8 @@ T = TypeVar("T", bound=Closable)
 class IdleProcesses(Generic[T]):
     """The few latest processes that wait for their next work item, by the state that they are in."""
 
-    def __init__(self) -> None:
+    def __init__(self, limit: int | None = None) -> None:
+        self._limit = limit
         self._waiting: dict[Hashable, T] = {}
 
     def take(self, state: Hashable) -> T | None:
@@ -95,8 +113,12 @@ class IdleProcesses(Generic[T]):
         if (replaced := self.take(state)) is not None:
             replaced.close()
         self._waiting[state] = process
-        if len(self._waiting) > (IDLE_ON_WORKER if ForkServer.get_inherited() else IDLE_IN_ENGINE):
+        if len(self._waiting) > (self._limit or (IDLE_ON_WORKER if ForkServer.get_inherited() else IDLE_IN_ENGINE)):
             self._waiting.pop(next(iter(self._waiting))).close()
+
+    def close(self) -> None:
+        while self._waiting:
+            self._waiting.popitem()[1].close()
 
 
 def _serve_parent(connection: Connection) -> None:

@@ -6,6 +6,7 @@ import traceback
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from math import ceil
 from types import TracebackType
@@ -21,7 +22,10 @@ from ripieno.orchestrator.core.engine_interfaces import Values
 from ripieno.orchestrator.core.event_and_action_types import (
     AUDIT,
     AUDIT_MACHINE,
+    FLOWER_CLIENT,
     FLOWER_ROUND,
+    FLOWER_SERVER,
+    PREPARE,
     PREVIOUS,
     Cause,
     Failure,
@@ -61,7 +65,7 @@ from ripieno.trainers.weights.flat_parameter_layout import PARAMETERS
 OWN_PACKAGES = ("ripieno.orchestrator.", "ripieno.trainers.", "ripieno.cluster.")
 
 FEDERATED_TRIALS = "ripieno.orchestrator.verbs.search.federated.trial_isolation"
-FLOWER_PROJECTS = "ripieno.orchestrator.verbs.flower.simulation.project_session"
+FLOWER_PROJECTS = "ripieno.orchestrator.verbs.flower.simulation.operations"
 
 RunOperation: TypeAlias = Callable[[str, Mapping[str, Tensors], Mapping[str, Json], Context], Outputs]
 
@@ -70,11 +74,15 @@ def run_operation(kind: str, inputs: Mapping[str, Tensors], params: Mapping[str,
     """Run an operation of `trainers`, or one that needs its verb's code."""
     if kind == "trial" and "federate" in params:
         operation: Kind = import_module(FEDERATED_TRIALS).run_federated_trial
-    elif kind == FLOWER_ROUND:
-        operation = import_module(FLOWER_PROJECTS).run_project_round
+    elif kind in (FLOWER_ROUND, FLOWER_SERVER, FLOWER_CLIENT) or _prepares_flower(kind, params, context):
+        operation = partial(import_module(FLOWER_PROJECTS).run_project_operation, kind)
     else:
         return run_kind(kind, inputs, params, context)
     return operation(inputs, params, context)
+
+
+def _prepares_flower(kind: str, params: Mapping[str, Json], context: Context) -> bool:
+    return kind == PREPARE and FLOWER_CLIENT in params and not context.is_site
 
 
 def make_executor(values: Values, context: Context, run: RunOperation = run_operation) -> Execute:

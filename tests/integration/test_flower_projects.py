@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import sys
+from dataclasses import asdict
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -13,28 +14,46 @@ import pyarrow as pa
 import pytest
 from safetensors.numpy import load_file
 
+from ripieno.cluster.forkserver import FORK_SERVER_ENV, ForkServer
 from ripieno.errors import SpecInvalid
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.run_status import read_status
 from ripieno.orchestrator.replay.weight_verification import replay
 from ripieno.orchestrator.running.run_lifecycle import resume, start
+from ripieno.orchestrator.verbs.flower.simulation import operations
+from ripieno.orchestrator.verbs.flower.simulation.project_session import CLIENT_MODULE, SERVER_MODULE
 from ripieno.orchestrator.workers import isolated_process
 from ripieno.trainers.tasks.flower import app_project
 from tests.e2e.test_manual_commands import follow_tutorial
-from tests.support.digits_runs import open_inline_pool
+from tests.support.digits_runs import StopAfter, open_inline_pool
 
 pytestmark = [pytest.mark.soak, pytest.mark.skipif(find_spec("flwr") is None, reason="needs Flower")]
 
 MEAN = 14.5  # of the clients' data
 
 
+@pytest.fixture(scope="module")
+def fork_server():
+    server = ForkServer.new([SERVER_MODULE, CLIENT_MODULE, isolated_process.__name__], {"FLWR_TELEMETRY_ENABLED": "0"})
+    with server.acquire():
+        yield json.dumps(asdict(server))
+
+
+def end_processes():
+    """End the project's processes, as the end of their workers would."""
+    operations._servers.close()
+    operations._clients.close()
+
+
 @pytest.fixture(autouse=True)
-def project(tmp_path, monkeypatch):
+def project(tmp_path, monkeypatch, fork_server):
+    monkeypatch.setenv(FORK_SERVER_ENV, fork_server)
     folder = shutil.copytree(Path(__file__).parents[1] / "support" / "flower_server_project", tmp_path / "project")
     monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
     monkeypatch.chdir(folder)
     monkeypatch.syspath_prepend(folder)
     yield folder
+    end_processes()
     sys.modules.pop("means_client", None)
     app_project.find_project.cache_clear()
     app_project._locate_module.cache_clear()
@@ -55,9 +74,9 @@ def use_message_api(server):
     edit_project("means_client:app", "message_apps:client")
 
 
-def run_project(config=(), *overrides):
-    options = ["tracking.enabled=false", "resources.per_worker.cpu=2", f"flower.run_config={json.dumps(dict(config))}"]
-    return start(check(Path(), [*options, *overrides]), open_pool=open_inline_pool)
+def run_project(config=(), *overrides, **hooks):
+    options = ["tracking.enabled=false", "flower.workers=2", f"flower.run_config={json.dumps(dict(config))}"]
+    return start(check(Path(), [*options, *overrides]), open_pool=open_inline_pool, **hooks)
 
 
 def run_clients(config=(), search=None, **federate):
@@ -76,7 +95,8 @@ def join_warnings(outcome):
 
 
 @pytest.mark.timeout(300)
-def test_the_project_in_the_manual_learns_and_is_fully_tracked(tmp_path):
+def test_the_project_in_the_manual_learns_and_is_fully_tracked(tmp_path, monkeypatch):
+    monkeypatch.delenv(FORK_SERVER_ENV)
     output = follow_tutorial("flower.md", tmp_path, PYTHONPATH=os.environ.get("PYTHONPATH", ""))
     assert read_status(tmp_path / "runs" / "line").metrics["server_slope"] == pytest.approx(3, abs=0.01)
     assert "tracking_incomplete" not in output
@@ -101,9 +121,10 @@ def test_strategies_of_the_message_api_may_follow_each_other_and_send_their_own_
     assert replay(outcome.folder).same
 
 
-def test_a_server_without_a_strategy_gets_ordered_replies_errors_and_timeouts():
+@pytest.mark.parametrize("options", [[], ["flower.workers=1", "flower.server_on_worker=true"]])
+def test_a_server_without_a_strategy_gets_ordered_replies_errors_and_timeouts(options):
     use_message_api("without_strategy")
-    outcome = run_project()
+    outcome = run_project({}, *options)
     assert json.loads(Path("answers.json").read_text()) == [[1, 2, 3, 4, 5], True, [], True]
     assert (outcome.outcome, outcome.model_file) == ("done", None)
     assert join_warnings(outcome)
@@ -132,6 +153,36 @@ def test_a_failed_strategy_keeps_its_rounds_and_resumes_only_with_its_state(is_r
     assert outcome.outcome == ("done" if is_repeatable else "failed")
     assert "no quorum today" not in outcome.reason
     assert load_file(outcome.model_file)["0"] == (compute_weight(3) if is_repeatable else kept)
+    assert is_repeatable or "repeating round 1 " in outcome.reason
+
+
+@pytest.mark.parametrize("survives", [False, True])
+@pytest.mark.parametrize("batches", [3, 9, 20])
+def test_a_run_keeps_its_own_id_and_its_weights_through_a_stop_within_a_round(batches, survives):
+    use_message_api("identified")
+    stop = StopAfter(batches)
+    stopped = run_project(observers=[stop], stop=stop)
+    assert stopped.outcome == "interrupted"
+    if not survives:
+        end_processes()
+    resumed = resume(stopped.folder, open_pool=open_inline_pool)
+    assert resumed.outcome == "done", resumed.reason
+    assert len([*Path().glob("id-*")]) == 1
+    whole = run_project()
+    assert len([*Path().glob("id-*")]) == 2
+    assert resumed.model_file.read_bytes() == whole.model_file.read_bytes()
+
+
+def test_a_server_may_poll_for_replies_while_it_sends_more():
+    use_message_api("asynchronous")
+    assert run_project().outcome == "done"
+    assert json.loads(Path("answers.json").read_text()) == [1] * 4 + [2] * 4 + [3] * 4
+
+
+def test_a_server_may_trace_itself_and_pickle_a_strategy_with_a_mixin():
+    use_message_api("traced")
+    outcome = run_project()
+    assert (outcome.outcome, outcome.done, outcome.metrics["train_mixed"]) == ("done", 2, 2)
 
 
 @pytest.mark.parametrize(
@@ -167,7 +218,9 @@ def test_a_project_for_an_older_flower_is_named_with_its_version():
         (("", ""), "flower.run_config.round=1", "rounds"),
         (("", ""), "flower.run_config.rounds=[1]", "flower.run_config.rounds"),
         (("", ""), "flower.project=nowhere", "nowhere"),
-        (("", ""), "flower.workers=2", "workers"),
+        (("", ""), "flower.workers=0", "workers"),
+        (("= 4", "= 4\nlocal.options.backend.client-resources.num-gpus = 1.5"), "seed=0", "num-gpus"),
+        (("= 4", "= 4\nlocal.options.backend.client-resources.num-cpus = 'all'"), "seed=0", "num-cpus"),
         (("", ""), "compile=true", "compile"),
         (("", ""), "federate.workers=2", "flower.clients"),
     ],
@@ -213,12 +266,18 @@ def test_trials_share_no_cached_partitions():
 
 
 def test_trials_keep_their_own_files_even_if_they_change_their_process(monkeypatch):
-    monkeypatch.setattr(isolated_process, "IDLE_IN_ENGINE", 0)
+    monkeypatch.setattr(isolated_process, "IDLE_ON_WORKER", 0)
     outcome = run_clients({"state-folder": "state"}, aggregation=["flower", "fedavg"])
     assert read_column(outcome, "clients_fits_mean") == [2, 2]
     assert read_column(outcome, "clients_acc_mean") == [compute_weight(2), MEAN]
     assert not Path("state").exists()
     assert not join_warnings(outcome)
+
+
+def test_a_trial_that_repeats_its_rounds_stops_at_the_first_that_differs(monkeypatch):
+    monkeypatch.setattr(isolated_process, "IDLE_ON_WORKER", 0)
+    options = {"aggregation": ["flower"], "rounds": 4, "evaluate_every": {"rounds": 2}}
+    assert "repeating round 1 " in run_clients({"fault": "unseeded", "rounds": 4}, **options).reason
 
 
 def test_trials_that_write_to_one_absolute_path_are_reported(tmp_path):

@@ -14,7 +14,7 @@ from ripieno.orchestrator.result_files.chart_types import Chart, Series
 from ripieno.orchestrator.result_files.png_charts import draw_charts
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Results
 from ripieno.orchestrator.verbs.federate.results.method_names import METHOD_TAG
-from ripieno.orchestrator.verbs.flower.strategy import CLIENTS, NOTES, ROUND, SERVER, TOTAL_ROUNDS, TRAIN
+from ripieno.orchestrator.verbs.flower.strategy.project_rounds import CLIENTS, NOTES, ROUND, SERVER, TOTAL_ROUNDS, TRAIN
 
 ROUNDS = "rounds.arrow"
 MAX_CHARTS = 8

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from ripieno import behaviors
+from ripieno.orchestrator.core.event_and_action_types import AGGREGATOR, FLOWER_CLIENT, WORKER, Json
 from ripieno.orchestrator.errors import BadInput
 from ripieno.orchestrator.quorum import Full
 from ripieno.orchestrator.result_files.result_writer_interface import FinishedRun, Pairs, Results
@@ -16,15 +18,28 @@ from ripieno.orchestrator.verbs.common.run_profile import RunProfile
 from ripieno.orchestrator.verbs.common.unsaved_work import UnsavedWork
 from ripieno.orchestrator.verbs.common.verb_interface import Verb
 from ripieno.orchestrator.verbs.flower.spec_validation import (
+    CLIENT_CPUS,
+    CLIENT_GPUS,
     DEFAULT_CLIENTS,
     SUPERNODES,
     check_flower,
     count_clients,
+    read_client_resources,
+    read_options,
     validate_flower,
 )
-from ripieno.orchestrator.verbs.flower.strategy import CLIENTS, ROUND, SERVER, TOTAL_ROUNDS, ProjectRounds
+from ripieno.orchestrator.verbs.flower.strategy.message_routing import RUN_ID, MessageRouting
+from ripieno.orchestrator.verbs.flower.strategy.project_rounds import (
+    CLIENTS,
+    ROUND,
+    SERVER,
+    TOTAL_ROUNDS,
+    ProjectRounds,
+)
 from ripieno.trainers.errors import FlowerAppInvalid
 from ripieno.trainers.tasks.flower.project_file import read_project
+
+SCALING = 0.8  # clients are independent, but each round waits for its last one and for the server
 
 UNSAVED_STATE = (
     "the state of a Flower ServerApp cannot be saved. A resume repeats its finished rounds, and fails unless they give "
@@ -37,13 +52,22 @@ def _get_section(spec: Spec) -> Flower:
     return spec.flower
 
 
-def _count_processes(spec: Spec) -> int:
-    return max(1, int(spec.as_started.resources.per_worker.cpu) // spec.threads)
+def _build_settings(spec: Spec) -> dict[str, Json]:
+    return {**_get_section(spec).model_dump(include={"project", "clients", "run_config"}), "seed": spec.seed}
 
 
 def _build_strategy(spec: Spec) -> ProjectRounds:
-    settings = {**_get_section(spec).model_dump(), "seed": spec.seed, "processes": _count_processes(spec)}
-    return ProjectRounds(settings, spec.times.hard_deadline_s)
+    settings = _build_settings(spec)
+    if behaviors.runs_flower_clients_on_workers(spec.behavior):
+        return MessageRouting(settings, spec.times.hard_deadline_s, AGGREGATOR if spec.has_aggregator else WORKER)
+    processes = max(1, int(spec.as_started.resources.per_worker.cpu) // spec.threads)  # only for the decision hash
+    return ProjectRounds({**settings, "processes": processes}, spec.times.hard_deadline_s)
+
+
+def _build_preparation(spec: Spec) -> Mapping[str, Mapping[str, Json]]:
+    if not behaviors.runs_flower_clients_on_workers(spec.behavior):
+        return {}
+    return {WORKER: {FLOWER_CLIENT: True, "settings": {**_build_settings(spec), RUN_ID: 0}}}
 
 
 def _build_goal(spec: Spec) -> Goal:
@@ -54,7 +78,7 @@ def _build_goal(spec: Spec) -> Goal:
 def _describe(spec: Spec) -> Pairs:
     flower = _get_section(spec)
     clients = f"{flower.clients:,} simulated" if flower.clients else "as many as the project sets"
-    return [("project", flower.project), ("clients", f"{clients}, {_count_processes(spec)} at a time")]
+    return [("project", flower.project), ("clients", f"{clients}, {flower.workers} at a time")]
 
 
 def _resolve(spec: Spec) -> Spec:
@@ -71,11 +95,17 @@ def _list_notices(spec: Spec) -> Iterator[str]:
     flower = _get_section(spec)
     yield UNSAVED_STATE
     with suppress(FlowerAppInvalid):  # the worker reports it
-        options = read_project(Path(flower.project)).federation
+        project = read_project(Path(flower.project))
+        options = read_options(project)
         if SUPERNODES not in options and flower.clients in (None, DEFAULT_CLIENTS):
             yield f"pyproject.toml has no {SUPERNODES}. Set flower.clients for more than {DEFAULT_CLIENTS} clients"
-        if unused := ", ".join(key for key, value in options.items() if key != SUPERNODES and value):
-            yield f"resources.per_worker and threads replace the federation's options {unused}"
+        used = (SUPERNODES, CLIENT_CPUS, CLIENT_GPUS)
+        if unused := ", ".join(key for key, value in options.items() if key not in used and value):
+            yield f"flower.workers and resources.per_worker replace the federation's options {unused}"
+        each = spec.resources.per_worker
+        for key, reserved, asked in zip(used[1:], (each.cpu, each.gpu), read_client_resources(project), strict=True):
+            if key in options and reserved < asked:
+                yield f"{key} is {asked:g}, but this machine or the spec gives each client {reserved:g}"
 
 
 def _write_results(finished: FinishedRun) -> Results:
@@ -86,6 +116,7 @@ def _write_results(finished: FinishedRun) -> Results:
 
 def _build_profile(spec: Spec) -> RunProfile:
     return RunProfile(
+        scaling=SCALING,
         saves_on_stop=False,
         make_meter=UnsavedWork,
         loses="all its rounds, because a resume repeats them",
@@ -100,6 +131,7 @@ FLOWER = Verb(
     lambda spec, local: (),
     _describe,
     results=_write_results,
+    preparation=_build_preparation,
     resolved=_resolve,
     result_modules=("ripieno.orchestrator.verbs.flower.results",),
     notices=_list_notices,

@@ -1,6 +1,8 @@
 """Servers and clients with Flower's Message API, and with messages of their own type."""
 
 import json
+import pickle
+import sys
 import time
 from pathlib import Path
 
@@ -15,6 +17,9 @@ server = ServerApp()
 without_strategy = ServerApp()
 own_loop = ServerApp()
 polling = ServerApp()
+identified = ServerApp()
+asynchronous = ServerApp()
+traced = ServerApp()
 
 
 @client.query("count")
@@ -79,3 +84,47 @@ def broadcast(grid, context):
 def poll(grid, context):
     while len(grid.get_node_ids()) < 9:
         time.sleep(1)
+
+
+@client.query("identify")
+def identify(message, context):
+    Path(f"id-{context.run_id}").touch()
+    return Message(RecordDict(), reply_to=message)
+
+
+@identified.main()
+def train_with_id(grid, context):
+    Path(f"id-{context.run_id}").touch()
+    grid.send_and_receive([Message(RecordDict(), min(grid.get_node_ids()), "query.identify")])
+    train_twice(grid, context)
+
+
+@asynchronous.main()
+def push_and_pull(grid, context):
+    ids = [*grid.push_messages(Message(RecordDict(), node, "query.count") for node in grid.get_node_ids())]
+    counts = []
+    while len(counts) < len(ids):
+        time.sleep(0.02)
+        for reply in grid.pull_messages(ids):
+            counts.append(reply.content["calls"]["count"])
+            if counts[-1] < 3:
+                ids += grid.push_messages([Message(RecordDict(), reply.metadata.src_node_id, "query.count")])
+    Path("answers.json").write_text(json.dumps(sorted(counts)))
+
+
+class Mixin:
+    def aggregate_train(self, server_round, replies):
+        pickle.dumps(self)
+        return super().aggregate_train(server_round, replies)[0], MetricRecord({"mixed": server_round})
+
+
+class Mixed(Mixin, Asking):
+    pass
+
+
+@traced.main()
+def train_with_tracer(grid, context):
+    assert sys.gettrace() is None
+    sys.settrace(lambda *_: None)
+    arrays = ArrayRecord({"w": Array(np.zeros(2))})
+    Mixed(fraction_evaluate=0).start(grid, arrays, num_rounds=2, train_config=ConfigRecord({"lr": 0.1}))

@@ -1,4 +1,4 @@
-"""The messages that Flower's FedAvg sends to a `ClientApp`, and the reading of its replies."""
+"""The call of a `ClientApp`, the messages that Flower's FedAvg sends to it, and the reading of its replies."""
 
 from __future__ import annotations
 
@@ -34,6 +34,23 @@ NPY = "numpy.ndarray"  # Flower's name for that format
 RECORD_TYPES = {"arrays": ArrayRecord, "config": ConfigRecord, "metrics": MetricRecord}
 
 
+def build_node_config(index: int, population: int) -> dict[str, Any]:
+    """Return the node config of a simulated client."""
+    return {"partition-id": index, "num-partitions": population}
+
+
+def call_client_app(
+    app: Any, message: Any, node_config: Mapping[str, Any], run_config: Mapping[str, Any], state: bytes
+) -> tuple[Any, bytes]:
+    """Return a client's reply and its new encoded state. Raises ClientResultInvalid, and the errors of the app."""
+    metadata = message.metadata
+    context = Context(metadata.run_id, metadata.dst_node_id, dict(node_config), decode_state(state), dict(run_config))
+    reply = app(message, context)
+    if not isinstance(reply, Message):
+        raise ClientResultInvalid(f"{type(reply).__name__} instead of a Message")
+    return reply, encode_state(context.state)
+
+
 class FlowerNode:
     """One client of an app, during one call.
 
@@ -47,8 +64,10 @@ class FlowerNode:
         self, app: Any, index: int, node_config: Mapping[str, Any], run_config: Mapping[str, Any], state: Tensor | None
     ) -> None:
         self._app = app if isinstance(app, ClientApp) else ClientApp(client_fn=app)
-        encoded = b"" if state is None else state.numpy(force=True).tobytes()
-        self._context = Context(1, index, dict(node_config), decode_state(encoded), dict(run_config))
+        self._index = index
+        self._node_config = node_config
+        self._run_config = run_config
+        self._state = b"" if state is None else state.numpy(force=True).tobytes()
 
     @property
     def has_client_fn(self) -> bool:
@@ -100,14 +119,12 @@ class FlowerNode:
 
     def export_state(self) -> Tensor | None:
         """Return `Context.state` as bytes, or None if it is empty."""
-        encoded = encode_state(self._context.state)
-        return wrap_bytes(encoded) if encoded else None
+        return wrap_bytes(self._state) if self._state else None
 
     def _send(self, kind: str, content: Any, round_: int) -> Any:
-        metadata = Metadata(1, "", 0, self._context.node_id, "", str(round_), time.time(), DEFAULT_TTL, kind)
-        reply = self._app(Message(content=content, metadata=metadata), self._context)
-        if not isinstance(reply, Message):
-            raise ClientResultInvalid(f"{type(reply).__name__} instead of a Message")
+        metadata = Metadata(1, "", 0, self._index, "", str(round_), time.time(), DEFAULT_TTL, kind)
+        message = Message(content=content, metadata=metadata)
+        reply, self._state = call_client_app(self._app, message, self._node_config, self._run_config, self._state)
         if reply.has_error():
             raise ClientResultInvalid(f"the error {reply.error.reason!r}")
         return reply.content

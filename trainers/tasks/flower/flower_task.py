@@ -136,14 +136,14 @@ class FlowerTask(Task):
         return client, self._make_node(index, population, arguments.get("run_config"), client.previous_state.get(STATE))
 
     def _make_node(self, index: int, population: int, overrides: Any, state: Tensor | None) -> FlowerNode:
-        from ripieno.trainers.tasks.flower.client_app_calls import FlowerNode
+        from ripieno.trainers.tasks.flower.client_app_calls import FlowerNode, build_node_config
 
         app = inspect.getattr_static(self, "app")  # a client_fn must not become a method
         if not is_flower_app(app := getattr(app, "__func__", app)):
             raise FlowerAppInvalid(f"{type(self).__name__}.app", f"is {app!r}. Set it to a ClientApp or a client_fn")
         if not isinstance(overrides, Mapping | None):
             raise FlowerAppInvalid("run_config", f"is {overrides!r}, but must be a mapping")
-        node_config: dict[str, Any] = {"partition-id": index, "num-partitions": population}
+        node_config = build_node_config(index, population)
         if self.folder is not None:
             node_config = read_node_config(self.folder) or {**node_config, "data-path": str(self.folder)}
         run_config = find_project(type(self).__module__).build_run_config(overrides or {})

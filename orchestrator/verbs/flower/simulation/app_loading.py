@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import random
 import re
+import sys
 from importlib.metadata import version
+from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any
 
@@ -14,9 +17,18 @@ import torch
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
 from ripieno.orchestrator.workers.work_item_execution import classify_error
 from ripieno.trainers.errors import FlowerAppInvalid
-from ripieno.trainers.tasks.flower.project_file import FlowerProject
+from ripieno.trainers.tasks.flower.project_file import FlowerProject, read_project
 
 FLOWER = re.compile(r"\bflwr\b(?!-)")
+
+
+def enter_project(folder: str) -> FlowerProject:
+    """Read a project, and have this process work in its folder and import from it. Raises FlowerAppInvalid."""
+    project = read_project(Path(folder).resolve())
+    project.require_apps()
+    os.chdir(project.folder)
+    sys.path.insert(0, str(project.folder))
+    return project
 
 
 def load_app(project: FlowerProject, component: str, kind: type) -> Any:

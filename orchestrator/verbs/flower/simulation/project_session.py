@@ -1,69 +1,126 @@
-"""A running Flower project, as its worker sees it, and the operation that takes its next round."""
+"""The processes of a Flower project's server and clients, as their workers see them."""
 
 from __future__ import annotations
 
-import json
-import os
-from collections.abc import Callable, Iterator, Mapping
-from pathlib import Path
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from time import monotonic
 
-import msgspec
 import torch
 
-from ripieno.cluster.text_sanitizing import sanitize_text
-from ripieno.orchestrator.core.event_and_action_types import CHECKPOINT, Cause, Failure, Json
-from ripieno.orchestrator.user_code.written_files import format_paths
-from ripieno.orchestrator.verbs.federate.strategy.excluded_clients import describe_untrained
-from ripieno.orchestrator.verbs.flower.simulation.reports import ProjectSettings, Report
-from ripieno.orchestrator.verbs.flower.strategy import FINISHED, HAS_WEIGHTS, NOTES, ROUND, TOTAL_ROUNDS
+from ripieno.orchestrator.core.event_and_action_types import Cause, Failure
+from ripieno.orchestrator.verbs.flower.simulation.reports import (
+    Outgoing,
+    ProjectSettings,
+    Report,
+    ServerNews,
+    ServerRequest,
+)
+from ripieno.orchestrator.verbs.flower.strategy.message_routing import POLL_S
 from ripieno.orchestrator.worker_pools.executor_interface import WorkFailed
-from ripieno.orchestrator.workers.isolated_process import IdleProcesses, IsolatedProcess
-from ripieno.trainers import Context, Tensors, fingerprint
-from ripieno.trainers.operations.operation_interface import Outputs
-from ripieno.trainers.tensors.safetensors_encoding import wrap_bytes
+from ripieno.orchestrator.workers.isolated_process import EXIT_S, IsolatedProcess
+from ripieno.trainers import Tensors, fingerprint
 
 SERVER_MODULE = "ripieno.orchestrator.verbs.flower.simulation.server_process"
-NOT_REPEATABLE = (
-    "the ServerApp's state was lost with its process, and repeating the finished rounds gave other weights. The "
-    "project has changed, has unseeded randomness, or reads files that it wrote. Start a new run"
-)
+CLIENT_MODULE = "ripieno.orchestrator.verbs.flower.simulation.client_process"
 
 
-class ProjectSession:
-    """A project's processes. Its server waits between reports.
+def compute_checksum(weights: Tensors) -> int:
+    """Return 48 bits of the weights' hash, which a metric holds exactly."""
+    return int(fingerprint(weights)[:12], 16)
+
+
+@contextmanager
+def _forbid_retries() -> Iterator[None]:
+    """Mark a failure within the block as one that another attempt would only repeat."""
+    try:
+        yield
+    except WorkFailed as error:
+        if error.failure.cause is Cause.PREEMPTED:
+            raise
+        raise WorkFailed(error.failure._replace(cause=Cause.UNFIT)) from None
+
+
+class ClientSession:
+    """A process with the ClientApp, which takes one message at a time, for any client."""
+
+    def __init__(self, settings: ProjectSettings) -> None:
+        self._process = IsolatedProcess("the ClientApp", CLIENT_MODULE, settings)
+        self._is_loaded = False
+        self._running: Hashable = None
+        self._replies: dict[Hashable, bytes] = {}
+
+    def wait_until_loaded(self, interrupted: Callable[[], bool]) -> None:
+        """Wait until the ClientApp is imported. Raises WorkFailed."""
+        if not self._is_loaded:
+            with _forbid_retries():
+                self._process.receive(interrupted)
+            self._is_loaded = True
+
+    def deliver(self, key: Hashable, call: bytes, patience_s: float, interrupted: Callable[[], bool]) -> bytes | None:
+        """Return the reply, or None after `patience_s`. The same `key` then continues the wait. Raises WorkFailed."""
+        self.wait_until_loaded(interrupted)
+        while key not in self._replies:
+            if self._running is None:
+                self._process.send(call)
+                self._running = key
+            if not self._process.wait(interrupted, patience_s):
+                return None
+            self._replies[self._running] = self._process.receive(interrupted)
+            self._running = None
+        return self._replies.pop(key)
+
+    def close(self) -> None:
+        self._process.close(EXIT_S if self._running is None else 0.0)
+
+
+class ServerSession:
+    """A process with the ServerApp, which waits after each report.
 
     Attributes:
         report: The latest report.
+        checksum: That of its weights.
         has_learned: The global model has changed since the first report.
     """
 
     def __init__(self, settings: ProjectSettings) -> None:
         self._process = IsolatedProcess("the ServerApp", SERVER_MODULE, settings)
-        self._initial = ""
+        self._initial = 0
         self.report = Report()
+        self.checksum = 0
         self.has_learned = False
 
     @property
     def weights(self) -> Tensors:
         return {name: torch.from_numpy(array) for name, array in self.report.arrays.items()}
 
-    def advance(self, interrupted: Callable[[], bool] = bool) -> None:
-        """Let the server run until its next report, unless it has finished. Raises WorkFailed."""
-        if self.report.is_finished:
-            return
-        try:
-            self.report = self._process.ask(None, interrupted)
-        except WorkFailed as error:
-            if error.failure.cause is Cause.PREEMPTED:
-                raise
-            # a retry would repeat all rounds, only to fail again
-            raise WorkFailed(error.failure._replace(cause=Cause.UNFIT)) from None
-        if not self.has_learned:
-            self._initial = self._initial or fingerprint(self.weights)
-            self.has_learned = fingerprint(self.weights) != self._initial
+    def exchange(self, request: ServerRequest, interrupted: Callable[[], bool]) -> ServerNews:
+        """Pass replies to the server, and return its next report or messages. Raises WorkFailed."""
+        with _forbid_retries():
+            news: ServerNews = self._process.ask(request, interrupted)
+        if news.report is None:
+            return news
+        self.report = news.report
+        self.checksum = compute_checksum(self.weights)
+        self._initial = self._initial or self.checksum
+        self.has_learned |= self.checksum != self._initial
         if self.report.is_finished:
             self.close()
             self.require_working_clients()
+        return news
+
+    def require_checksum(self, expected: int) -> None:
+        """Raise WorkFailed unless a repeated report has the weights that it had before."""
+        if self.checksum != expected:
+            raise self.fail_repetition()
+
+    def fail_repetition(self) -> WorkFailed:
+        """End the project, and return the error that says that its latest report has other weights than before."""
+        repeated = f"round {self.report.round}" if self.report.round else "its initialization"
+        return self.fail(
+            f"the ServerApp's state was lost with its process, and repeating {repeated} gave other weights. The "
+            "project has changed, has unseeded randomness, or reads files that it wrote. Start a new run"
+        )
 
     def require_working_clients(self) -> None:
         """Raise WorkFailed if all training has failed so far, or all other messages have."""
@@ -81,68 +138,39 @@ class ProjectSession:
         self._process.close()
 
 
-class RoundParams(msgspec.Struct, frozen=True):
-    """The project, and the number of its reports that the run has received."""
+class ProjectSession(ServerSession):
+    """A server whose clients take turns on its own worker, as in a trial or a replay."""
 
-    settings: ProjectSettings
-    reports: int
+    def __init__(self, settings: ProjectSettings) -> None:
+        super().__init__(settings)
+        self._clients = ClientSession(settings)
+        self._running: Outgoing | None = None
+        self._deadline_s = 0.0
 
+    def advance(self, interrupted: Callable[[], bool] = bool) -> None:
+        """Let the server run until its next report, unless it has finished. Raises WorkFailed."""
+        try:
+            with _forbid_retries():
+                self._clients.wait_until_loaded(interrupted)
+                before = self.report
+                while self.report is before and not before.is_finished:
+                    self._deliver_next(interrupted)
+        except WorkFailed:
+            self.close()
+            raise
 
-_idle = IdleProcesses[ProjectSession]()
+    def close(self) -> None:
+        super().close()
+        self._clients.close()
 
-
-def run_project_round(inputs: Mapping[str, Tensors], params: Mapping[str, Json], context: Context) -> Outputs:
-    """Output the project's next report, as CHECKPOINT and NOTES. The input "weights" is the previous CHECKPOINT.
-
-    If the project is not running on this worker, its earlier rounds are repeated, and must lead to "weights".
-    """
-    request = msgspec.convert(params, RoundParams)
-    project = (Path.cwd(), msgspec.json.encode(request.settings, order="sorted"))
-    before = fingerprint(inputs.get("weights", {}))
-    session = _idle.take((project, request.reports, before))
-    if session is None:
-        session = ProjectSession(request.settings)
-        for _ in range(request.reports):
-            session.advance(context.interrupted)
-        if fingerprint(session.weights) != before:
-            raise session.fail(NOT_REPEATABLE)
-    session.advance(context.interrupted)
-    report = session.report
-    if not report.is_finished:
-        _idle.keep((project, request.reports + 1, fingerprint(session.weights)), session)
-    notes = [(label, sanitize_text(text)) for label, text in _summarize(session, request.settings)]
-    outputs = {CHECKPOINT: session.weights, NOTES: {NOTES: wrap_bytes(json.dumps(notes).encode())}}
-    return outputs, {
-        **report.metrics,
-        ROUND: float(report.round),
-        TOTAL_ROUNDS: float(report.total_rounds),
-        FINISHED: float(report.is_finished),
-        HAS_WEIGHTS: float(bool(report.arrays)),
-    }
-
-
-def _summarize(session: ProjectSession, settings: ProjectSettings) -> Iterator[tuple[str, str]]:
-    report = session.report
-    activity = report.activity
-    if report.strategy:
-        yield "strategy", report.strategy
-    elif report.arrays:
-        yield "own loop", "the model is the arrays that the server last sent to all of a round's clients"
-    yield "client updates", f"{activity.updates:,} from {activity.trained:,} of {settings.clients:,} clients"
-    yield from activity.failures.rows()
-    if report.written:
-        paths = format_paths([path.removeprefix(f"{Path.cwd()}{os.sep}") for path in report.written])
-        yield "project wrote", f"{paths}; other runs of the project share these files"
-    if not report.is_finished:
-        return
-    if (report.strategy or activity.requested_updates) and (
-        warning := describe_untrained(activity.trained, settings.clients, activity.requested_updates - activity.updates)
-    ):
-        yield "warning", warning
-    if not report.arrays:
-        yield (
-            "warning",
-            "the run has saved no model: no Flower Strategy held a final one, and none was sent for evaluation",
-        )
-    elif not session.has_learned:
-        yield "warning", "the strategy never changed the global model, so the saved weights are the initial ones"
+    def _deliver_next(self, interrupted: Callable[[], bool]) -> None:
+        replies = []
+        if (running := self._running) is not None:
+            patience_s = max(POLL_S, self._deadline_s - monotonic())
+            if reply := self._clients.deliver(running.client, running.call, patience_s, interrupted):
+                replies.append(reply)
+                self._running = None
+        request = ServerRequest(replies, capacity=int(self._running is None), patience_s=0.0)
+        for message in self.exchange(request, interrupted).messages:
+            self._running = message
+            self._deadline_s = monotonic() + message.timeout_s

@@ -1,8 +1,8 @@
-"""The messages between a worker and the process of a project's server."""
+"""The messages between a worker and the processes of a project."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import Struct, field
 
@@ -13,7 +13,7 @@ class ProjectSettings(Struct, frozen=True):
     """The `flower` section, with the run's seed.
 
     Attributes:
-        processes: The number of clients that run at a time.
+        run_id: Flower's ID of the run. 0 has the server's worker draw one.
         reports_states: Fill in `Report.states`.
     """
 
@@ -21,7 +21,7 @@ class ProjectSettings(Struct, frozen=True):
     clients: int
     run_config: dict[str, Any]
     seed: int
-    processes: int = 1
+    run_id: int = 1
     reports_states: bool = False
 
 
@@ -64,3 +64,57 @@ class Report(Struct):
     activity: ClientActivity = field(default_factory=ClientActivity)
     states: dict[int, bytes] = {}
     written: list[str] = []
+
+
+class ClientCall(NamedTuple):
+    """A client's message with this `number`, counted from 1, and its encoded `Context.state`."""
+
+    client: int
+    number: int
+    message: Any
+    state: bytes
+
+
+class ClientReply(NamedTuple):
+    """A client's reply, its state if that has changed, and the files that it has written."""
+
+    client: int
+    message: Any
+    state: bytes | None
+    written: list[str]
+
+
+class Outgoing(NamedTuple):
+    """A pickled `ClientCall`, and the time for which the server will wait for its reply."""
+
+    client: int
+    call: bytes
+    timeout_s: float
+
+
+class ServerRequest(NamedTuple):
+    """A request for `ServerNews`.
+
+    Attributes:
+        replies: Each is a pickled `ClientReply`.
+        capacity: The most messages to return.
+        patience_s: The time to wait for news while a message is unanswered.
+    """
+
+    replies: list[bytes]
+    capacity: int
+    patience_s: float
+
+
+class ServerNews(Struct):
+    """A report, or else any number of messages, each for another client.
+
+    Attributes:
+        has_more: Further messages are ready.
+        is_blocked: The server does nothing until a reply or a deadline comes.
+    """
+
+    report: Report | None = None
+    messages: list[Outgoing] = []
+    has_more: bool = False
+    is_blocked: bool = False

@@ -1,19 +1,16 @@
 """The rounds, global weights and metrics of a running ServerApp.
 
 A ServerApp returns nothing, and its `Grid` sees neither the last aggregate nor the results of `evaluate_fn`. They are
-therefore read with `sys.settrace` from the calls of the public methods of Flower's `Strategy` and `Server`. That covers
-subclasses, wrappers and workflows, and replaces no object of Flower or of the project. A server with its own loop
-is followed by its messages instead.
+therefore read from the calls of the public methods of Flower's `Strategy` and `Server`, which have no callbacks. That
+covers subclasses, wrappers and workflows. A server with its own loop is followed by its messages instead.
 """
 
 from __future__ import annotations
 
-import inspect
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from numbers import Real
-from types import FrameType
 from typing import Any
 
 import numpy as np
@@ -21,17 +18,16 @@ from flwr.app import ArrayRecord, MessageType
 from flwr.common import Parameters
 from flwr.server import ClientManager, Server
 from flwr.server.strategy import Strategy as LegacyStrategy
-from flwr.serverapp.strategy import Result, Strategy
+from flwr.serverapp.strategy import Result, Strategy, strategy_utils
 
+from ripieno.orchestrator.verbs.flower.simulation.method_hooks import Call, MethodHooks, hook_function
 from ripieno.orchestrator.verbs.flower.simulation.reports import Report
-from ripieno.orchestrator.verbs.flower.strategy import CLIENTS, SERVER, TRAIN
+from ripieno.orchestrator.verbs.flower.strategy.project_rounds import CLIENTS, SERVER, TRAIN
 from ripieno.trainers.tasks.flower.npy_encoding import decode_npy
 
-LOOPS = {"start": Strategy, "fit": Server}
 ROUND_STARTS = ("configure_train", "configure_fit")
 METRIC_PREFIXES = {"aggregate_train": TRAIN, "aggregate_fit": TRAIN, "aggregate_evaluate": CLIENTS, "evaluate": SERVER}
 STEPS = (*ROUND_STARTS, "configure_evaluate", *METRIC_PREFIXES)
-OBSERVED = frozenset((*LOOPS, *STEPS, "wait_for", "sample_nodes"))
 
 NUMERIC_KINDS = "biuf"
 MAX_METRICS = 200  # per round
@@ -55,23 +51,27 @@ class RoundObserver:
         self._is_reported = False
         self._follows_messages = True  # until a strategy starts a round
         self._is_in_step = False  # the calls of a base class or a wrapped strategy are not results
-        self._loop: FrameType | None = None
+        self._step_hooks: list[MethodHooks] = []
+        self._results: list[Any] = []  # `start` collects the metrics of `evaluate_fn` in a `Result`
         self._strategies: dict[str, None] = {}
         self._weights: Any = None
         self._metrics: dict[str, float] = {}
 
-    @contextmanager
-    def observe(self) -> Iterator[None]:
-        """Observe this thread within the block."""
-        previous = sys.gettrace()
-        trace_call = self._trace_call
-        sys.settrace(trace_call)
-        try:
-            yield
-            if sys.gettrace() is not trace_call:
-                raise RuntimeError("the ServerApp calls sys.settrace, which hides its rounds. Remove its debugger")
-        finally:
-            sys.settrace(previous)
+    def install(self) -> None:
+        """Observe the main thread for the rest of the process's life. Call it before the project is imported."""
+        self._step_hooks = [MethodHooks(base, STEPS, self._run_step) for base in (Strategy, LegacyStrategy)]
+        MethodHooks(Strategy, ["start"], self._run_loop)
+        MethodHooks(Server, ["fit"], self._run_loop)
+        MethodHooks(Result, ["__init__"], self._create_result)
+        MethodHooks(ClientManager, ["wait_for"], self._wait_for_clients)
+        sample_nodes = strategy_utils.sample_nodes
+        hooked = hook_function("sample_nodes", sample_nodes, self._sample_nodes)
+        for name, module in sys.modules.copy().items():  # Flower's strategies import it by name
+            if name.startswith("flwr.") and vars(module).get("sample_nodes") is sample_nodes:
+                vars(module)["sample_nodes"] = hooked
+
+    def finish(self) -> None:
+        """Report the end of the ServerApp."""
         if self._round:
             self._end_round()
         self._report(is_finished=True)
@@ -95,42 +95,59 @@ class RoundObserver:
         self._server_round = server_round
         self._is_reported = False
 
-    def _trace_call(self, frame: FrameType, event: str, value: Any) -> Any:
-        if (name := frame.f_code.co_name) not in OBSERVED:
-            return None
-        frame.f_trace_lines = False
-        owner, *arguments = _list_arguments(frame) or [None]
-        if name in LOOPS and isinstance(owner, LOOPS[name]) and not self._is_in_step:
-            self._begin_loop(frame)
-            return self._trace_loop
-        if name in STEPS and isinstance(owner, Strategy | LegacyStrategy) and not self._is_in_step:
-            self._begin_step(frame, owner, arguments)
-            return self._trace_step
-        given = frame.f_locals
-        if name == "wait_for" and isinstance(owner, ClientManager):
-            if given.get("timeout") is None or given["timeout"] > MAX_WAIT_S:
-                self._require_nodes(given.get("num_clients", 0))
-        elif name == "sample_nodes" and _is_in_flower(frame):
-            self._require_nodes(max(given.get("min_available_nodes", 0), given.get("sample_size", 0)))
-        return None
+    def _wait_for_clients(self, call: Call) -> Any:
+        given = call.bind()
+        if given.get("timeout") is None or given["timeout"] > MAX_WAIT_S:
+            self._require_nodes(given.get("num_clients", 0))
+        return call.run()
 
-    def _begin_loop(self, frame: FrameType) -> None:
-        self._loop = frame
+    def _sample_nodes(self, call: Call) -> Any:
+        given = call.bind()
+        self._require_nodes(max(given.get("min_available_nodes", 0), given.get("sample_size", 0)))
+        return call.run()
+
+    def _create_result(self, call: Call) -> None:
+        call.run()
+        if not self._is_in_step:
+            self._results.append(call.args[0])
+
+    def _run_loop(self, call: Call) -> Any:
+        if self._is_in_step:
+            return call.run()
+        for hooks in self._step_hooks:
+            hooks.refresh()
+        self._results = []
         self._server_round = 0
-        if isinstance(rounds := frame.f_locals.get("num_rounds"), int):
+        if isinstance(rounds := call.bind().get("num_rounds"), int):
             self._total_rounds = self._round + rounds
-
-    def _trace_loop(self, frame: FrameType, event: str, value: Any) -> Any:
-        if event == "return" and value is not None:  # it is None after an exception
-            owner = _list_arguments(frame)[0]
+        if (value := call.run()) is not None:
+            owner = call.args[0]
             self._note_weights(owner.parameters if isinstance(owner, Server) else getattr(value, "arrays", None))
             self._end_round()
-            self._loop = None
-        return self._trace_loop
+            self._results = []
+        return value
 
-    def _begin_step(self, frame: FrameType, strategy: object, arguments: list[Any]) -> None:
-        name = frame.f_code.co_name
+    def _run_step(self, call: Call) -> Any:
+        if self._is_in_step:
+            return call.run()
+        self._begin_step(call)
         self._is_in_step = True
+        try:
+            value = call.run()
+        finally:
+            self._is_in_step = False
+        if prefix := METRIC_PREFIXES.get(call.name):
+            first, metrics = value[:2] if isinstance(value, tuple) and len(value) > 1 else (None, value)
+            self._note_metrics(prefix, metrics)
+            if prefix == TRAIN:
+                self._note_weights(first)
+            else:
+                self._note_metrics(prefix, {"loss": first})
+        return value
+
+    def _begin_step(self, call: Call) -> None:
+        name = call.name
+        strategy, *arguments = (*call.args, *call.kwargs.values())  # a subclass may have renamed them
         self._strategies[f"{type(strategy).__module__}.{type(strategy).__qualname__}"] = None
         number = next((argument for argument in arguments if isinstance(argument, int)), self._server_round + 1)
         if name in ROUND_STARTS:
@@ -141,20 +158,8 @@ class RoundObserver:
                 self._begin_round(number)
         elif not name.startswith("aggregate"):
             self._note_weights(*arguments)  # a custom server may have changed the strategy's aggregate
-        elif isinstance(strategy, LegacyStrategy) and _is_in_flower(frame.f_back):  # a project's own order stays
+        elif isinstance(strategy, LegacyStrategy) and call.caller.startswith("flwr."):  # a project's own order stays
             _sort_results(arguments)
-
-    def _trace_step(self, frame: FrameType, event: str, value: Any) -> Any:
-        if event == "return":
-            self._is_in_step = False
-            if prefix := METRIC_PREFIXES.get(frame.f_code.co_name):
-                first, metrics = value[:2] if isinstance(value, tuple) and len(value) > 1 else (None, value)
-                self._note_metrics(prefix, metrics)
-                if prefix == TRAIN:
-                    self._note_weights(first)
-                else:
-                    self._note_metrics(prefix, {"loss": first})
-        return self._trace_step
 
     def _note_weights(self, *candidates: Any) -> None:
         for value in candidates:
@@ -171,9 +176,8 @@ class RoundObserver:
     def _end_round(self) -> None:
         if self._is_reported:
             return
-        for value in self._loop.f_locals.values() if self._loop else ():
-            if isinstance(value, Result):  # `start` collects the results of `evaluate_fn` in it
-                self._note_metrics(SERVER, value.evaluate_metrics_serverapp.get(self._server_round))
+        for result in self._results:
+            self._note_metrics(SERVER, result.evaluate_metrics_serverapp.get(self._server_round))
         self._is_reported = True
         self._report(is_finished=False)
 
@@ -188,16 +192,6 @@ def _find_common_arrays(messages: Sequence[Any]) -> Any:
     """Return the one `ArrayRecord` that each message has, if they are all equal."""
     first, *others = ([*message.content.array_records.values()] for message in messages)
     return first[0] if len(first) == 1 and all(records == first for records in others) else None
-
-
-def _is_in_flower(frame: FrameType | None) -> bool:
-    return frame is not None and frame.f_globals.get("__name__", "").startswith("flwr.")
-
-
-def _list_arguments(frame: FrameType) -> list[Any]:
-    """Return the values of a call's arguments, whatever a subclass has named them."""
-    names, rest, keywords, values = inspect.getargvalues(frame)
-    return [*map(values.get, names), *values.get(rest or "", ()), *values.get(keywords or "", {}).values()]
 
 
 def _sort_results(arguments: list[Any]) -> None:

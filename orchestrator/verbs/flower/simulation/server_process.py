@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import os
-import sys
 from contextlib import closing, suppress
 from multiprocessing.connection import Connection
-from pathlib import Path
-from threading import Lock
+from threading import Lock, Thread
 from typing import NoReturn
 
 from flwr.app import Context, RecordDict
@@ -15,12 +13,12 @@ from flwr.serverapp import ServerApp
 
 from ripieno.orchestrator.core.event_and_action_types import Failure
 from ripieno.orchestrator.user_code.written_files import WrittenFiles
-from ripieno.orchestrator.verbs.flower.simulation.app_loading import load_app, seed_process
-from ripieno.orchestrator.verbs.flower.simulation.client_processes import RUN_ID, ClientProcesses
-from ripieno.orchestrator.verbs.flower.simulation.reports import ProjectSettings, Report
+from ripieno.orchestrator.verbs.flower.simulation.app_loading import enter_project, load_app, seed_process
+from ripieno.orchestrator.verbs.flower.simulation.mailbox import Mailbox
+from ripieno.orchestrator.verbs.flower.simulation.reports import ProjectSettings, Report, ServerNews
 from ripieno.orchestrator.verbs.flower.simulation.round_observer import RoundObserver
 from ripieno.orchestrator.verbs.flower.simulation.simulated_grid import SERVER_NODE_ID, SimulatedGrid
-from ripieno.trainers.tasks.flower.project_file import read_project
+from ripieno.orchestrator.workers.work_item_execution import classify_error
 
 
 class _WorkerLink:
@@ -29,48 +27,56 @@ class _WorkerLink:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._sending = Lock()
+        self._is_closed = False
 
-    def send(self, message: Report | Failure) -> None:
-        with self._sending, suppress(OSError):
-            self._connection.send(message)
-
-    def wait(self) -> None:
-        """Wait until the worker asks for the next report."""
+    def answer_requests(self, mailbox: Mailbox) -> None:
+        """Answer until the last report."""
+        news = ServerNews()
         try:
-            self._connection.recv()
-        except (EOFError, OSError):
-            os._exit(0)
+            while news.report is None or not news.report.is_finished:
+                news = mailbox.exchange(self._connection.recv())
+                self._send(news)
+        except Exception as error:  # usually, the worker has closed the connection
+            if not self._is_closed:
+                self.abort(classify_error(error))
 
     def abort(self, failure: Failure) -> NoReturn:
-        self.send(failure)
+        self._send(failure)
         os._exit(1)
+
+    def close(self) -> None:
+        """Leave the connection to the main thread, which may have an error to send."""
+        with self._sending:
+            self._is_closed = True
+
+    def _send(self, message: ServerNews | Failure) -> None:
+        with self._sending, suppress(OSError):
+            if not self._is_closed:
+                self._connection.send(message)
 
 
 def serve(connection: Connection, settings: ProjectSettings) -> None:
-    """Run the project in its folder, and answer each request with a `Report`; see `IsolatedProcess`."""
-    worker = _WorkerLink(connection)
-    worker.wait()
-    project = read_project(Path(settings.project).resolve())
-    project.require_apps()
-    os.chdir(project.folder)
-    sys.path.insert(0, str(project.folder))
+    """Run the project's server, and answer each `ServerRequest` with `ServerNews`; see `IsolatedProcess`."""
+    project = enter_project(settings.project)
     written = WrittenFiles()
-    clients = ClientProcesses(project, settings, worker.abort)
+    worker = _WorkerLink(connection)
+    mailbox = Mailbox(worker.abort, reports_states=settings.reports_states)
 
-    def send(report: Report) -> None:
-        report.activity, report.states = clients.take_news()
+    def publish(report: Report) -> None:
         report.written = written.list_paths()
-        worker.send(report)
-        if not report.is_finished:
-            worker.wait()
+        mailbox.publish(report)
 
-    with closing(clients):
-        seed_process(settings.seed)
-        grid = SimulatedGrid(clients, settings, worker.abort)
-        app = load_app(project, "serverapp", ServerApp)
-        clients.wait_until_loaded()
-        context = Context(RUN_ID, SERVER_NODE_ID, {}, RecordDict(), project.build_run_config(settings.run_config))
-        observer = RoundObserver(send, grid.require_nodes)
-        grid.on_push = observer.note_messages
-        with observer.observe():
-            app(grid, context)
+    seed_process(settings.seed)
+    grid = SimulatedGrid(mailbox, settings, worker.abort)
+    observer = RoundObserver(publish, grid.require_nodes)
+    observer.install()
+    grid.on_push = observer.note_messages
+    app = load_app(project, "serverapp", ServerApp)
+    context = Context(settings.run_id, SERVER_NODE_ID, {}, RecordDict(), project.build_run_config(settings.run_config))
+    connection.poll(None)  # the server's timeouts must not count the start of the clients
+    answering = Thread(target=worker.answer_requests, args=(mailbox,), name="worker link", daemon=True)
+    with closing(worker):
+        answering.start()
+        app(grid, context)
+        observer.finish()
+        answering.join()

@@ -5,10 +5,10 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from itertools import count
 from math import inf
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 from flwr.app import Error, Message, Metadata
 from flwr.common.constant import ErrorCode
@@ -17,7 +17,7 @@ from flwr.supercore.run import Run
 from flwr.supercore.task_identity import TaskIdentity
 
 from ripieno.orchestrator.core.event_and_action_types import Cause, Failure
-from ripieno.orchestrator.verbs.flower.simulation.client_processes import RUN_ID, ClientProcesses
+from ripieno.orchestrator.verbs.flower.simulation.mailbox import Mailbox, Pending
 from ripieno.orchestrator.verbs.flower.simulation.reports import ProjectSettings
 from ripieno.trainers.tasks.flower.project_file import flatten_table
 
@@ -27,15 +27,6 @@ FIRST_NODE_ID = 2
 WAITING_POLLS = 10
 WAITING_S = 30.0
 """A server that lists the nodes this often, over this time, without sending a message, waits for more of them."""
-
-
-class _Pending(NamedTuple):
-    message: Any
-    reply: Future[Any]
-
-    @property
-    def expires_s(self) -> float:
-        return float(self.message.metadata.created_at + self.message.metadata.ttl)
 
 
 class SimulatedGrid(Grid):  # type: ignore[misc]
@@ -48,19 +39,17 @@ class SimulatedGrid(Grid):  # type: ignore[misc]
         on_push: Sees the messages of the main thread before they are sent.
     """
 
-    def __init__(
-        self, clients: ClientProcesses, settings: ProjectSettings, abort: Callable[[Failure], NoReturn]
-    ) -> None:
-        self._clients = clients
+    def __init__(self, mailbox: Mailbox, settings: ProjectSettings, abort: Callable[[Failure], NoReturn]) -> None:
+        self._mailbox = mailbox
         self._abort = abort
         self.on_push: Callable[[list[Any]], None] = lambda messages: None
         self._nodes = range(FIRST_NODE_ID, FIRST_NODE_ID + settings.clients)
         self._message_ids = count()
-        self._pending: dict[str, _Pending] = {}
+        self._pending: dict[str, Pending] = {}
         self._polls = 0  # in different seconds, since the last message
         self._first_poll_s = 0.0
         self._last_poll_s = -inf
-        run = Run.create_empty(RUN_ID)
+        run = Run.create_empty(settings.run_id)
         run.override_config = dict(flatten_table(settings.run_config))
         self.set_run(run)
 
@@ -85,19 +74,7 @@ class SimulatedGrid(Grid):  # type: ignore[misc]
         return set(self._nodes)
 
     def push_messages(self, messages: Iterable[Any]) -> list[str]:
-        self._polls = 0
-        messages = list(messages)
-        if threading.current_thread() is threading.main_thread():
-            self.on_push(messages)
-        ids = []
-        for message in messages:
-            if (node := message.metadata.dst_node_id) not in self._nodes:
-                raise ValueError(f"a message is for node {node}, which does not exist. Use grid.get_node_ids()")
-            message_id = str(next(self._message_ids))
-            sent = _copy_with_id(message, message_id)
-            self._pending[message_id] = _Pending(sent, self._clients.submit(self._nodes.index(node), sent))
-            ids.append(message_id)
-        return ids
+        return self._push(messages, inf)
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Any]:
         self._polls = 0
@@ -106,17 +83,16 @@ class SimulatedGrid(Grid):  # type: ignore[misc]
             pending = self._pending[message_id]
             if pending.reply.done():
                 replies.append(self._pending.pop(message_id).reply.result())
-            elif time.time() >= pending.expires_s:
+            elif time.time() >= _compute_expiry_s(pending.message):
                 reason = f"no reply within the message's TTL of {pending.message.metadata.ttl:g} s"
                 self._give_up(message_id, reason)
                 replies.append(Message(Error(ErrorCode.MESSAGE_UNAVAILABLE, reason), reply_to=pending.message))
         return replies
 
     def send_and_receive(self, messages: Iterable[Any], *, timeout: float | None = None) -> list[Any]:
-        ids = self.push_messages(messages)
-        deadline_s = inf if timeout is None else time.time() + timeout
-        for pending in map(self._pending.__getitem__, ids):
-            wait([pending.reply], min(min(deadline_s, pending.expires_s) - time.time(), threading.TIMEOUT_MAX))
+        ids = self._push(messages, inf if timeout is None else timeout)
+        for message_id in ids:
+            self._mailbox.wait_for_reply(self._pending[message_id])
         replies = self.pull_messages(ids)
         for message_id in filter(self._pending.__contains__, ids):
             self._give_up(message_id, f"no reply within the server's timeout of {timeout} s")
@@ -127,9 +103,25 @@ class SimulatedGrid(Grid):  # type: ignore[misc]
         if needed > len(self._nodes):
             self._abort_waiting(f"{needed:,}")
 
+    def _push(self, messages: Iterable[Any], timeout_s: float) -> list[str]:
+        self._polls = 0
+        messages = list(messages)
+        if threading.current_thread() is threading.main_thread():
+            self.on_push(messages)
+        pushed = {}
+        for message in messages:
+            if (node := message.metadata.dst_node_id) not in self._nodes:
+                raise ValueError(f"a message is for node {node}, which does not exist. Use grid.get_node_ids()")
+            message_id = str(next(self._message_ids))
+            deadline_s = min(time.time() + timeout_s, _compute_expiry_s(message))
+            sent = _copy_with_id(message, message_id)
+            pushed[message_id] = Pending(self._nodes.index(node), sent, deadline_s, Future())
+        self._pending.update(pushed)
+        self._mailbox.submit(pushed.values())
+        return [*pushed]
+
     def _give_up(self, message_id: str, reason: str) -> None:
-        node = self._pending.pop(message_id).message.metadata.dst_node_id
-        self._clients.record_failure(self._nodes.index(node), reason)
+        self._mailbox.record_failure(self._pending.pop(message_id).client, reason)
 
     def _detect_waiting(self) -> None:
         now_s = time.monotonic()
@@ -146,6 +138,10 @@ class SimulatedGrid(Grid):  # type: ignore[misc]
         problem = f"its server waits for {needed} clients, but the run has {len(self._nodes):,}"
         fix = "Raise flower.clients (federate.clients in a comparison table), or lower the strategy's minimum"
         self._abort(Failure(Cause.UNFIT, f"{problem}. {fix}"))
+
+
+def _compute_expiry_s(message: Any) -> float:
+    return float(message.metadata.created_at + message.metadata.ttl)
 
 
 def _copy_with_id(message: Any, message_id: str) -> Any:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import torch
+
 from ripieno.orchestrator.core.event_and_action_types import Ref
 from ripieno.orchestrator.verbs.federate.strategy.synchronous_rounds import Federation
-from ripieno.orchestrator.verbs.flower.simulation.project_session import NOT_REPEATABLE, ProjectSession
+from ripieno.orchestrator.verbs.flower.simulation.project_session import ProjectSession
 from ripieno.orchestrator.verbs.flower.simulation.reports import ProjectSettings
 from ripieno.orchestrator.verbs.search.federated.trial_simulation import Simulation
 from ripieno.orchestrator.verbs.search.strategy.trial_records import WROTE
@@ -20,6 +22,7 @@ from ripieno.trainers.tasks.flower.array_module import read_arrays
 from ripieno.trainers.tensors.safetensors_encoding import wrap_bytes
 
 WEIGHTS = Ref("flower.weights")
+CHECKSUMS = Ref("flower.checksums")
 
 _idle = IdleProcesses[ProjectSession]()
 
@@ -65,8 +68,8 @@ class FlowerServerSimulation(Simulation):
             ProjectSettings(str(folder), settings.population, run_config, settings.seed, reports_states=True)
         )
         finished, weights = self._identify()
-        if finished and fingerprint(self._advance(session, finished)) != weights:
-            raise session.fail(NOT_REPEATABLE)
+        if finished and fingerprint(self._advance(session, finished)) != weights:  # earlier releases kept no checksums
+            raise session.fail_repetition()
         return session
 
     def _advance(self, session: ProjectSession, rounds: int) -> Tensors:
@@ -78,12 +81,20 @@ class FlowerServerSimulation(Simulation):
                     f"{self.strategy.settings.rounds.rounds}. Set the project's rounds in federate.model.run_config"
                 )
             session.advance()
+            if not session.report.is_finished:
+                self._compare_round(session)
             for client, encoded in session.report.states.items():
                 ref = Ref(f"{client}.{client_state.OWN}")
                 self.strategy.state.personal[str(client)] = ref
                 self.values[ref] = {client_state.STATE + flower_task.STATE: wrap_bytes(encoded)}
             self._require_room()
         return self._convert_weights(session)
+
+    def _compare_round(self, session: ProjectSession) -> None:
+        """Keep the checksum of a new round, and require it of a repeated one."""
+        known = {str(session.report.round): torch.tensor([session.checksum]), **self.values.get(CHECKSUMS, {})}
+        self.values[CHECKSUMS] = known
+        session.require_checksum(int(known[str(session.report.round)]))
 
     def _convert_weights(self, session: ProjectSession) -> Tensors:
         """Return the project's arrays as weights of the task's model, matched by name or else by position."""

@@ -1,4 +1,4 @@
-"""The strategy of a Flower project: let its server take one round after another, and keep the latest result."""
+"""The rounds of a Flower project: its latest weights and metrics, from the reports of its server."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ from ripieno.orchestrator.core.event_and_action_types import (
     FLOWER_ROUND,
     NO_TIMEOUT_S,
     NONE,
+    Failure,
     Json,
     Model,
     Ref,
+    Result,
     Row,
     Work,
     WorkerAvailability,
@@ -50,7 +52,10 @@ class ProjectState(Struct):
 
 
 class ProjectRounds(Strategy):
-    """Requests the server's next report until it has finished. `settings` are those of `ProjectSettings`."""
+    """Requests the server's next report until it has finished. `settings` are those of `ProjectSettings`.
+
+    One worker computes each round. Only runs of earlier releases do that; `MessageRouting` extends this for new ones.
+    """
 
     state: ProjectState
 
@@ -69,15 +74,16 @@ class ProjectRounds(Strategy):
         return [Work(state.reports, state.reports, FLOWER_ROUND, inputs, params, timeout_s=self._timeout_s)]
 
     def tell(self, results: Sequence[WorkResult]) -> Sequence[Row]:
-        return [row for completed in results for row in self._record(completed)]
+        return [row for completed in results for row in self._record(completed.result)]
 
-    def _record(self, completed: WorkResult) -> Sequence[Row]:
+    def _fail(self, failure: Failure) -> RunFailed:
+        when = f"after round {self.state.round}" if self.state.round else "before the end of its first round"
+        return RunFailed(f"the Flower project failed {when}: {failure.message}", traceback=failure.traceback)
+
+    def _record(self, result: Result) -> Sequence[Row]:
         state = self.state
-        result = completed.result
         if result.failure is not None:
-            when = f"after round {state.round}" if state.round else "before the end of its first round"
-            reason = f"the Flower project failed {when}: {result.failure.message}"
-            raise RunFailed(reason, traceback=result.failure.traceback)
+            raise self._fail(result.failure)
         metrics = dict(result.metrics)
         state.reports += 1
         state.is_requested = False
