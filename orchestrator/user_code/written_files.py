@@ -6,6 +6,7 @@ import json
 import os
 import sys
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any
 
 from ripieno.run_logging.script_startup.ripieno_script_writes import WriteRecorder
@@ -20,7 +21,8 @@ class WrittenFiles:
     """
 
     def __init__(self) -> None:
-        self._record = Path(f"/proc/self/fd/{os.memfd_create('written files')}")
+        with TemporaryFile() as file:  # conda's Python has no `os.memfd_create`
+            self._record = Path(f"/proc/self/fd/{os.dup(file.fileno())}")
         self._recorder = WriteRecorder(str(self._record), 0, ())
         self._taken_bytes = 0
         self._recorder.wrap_torch_save()
