@@ -5,6 +5,7 @@ import importlib
 import json
 import shutil
 from contextlib import ExitStack
+from dataclasses import asdict
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import pytest
 import torch
 
 import ripieno
+from ripieno.cluster.forkserver import FORK_SERVER_ENV
 from ripieno.errors import SpecInvalid
 from ripieno.orchestrator.preflight import check
 from ripieno.orchestrator.replay.weight_verification import replay
@@ -21,6 +23,7 @@ from tests.e2e.test_kill_and_resume import RUN, until
 from tests.e2e.test_sites import SITES, kill, resume_to_the_end
 from tests.support.blocking_sites import BlockingSites
 from tests.support.digits_runs import StopAfter, make_virtual_opener, open_inline_pool
+from tests.support.fork_server import get_fork_server
 
 pytestmark = [pytest.mark.soak, pytest.mark.skipif(find_spec("flwr") is None, reason="needs Flower")]
 
@@ -156,7 +159,8 @@ def test_an_app_without_evaluate_trains(describe):
     assert "evaluate" in dict(outcome.rows)["not evaluated"]
 
 
-def test_the_comparison_table_uses_the_clients_metrics(describe):
+def test_the_comparison_table_uses_the_clients_metrics(describe, monkeypatch):
+    monkeypatch.setenv(FORK_SERVER_ENV, json.dumps(asdict(get_fork_server())))  # as on a worker
     outcome = start(check(describe(aggregation=["fedavg", "median"])), open_pool=open_inline_pool)
     rows = list(csv.DictReader((outcome.folder / "results" / "table.csv").read_text().splitlines()))
     assert [row["aggregation"] for row in rows] == ["fedavg", "median"]

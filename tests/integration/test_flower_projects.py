@@ -104,7 +104,7 @@ def test_the_project_in_the_manual_learns_and_is_fully_tracked(tmp_path, monkeyp
 
 def test_a_project_runs_its_own_strategy_configs_and_evaluation():
     outcome = run_project({"rounds": 4})
-    assert (outcome.outcome, outcome.done, outcome.total) == ("done", 4, 4)
+    assert (outcome.outcome, outcome.done, outcome.total) == ("done", 4, 4), outcome.reason
     assert load_file(outcome.model_file)["0"] == outcome.metrics["server_weight"] == compute_weight(4)
     assert outcome.metrics["clients_fits"] == 4
     assert outcome.tags["ripieno.aggregation"] == "means_server.Drifting"
