@@ -34,6 +34,7 @@ RESPELLED = {
     ("5b17cb43", "ripieno:Spec"): ["behavior"],  # still the newest version
     ("5829c4c8", "ripieno:Spec"): ["behavior"],
     ("583ace83", "ripieno:Spec"): ["behavior"],
+    ("690679b0", "ripieno:Spec"): ["behavior"],
 }
 """Signatures that cannot be spelled as both releases had them; `test_a_program_of_the_first_release_runs` has calls."""
 
