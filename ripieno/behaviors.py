@@ -336,3 +336,6 @@ counts_trained_clients = _since(5)
 
 runs_flower_clients_on_workers = _since(6)
 """Each message of a Flower project is a work item, its server has an aggregator, and the run has its own `run_id`."""
+
+keeps_padding_rows = _since(6)
+"""`federate.together` trains a model with a padded embedding one client after another, so that row stays fixed."""

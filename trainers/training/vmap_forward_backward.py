@@ -142,13 +142,19 @@ def list_statistics(model: FlatModel) -> list[str]:
 
 
 def can_vmap(model: FlatModel, options: ComputeOptions) -> bool:
-    """Return whether the vectorized pass honors these options and the model's BatchNorm layers."""
+    """Return whether the vectorized pass honors these options and the model's layers."""
+    if behaviors.keeps_padding_rows(options.behavior) and any(map(_is_padded_embedding, model.module.modules())):
+        return False  # `vmap` honors padding_idx only for the first client
     layers = find_batch_norms(model).values()
     if len(set(layers)) < len(layers) or any(layer.momentum is None for layer in layers):
         return False  # `functional_call` does not restore a layer with two names; a cumulative average calls `float`
     needs_loop = options.compile or options.activation_checkpointing or options.profile or options.loader.num_workers
     allows_precision = options.precision == "float32" or not behaviors.vectorizes_only_float32(options.behavior)
     return not needs_loop and allows_precision
+
+
+def _is_padded_embedding(layer: nn.Module) -> bool:
+    return isinstance(layer, nn.Embedding) and layer.padding_idx is not None and layer.weight.requires_grad
 
 
 def should_vmap(model: FlatModel, context: Context) -> bool:

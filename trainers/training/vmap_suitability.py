@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch
-from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from ripieno.trainers.tasks.dataset_splits import Split
@@ -33,7 +32,7 @@ def gains_from_vmap(context: Context, arguments: Mapping[str, Any], batch_size: 
         return False
     model = context.new_model(arguments)
     model.module.train()
-    if not should_vmap(model, context) or find_padded_embedding(model.module) is not None:
+    if not should_vmap(model, context):
         return False
     samples = torch.arange(min(batch_size, context.samples(Split.TRAIN)))
     try:
@@ -48,11 +47,3 @@ def gains_from_vmap(context: Context, arguments: Mapping[str, Any], batch_size: 
     except (Exception, ClientNeeded):  # the user's code may raise anything
         return False
     return True
-
-
-def find_padded_embedding(module: nn.Module) -> str | None:
-    """Return the name of a trained embedding with `padding_idx`, which `vmap` honors only for the first client."""
-    for name, layer in module.named_modules():
-        if isinstance(layer, nn.Embedding) and layer.padding_idx is not None and layer.weight.requires_grad:
-            return str(name)
-    return None

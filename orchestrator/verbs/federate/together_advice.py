@@ -19,10 +19,9 @@ MIN_STEPS = 20_000
 
 
 def advise_on_together(spec: Spec, context: Context) -> None:
-    """Suggest `federate.together` if it is unset and would pay, or warn if it is set and changes the training."""
+    """Suggest `federate.together` if it is unset and would pay."""
     from ripieno.trainers.hooks.step_hooks import has_step_hooks
-    from ripieno.trainers.training.vmap_forward_backward import should_vmap
-    from ripieno.trainers.training.vmap_suitability import find_padded_embedding, gains_from_vmap
+    from ripieno.trainers.training.vmap_suitability import gains_from_vmap
 
     federate = spec.federate
     assert federate is not None
@@ -30,14 +29,6 @@ def advise_on_together(spec: Spec, context: Context) -> None:
     has_step_options = local.clip_norm or local.clip_value or local.micro_batch_size or has_step_hooks(context.task)
     if federate.has_real_sites or federate.own_training or has_step_options:
         return
-    if federate.group_size > 1:
-        model = context.model(federate.build_arguments)
-        if should_vmap(model, context) and (name := find_padded_embedding(model.module)) is not None:
-            logging.getLogger("ripieno").warning(
-                "warning: with federate.together, torch.vmap also trains the padding_idx row of the embedding %r. "
-                "Remove federate.together unless the model masks its padding.",
-                name,
-            )
     per_worker = federate.sampled_clients // federate.max_worker_count
     if federate.together != "auto" or per_worker < MIN_GROUP:
         return

@@ -382,7 +382,7 @@ class Padded(Digits):
         ("Normalized", {"compression": "int8"}, ""),
         ("Counting", {}, ""),
         ("Padded", {}, ""),
-        ("Padded", {"together": 20}, "padding_idx"),
+        ("Padded", {"together": 20}, ""),
     ],
 )
 def test_a_run_is_told_when_together_would_pay(tmp_path, caplog, task, more, advice) -> None:

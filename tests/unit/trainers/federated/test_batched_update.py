@@ -50,6 +50,11 @@ class Viewing(nn.Module):
         return inputs.view(len(inputs), -1)
 
 
+class Padded(nn.Embedding):
+    def forward(self, inputs: Tensor) -> Tensor:
+        return super().forward((inputs > 0).long())
+
+
 def large_convolutions(flatten: nn.Module) -> nn.Module:
     return nn.Sequential(nn.Conv2d(1, 64, 3), nn.Tanh(), nn.Conv2d(64, 128, 3), flatten, nn.Linear(2048, 10))
 
@@ -64,6 +69,7 @@ MODELS: Mapping[str, Any] = {
     "convolutions": lambda: nn.Sequential(
         nn.Conv2d(1, 6, 3), nn.GroupNorm(2, 6), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(54, 10)
     ),
+    "padded": lambda: nn.Sequential(Padded(2, 1, padding_idx=0), nn.Flatten(), nn.Linear(64, 10)),
     "dropout": lambda: nn.Sequential(nn.Flatten(), nn.Dropout(0.5), nn.Linear(64, 10)),
     "batch norm": lambda: nn.Sequential(nn.Flatten(), nn.BatchNorm1d(64), nn.Linear(64, 10)),
     "batch norm 2d": lambda: normalize(nn.BatchNorm2d(4)),
@@ -182,7 +188,7 @@ def test_a_client_too_small_for_batch_norm_leaves_the_others_alone(model: str, w
 
 
 @pytest.mark.parametrize("optimizer", [SGD, ADAM], ids=["sgd", "adamw"])
-@pytest.mark.parametrize("model", ["linear", "mlp", "convolutions"])
+@pytest.mark.parametrize("model", ["linear", "mlp", "convolutions", "padded"])
 def test_vectorized_clients_match_separate_training(model: str, optimizer: Mapping[str, Any]) -> None:
     require_equal(Small(), model, settings(model, optimizer))
 
