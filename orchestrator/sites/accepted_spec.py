@@ -30,7 +30,7 @@ from ripieno.trainers import Context
 from ripieno.trainers.operations.federate.secure_aggregation import SecureParams
 
 SERVERS_OWN = frozenset({RETRY, "privacy.taken", "privacy.before", "labels", "interface"})
-"""What a server sends about its own bookkeeping and data. A site neither compares it with the spec nor follows it."""
+"""The server's counters and data description. They are neither compared with the spec nor applied."""
 
 SPEC_KEYS = {
     **{name: f"federate.local.{name}" for name in Local.model_fields},

@@ -57,7 +57,7 @@ CANCELED = Failure(Cause.CANCELLED, "canceled by the server")
 
 @dataclass(slots=True)
 class RunMemory:
-    """What a site remembers of its latest run. It outlasts a session, for a resume."""
+    """The client state and answer counts of a site's latest run. They outlast a session, for a resume."""
 
     run: str
     client_states: dict[int, Tensors] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""What a site's owner sets on the command line."""
+"""A site's command-line configuration, and its validation."""
 
 from __future__ import annotations
 

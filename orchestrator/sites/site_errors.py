@@ -38,7 +38,9 @@ class SiteRejected(RipienoError):
 
     def __init__(self, site: str, address: str, reason: str) -> None:
         super().__init__(site, address, reason)
-        self.site, self.address, self.reason = site, address, reason
+        self.site = site
+        self.address = address
+        self.reason = reason
 
     def __str__(self) -> str:
         return f"site {self.site} was rejected by {self.address}: {self.reason}"
@@ -49,7 +51,9 @@ class ServerUnreachable(RipienoError):
 
     def __init__(self, address: str, patience_s: float, last: str) -> None:
         super().__init__(address, patience_s, last)
-        self.address, self.patience_s, self.last = address, patience_s, last
+        self.address = address
+        self.patience_s = patience_s
+        self.last = last
 
     def __str__(self) -> str:
         return (

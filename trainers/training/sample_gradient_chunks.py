@@ -48,7 +48,7 @@ class _Sample(NamedTuple):
 
 @dataclass(slots=True)
 class _Trials:
-    """What this process has learned about a model. `sizes` has the chunk size by precision and shape of a sample."""
+    """The results of a model's trial passes. `sizes` has the chunk size by precision and shape of a sample."""
 
     sizes: dict[Hashable, int] = field(default_factory=dict)
     has_failed: bool = False

@@ -33,7 +33,9 @@ def compute_sample_gradients(
     Raises:
         NotVectorizable, or whatever torch or the user's code raises about batched tensors.
     """
-    parameters, model, task = step.parameters, step.model, step.context.task
+    parameters = step.parameters
+    model = step.model
+    task = step.context.task
     if any(parameter._backward_hooks or parameter._post_accumulate_grad_hooks for parameter in parameters):
         raise NotVectorizable("a parameter has a gradient hook")
     names = [f"module.{piece.name}" for piece in model.layout.pieces]
