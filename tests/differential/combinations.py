@@ -16,6 +16,9 @@ DIMENSIONS = {
 }
 """All wrappers are balanced, except "share": the `BackupWorkers…` classes and `share`, with a full quorum."""
 
+AS_IS = ("subclass", "stateful", "shards")
+"""The loaders that are used as they are."""
+
 
 class Combination(NamedTuple):
     model: str = "simple"
@@ -57,6 +60,8 @@ class Combination(NamedTuple):
             return False
         if self.level == "rebatch" and self.model == "heads" and self.framework in ("own", "accelerate"):
             return False  # the head depends on the batch, and there only the user can call `check_rebatch`
+        if self.event == "kill" and self.loader in AS_IS and self.loss.endswith("_collective"):
+            return False  # the step that the restart discards has logged a sum without the lost rank
         if self.event == "kill":  # DDP's kill is a restart, and `share` goes on with a smaller global batch
             return self.wrapper == "backup"
         return not (self.event == "uneven" and self.wrapper == "share")

@@ -2,6 +2,8 @@
 
 from typing import NamedTuple
 
+from tests.differential.combinations import AS_IS
+
 BALANCED = ("ddp", "fsdp", "hsdp", "zero", "backup")
 
 
@@ -15,24 +17,19 @@ class Refusal(NamedTuple):
 
 REFUSALS = (
     Refusal(
-        "Accelerate has not prepared the loader",
-        r"accelerator\.prepare",
-        {"loader": ("subclass", "stateful", "shards"), "wrapper": BALANCED, "framework": ("accelerate",)},
-    ),
-    Refusal(
-        "moved batches would bypass the loader's own iteration",
-        "ShiftingLoader|StatefulLoader",
-        {"loader": ("subclass", "stateful"), "wrapper": BALANCED},
+        "`tokens` needs indices, which a loader that is used as it is does not give",
+        "`tokens` needs the indices",
+        {"loader": AS_IS, "wrapper": BALANCED, "framework": ("own",), "loss": ("tokens",)},
     ),
     Refusal(
         "an index means another sample on each rank",
         "data sets .* differ",
-        {"loader": ("shards", "object_shards"), "wrapper": BALANCED},
+        {"loader": ("object_shards",), "wrapper": BALANCED},
     ),
     Refusal(
         "a rank cannot derive the others' batches",
         "DistributedSampler",
-        {"loader": ("shards",), "wrapper": ("backup", "share")},
+        {"loader": ("shards",), "wrapper": ("share",)},
     ),
     Refusal(
         "a collective first appears when batches may have moved",

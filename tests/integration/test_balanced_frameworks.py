@@ -26,18 +26,15 @@ EQUAL = {  # a case that resumes reads the checkpoints of the one before it
 PINNED = {"accelerate, collective": {"misuse": "collective"}}
 REFUSED = {
     "transformers, own counts": ({"average_tokens_across_devices": False}, "average_tokens_across_devices"),
-    "transformers, stream": ({"misuse": "stream", "max_steps": 2}, "IterableDataset"),
     "transformers, order of bases": ({"misuse": "order"}, "training_step"),
     "transformers, batch size search": ({"auto_find_batch_size": True}, "auto_find_batch_size"),
     "lightning, manual": (
         {"misuse": "manual", "accumulate_grad_batches": 1, "gradient_clip_val": None},
         "automatic_optimization",
     ),
-    "lightning, stream": ({"misuse": "stream"}, "IterableDataset"),
     "lightning, two loaders": ({"misuse": "two loaders"}, "one training DataLoader"),
     "lightning, batch hook": ({"misuse": "batch hook"}, "on_train_batch_end"),
     "accelerate, unwrapped": ({"misuse": "unwrapped"}, "accelerator.prepare"),
-    "accelerate, dispatched": ({"loading": {"dispatch_batches": True}}, "dispatch_batches"),
     "accelerate, uneven": ({"loading": {"even_batches": False}}, "even_batches"),
     "accelerate, no accumulate": ({"misuse": "no accumulate", "cost": None}, "accelerator.accumulate"),
     "accelerate, scheduler": ({"step_scheduler_with_optimizer": False, "cost": None}, "learning rate"),

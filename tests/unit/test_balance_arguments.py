@@ -4,13 +4,14 @@ import pytest
 import torch
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
-from torch.utils.data import ChainDataset, DataLoader
+from torch.utils.data import DataLoader
 
 from ripieno.distributed import BackupWorkers, balance
 from ripieno.errors import LoopError
 from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout, Links, build_layout
 
 DATA = list(range(9))
+BATCHES = torch.tensor(DATA).split(2)
 
 
 class OwnIteration(DataLoader):
@@ -33,6 +34,23 @@ def test_a_shorter_last_step_is_the_mean_of_its_batches_and_only_the_first_epoch
     steps = balance(DataLoader(DATA, 2), nn.Linear(1, 1), accumulate=2, start_step=1)
     assert list_steps(steps) == [(1, 2, [([4, 5], 0.5), ([6, 7], 0.5)]), (2, 1, [([8], 1.0)])]
     assert len(list_steps(steps)) == len(steps) == 3
+
+
+@pytest.mark.parametrize("loader", [OwnIteration(DATA, 2), DataLoader(BATCHES, None), BATCHES])
+def test_another_kind_of_loader_gives_the_same_steps_with_one_note(loader, capsys):
+    steps = balance(loader, nn.Linear(1, 1), accumulate=2, start_step=1, rebatch=True)
+    assert list_steps(steps) == [(1, 2, [([4, 5], 0.5), ([6, 7], 0.5)]), (2, 1, [([8], 1.0)])]
+    assert len(list_steps(steps)) == len(steps) == 3
+    (note,) = capsys.readouterr().err.splitlines()
+    assert "`rebatch`" in note
+
+
+def test_a_stream_is_not_read_beyond_the_current_step():
+    stream = iter(BATCHES)
+    for step in balance(stream, nn.Linear(1, 1), accumulate=2):
+        list(step)
+        break
+    assert next(stream) is BATCHES[2]
 
 
 def test_tokens_weight_the_batches():
@@ -62,10 +80,8 @@ def test_a_step_is_used_once_and_has_a_weight_only_with_a_batch():
 @pytest.mark.parametrize(
     ("arguments", "cause"),
     [
-        ({"loader": DataLoader(ChainDataset([]))}, "IterableDataset"),
-        ({"loader": DataLoader(DATA, None)}, "batch_size"),
-        ({"loader": OwnIteration(DATA)}, "OwnIteration"),
-        ({"loader": DATA}, "plain DataLoader"),
+        ({"loader": OwnIteration(DATA), "tokens": DATA}, "`tokens`.*OwnIteration"),
+        ({"loader": 3}, "not iterable"),
         ({"model": [nn.Linear(1, 1)]}, "Pipeline"),
         ({"model": make_shell(FullyShardedDataParallel)}, "FSDP1"),
         ({"model": nn.Sequential(make_shell(BackupWorkers))}, "BackupWorkers"),

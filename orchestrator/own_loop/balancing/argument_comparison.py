@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Mapping, Sequence, Sized
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import nn
@@ -11,10 +11,13 @@ from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
-from ripieno.orchestrator.own_loop.loading.data_comparison import SAME_DATA
+from ripieno.orchestrator.own_loop.loading.batch_loading import find_distributed_sampler
+from ripieno.orchestrator.own_loop.loading.data_comparison import SAME_DATA, count_samples
 
 SAME_ARGUMENTS = "Call `balance` with the same arguments on all ranks."
+AS_IS = "whether the loader is used as it is"
 REMEDIES = {
+    AS_IS: "Give all ranks the same kind of loader.",
     "len(dataset)": SAME_DATA,
     "len(loader)": SAME_DATA,
     "the checksum of the parameters' names": "All ranks need the same model; pipeline stages cannot be balanced.",
@@ -23,8 +26,10 @@ REMEDIES = {
 
 def describe_arguments(loader: DataLoader[Any], model: nn.Module, options: Options) -> dict[str, object]:
     names = " ".join(name for name, _ in model.named_parameters())
+    is_divided = not options.as_is_because and find_distributed_sampler(loader) is not None
     return {
-        "len(dataset)": len(loader.dataset) if isinstance(loader.dataset, Sized) else None,
+        AS_IS: bool(options.as_is_because),
+        "len(dataset)": count_samples(loader) if is_divided else None,
         "the checksum of the parameters' names": zlib.crc32(names.encode()),
         "accumulate": options.accumulate,
         "`cost is None`": options.cost is None,

@@ -59,12 +59,12 @@ class BackupSteps(StepSource, Loop):
         options: Options,
         state: ModelState,
         replica: LoopReplica,
-        epochs: SharedEpochs,
+        epochs: SharedEpochs | None = None,
     ) -> None:
         super().__init__(loader, backend, options, state)
         self.is_between_passes = True
         self._replica = replica
-        self._epochs = epochs
+        self._shared = epochs  # None if the loader is used as it is
         self._shards: Shards = ()  # empty in an epoch that this new rank's peers have finished
         self._mass = 0.0  # of this rank's passes in the step
         self._wants_collection = False
@@ -82,12 +82,12 @@ class BackupSteps(StepSource, Loop):
         replica = self._replica
         options = self.options
         pid = os.getpid()
-        self._shards = self._epochs.begin_pass(None, options.start_step * options.accumulate) or ()
-        if replica.state.is_joining and self._shards:
+        is_current = self._begin_epoch()
+        if replica.state.is_joining and is_current:
             replica.position.numbering.skip(replica.dealer.iterations // options.accumulate)
         elif not (replica.state.is_joining or replica.state.is_training):
             self._compare_ranks()
-        if self._shards:
+        if is_current:
             self.state.findings = replica.dealer.findings
         layout = Layout([[rank] for rank in range(self.state.world_size)], 1)
         self.state.adopt(layout, layout, options, self.loader)
@@ -128,6 +128,16 @@ class BackupSteps(StepSource, Loop):
         self.totals.complete(result.counted.values)
         findings.is_pinned |= any(metrics["has_obstacle"] for metrics in result.counted.values())
         findings.steps += 1
+
+    def _begin_epoch(self) -> bool:
+        """Return False for an epoch that this new rank's peers have finished."""
+        self._shards = self._epochs.begin_pass(None, self.options.start_step * self.options.accumulate) or ()
+        return bool(self._shards)
+
+    @property
+    def _epochs(self) -> SharedEpochs:
+        assert self._shared is not None
+        return self._shared
 
     def _begin_pass(self, work: Work) -> Work:
         self._mass += work.batch.mass

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import atexit
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -16,6 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.own_loop.backup_workers import BackupWorkers
+from ripieno.orchestrator.own_loop.balancing.as_is_steps import AsIsBackupSteps, AsIsStoreSteps
 from ripieno.orchestrator.own_loop.balancing.backends import select_backend
 from ripieno.orchestrator.own_loop.balancing.backup_steps import select_steps
 from ripieno.orchestrator.own_loop.balancing.balanced_epoch import Epoch
@@ -25,6 +26,8 @@ from ripieno.orchestrator.own_loop.balancing.model_state import ModelState
 from ripieno.orchestrator.own_loop.balancing.rank_exchange import StoreExchange
 from ripieno.orchestrator.own_loop.balancing.step_source import StepSource
 from ripieno.orchestrator.own_loop.balancing.store_steps import StoreSteps
+from ripieno.orchestrator.own_loop.loading.loader_inspection import find_as_is_reason
+from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
 from ripieno.orchestrator.own_loop.replica.shared_epochs import SharedEpochs
 
 _states = WeakKeyDictionary[nn.Module, ModelState]()
@@ -41,7 +44,7 @@ def _close_epochs() -> None:
 
 
 def balance(
-    loader: DataLoader[Any],
+    loader: Iterable[Any],
     model: nn.Module,
     *,
     accumulate: int = 1,
@@ -62,7 +65,8 @@ def balance(
     losses, also in a shorter last step. Measured speeds stay with the model, so you may call this in every epoch.
 
     Args:
-        loader: This rank's loader of a map-style data set, which must be the same on all ranks.
+        loader: This rank's loader. Work moves if it is a plain DataLoader of a map-style data set that is the same on
+            all ranks. Any other iterable of batches is used as it is.
         model: The module that the loop calls: DDP, FSDP2, tensor-parallel, a DeepSpeed engine, `BackupWorkers`, or a
             plain module.
         accumulate: The number of batches per rank in an optimizer step.
@@ -71,7 +75,8 @@ def balance(
             all tokens of the step, if a batch's loss is the mean over its own.
         split: Move samples instead of whole batches. The value caps a batch, as a multiple of its usual size.
         multiple: With `rebatch` or `split`, the size of every batch that is changed is a multiple of this.
-        start_step: The number of steps to leave out of the first epoch, without loading them.
+        start_step: The number of steps to leave out of the first epoch. Their batches are loaded only if the
+            loader is used as it is.
         whole_epochs: See `BackupWorkers.share`. It matters only where gradients are skipped; otherwise an epoch has
             every batch and its usual number of steps.
         no_sync: With FSDP2, reduce the gradients only in a step's last pass. That needs memory for whole gradients.
@@ -85,7 +90,7 @@ def balance(
         An iterable of one epoch's steps, which all ranks must iterate together.
 
     Raises:
-        LoopError: An argument is invalid, or the model or loader is not supported. Iteration raises it if the ranks
+        LoopError: An argument is invalid, or the model is not supported. Iteration raises it if the ranks
             disagree, or if moving work would change the result.
 
     Example:
@@ -133,13 +138,22 @@ def balance(
 class BalancedLoader:
     """The iterable that `balance` returns. Its length is the number of steps in a whole epoch."""
 
-    def __init__(self, loader: DataLoader[Any], model: nn.Module, options: Options) -> None:
-        options.check_loader(loader)
-        self._loader = loader
-        self._options = options
+    def __init__(self, loader: Any, model: nn.Module, options: Options) -> None:
         self._backend = select_backend(model, options)
         self._state = _find_state(model)
-        self._create_source = _select_source(loader, model, options)
+        replica = model._replica if isinstance(model, BackupWorkers) else None
+        ranks = 0 if replica is None else replica.state.world_size
+        if not options.is_inspected and (
+            reason := find_as_is_reason(loader, backup_ranks=ranks, needs_length=ranks > 0)
+        ):
+            options = use_as_is(reason, model, options, replica)
+            if options.start_step and hasattr(loader, "load_state_dict"):
+                self._state.say("`start_step` skips batches; leave it out if you have restored the loader's own state")
+        else:
+            options.check_loader(loader)
+        self._loader = loader
+        self._options = options
+        self._create_source = _select_source(loader, model, options, replica)
 
     def __len__(self) -> int:
         return ceil(len(self._loader) / self._options.accumulate)
@@ -167,6 +181,15 @@ class BalancedLoader:
         return epoch, steps
 
 
+def use_as_is(reason: str, model: nn.Module, options: Options, replica: LoopReplica | None) -> Options:
+    """Give up what needs another rank's batches, say so once, and return the remaining options. Raises LoopError."""
+    remaining = options.give_up_moving(reason)
+    _find_state(model).say(options.describe_as_is(reason, has_backups=replica is not None))
+    if replica is not None:
+        replica.skipping.forbid("")
+    return remaining
+
+
 def _find_state(model: nn.Module) -> ModelState:
     if model not in _states:
         place = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
@@ -174,12 +197,15 @@ def _find_state(model: nn.Module) -> ModelState:
     return _states[model]
 
 
-def _select_source(loader: DataLoader[Any], model: nn.Module, options: Options) -> Callable[..., StepSource]:
-    replica = model._replica if isinstance(model, BackupWorkers) else None
+def _select_source(
+    loader: DataLoader[Any], model: nn.Module, options: Options, replica: LoopReplica | None
+) -> Callable[..., StepSource]:
     if replica is None:
         if model not in _exchanges:
             _exchanges[model] = StoreExchange()
-        return partial(StoreSteps, exchange=_exchanges[model])
+        return partial(AsIsStoreSteps if options.as_is_because else StoreSteps, exchange=_exchanges[model])
+    if options.as_is_because:
+        return partial(AsIsBackupSteps, replica=replica)
     kind = select_steps(replica, options)
     epochs = SharedEpochs(replica, loader, is_whole=options.whole_epochs or kind.may_take_over)
     return partial(kind, replica=replica, epochs=epochs)

@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Sequence, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from numbers import Integral, Real
 from typing import Any, NamedTuple
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
-from ripieno.orchestrator.own_loop.loading.batch_loading import has_own_iteration
+
+MOVING_DEFAULTS: dict[str, Any] = {
+    "cost": None,
+    "split": None,
+    "rebatch": False,
+    "max_tokens": None,
+    "max_rows": None,
+    "multiple": 1,
+}
 
 
 class LossKind(NamedTuple):
@@ -38,6 +46,8 @@ class Options:
         keeps_global_batch: `BackupWorkers` skips no gradient, even without accumulation.
         last_pass_ends_step: What follows a step, such as the optimizer's update, runs within its last pass.
         check_loss: Gets a batch and its two parts, and their indices. Tells whether `rebatch` keeps the gradient.
+        is_inspected: A framework has found that the loader's batches can be read by index.
+        as_is_because: Why the loader is used as it is; empty if its batches are read by index.
     """
 
     accumulate: int
@@ -57,6 +67,8 @@ class Options:
     max_tokens: float | None = None
     max_rows: int | None = None
     check_loss: Callable[[Sequence[Any], Sequence[Sequence[Any]]], LossKind] | None = None
+    is_inspected: bool = False
+    as_is_because: str = ""
 
     def __post_init__(self) -> None:
         for name, least in (("accumulate", 1), ("multiple", 1), ("start_step", 0)):
@@ -90,20 +102,27 @@ class Options:
         end = first + self.accumulate - (first + self.first_batch) % self.accumulate
         return range(first, end if self.max_batches is None else min(end, self.max_batches))
 
+    def give_up_moving(self, reason: str) -> Options:
+        """Return the options for a loader that is used as it is. Raises LoopError if the gradient would change."""
+        if self.tokens is not None:
+            raise LoopError(
+                f"`tokens` needs the indices of each batch, which are unknown because {reason}. Remove `tokens`. For "
+                "a mean over all tokens of a step, scale the loss yourself."
+            )
+        return replace(self, as_is_because=reason, **MOVING_DEFAULTS)
+
+    def describe_as_is(self, reason: str, *, has_backups: bool) -> str:
+        """Return the note of what is given up for a loader that is used as it is."""
+        note = f"the loader is used as it is, because {reason}. No work is moved"
+        names = [f"`{name}`" for name, default in MOVING_DEFAULTS.items() if getattr(self, name) is not default]
+        if names:
+            note += f", so these have no effect: {', '.join(names)}"
+        if has_backups:
+            note += ". Each step waits for all ranks, and a lost rank restarts the script"
+        return note
+
     def check_loader(self, loader: DataLoader[Any]) -> None:
-        """Raise LoopError unless another rank can read this loader's batches, and the options fit it."""
-        if not isinstance(loader, DataLoader) or has_own_iteration(loader):
-            raise LoopError(
-                f"`balance` needs a plain DataLoader, but got {type(loader).__name__}, whose own iteration it would "
-                "bypass. Change the batches in `collate_fn` or in the loop, and resume with `start_step`."
-            )
-        if isinstance(loader.dataset, IterableDataset):
-            raise LoopError(
-                "`balance` moves samples by their index, which an IterableDataset does not have. Use a map-style "
-                "data set with a DistributedSampler."
-            )
-        if loader.batch_sampler is None:
-            raise LoopError("`balance` needs a DataLoader that makes batches. Give it a batch_size or a batch_sampler.")
+        """Raise LoopError unless the options fit a loader whose batches are read by index."""
         size = loader.batch_size
         if self.split and size and (size % self.multiple or int(self.split * size) < size + self.multiple):
             raise LoopError(

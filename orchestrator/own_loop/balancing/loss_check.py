@@ -17,6 +17,7 @@ from ripieno.orchestrator.own_loop.balancing.rebatch_probe import (
     merge_kinds,
 )
 from ripieno.orchestrator.own_loop.balancing.step_division import describe_batch
+from ripieno.orchestrator.own_loop.loading.loader_inspection import find_as_is_reason
 from ripieno.orchestrator.own_loop.loading.seeded_reading import read_seeded
 from ripieno.pass_planning.pass_estimation import Collation, Padding
 from ripieno.trainers.training.batch_inspection import find_batch_dependence
@@ -70,6 +71,9 @@ def check_rebatch(
         ```
     """
     options = Options(1, cost, tokens, rebatch=True)
+    loader = getattr(loader, "base_dataloader", loader)  # from `accelerator.prepare`
+    if find_as_is_reason(loader, needs_length=False):
+        return
     options.check_loader(loader)
     size = loader.batch_size or 1
     indices = range(min(len(loader.dataset), max(SAMPLES, size)))  # type: ignore[arg-type]

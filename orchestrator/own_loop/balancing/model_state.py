@@ -6,7 +6,7 @@ import sys
 from collections.abc import Collection, Mapping, Sequence, Sized
 from dataclasses import dataclass, field, replace
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from torch.utils.data import DataLoader
 
@@ -39,6 +39,7 @@ class ModelState:
         changes_frozen: The obstacle is a frozen parameter, which no later check would notice.
         is_checked: This process has completed a pass.
         layer_events: See `LayerOrder`.
+        own_data: The loaders for which each rank has another data set.
         said: The lines that have been printed.
     """
 
@@ -55,6 +56,7 @@ class ModelState:
     changes_frozen: bool = False
     is_checked: bool = False
     layer_events: dict[bool, list[int]] = field(default_factory=dict)
+    own_data: WeakSet[DataLoader[Any]] = field(default_factory=WeakSet)
     said: set[str] = field(default_factory=set)
     collector: Collector = field(default_factory=Collector)
     report: TimeReport = field(default_factory=TimeReport)
@@ -72,13 +74,20 @@ class ModelState:
         self.replica = team.find_replica(self.rank)
         self.divider = None
         self.may_advise = not options.moves_samples
-        data = _describe_loader(loader) if options.rebatch else None
+        data = _describe_loader(loader) if options.rebatch else options.as_is_because or None
         arguments = (layout, options.cost is None, options.tokens is None, options.split, options.accumulate, data)
         if self.findings.measured_with != arguments:
             self.obstacle = ""
             self.changes_frozen = False
             self.is_checked = False
         self.findings.adopt_arguments(arguments, len(team.replicas))
+        if options.as_is_because:
+            self.keep_batches(options.as_is_because)
+
+    def keep_batches(self, reason: str) -> None:
+        """Keep the sampler's plan from this step on, for a reason that all ranks know."""
+        self.obstacle = reason
+        self.findings.is_pinned = True
 
     def begin_rebatching(self, options: Options) -> None:
         """Plan the epoch with the findings of the probe, on which all ranks have agreed. Raises LoopError."""

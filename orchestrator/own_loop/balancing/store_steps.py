@@ -43,7 +43,9 @@ from ripieno.orchestrator.own_loop.balancing.step_source import StepSource
 from ripieno.orchestrator.own_loop.balancing.step_summary import Sampled, Summary, merge_sampled, merge_summaries
 from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
 from ripieno.orchestrator.own_loop.loading import data_comparison
-from ripieno.orchestrator.own_loop.loading.batch_loading import BatchReader
+from ripieno.orchestrator.own_loop.loading.batch_loading import BatchReader, find_distributed_sampler
+
+OWN_DATA = "each rank has its own data set"
 
 
 class StoreSteps(StepSource):
@@ -65,6 +67,8 @@ class StoreSteps(StepSource):
         self._planner = ThreadPoolExecutor(1, "planning")
         self._planning: Future[Division | None] | None = None  # set once the ranks have met in the current step
         self._is_within_step = False
+        self._has_copies = False
+        self._own_spares: list[Batch] = []  # in place of a filler from another rank's data set
 
     @property
     def is_within_step(self) -> bool:
@@ -144,10 +148,16 @@ class StoreSteps(StepSource):
     def _choose(self, division: Division) -> None:
         if self.state.keeps_plan or self.state.obstacle:  # the others learn of an obstacle before the first pass
             division = keep_step(division.dealt, self.state.team)._replace(mass=division.mass)
-        self._adopt(division, division.parts[self.state.replica])
+        self._adopt(division, self._list_own(division))
+
+    def _list_own(self, division: Division) -> list[Batch]:
+        part = division.parts[self.state.replica]
+        for spare in self._own_spares:
+            part = [batch if batch.home == spare.home else spare._replace(mass=0.0) for batch in part]
+        return part
 
     def _list_following(self) -> Iterator[Batch]:
-        return (batch for division in self._following for batch in division.parts[self.state.replica])
+        return (batch for division in self._following for batch in self._list_own(division))
 
     def _start(self) -> None:
         loader = self.loader
@@ -158,7 +168,7 @@ class StoreSteps(StepSource):
         self._start_reading(reader)  # before the sampler draws its seed, as in DataLoader
         assert loader.batch_sampler is not None
         self._sampled: Iterator[Any] = islice(loader.batch_sampler, self._row, None)
-        first = [self._gather_step() for _ in range(steps_ahead)]
+        first = [self._gather_step(self._sample_step()) for _ in range(steps_ahead)]
         sampled, batches = first[0]
         counted = [batch for batch in batches[state.rank] if batch.mass] or batches[state.rank]
         self._spares = self._exchange.reduce(counted[:1], partial(max, key=len))
@@ -166,8 +176,13 @@ class StoreSteps(StepSource):
         if is_new and state.world_size > 1:
             self._compare_data([batch for _, team in first for batch in team[min(team)]])
         state.readers[loader] = reader
-        self._start_rebatching(dealt, self._exchange.reduce)
-        self._has_copies = self._find_copies(batches[state.rank])
+        if loader in state.own_data:
+            state.keep_batches(OWN_DATA)
+            state.say(self.options.describe_as_is(OWN_DATA, has_backups=False))
+            self._own_spares = counted[:1]
+        else:
+            self._start_rebatching(dealt, self._exchange.reduce)
+            self._has_copies = self._find_copies(batches[state.rank])
         if self._has_copies:
             state.say("several ranks get the same batches, so no work is moved; use a DistributedSampler")
         for sampled, batches in first:
@@ -184,8 +199,7 @@ class StoreSteps(StepSource):
         self._exchange.join_team([rank for ranks in state.team.replicas for rank in ranks])
         return int(max(depths))
 
-    def _gather_step(self) -> tuple[Sampled, dict[int, list[Batch]]]:
-        batches = self._sample_step()
+    def _gather_step(self, batches: list[Batch]) -> tuple[Sampled, dict[int, list[Batch]]]:
         return self._exchange.reduce(Sampled.describe(batches), merge_sampled), self._exchange.gather_team(batches)
 
     def _find_copies(self, own: Sequence[Batch]) -> bool:
@@ -197,11 +211,19 @@ class StoreSteps(StepSource):
         return len(set(firsts)) < len(firsts)
 
     def _compare_data(self, batches: Sequence[Batch]) -> None:
+        """Different data sets are a mistake if a sampler divides them. Otherwise they are the ranks' shards."""
+        if find_distributed_sampler(self.loader) is None:
+            lengths = set(self._exchange.gather(data_comparison.count_samples(self.loader)))
+            if len(lengths) > 1 or self._exchange.reduce(self._find_difference(batches), max):
+                self.state.own_data.add(self.loader)
+        elif difference := self._find_difference(batches):
+            raise LoopError(f"{difference}. {data_comparison.SAME_DATA}")
+
+    def _find_difference(self, batches: Sequence[Batch]) -> str:
         indices = data_comparison.select_samples([batch.indices for batch in batches])
         own = data_comparison.take_fingerprint(self.loader, indices)
         self._exchange.reduce(0, max)  # no rank has failed to read them
-        if difference := data_comparison.compare_fingerprints(self._exchange.gather_team(own), indices):
-            raise LoopError(f"{difference}. {data_comparison.SAME_DATA}")
+        return data_comparison.compare_fingerprints(self._exchange.gather_team(own), indices)
 
     def _sample_step(self) -> list[Batch]:
         rows = self.options.list_rows(self._row)

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG, BackupWorkers
+from ripieno.orchestrator.own_loop.balancing.as_is_steps import AsIsLoop
 from ripieno.orchestrator.own_loop.frameworks.accelerate_batches import BalancedBatches, balance
 from ripieno.orchestrator.own_loop.frameworks.accelerate_loader import (
     PreparedLoader,
@@ -236,13 +237,14 @@ class BalancedAccelerator(Accelerator):  # type: ignore[misc]
         if self._deliver_mean is not None:
             self._deliver_mean()
             return
-        if replica is not None and self._keeps_global_batch and not replica.loop.may_take_over:
+        is_as_is = replica is not None and isinstance(replica.loop, AsIsLoop)
+        if replica is not None and self._keeps_global_batch and not (replica.loop.may_take_over or is_as_is):
             raise LoopError("with backup=True, the loop must iterate over `accelerator.balance(loader, model)`.")
         loaders = [loader for loader in self.gradient_state.dataloader_references if loader is not None]
         is_unshared = isinstance(self.gradient_state.active_dataloader, PreparedLoader) and not any(
             getattr(loader, "is_in_pass", False) for loader in loaders
         )
-        if replica is not None and is_unshared and self.is_main_process:
+        if replica is not None and is_unshared and not is_as_is and self.is_main_process:
             replica.state.warn(
                 f"the loader of the loop at {find_line()} is not shared, so a skipped rank's batches are not trained "
                 "on, and a lost rank restarts the script. Iterate over `model.share(loader, whole_epochs=False)`"
@@ -343,7 +345,7 @@ class BalancedAccelerator(Accelerator):  # type: ignore[misc]
         unsupported = {
             f"Accelerate's {kind}": kind != "NO" and not kind.startswith("MULTI_"),
             "parallelism_config": getattr(self, "parallelism_config", None) is not None,
-            "use_stateful_dataloader=True": self.use_stateful_dataloader,
+            "use_stateful_dataloader=True": self.use_stateful_dataloader and not self._keeps_global_batch,
             **{f"DDP's option {name}": True for name in ddp_options},
         }
         for name, is_set in unsupported.items():

@@ -12,20 +12,22 @@ from typing import Any
 
 from accelerate import Accelerator
 from accelerate.data_loader import DataLoaderShard
-from accelerate.utils import send_to_device, synchronize_rng_states
+from accelerate.utils import gather_object, send_to_device, synchronize_rng_states
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import BackupWorkers
+from ripieno.orchestrator.own_loop.balancing.as_is_steps import AsIsLoop
 from ripieno.orchestrator.own_loop.balancing.backends import name_wrapper
 from ripieno.orchestrator.own_loop.balancing.balanced_epoch import Epoch
-from ripieno.orchestrator.own_loop.balancing.balanced_loader import BalancedLoader
+from ripieno.orchestrator.own_loop.balancing.balanced_loader import BalancedLoader, use_as_is
 from ripieno.orchestrator.own_loop.balancing.balanced_step import Step
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options, warn_without_accumulation
 from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
 from ripieno.orchestrator.own_loop.frameworks.accelerate_loader import PreparedLoader, RemainingBatches
 from ripieno.orchestrator.own_loop.frameworks.attribute_replacement import replace_attribute
+from ripieno.orchestrator.own_loop.loading.loader_inspection import find_as_is_reason
 from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
 from ripieno.private_names import get_private
 
@@ -49,7 +51,8 @@ def balance(
     Ranks get different numbers of batches. Count steps and call collectives only if `accelerator.sync_gradients`.
 
     Args:
-        loader: The loader that `accelerator.prepare` or `accelerator.skip_first_batches` returned.
+        loader: The loader that `accelerator.prepare` or `accelerator.skip_first_batches` returned. Any other
+            iterable of batches is used as it is.
         model: The model that `accelerator.prepare` returned.
         accelerator: Its `gradient_accumulation_steps` is the mean number of batches per rank in a step.
         cost: Each sample's cost in any unit, such as its length, as a sequence or a function of its index.
@@ -68,29 +71,41 @@ def balance(
     """
     has_backups = isinstance(model, BackupWorkers) and accelerator.num_processes > 1
     check_accelerator(accelerator, None if has_backups else model)
-    plain = unwrap_loader(loader.loader if isinstance(loader, RemainingBatches) else loader)
-    if plain is loader:
-        raise LoopError("`balance` needs the loader that `accelerator.prepare` returned.")
-    if not accelerator.gradient_state.sync_with_dataloader:
-        raise LoopError("sync_with_dataloader=False is not supported by `balance`, whose steps end with the epoch.")
     options = Options(
         accelerator.gradient_accumulation_steps,
         cost,
         tokens,
         last_pass_ends_step=True,
+        is_inspected=True,
         no_sync=accelerator.gradient_accumulation_steps > 1 and defers_fsdp_sync(accelerator),
         rebatch=rebatch,
         max_tokens=max_tokens,
         max_rows=max_rows,
         multiple=multiple,
     )
+    replica = model._replica if isinstance(model, BackupWorkers) else None
+    if reason := _inspect_loader(loader, accelerator.num_processes if has_backups else 0):
+        use_as_is(reason, model, options, replica)
+        return _AsIsBatches(loader, reason, replica, accelerator)
+    if not accelerator.gradient_state.sync_with_dataloader:
+        raise LoopError("sync_with_dataloader=False is not supported by `balance`, whose steps end with the epoch.")
     if not rebatch:
         warn_without_accumulation("gradient_accumulation_steps", options.accumulate, accelerator.num_processes)
     if not has_backups:
-        return BalancedBatches(loader, BalancedLoader(plain, model, options), accelerator)
+        return BalancedBatches(loader, BalancedLoader(unwrap_loader(loader), model, options), accelerator)
     if options.accumulate == 1 and cost is None and tokens is None and not rebatch:
         return loader
     return _BackupBatches(loader, model, options, accelerator)
+
+
+def _inspect_loader(loader: Any, backup_ranks: int) -> str:
+    """Return why the loader is used as it is, or ""."""
+    prepared = loader.loader if isinstance(loader, RemainingBatches) else loader
+    plain = unwrap_loader(prepared)
+    if plain is prepared:
+        return find_as_is_reason(plain) or "it is not from `accelerator.prepare`"
+    needs_trial = isinstance(prepared, PreparedLoader) and prepared.synchronized_generator is None  # which it rewinds
+    return find_as_is_reason(plain, backup_ranks=backup_ranks if needs_trial else 0)
 
 
 def check_accelerator(accelerator: Accelerator, wrapped: nn.Module | None) -> None:
@@ -126,14 +141,8 @@ def _syncs_each_batch(accelerator: Accelerator) -> bool:
 
 def unwrap_loader(loader: Any) -> Any:
     """Return the DataLoader that gives a prepared loader this rank's batches. Other loaders stay as they are."""
-    if isinstance(loader, DataLoaderShard):
-        return loader.base_dataloader
-    if hasattr(loader, "base_dataloader"):
-        raise LoopError(
-            "balancing moves samples by their index, so an IterableDataset and dispatch_batches=True are not "
-            "supported. Use a map-style data set that each rank reads."
-        )
-    return loader
+    iteration = getattr(type(loader), "__iter__", None)
+    return loader.base_dataloader if iteration in (DataLoaderShard.__iter__, PreparedLoader.__iter__) else loader
 
 
 def synchronize_sampler(loader: Any) -> None:
@@ -144,6 +153,8 @@ def synchronize_sampler(loader: Any) -> None:
 
 class BalancedBatches:
     """This rank's batches in one epoch, on the loader's device. Their number differs between ranks."""
+
+    _as_is_because = ""
 
     def __init__(self, loader: Any, steps: BalancedLoader, accelerator: Accelerator) -> None:
         self._loader = loader
@@ -259,6 +270,34 @@ class BalancedBatches:
 
     def _list_learning_rates(self) -> list[float]:
         return [float(group.get("lr") or 0) for group in self._list_groups()]
+
+
+class _AsIsBatches(BalancedBatches):
+    """The batches of a loader that is used as it is. Accelerate ends the steps, and only `metrics` is added."""
+
+    def __init__(self, loader: Any, reason: str, replica: LoopReplica | None, accelerator: Accelerator) -> None:
+        self._loader = loader
+        self._as_is_because = reason
+        self._replica = replica
+        self._accelerator = accelerator
+        self._totals = StepTotals()
+        self._is_spare = False
+
+    def __iter__(self) -> Iterator[Any]:
+        accelerator = self._accelerator
+        with nullcontext() if self._replica is None else self._replica.driven_by(AsIsLoop(self._replica)):
+            for batch in self._loader:
+                if accelerator.sync_gradients:
+                    self._totals = StepTotals()
+                self._totals.begin_pass(1.0)
+                with replace_attribute(accelerator, "backward", partial(self._gather_after, accelerator.backward)):
+                    yield batch
+
+    def _gather_after(self, backward: Callable[..., None], loss: Tensor, **options: Any) -> None:
+        backward(loss, **options)
+        if self._accelerator.sync_gradients:
+            messages = gather_object([self._totals.encode()])
+            self._totals.complete(lambda: messages)
 
 
 class _BackupBatches(BalancedBatches):

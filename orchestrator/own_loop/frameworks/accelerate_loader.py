@@ -13,6 +13,7 @@ from accelerate.utils import send_to_device, synchronize_rng_states
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.balancing.as_is_steps import AsIsLoop
 from ripieno.orchestrator.own_loop.kept_loop.shared_loader import SharedLoader
 from ripieno.orchestrator.own_loop.loading.batch_loading import OPTIONS
 from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
@@ -94,7 +95,7 @@ class PreparedLoader(DataLoaderShard):  # type: ignore[misc]
     def iterate(self, skipped: int) -> Iterator[Any]:
         """Yield the batches of one pass, after the first `skipped`."""
         replica = self._training.replica
-        if replica is None or not self._is_training(replica):
+        if replica is None or isinstance(replica.loop, AsIsLoop) or not self._is_training(replica):
             self.skip_batches = skipped
             yield from super().__iter__()
             return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -23,7 +24,7 @@ class FrameworkEpoch:
     """Runs the steps on request, and credits each loss to the rank that would have computed it without balancing."""
 
     def __init__(self, loader: DataLoader[Any], model: nn.Module, options: Options) -> None:
-        self.epoch, self._steps = BalancedLoader(loader, model, options)._open_epoch()
+        self.epoch, self._steps = BalancedLoader(loader, model, replace(options, is_inspected=True))._open_epoch()
         self.source = self.epoch.source
         self._device = self.source.backend.find_device()
 

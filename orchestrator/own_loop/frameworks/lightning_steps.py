@@ -14,6 +14,8 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.balancing.as_is_steps import AsIsLoop
+from ripieno.orchestrator.own_loop.balancing.balanced_loader import use_as_is
 from ripieno.orchestrator.own_loop.balancing.loop_options import LossKind, Options, warn_without_accumulation
 from ripieno.orchestrator.own_loop.balancing.loss_check import judge_mean, run_loss
 from ripieno.orchestrator.own_loop.balancing.step_division import Batch
@@ -21,6 +23,8 @@ from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
 from ripieno.orchestrator.own_loop.frameworks.attribute_replacement import replace_attribute
 from ripieno.orchestrator.own_loop.frameworks.framework_epoch import FrameworkEpoch
 from ripieno.orchestrator.own_loop.frameworks.lightning_logging import divert_logging, replay_logging
+from ripieno.orchestrator.own_loop.loading.batch_loading import find_distributed_sampler, has_own_iteration
+from ripieno.orchestrator.own_loop.loading.loader_inspection import find_as_is_reason
 from ripieno.orchestrator.own_loop.ranks.step_exchange import average_logged
 from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
 from ripieno.private_names import get_private
@@ -32,7 +36,13 @@ ONE_LOADER = "BalancedStrategy needs one training DataLoader, and a `training_st
 
 
 class LightningBatches(ABC):
-    """The part of a strategy that runs the batches. Its state, which a new rank copies, is the fit loop's position."""
+    """The part of a strategy that runs the batches. Its state, which a new rank copies, is the fit loop's position.
+
+    Attributes:
+        as_is_because: Why Lightning iterates over the loader itself; empty if its batches are read by index.
+    """
+
+    as_is_because = ""
 
     def __init__(self, strategy: BalancedStrategy) -> None:
         self._strategy = strategy
@@ -74,6 +84,9 @@ class LightningBatches(ABC):
         workers = self._strategy._workers
         return None if workers is None else workers._replica
 
+    def _inspect_loader(self, loader: Any) -> str:
+        return find_as_is_reason(loader, backup_ranks=0 if self._replica is None else self._strategy.world_size)
+
     def _list_trackers(self) -> list[Any]:
         loop = self._trainer.fit_loop.epoch_loop
         optimizer = loop.automatic_optimization.optim_progress
@@ -91,6 +104,13 @@ class MovedBatches(LightningBatches):
         self._gradients: dict[Tensor, Tensor | None] = {}  # while Lightning calls `zero_grad`
 
     def wrap_loader(self, loader: Any) -> object:
+        self.as_is_because = self._inspect_loader(loader)
+        if self.as_is_because:
+            self.end_epoch()
+            use_as_is(self.as_is_because, self._trainer.lightning_module, self._options, self._replica)
+            if self._replica is not None:
+                self._replica.set_loop(AsIsLoop(self._replica))
+            return loader
         if self._strategy._overrides("on_before_batch_transfer"):
             raise LoopError(
                 "on_before_batch_transfer is not supported by BalancedStrategy. Move its code to the loader's "
@@ -104,6 +124,8 @@ class MovedBatches(LightningBatches):
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Return the sum of the losses of this rank's sampler at a step's last placeholder, and 0 at the others."""
+        if self.as_is_because:
+            return self._strategy._run_forward(*args, **kwargs)
         placeholder = args[0]
         if not isinstance(placeholder, Placeholder):
             raise LoopError(ONE_LOADER)
@@ -121,6 +143,8 @@ class MovedBatches(LightningBatches):
         return {**(self._extras or {}), "loss": self._epoch.read_own_loss()}
 
     def backward(self, loss: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        if self.as_is_because:
+            return super().backward(loss, *args, **kwargs)
         for parameter, gradient in self._gradients.items():
             parameter.grad = gradient
         self._gradients = {}
@@ -231,8 +255,13 @@ class SkippedBatches(LightningBatches):
 
     def wrap_loader(self, loader: Any) -> object:
         assert self._strategy._workers is not None
-        if isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset):
+        self.as_is_because = self._inspect_loader(loader)
+        if self._replica is None or not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+            return loader
+        if not self.as_is_because or (has_own_iteration(loader) and find_distributed_sampler(loader) is not None):
             return self._strategy._workers.share(loader, whole_epochs=False)
+        use_as_is(self.as_is_because, self._trainer.lightning_module, Options(1), self._replica)
+        self._replica.set_loop(AsIsLoop(self._replica))
         return loader
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:

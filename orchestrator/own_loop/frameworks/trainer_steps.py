@@ -5,7 +5,7 @@ The loss is always normalized by the library, from the number of labels on all r
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from math import ceil
@@ -13,11 +13,12 @@ from statistics import fmean
 from typing import Any
 
 import torch
-from accelerate.data_loader import DataLoaderShard
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.balancing.as_is_steps import AsIsLoop
+from ripieno.orchestrator.own_loop.balancing.balanced_loader import use_as_is
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
 from ripieno.orchestrator.own_loop.frameworks.accelerate_batches import (
     check_accelerator,
@@ -27,11 +28,12 @@ from ripieno.orchestrator.own_loop.frameworks.accelerate_batches import (
 )
 from ripieno.orchestrator.own_loop.frameworks.attribute_replacement import replace_attribute
 from ripieno.orchestrator.own_loop.frameworks.framework_epoch import FrameworkEpoch
-from ripieno.orchestrator.own_loop.frameworks.trainer_inspection import check_loss, find_lengths, find_override
+from ripieno.orchestrator.own_loop.frameworks.trainer_inspection import check_loss, find_override
+from ripieno.orchestrator.own_loop.frameworks.trainer_lengths import find_stored_lengths, measure_lengths
 from ripieno.orchestrator.own_loop.frameworks.trainer_replica import TrainerReplica
 from ripieno.orchestrator.own_loop.frameworks.trl_metrics import divert_metrics, has_trl_metrics, record_metrics
 from ripieno.orchestrator.own_loop.kept_loop.shared_loader import SharedLoader
-from ripieno.orchestrator.own_loop.loading.batch_loading import has_own_iteration
+from ripieno.orchestrator.own_loop.loading.loader_inspection import find_as_is_reason
 from ripieno.orchestrator.own_loop.replica.loop_interface import Loop
 
 COUNT_PATIENCE_S = 0.25
@@ -43,7 +45,12 @@ class TrainerBatches:
 
     Args:
         inherited: The methods of the classes that follow ours.
+
+    Attributes:
+        as_is_because: Why the library iterates over the loader itself. It is known once the first step has its batches.
     """
+
+    as_is_because = ""
 
     def __init__(self, trainer: Any, inherited: Any) -> None:
         self._trainer = trainer
@@ -64,6 +71,13 @@ class TrainerBatches:
     def end_epoch(self) -> None:
         """Leave the current epoch, if there is one."""
 
+    def _inspect_loader(self, backup_ranks: int) -> str:
+        """Return why the training loader is used as it is, or ""."""
+        if hasattr(self._args, "steps_per_generation"):  # TRL's GRPO and RLOO
+            return "the trainer generates from one batch for several passes"
+        loader = unwrap_loader(self._trainer.callback_handler.train_dataloader)
+        return find_as_is_reason(loader, backup_ranks=backup_ranks)
+
     def _find_position(self, batches: int) -> tuple[int, int]:
         """Return the epoch that begins, and the number of its steps that a checkpoint has behind it."""
         epoch, steps = divmod(self._trainer.state.global_step, ceil(batches / self._args.gradient_accumulation_steps))
@@ -81,15 +95,21 @@ class MovedBatches(TrainerBatches):
     """Balanced steps. The library's loop gets placeholders, of which a step's last runs all the passes."""
 
     _epoch: FrameworkEpoch
+    _as_is: TrainerBatches | None = None  # runs the steps instead
 
     def __init__(self, trainer: Any, inherited: Any, arguments: Mapping[str, Any]) -> None:
         super().__init__(trainer, inherited)
         self._arguments = arguments  # those of `balance`
         self._has_trl_metrics = has_trl_metrics(trainer)
         self._labels: Any = None
+        self._measured: Sequence[float] | None = None
         self._last_placeholder: dict[str, Tensor] = {}
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: torch.device) -> Any:
+        if self._epoch_iterator is None and self._as_is is None:
+            self._as_is = self._choose_as_is()
+        if self._as_is is not None:
+            return self._as_is.get_batch_samples(epoch_iterator, num_batches, device)
         if epoch_iterator is not self._epoch_iterator:
             self._begin_epoch()
             self._epoch_iterator = epoch_iterator
@@ -108,6 +128,8 @@ class MovedBatches(TrainerBatches):
         return [*[empty] * (min(num_batches, count) - 1), self._last_placeholder], self._labels
 
     def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
+        if self._as_is is not None:
+            return self._as_is.training_step(model, inputs, *args, **kwargs)
         if inputs is not self._last_placeholder:
             return torch.zeros((), device=self._args.device)
         with replace_attribute(self._trainer, "compute_loss", partial(self._compute_loss, self._trainer.compute_loss)):
@@ -120,18 +142,32 @@ class MovedBatches(TrainerBatches):
         if self._epoch_iterator is not None:
             self._epoch.close()
 
+    def _choose_as_is(self) -> TrainerBatches | None:
+        self.as_is_because = self._inspect_loader(0)
+        if not self.as_is_because:
+            return None
+        use_as_is(self.as_is_because, self._trainer.model, Options(1, **self._arguments), None)
+        return TrainerBatches(self._trainer, self._inherited)
+
+    def _measure_lengths(self, loader: Any) -> Sequence[float] | None:
+        return measure_lengths(self._trainer, loader)
+
     def _begin_epoch(self) -> None:
         self.end_epoch()
         prepared = self._trainer.callback_handler.train_dataloader
         loader = unwrap_loader(prepared)
         accumulate = self._args.gradient_accumulation_steps
-        Options(accumulate).check_loader(loader)
         epoch, start_step = self._find_position(len(loader))
         model = self._enter_epoch(epoch, prepared)
         model.train()
         arguments = dict(self._arguments)
         if arguments["cost"] is None:
-            arguments["cost"] = find_lengths(self._trainer, loader.dataset, may_compute=arguments["rebatch"])
+            arguments["cost"] = find_stored_lengths(self._trainer, loader, may_guess=arguments["rebatch"])
+        if arguments["cost"] is None and arguments["rebatch"]:
+            if self._epoch_iterator is None:
+                self._measured = self._measure_lengths(loader)
+            if self._measured is not None and len(self._measured) == len(loader.dataset):
+                arguments["cost"] = self._measured
         options = Options(
             accumulate,
             start_step=start_step,
@@ -193,9 +229,28 @@ class RepeatedBatches(MovedBatches):
         if self._args.include_num_input_tokens_seen == "no":
             yield
             return
-        with replace_attribute(self._trainer, "_track_num_input_tokens", lambda placeholder: None) as track_tokens:
-            self._track_tokens = track_tokens
+        with replace_attribute(self._trainer, "_track_num_input_tokens", self._track_unless_placeholder) as track:
+            self._track_tokens = track
             yield
+
+    def _track_unless_placeholder(self, inputs: Any) -> None:
+        if self._as_is is not None:
+            self._track_tokens(inputs)
+
+    def _choose_as_is(self) -> TrainerBatches | None:
+        self.as_is_because = self._inspect_loader(self._args.world_size)
+        if not self.as_is_because:
+            return None
+        replica = self._backups.replica
+        use_as_is(self.as_is_because, self._trainer.model, Options(1, **self._arguments), replica)
+        replica.set_loop(AsIsLoop(replica))
+        return _AwaitedBatches(self._trainer, self._inherited, self._backups)
+
+    def _measure_lengths(self, loader: Any) -> Sequence[float] | None:
+        replica = self._backups.replica
+        if not replica.state.is_joining:
+            replica.dealer.findings.lengths = super()._measure_lengths(loader)
+        return replica.dealer.findings.lengths
 
     def _enter_epoch(self, epoch: int, prepared: Any) -> nn.Module:
         check_accelerator(self._trainer.accelerator, None)
@@ -319,12 +374,11 @@ class SkippedBatches(TrainerBatches, Loop):
 
     def _begin_epoch(self) -> Iterator[Any] | None:
         """Return the epoch's batches, unless each rank has to read its own."""
-        prepared = self._trainer.callback_handler.train_dataloader
-        loader = prepared.base_dataloader if type(prepared) is DataLoaderShard else prepared
-        if isinstance(loader.dataset, IterableDataset):
-            return None
-        if has_own_iteration(loader):
-            self._replica.skipping.forbid(f"{type(loader).__name__} has its own iteration")
+        loader = unwrap_loader(self._trainer.callback_handler.train_dataloader)
+        self.as_is_because = self._inspect_loader(self._args.world_size)
+        if self.as_is_because:
+            if not isinstance(getattr(loader, "dataset", None), IterableDataset):
+                self._replica.skipping.forbid(self.as_is_because)
             return None
         if self._loader is None:
             self._loader = SharedLoader(self._replica, loader, False, None)
@@ -344,3 +398,20 @@ class SkippedBatches(TrainerBatches, Loop):
             self._weight = own
             self._scale = mean / (own or mean)
         return torch.tensor(mean * dealer.world_size, device=self._args.device)
+
+
+class _AwaitedBatches(TrainerBatches):
+    """The library's loop over its own loader, with backup workers that wait for all ranks as DDP does."""
+
+    def __init__(self, trainer: Any, inherited: Any, backups: TrainerReplica) -> None:
+        super().__init__(trainer, inherited)
+        self._backups = backups
+
+    def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Tensor:
+        self._backups.replica.set_syncs(self._trainer.accelerator.sync_gradients)
+        with self._backups.watch_pass(self._log_loss):
+            return super().training_step(model, inputs, *args, **kwargs)
+
+    def _log_loss(self, loss: Tensor) -> Tensor:
+        self._backups.workers.log(loss=loss * self._trainer.current_gradient_accumulation_steps)
+        return loss

@@ -27,6 +27,19 @@ OPTIONS = (
 RANK_ATTRIBUTES = ("rank", "process_index")  # PyTorch's name and Accelerate's
 
 
+class UnsharedSampler(LoopError):
+    """A rank cannot derive the other ranks' batches from its sampler. The arguments are the reason and its fix."""
+
+    def __str__(self) -> str:
+        return "batches cannot be shared, because {}. {}.".format(*self.args)
+
+
+def find_distributed_sampler(loader: DataLoader[Any]) -> Any:
+    """Return the loader's batch sampler or sampler, whichever has a rank, or None."""
+    samplers = (loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None))
+    return next(filter(_find_rank, samplers), None)
+
+
 def has_own_iteration(loader: DataLoader[Any]) -> bool:
     """Return whether a loader's class changes its iteration, which a `BatchReader` would bypass."""
     if is_prepared_loader(loader):
@@ -88,11 +101,12 @@ class BatchLoader(BatchReader):
                 "directly; the batches of a skipped rank are then not trained on."
             )
         self._batches: Any = loader.batch_sampler
-        self._sharded = self._batches if _find_rank(self._batches) else getattr(self._batches, "sampler", None)
-        if not _find_rank(self._sharded) or getattr(self._sharded, "num_replicas", world_size) != world_size:
-            raise LoopError(
-                f"sharing batches needs a sampler that divides one data set among all {world_size} ranks, but got "
-                f"{type(self._sharded or self._batches).__name__}. Pass sampler=DistributedSampler(dataset)."
+        self._sharded = find_distributed_sampler(loader)
+        if self._sharded is None or getattr(self._sharded, "num_replicas", world_size) != world_size:
+            name = type(getattr(self._batches, "sampler", self._batches)).__name__
+            raise UnsharedSampler(
+                f"{name} does not divide one data set among all {world_size} ranks",
+                "Pass sampler=DistributedSampler(dataset)",
             )
         self._world_size = world_size
         super().__init__(loader)
@@ -128,9 +142,9 @@ class BatchLoader(BatchReader):
                 shards.append(list(batches))
             set_epoch(epoch)
         if not all(map(np.array_equal, shards.pop(), shards[0])):
-            raise LoopError("the sampler's order differs between calls. Derive it from a seed and from `set_epoch`.")
+            raise UnsharedSampler("the sampler's order differs between calls", "Derive it from a seed and `set_epoch`")
         if {len(shard) for shard in shards} != {len(self._batches)}:
-            raise LoopError(f"the sampler must give each rank {len(self._batches)} batches; pad or drop the last ones.")
+            raise UnsharedSampler("the sampler gives the ranks unequal numbers of batches", "Pad or drop the last ones")
         return shards
 
     def _find_seeded(self) -> Any:

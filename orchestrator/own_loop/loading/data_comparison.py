@@ -51,6 +51,11 @@ class Fingerprint(NamedTuple):
     random_fields: set[str]
 
 
+def count_samples(loader: DataLoader[Any]) -> int:
+    """Return the length of the data set, or 0 if it has none."""
+    return len(loader.dataset) if isinstance(loader.dataset, Sized) else 0
+
+
 def select_samples(batches: Sequence[Sequence[Any]]) -> list[Any]:
     return [index for batch in batches for index in batch][:SAMPLES]
 
@@ -84,8 +89,7 @@ def find_data_difference(
         gather: Returns every rank's message.
     """
     indices = select_samples([getattr(batch, "tolist", lambda batch=batch: batch)() for batch in shards[0][:SAMPLES]])
-    samples = len(cast(Sized, loader.dataset)) if hasattr(loader.dataset, "__len__") else 0
-    own = (samples, repr(indices))
+    own = (count_samples(loader), repr(indices))
     described = {rank: pickle.loads(message) for rank, message in gather("share", pickle.dumps(own)).items()}
     first = min(described)
     for rank, (other_samples, order) in described.items():

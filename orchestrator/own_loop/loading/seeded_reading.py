@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -15,18 +15,24 @@ from torch.utils.data import DataLoader
 
 def read_seeded(loader: DataLoader[Any], batches: Sequence[list[Any]], collate: Callable[[Any], Any]) -> list[Any]:
     """Read each batch with the same seeds. If the loader has workers, a worker reads, since it may open files."""
-    readings = DataLoader(
-        loader.dataset,
+    with borrow_generators():
+        return list(create_seeded_loader(loader, loader.dataset, batches, collate, min(loader.num_workers, 1)))
+
+
+def create_seeded_loader(
+    loader: DataLoader[Any], dataset: Any, batches: Iterable[list[Any]], collate: Callable[[Any], Any], workers: int
+) -> DataLoader[Any]:
+    """Return a loader whose workers start like the script's. Iterate over it within `borrow_generators`."""
+    return DataLoader(
+        dataset,
         batch_sampler=batches,
         collate_fn=partial(_collate_and_reseed, collate),
-        num_workers=min(loader.num_workers, 1),
+        num_workers=workers,
         worker_init_fn=_SeededStart(loader.worker_init_fn),
         multiprocessing_context=loader.multiprocessing_context,
         timeout=loader.timeout,
         generator=torch.Generator(),
     )
-    with borrow_generators():
-        return list(readings)
 
 
 def _collate_and_reseed(collate: Callable[[Any], Any], samples: Any) -> Any:

@@ -52,7 +52,8 @@ class ReasonsToWait:
         """
         self._collectives.append(max(position.collectives for position in positions.values()))
         self._watch_lags(step, positions, lagging)
-        is_first = self._state.rank == min(positions)
+        is_told = self._state.position.skipping is Skipping.WRONG and not self._state.obstacle
+        is_first = self._state.rank == min(positions) and not is_told
         levels = {rank: position.skipping for rank, position in positions.items()}
         if self._is_automatic and Skipping.REHEARSED in levels.values():
             return Reason("the first steps rehearse what skipping a rank needs")
@@ -65,7 +66,7 @@ class ReasonsToWait:
         refused = {Skipping.WRONG, Skipping.COSTLY} if self._is_automatic else {Skipping.WRONG}
         if ranks := [rank for rank, level in levels.items() if level in refused]:
             warning = f"no straggler is skipped, because {self._state.obstacle}"
-            is_speaker = self._state.rank == min(ranks)
+            is_speaker = self._state.rank == min(ranks) and not is_told
             return Reason("a skipped rank would have to run the model anyway", warning if is_speaker else "")
         if step < self._full_until:
             why = f"the missed iterations of {self._slow} take longer than the others' steps"

@@ -62,7 +62,11 @@ class SkipStatus:
             self._state.position.skipping = Skipping.COSTLY
 
     def forbid(self, reason: str) -> None:
-        """Make all steps wait for all ranks, whatever the quorum, since skipping one would change the result."""
+        """Make all steps wait for all ranks, whatever the quorum, since skipping one would change the result.
+
+        Args:
+            reason: For the warning. It is empty if the user has been told.
+        """
         if self._state.position.skipping is not Skipping.WRONG:
             self._state.obstacle = reason
             self._state.position.skipping = Skipping.WRONG

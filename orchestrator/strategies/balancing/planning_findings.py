@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from ripieno.orchestrator.strategies.balancing.speed_estimation import SpeedEstimate
@@ -19,6 +19,7 @@ class Findings:
         is_pinned: A check has found that batches must stay on the ranks that the sampler gave them to.
         has_collectives: A pass has called a collective, so a rank without a batch must run one that does not count.
         behind: The ranks to which the next plan gives nothing, because they were not in time for the latest step.
+        lengths: Those of the samples, if the ranks have measured them together.
     """
 
     measured_with: object = None
@@ -28,6 +29,7 @@ class Findings:
     has_collectives: bool = False
     behind: Collection[int] = ()
     rebatching: Rebatching | None = None
+    lengths: Sequence[float] | None = None
 
     def adopt_arguments(self, arguments: object, replicas: int) -> None:
         """Start afresh if the arguments have changed."""

@@ -36,7 +36,7 @@ class Loop:
         self.loader = script.data.make_loader()
         if script.form == "share":
             self.loader = self.model.share(self.loader)
-        self.is_stateful = script.combination.loader == "stateful"
+        self.is_stateful = script.combination.loader == "stateful" and self.wrapper != "zero"  # which does not save it
         self.stateful = [script.net, self.optimizer, self.scheduler, *[self.loader] * self.is_stateful]
         script.get_step = lambda: self.scheduler.last_epoch
 
@@ -71,6 +71,7 @@ class Loop:
         """Yield each step's loss when its gradient is complete."""
         data = self.script.data
         tokens = data.tokens if self.script.combination.loss == "tokens" else self.script.unit_tokens
+        first = 0 if self.is_stateful else first
         steps = balance(
             self.loader, self.model, accumulate=ACCUMULATE, tokens=tokens, start_step=first, **self.script.balancing
         )

@@ -72,7 +72,7 @@ class Script:
     def unit_tokens(self):
         """The argument `tokens` that tells `rebatch` that the loss is a mean over samples, in spite of its labels."""
         is_needed = self.combination.level == "rebatch" and self.combination.loss != "tokens"
-        return [1] * len(self.data.tokens) if is_needed else None
+        return [1] * len(self.data.tokens) if is_needed and not self.data.is_custom else None
 
     def end_step(self):
         """Record the weights after an update. BatchNorm's running statistics are documented to differ."""

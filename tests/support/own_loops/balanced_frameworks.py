@@ -10,7 +10,7 @@ import lightning
 import torch
 import torch.distributed as dist
 import transformers
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 from ripieno.accelerate import balance
 from ripieno.errors import LoopError
@@ -21,14 +21,6 @@ from tests.support.own_loops.balanced import average, compute_loss, make_data, m
 
 SAMPLES = 53  # two ranks have 14 batches each, so the last step is shorter
 COST = [1 + 30 * (index % 13 == 0) for index in range(SAMPLES)]  # made up, to force uneven plans
-
-
-class Stream(IterableDataset):
-    def __init__(self, rows):
-        self.rows = rows
-
-    def __iter__(self):
-        return iter(self.rows)
 
 
 class Passes:
@@ -89,9 +81,8 @@ def train_transformers(is_balanced, is_slow=False, resume=None, per_batch=False,
     )
     model = transformers.GPT2LMHeadModel(config)
     rows = make_rows()
-    data = Stream(rows) if misuse == "stream" else rows
     options = {"cost": [1] * SAMPLES} if is_slow and is_balanced else {}
-    trainer = make_trainer(model, arguments, pad, data, rows[:5], callbacks=[Count()], **options)
+    trainer = make_trainer(model, arguments, pad, rows, rows[:5], callbacks=[Count()], **options)
     trainer.model_accepts_loss_kwargs = not per_batch
     passes = Passes(is_slow and is_balanced)
     trainer.train(resume and f"{folder}/checkpoint-{resume}")
@@ -154,7 +145,7 @@ def train_lightning(is_balanced, is_slow=False, resume=None, saves_within=False,
     module = Module()
     passes = Passes(is_slow and is_balanced)
     data = make_data(SAMPLES)
-    loader = DataLoader(Stream(data), 2) if misuse == "stream" else DataLoader(data, 2, shuffle=True)
+    loader = DataLoader(data, 2, shuffle=True)
     loaders = [loader, loader] if misuse == "two loaders" else loader
     trainer.fit(module, loaders, DataLoader(make_data(6), 2), ckpt_path=resume and f"{folder}/step={resume}.ckpt")
     return {"weights": module.state_dict(), "logged": logged, "passes": passes.counts}
