@@ -22,6 +22,9 @@ MIN_CHANGE = 1.25
 FIXED_RANGE = (0.03, 30.0)  # over the median pass's tokens
 MIN_INDEPENDENCE = 0.01  # the share of a term that the others do not explain, below which it cannot be fitted
 SHARDED_FIXED_SHARE = 1.0  # of a mean batch. It holds until passes have been timed.
+BACKWARD_SHARE = 2 / 3  # of a pass
+TAIL_STEPS = 5
+ALL_REDUCE_OVER_TAIL = 4
 ROWS_OVER_BATCH_SIZE = 4
 """The default cap on a pass's samples. Many short ones need more memory than their tokens suggest."""
 
@@ -166,6 +169,25 @@ def _square(vector: Sequence[float]) -> float:
 
 
 @dataclass
+class AllReduceCost:
+    """The length of a step's all-reduce, in the unit of the passes' costs. It is None until it has been measured.
+
+    Only its tail, after the last gradient, can be timed. The whole is at most that plus the last backward pass. A short
+    tail may be the last bucket alone, so it proves only a short all-reduce. The estimate moves if it breaks a bound.
+    """
+
+    cost: float | None = None
+    bounds: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=TAIL_STEPS))
+
+    def observe(self, tail: float, last_pass: float) -> None:
+        upper = tail + BACKWARD_SHARE * last_pass
+        self.bounds.append((min(upper, ALL_REDUCE_OVER_TAIL * tail), upper))
+        lower, upper = map(median, zip(*self.bounds, strict=True))
+        is_settled = len(self.bounds) == TAIL_STEPS
+        self.cost = min(max(self.cost or 0.0, lower), upper) if is_settled else lower
+
+
+@dataclass
 class Rebatching:
     """The findings of a loop with `rebatch`.
 
@@ -175,6 +197,7 @@ class Rebatching:
         rows: The samples of its largest.
         whole_because: Why only whole batches may move; empty if samples may.
         is_loss_summed: A batch's loss is already divided by the size of the whole step.
+        label_shift: If the loss is a mean over each batch's own labels, the leading ones of a row that it leaves out.
     """
 
     collation: Collation
@@ -184,3 +207,5 @@ class Rebatching:
     rows: int = 0
     whole_because: str = ""
     is_loss_summed: bool = False
+    label_shift: int | None = None
+    all_reduce: AllReduceCost = field(default_factory=AllReduceCost)

@@ -13,6 +13,7 @@ from math import ceil, inf
 from typing import NamedTuple, TypeAlias
 
 from ripieno.pass_planning.batch_splitting import fill_evenly
+from ripieno.pass_planning.pass_estimation import BACKWARD_SHARE
 from ripieno.pass_planning.step_planning import plan_step
 
 Passes: TypeAlias = list[list[list[int]]]
@@ -48,9 +49,13 @@ class PassModel(NamedTuple):
         return max(1, int(min(self.max_rows, self.budget / longest))) if longest else self.max_rows
 
 
-def predict_time(costs: Sequence[Sequence[float]], speeds: Sequence[float], lockstep: int) -> float:
-    """Return a step's time, from the cost of each pass of each rank."""
+def predict_time(
+    costs: Sequence[Sequence[float]], speeds: Sequence[float], lockstep: int, all_reduce: float = 0.0
+) -> float:
+    """Return a step's time, from the cost of each pass of each rank. Only the last backward hides the all-reduce."""
     times = [[cost / speed for cost in own] for own, speed in zip(costs, speeds, strict=True)]
+    for own in filter(None, times):
+        own[-1] += max(0.0, all_reduce - BACKWARD_SHARE * own[-1])
     groups = (times[first : first + lockstep] for first in range(0, len(times), lockstep))
     return float(max(sum(map(max, zip(*group, strict=False))) for group in groups))
 

@@ -31,6 +31,7 @@ LAUNCHES = {
         "trainer, negatives": {"framework": "trainer", "loss": "negatives"},
         "trainer, batch tokens": {"framework": "trainer", "loss": "batch tokens"},
         "accelerate, batch tokens": {"framework": "accelerate", "loss": "batch tokens"},
+        "accelerate, unchecked": {"framework": "accelerate", "loss": "unchecked tokens"},
         "lightning, batch tokens": {"framework": "lightning", "loss": "batch tokens"},
         "lightning, numbered": {"framework": "lightning", "loss": "numbered"},
         "trainer, fsdp": {"framework": "trainer", "wrapper": "fsdp"},
@@ -38,8 +39,15 @@ LAUNCHES = {
     "sharded": combine(SHARDED, framework="trainer") | combine(SHARDED, framework="accelerate"),
     "backup": {
         "trainer, stall": {"framework": "trainer", "accumulate": 1, "stall": 12},
+        "tagging, stall": {"framework": "trainer", "library": "tagging", "accumulate": 1, "stall": 12},
         "lightning, stall": {"framework": "lightning", "accumulate": 1, "stall": 12},
     },
+    "tokens": {
+        name: case
+        for library in ("tagging", "t5", "whisper")
+        for name, case in combine(["ddp"], framework="trainer", library=library).items()
+    }
+    | {"fsdp": {"framework": "trainer", "wrapper": "fsdp", "accumulate": 1, "loss": "batch tokens"}},
     "trl": {
         **combine(["ddp"], framework="trainer", library="sft"),
         **combine(["ddp"], framework="trainer", library="dpo"),
@@ -48,7 +56,7 @@ LAUNCHES = {
     "trl-sft-sharded": combine(SHARDED, framework="trainer", library="sft"),
     "trl-dpo-sharded": combine(SHARDED, framework="trainer", library="dpo"),
 }
-WHOLE_BATCHES = {"negatives": "in-batch negatives", "batch tokens": "tokens", "numbered": "batch_idx"}
+WHOLE_BATCHES = {"negatives": "in-batch negatives", "unchecked tokens": "tokens", "numbered": "batch_idx"}
 
 
 def assert_same_training(plain, ours, options):
@@ -85,7 +93,7 @@ def assert_rebatched(plain, ours, options):
     else:
         assert not reason
         assert "no work is moved" not in ours[0]["output"]
-        checked = 0 if options["framework"] == "accelerate" else CHECK_CALLS
+        checked = 0 if options["framework"] == "accelerate" and "loss" not in options else CHECK_CALLS
         assert {shape for rank in ours for shape in rank["shapes"][checked:]} - set(before)
 
 

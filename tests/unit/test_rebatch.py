@@ -157,10 +157,47 @@ def test_the_readmes_loop_takes_the_plain_loops_step():
 
 def test_the_check_finds_a_token_mean_when_few_samples_have_more_labels():
     rows = [{"labels": torch.tensor([1 + number % 7, 8 if number == 13 else -100])} for number in range(32)]
+    model = make_model()
+    check_rebatch(DataLoader(rows, 4), model, average_labels)
     with pytest.raises(LoopError, match="own tokens"):
-        check_rebatch(
-            DataLoader(rows, 4), make_model(), lambda model, batch: average_tokens(model, batch["labels"].relu())
-        )
+        list(balance(DataLoader(rows, 4), model, split=2))
+
+
+def average_labels(model, batch, shift=0):
+    return average_tokens(model, batch["labels"][:, shift:].relu())
+
+
+def pad_labels(samples):
+    return {"labels": pad_sequence(samples, batch_first=True, padding_value=-100)}
+
+
+@pytest.mark.parametrize(("accumulate", "shift", "limits"), [(1, 0, {}), (3, 1, {}), (2, 0, {"max_rows": 3})])
+def test_a_mean_over_each_batchs_labels_keeps_its_gradient_with_less_padding(accumulate, shift, limits):
+    data = [sample * 0 - 100 if len(sample) == 70 and number > 32 else sample for number, sample in enumerate(DATA)]
+    loader = DataLoader(data, 9, collate_fn=pad_labels)
+    plain = list(loader)
+    model = make_model()
+    loss_fn = partial(average_labels, shift=shift)
+    check_rebatch(loader, model, loss_fn, cost=LENGTHS)
+    tokens = 0
+    for step in balance(loader, model, accumulate=accumulate, cost=LENGTHS, rebatch=True, **limits):
+        model.zero_grad()
+        for batch in step:
+            (loss_fn(model, batch) * step.weight).backward()
+            tokens += batch["labels"].numel()
+        loss = torch.stack([loss_fn(model, batch) for batch in plain[step.index * accumulate :][:accumulate]]).mean()
+        torch.testing.assert_close(model[0].weight.grad, *torch.autograd.grad(loss, model[0].weight))
+    assert tokens < 0.8 * sum(batch["labels"].numel() for batch in plain)
+
+
+@pytest.mark.parametrize("is_checked", [False, True])
+def test_an_unchecked_loop_is_told_so(capsys, is_checked):
+    loader = DataLoader(DATA, 4, collate_fn=pad)
+    model = make_model()
+    if is_checked:
+        check_rebatch(loader, model, average_tokens, tokens=LENGTHS)
+    list(balance(loader, model, tokens=LENGTHS, rebatch=True))
+    assert ("check_rebatch" in capsys.readouterr().err) != is_checked
 
 
 def test_the_check_ignores_dropout_and_changes_nothing():

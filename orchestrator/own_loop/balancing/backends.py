@@ -53,12 +53,14 @@ class Backend:
         is_sharded: Its collectives depend on the layers that a pass uses.
         defers_reduction: It adds up the flat gradients of a step's passes before it reduces them, as HSDP does.
         reduces_in_order: It lays out gradients in the order in which they are computed.
+        overlaps_all_reduce: It sends several buckets of gradients while a step's last backward pass runs.
         weight_scale: The factor by which the library itself divides each loss.
     """
 
     is_sharded = False
     defers_reduction = False
     reduces_in_order = False
+    overlaps_all_reduce = False
     weight_scale = 1.0
 
     def __init__(self, model: nn.Module) -> None:
@@ -126,6 +128,8 @@ class DdpBackend(Backend):
         self._wrappers = wrappers
         self._is_static = any(wrapper.static_graph for wrapper in wrappers)  # which does not work with `no_sync`
         self._must_sync = False
+        size_bytes = sum(parameter.numel() * parameter.element_size() for parameter in self.list_trained())
+        self.overlaps_all_reduce = not self._is_static and size_bytes > wrappers[0].bucket_bytes_cap
         for wrapper in wrappers:
             if (size := dist.get_world_size(wrapper.process_group)) != dist.get_world_size():
                 raise LoopError(

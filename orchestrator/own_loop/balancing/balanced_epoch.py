@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.balancing.backends import Work
 from ripieno.orchestrator.own_loop.balancing.balanced_step import Step
+from ripieno.orchestrator.own_loop.balancing.label_shares import LabelShares
 from ripieno.orchestrator.own_loop.balancing.pass_checks import PassChecks
 from ripieno.orchestrator.own_loop.balancing.step_division import Batch
 from ripieno.orchestrator.own_loop.balancing.step_source import StepSource
@@ -38,6 +39,7 @@ class Epoch:
         self._checks = PassChecks(source)
         self._has_begun_step = False
         self._loaded = deque[Any]()
+        self._shares: LabelShares | None = None
 
     def iterate(self) -> Generator[Step, None, None]:
         source = self.source
@@ -61,11 +63,25 @@ class Epoch:
             with self._note_failure():
                 self.source.begin_step()
             self._clock.begin_step(self.source.index)
+            with self._note_failure():
+                self._shares = self._count_labels()
 
     def load_ahead(self, prepare: Callable[[list[Any]], list[Any]]) -> None:
         """Load this rank's planned batches before the step's first pass. Its passes get the result of `prepare`."""
         self.begin_step()
-        self._loaded = deque(prepare([self._load(batch) for batch in self.source.planned]))
+        self._loaded = deque(prepare(list(self._loaded or map(self._load, self.source.planned))))
+
+    def _count_labels(self) -> LabelShares | None:
+        """Load the step's batches, if they are parts whose weights depend on their labels."""
+        source = self.source
+        if source.label_shift is None:
+            return None
+        shares = LabelShares(source.division, source.label_shift, self._load)
+        self._loaded = deque(map(self._load, source.planned))
+        for batch, content in zip(source.planned, self._loaded, strict=True):
+            shares.count(batch, content)
+        shares.counts = source.gather_labels(shares.counts)
+        return shares
 
     def _run_passes(self) -> Passes:
         source = self.source
@@ -85,6 +101,10 @@ class Epoch:
     def _run_pass(self, work: Work, batch: Any) -> Passes:
         source = self.source
         is_weight_read = False
+        if self._shares is not None:
+            mass, batch = self._shares.weigh(work.batch, batch)
+            part = work.batch._replace(mass=mass)
+            work = work._replace(batch=part, weight=source.division.weigh(part))
 
         def read_weight() -> float:
             nonlocal is_weight_read

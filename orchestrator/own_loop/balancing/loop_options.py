@@ -29,10 +29,14 @@ class LossKind(NamedTuple):
     Attributes:
         obstacle: Why only whole batches may move; empty if samples may.
         is_summed: The parts' losses add up to the whole's. Otherwise that is their weighted mean.
+        label_shift: See `Rebatching`.
+        unfit_shifts: Those that the check has ruled out.
     """
 
     obstacle: str = ""
     is_summed: bool = False
+    label_shift: int | None = None
+    unfit_shifts: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)

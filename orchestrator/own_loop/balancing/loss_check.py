@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
+from importlib import import_module
 from typing import Any
 
 from torch import Tensor, nn
@@ -10,9 +11,12 @@ from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.balancing.backends import name_wrapper
+from ripieno.orchestrator.own_loop.balancing.label_shares import LABEL_SHIFTS, count_labels
 from ripieno.orchestrator.own_loop.balancing.loop_options import LossKind, Options
 from ripieno.orchestrator.own_loop.balancing.rebatch_probe import (
     UNDECIDED,
+    UNKNOWN_TOKENS,
+    checked_losses,
     choose_divisions,
     merge_kinds,
 )
@@ -28,7 +32,6 @@ DEPENDS = (
     "the loss of a batch is not the weighted mean of its parts' losses, as with in-batch negatives, a mean over each "
     "batch's tokens, unmasked padding or random collation"
 )
-TOKEN_MEAN = "the loss is a mean over each batch's own tokens, so a sample's weight depends on its batch"
 
 
 def check_rebatch(
@@ -44,8 +47,11 @@ def check_rebatch(
     It compares two batches of up to three samples with their parts, without dropout, and leaves the model and the
     random generators as they were. For a sharded model, it compares only the losses.
 
+    If the loss is a mean over each batch's own `labels`, `rebatch` then divides this model's batches one by one, and
+    `split` is refused.
+
     Args:
-        loader: The training loader.
+        loader: The training loader, which Accelerate may have prepared. One that `balance` uses as it is passes.
         model: The model, wrapped or not.
         loss_fn: Returns the mean loss, given the model and a batch. It gets the model without DDP or `BackupWorkers`.
         cost: As for `balance`. It lets the check choose samples of unequal length.
@@ -71,24 +77,30 @@ def check_rebatch(
         ```
     """
     options = Options(1, cost, tokens, rebatch=True)
+    device = getattr(loader, "device", None) if hasattr(loader, "base_dataloader") else None
     loader = getattr(loader, "base_dataloader", loader)  # from `accelerator.prepare`
     if find_as_is_reason(loader, needs_length=False):
         return
     options.check_loader(loader)
-    size = loader.batch_size or 1
+    size = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or 1
     indices = range(min(len(loader.dataset), max(SAMPLES, size)))  # type: ignore[arg-type]
     sampled = [describe_batch(indices[first : first + size], options) for first in indices[::size]]
 
     def compare(divisions: list[list[Any]]) -> LossKind:
         masses = [sum(options.look_up("tokens", part)) for part in divisions[1:]]
         batches = read_seeded(loader, divisions, loader.collate_fn)
+        if device is not None:
+            batches = import_module("accelerate.utils").send_to_device(batches, device)
         return judge_mean(run_loss(model, loss_fn, batches), masses, batches if tokens is None else ())
 
     if not sampled:
         raise LoopError("the loader's data set is empty. Pass the training loader.")
     checks = choose_divisions(loader, sampled, Collation(Padding.LONGEST))
-    if obstacle := find_batch_dependence(model) or merge_kinds(list(map(compare, checks))).obstacle:
-        raise LoopError(f"{obstacle}. For a mean over tokens, pass `tokens`; otherwise leave out `rebatch`.")
+    dependence = find_batch_dependence(model)
+    kind = LossKind(dependence) if dependence else merge_kinds(list(map(compare, checks)))
+    if kind.obstacle:
+        raise LoopError(f"{kind.obstacle}. For a mean over tokens, pass `tokens`; otherwise leave out `rebatch`.")
+    checked_losses[model] = kind
 
 
 def run_loss(
@@ -112,7 +124,7 @@ def run_loss(
 
 
 def judge_mean(outcomes: DivisionOutcomes, masses: Sequence[float], batches: Sequence[Any]) -> LossKind:
-    """Tell whether a batch's loss is the mean of its parts', weighted by their masses.
+    """Tell whether a batch's loss is the mean of its parts', weighted by their masses or by their labels.
 
     Args:
         batches: The batch and its parts. Their labels tell a mean over tokens apart, even where rounding is coarse.
@@ -120,13 +132,18 @@ def judge_mean(outcomes: DivisionOutcomes, masses: Sequence[float], batches: Seq
     if outcomes.obstacle:
         return LossKind(outcomes.obstacle)
     error = outcomes.measure_error(_normalize(masses))
-    labels = [batch.get("labels") if isinstance(batch, Mapping) else None for batch in batches[1:]]
-    counts = [float(part.ne(-100).sum()) for part in labels if isinstance(part, Tensor)]
-    if counts and outcomes.measure_error(_normalize(counts)) < error / 2:
-        return LossKind(TOKEN_MEAN)
+    counts = {shift: [count_labels(batch, shift) or 0 for batch in batches] for shift in LABEL_SHIFTS}
+    errors = {shift: outcomes.measure_error(_normalize(own[1:])) for shift, own in counts.items() if any(own)}
+    unfit = tuple(shift for shift in errors if errors[shift] > 1 or counts[shift][0] != sum(counts[shift][1:]))
+    best = min(errors, key=errors.__getitem__, default=None)
+    if best is not None and errors[best] < error / 2:
+        rivals = [errors[shift] for shift in errors if counts[shift] != counts[best]]
+        if error > 1 and best not in unfit and all(errors[best] < rival / 2 for rival in rivals):
+            return LossKind(label_shift=best, unfit_shifts=unfit)
+        return LossKind(DEPENDS if errors[best] > 1 else UNKNOWN_TOKENS)
     if error > 1:
         return LossKind(DEPENDS)
-    return LossKind("" if outcomes.is_conclusive else UNDECIDED)
+    return LossKind("" if outcomes.is_conclusive else UNDECIDED, unfit_shifts=unfit)
 
 
 def _normalize(values: Sequence[float]) -> list[float]:

@@ -89,11 +89,11 @@ class ModelState:
         self.obstacle = reason
         self.findings.is_pinned = True
 
-    def begin_rebatching(self, options: Options) -> None:
+    def begin_rebatching(self, options: Options, *, may_spread: bool = True) -> None:
         """Plan the epoch with the findings of the probe, on which all ranks have agreed. Raises LoopError."""
         found = self.findings.rebatching
         assert found is not None
-        self.divider = SampleDivider(found, self.team, replace(options, check_loss=None))
+        self.divider = SampleDivider(found, self.team, replace(options, check_loss=None), may_spread=may_spread)
         if found.whole_because and (options.max_tokens or options.max_rows):
             raise LoopError(f"max_tokens and max_rows cannot be kept, because {found.whole_because}. Remove them.")
         self.say(self.divider.describe_level())

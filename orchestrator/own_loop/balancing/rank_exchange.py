@@ -84,9 +84,10 @@ class StoreExchange:
             if len(self._team) < self.world_size:
                 self._open_tree("team totals", self._team)
 
-    def gather_team(self, message: T) -> dict[int, T]:
-        """Return the message of each rank of the team. Call it at most once after a round, on any thread."""
-        tree = self._open_tree("batches", self._team)
+    def gather_team(self, message: T, topic: str = "batches") -> dict[int, T]:
+        """Return the message of each rank of the team. Call it at most once per topic and round, on any thread."""
+        with self._name_loss():
+            tree = self._open_tree(topic, self._team)
         with self._name_loss(tree):
             tree.post(self._round, [message], _concatenate)
             return dict(zip(self._team, tree.fetch(self._round), strict=True))

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence, Sized
+from collections.abc import Callable, Sequence, Sized
 from contextlib import suppress
 from functools import partial
 from numbers import Integral
 from statistics import fmean
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import numpy as np
-from torch import Tensor, nn
+from torch import nn
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.balancing.label_shares import count_labels
 from ripieno.orchestrator.own_loop.balancing.loop_options import LossKind, Options
 from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
 from ripieno.orchestrator.own_loop.balancing.sample_division import SampleDivider
@@ -43,9 +45,13 @@ SINGLE_SAMPLES = (
     "each batch is one sample of a fixed size, so a larger one would need more memory. `max_tokens` allows that"
 )
 TOKEN_MEAN = (
-    "the labels differ in length, so a mean over a batch's tokens depends on the division. Pass `tokens`, for the mean "
-    "over all tokens of a step"
+    "the labels differ in length, so a mean over a batch's tokens depends on the division. Call `check_rebatch` "
+    "first, or pass `tokens` for the mean over all tokens of a step"
 )
+UNKNOWN_TOKENS = "the loss is a mean over each batch's own tokens, but `labels` does not tell their number"
+
+checked_losses = WeakKeyDictionary[nn.Module, LossKind]()
+"""The verdict of `check_rebatch` for each model that has passed it."""
 
 
 class _Sample(NamedTuple):
@@ -86,7 +92,9 @@ def probe_rebatching(
     divider.note_batches(batches)
     share = FIXED_SHARE if layout.lockstep == 1 else SHARDED_FIXED_SHARE
     found.cost.fixed = share * fmean(sum(divider.measure(batch)) for batch in batches) or 1.0
-    kind = LossKind(_find_obstacle(model, options, [*shapes, pair]))
+    checked = find_checked_loss(model) if options.tokens is None else None
+    shift = None if checked is None else checked.label_shift
+    kind = LossKind(_find_obstacle(model, options, [*shapes, pair], shift), label_shift=shift)
     if options.check_loss is not None and not kind.obstacle:
         is_full = collation.padding is Padding.FIXED and collation.is_known and found.rows == 1
         if is_full and not (options.max_tokens or options.max_rows):
@@ -95,12 +103,18 @@ def probe_rebatching(
             kind = _check_loss(loader, options.check_loss, choose_divisions(loader, batches, collation))
     found.whole_because = kind.obstacle
     found.is_loss_summed = kind.is_summed
+    found.label_shift = kind.label_shift
     return found
+
+
+def find_checked_loss(model: nn.Module) -> LossKind | None:
+    """Return the verdict of `check_rebatch` for this model, with or without its wrappers."""
+    return next((checked_losses[module] for module in model.modules() if module in checked_losses), None)
 
 
 def combine_findings(findings: Sequence[Rebatching]) -> Rebatching:
     """Return the findings that all ranks adopt."""
-    return next((found for found in findings if found.whole_because), findings[0])
+    return max(findings, key=lambda found: (bool(found.whole_because), found.label_shift is not None))
 
 
 def choose_divisions(loader: DataLoader[Any], batches: Sequence[Batch], collation: Collation) -> list[list[list[Any]]]:
@@ -149,16 +163,20 @@ def _check_loss(
 def merge_kinds(kinds: Sequence[LossKind]) -> LossKind:
     """Return the verdict of several checks. One that has decided outweighs one that has not."""
     decided = [kind for kind in kinds if kind.obstacle != UNDECIDED] or kinds
-    return next((kind for kind in decided if kind.obstacle), decided[0])
+    verdict = max(decided, key=lambda kind: (bool(kind.obstacle), kind.label_shift is not None))
+    if any(verdict.label_shift in kind.unfit_shifts for kind in decided):
+        return LossKind(UNKNOWN_TOKENS)
+    return verdict
 
 
-def _find_obstacle(model: nn.Module, options: Options, shapes: Sequence[_Shape]) -> str:
+def _find_obstacle(model: nn.Module, options: Options, shapes: Sequence[_Shape], label_shift: int | None) -> str:
     if error := max(shape.error for shape in shapes):
         return f"the loader's collate_fn fails on other batches than the sampler's ({error})"
     is_uneven = len({shape.size for shape in shapes[:-1]}) > 1
     if is_uneven and any(shape.has_label_after_padding for shape in shapes):
         return LEFT_PADDING
-    if options.check_loss is None and options.tokens is None and len({shape.labels for shape in shapes[:-1]}) > 1:
+    is_unknown = options.check_loss is None and options.tokens is None and label_shift is None
+    if is_unknown and len({shape.labels for shape in shapes[:-1]}) > 1:
         return TOKEN_MEAN
     return find_batch_dependence(model)
 
@@ -185,10 +203,9 @@ def _measure_batch(collate: Callable[[Any], Any], samples: Any) -> _Shape:
     except Exception as error:
         return _Shape(error=f"{type(error).__name__}: {error}")
     shapes = list(list_shapes(batch))
-    labels = batch.get("labels") if isinstance(batch, Mapping) else None
     return _Shape(
         size=sum(int(np.prod(shape)) for shape in shapes),
         width=max((size for shape in shapes for size in shape), default=0),
-        labels=int(labels.ne(-100).sum()) if isinstance(labels, Tensor) else 0,
+        labels=count_labels(batch) or 0,
         has_label_after_padding=has_label_after_padding(batch),
     )

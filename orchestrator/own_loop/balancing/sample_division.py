@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
-from functools import cache, partial
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import count, islice
 from math import inf
 from statistics import fmean
@@ -19,13 +19,19 @@ from ripieno.pass_planning.pass_estimation import ROWS_OVER_BATCH_SIZE, Padding,
 from ripieno.pass_planning.rebatching import PassModel, predict_time, propose_plans
 from ripieno.pass_planning.step_planning import MIN_GAIN
 
+PART_COUNTS = (2, 4)  # of each batch. They give sharded ranks equally many passes, and a slow rank parts to pass on.
 MIN_SPEED_GAIN = 0.05  # where only the ranks' speeds can give a gain, a smaller one is within their drift
 
 
 class SampleDivider:
-    """Plans with the findings of one model. Only `observe` changes them."""
+    """Plans with the findings of one model. Only `observe` changes them.
 
-    def __init__(self, found: Rebatching, layout: Layout, options: Options) -> None:
+    Args:
+        may_spread: The ranks can exchange label counts, so the parts of one batch may run on several of them.
+    """
+
+    def __init__(self, found: Rebatching, layout: Layout, options: Options, *, may_spread: bool = True) -> None:
+        self._may_spread = may_spread
         self._found = found
         self._layout = layout
         self._options = options
@@ -56,42 +62,83 @@ class SampleDivider:
     def divide(self, dealt: list[list[Batch]], estimate: SpeedEstimate, absent: Collection[int]) -> Division:
         """Form new passes, unless moving whole batches is about as fast."""
         dealt = [list(map(self._label, part)) for part in dealt]
-        move_whole = cache(partial(self._move_whole, dealt, estimate, absent))
-        if self._found.whole_because or not (are_distinct(dealt) and self._can_mix(dealt)):
-            return move_whole()
-        lockstep = self._layout.lockstep
         margin = 1 + (MIN_SPEED_GAIN if self._found.collation.padding is Padding.FIXED else MIN_GAIN)
+        whole = self._put_largest_last(self._move_whole(dealt, estimate, absent))
+        if self._found.whole_because or not are_distinct(dealt):
+            return whole
+        all_reduces = self._list_all_reduces(whole)
+        limits = [self._predict(whole, estimate, cost) for cost in all_reduces]
+        if self._found.label_shift is None:
+            plans = self._mix_samples(dealt, estimate, absent, limits[0] / margin)
+        else:
+            plans = self._divide_batches(whole, estimate, absent)
+        best = whole
+        best_time = limits[0] / margin
+        for parts in plans:
+            division = self._put_largest_last(whole._replace(parts=parts, is_changed=True))
+            times = [self._predict(division, estimate, cost) for cost in all_reduces]
+            if times[0] < best_time and times[-1] <= limits[-1]:
+                best = division
+                best_time = times[0]
+        return best
+
+    def _mix_samples(
+        self, dealt: list[list[Batch]], estimate: SpeedEstimate, absent: Collection[int], limit: float
+    ) -> Iterator[list[list[Batch]]]:
+        """Yield plans whose passes take samples from any batch, unless even a perfect one would exceed the limit."""
         batches = [batch for part in dealt for batch in part]
         samples = _Samples(batches)
         speeds = {replica: speed for replica, speed in enumerate(estimate.speeds) if replica not in absent}
         lengths = [length for batch in batches for length in self.measure(batch)]
         model = self._describe_pass(batches)._replace(attention=self._found.cost.attention)
         ideal = sum(lengths) * (1 + model.fixed / max(model.budget, *lengths, 1.0)) / sum(speeds.values())
-        best_whole = (
-            0.0 if self.exceeds_limits(dealt) else sum(batch.costs[0] for batch in batches) / sum(speeds.values())
-        )
-
-        def beats_whole(time: float) -> bool:
-            """The whole batches need no plan if even a perfect one would lose."""
-            return time * margin <= best_whole or time * margin <= self._predict(move_whole(), estimate)
-
-        if not beats_whole(ideal):
-            return move_whole()
+        if ideal > limit or not self._can_mix(dealt):
+            return
         passes = len(dealt[0]) if self._layout.is_tied else None
-        plans = propose_plans(
-            lengths, list(speeds.values()), model, lockstep=lockstep, multiple=self._options.multiple, passes=passes
-        )
-        for time, plan in plans:
-            if not beats_whole(time):
-                break
+        for _, plan in propose_plans(
+            lengths,
+            list(speeds.values()),
+            model,
+            lockstep=self._layout.lockstep,
+            multiple=self._options.multiple,
+            passes=passes,
+        ):
             shares = dict(zip(speeds, plan, strict=True))
             parts = [
                 [self._label(samples.select(share)) for share in shares.get(replica, ())]
                 for replica in range(len(dealt))
             ]
-            if all(batch.mass for part in parts for batch in part):  # the mean over no tokens is NaN
-                return Division(dealt, parts, True, sum(batch.mass for batch in batches))
-        return move_whole()
+            yield parts
+            if self._found.all_reduce.cost == 0 and _have_mass(parts):  # the others are slower
+                return
+
+    def _divide_batches(
+        self, whole: Division, estimate: SpeedEstimate, absent: Collection[int]
+    ) -> Iterator[list[list[Batch]]]:
+        """Yield plans in which each pass is a part of one batch."""
+        if self._layout.is_tied:
+            return
+        if not self._may_spread:
+            if _have_mass(whole.parts):
+                yield self._cut_batches(whole.parts)
+            return
+        for passes in (None, *(PART_COUNTS if len(whole.dealt) > 1 else ())):
+            pieces = self._cut_batches(whole.dealt, passes)
+            if self._layout.lockstep == 1 and all(pieces):
+                yield pieces
+            yield divide_step(pieces, self._layout, estimate, self._options, absent).parts
+
+    def _put_largest_last(self, division: Division) -> Division:
+        """Order the passes of a changed plan, since only the last one hides the all-reduce."""
+        if self._layout.lockstep > 1 or not division.is_changed:
+            return division
+        return division._replace(parts=[sorted(part, key=lambda batch: batch.costs) for part in division.parts])
+
+    def _list_all_reduces(self, whole: Division) -> list[float]:
+        """Return the all-reduce's cost. While that is unknown, return none and one that no pass hides."""
+        if self._found.all_reduce.cost is not None:
+            return [self._found.all_reduce.cost]
+        return [0.0, max(batch.costs[0] for part in whole.parts for batch in part)]
 
     def note_batches(self, batches: Sequence[Batch]) -> None:
         """Raise the limits to what the plain script would have run."""
@@ -109,6 +156,15 @@ class SampleDivider:
                 tokens, speed, batch = max(sizes, key=lambda size: size[0] / size[1])
                 passes.append(TimedPass(tokens, self._measure_row(batch, tokens), time_s * speed))
         self._found.cost.observe(passes)
+        self._observe_all_reduce(division, timings, speeds)
+
+    def _observe_all_reduce(self, division: Division, timings: Sequence[Timing], speeds: Sequence[float]) -> None:
+        """The shortest tail is that of the replica which has waited for no other."""
+        tails_s = [timing.tail_s for timing in timings if timing.tail_s is not None and timing.compute_s]
+        if len(tails_s) == len(timings) > 1:
+            last = tails_s.index(min(tails_s))
+            costs = [cost / speeds[last] for cost in self.price([division.parts[last]])[0]]
+            self._found.all_reduce.observe(tails_s[last] / timings[last].compute_s * sum(costs), costs[-1])
 
     def add_up(self, totals: PlanTotals, parts: Sequence[Sequence[Batch]], speeds: Sequence[float]) -> None:
         """Add a step's plan to the report."""
@@ -125,6 +181,8 @@ class SampleDivider:
         if found.whole_because:
             return f"only whole batches are moved, because {found.whole_because}"
         level = "each step's batches are formed again from its samples"
+        if found.label_shift is not None:
+            level = "each batch is divided into parts, which are weighted by their labels"
         if self._options.cost is None:
             return f"{level}; without `cost`, no padding is removed"
         if not found.collation.is_known:
@@ -138,12 +196,14 @@ class SampleDivider:
         pieces = divide_step(self._cut_batches(dealt), self._layout, estimate, self._options, absent)
         return whole._replace(parts=pieces.parts, is_changed=True)
 
-    def _predict(self, division: Division, estimate: SpeedEstimate) -> float:
-        has_fillers = not all(batch.mass for part in division.parts for batch in part)
-        return inf if has_fillers else predict_time(self.price(division.parts), estimate.speeds, self._layout.lockstep)
+    def _predict(self, division: Division, estimate: SpeedEstimate, all_reduce: float) -> float:
+        if not _have_mass(division.parts):
+            return inf
+        costs = [[batch.costs[0] for batch in part] for part in division.parts]
+        return predict_time(costs, estimate.speeds, self._layout.lockstep, all_reduce)
 
-    def _cut_batches(self, dealt: list[list[Batch]]) -> list[list[Batch]]:
-        """Cut each batch into pieces within the user's limits. Those that have no weight are left out."""
+    def _cut_batches(self, dealt: list[list[Batch]], passes: int | None = None) -> list[list[Batch]]:
+        """Cut each batch within the limits, into `passes` pieces if possible. Those without weight are left out."""
         if self._layout.is_tied:
             raise LoopError(
                 "a batch of the sampler exceeds max_tokens or max_rows, but in a job of this size, sharded ranks keep "
@@ -156,9 +216,12 @@ class SampleDivider:
 
         def cut(batch: Batch) -> list[Batch]:
             own = list(islice(positions, len(batch.indices)))
-            plans = propose_plans(self.measure(batch), [1.0], model, multiple=self._options.multiple)
-            shares = plans[0][1][0] if plans else [[number] for number in range(len(own))]
-            pieces = [self._label(samples.select([own[number] for number in share])) for share in shares]
+            propose = partial(propose_plans, self.measure(batch), [1.0], model, multiple=self._options.multiple)
+            if plans := propose(passes=passes) or propose():
+                shares = [[own[number] for number in share] for share in plans[0][1][0]]
+            else:
+                shares = [[position] for position in own] if self.exceeds_limits([[batch]]) else [own]
+            pieces = [self._label(samples.select(share)._replace(home=batch.home, row=batch.row)) for share in shares]
             return [piece for piece in pieces if piece.mass] or pieces
 
         return [[piece for batch in part for piece in cut(batch)] for part in dealt]
@@ -199,6 +262,11 @@ class SampleDivider:
             max_rows=self._options.max_rows or rows,
             is_padded=collation.padding is not Padding.NONE,
         )
+
+
+def _have_mass(parts: Sequence[Sequence[Batch]]) -> bool:
+    """Return False if a pass is a filler, or has no tokens, whose mean is NaN."""
+    return all(batch.mass for part in parts for batch in part)
 
 
 class _Samples:

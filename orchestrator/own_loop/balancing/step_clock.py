@@ -23,12 +23,14 @@ class Timing(NamedTuple):
 
     Attributes:
         passes_s: The time of each pass from the first on, as far as it is known. In lockstep, it includes waiting.
+        tail_s: The time from the last gradient to the end of the all-reduce, if it is measured.
     """
 
     step: int
     compute_s: float
     loading_s: float
     passes_s: Sequence[float] = ()
+    tail_s: float | None = None
 
     @property
     def busy_s(self) -> float:
@@ -55,10 +57,14 @@ class _Intervals:
     until_gradient: list[tuple[Any, Any]] = field(default_factory=list)  # of each pass, if gradients are watched
     loading: list[tuple[Any, Any]] = field(default_factory=list)
     passes: list[tuple[Any, Any]] = field(default_factory=list)  # as a whole, if forward passes are watched
+    backward_end: Any = None  # of the latest pass
     is_complete: bool = True
 
     def list_needed(self) -> list[tuple[Any, Any]]:
-        return self.compute + self.loading + self.passes[:-1]
+        return self.compute + self.loading + self.passes[:-1] + self.list_tail()
+
+    def list_tail(self) -> list[tuple[Any, Any]]:
+        return [(end, self.backward_end) for _, end in self.compute[-1:] if self.backward_end is not None]
 
 
 class StepClock:
@@ -68,7 +74,8 @@ class StepClock:
     determines what counts as computation.
     """
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device, *, times_all_reduce: bool = False) -> None:
+        self._times_all_reduce = times_all_reduce
         self._device = device
         self._ended = deque[_Intervals]()
         self._current = _Intervals(0)
@@ -92,6 +99,8 @@ class StepClock:
             if self._is_in_pass:
                 on_gradient()
                 reached[1:] = [(parameter, self._record_event())]
+                if self._times_all_reduce:
+                    self._time_backward_end()
 
         def keep_hooks(kept: Iterable[nn.Parameter]) -> None:
             wanted = {parameter for parameter in kept if parameter.requires_grad}
@@ -165,7 +174,8 @@ class StepClock:
         while self._ended and all(end.query() for _, end in self._ended[0].list_needed()):
             step = self._ended.popleft()
             compute_s = self._measure_compute_s(step) if step.is_complete else 0.0
-            timings.append(Timing(step.step, compute_s, _add_seconds(step.loading), _list_passes_s(step)))
+            tail_s = _add_seconds(step.list_tail()) if step.list_tail() else None
+            timings.append(Timing(step.step, compute_s, _add_seconds(step.loading), _list_passes_s(step), tail_s))
         return timings
 
     def read_open_step(self, *, is_at_first_gradient: bool) -> Timing:
@@ -183,6 +193,15 @@ class StepClock:
             last_s *= PASS_OVER_FORWARD if self._pass_over_first_gradient == inf else self._pass_over_first_gradient
         compute_s = _add_seconds(step.compute) + last_s if step.is_complete else 0.0
         return Timing(step.step, compute_s, _add_seconds(step.loading), _list_passes_s(step))
+
+    def _time_backward_end(self) -> None:
+        """DDP waits for its all-reduce in a callback of autograd. One that a callback queues runs after that."""
+
+        def record() -> None:
+            self._current.backward_end = self._record_event()
+
+        queue = torch.autograd.Variable._execution_engine.queue_callback
+        queue(lambda: queue(record))
 
     def _learn_ratio(self, passes: Sequence[tuple[Any, Any]], until_gradient: Sequence[tuple[Any, Any]]) -> None:
         if first_gradients_s := _add_seconds(until_gradient):

@@ -15,12 +15,17 @@ from ripieno.orchestrator.own_loop.balancing.backends import Backend, Work
 from ripieno.orchestrator.own_loop.balancing.layer_order import LayerOrder
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
 from ripieno.orchestrator.own_loop.balancing.model_state import ModelState
-from ripieno.orchestrator.own_loop.balancing.rebatch_probe import combine_findings, probe_rebatching
+from ripieno.orchestrator.own_loop.balancing.rebatch_probe import combine_findings, find_checked_loss, probe_rebatching
 from ripieno.orchestrator.own_loop.balancing.step_clock import StepClock
 from ripieno.orchestrator.own_loop.balancing.step_division import Batch, Division
 from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
 from ripieno.orchestrator.own_loop.loading.batch_loading import BatchReader
 from ripieno.pass_planning.pass_estimation import Rebatching
+
+UNCHECKED = (
+    "the loss is not checked, and `rebatch` changes the gradient of one that depends on its batch. Call "
+    "`check_rebatch` before the loop"
+)
 
 
 class StepSource(ABC):
@@ -36,11 +41,14 @@ class StepSource(ABC):
     may_take_over = False
 
     def __init__(self, loader: DataLoader[Any], backend: Backend, options: Options, state: ModelState) -> None:
+        checked = find_checked_loss(backend.model) if options.split and options.tokens is None else None
+        if checked is not None and checked.label_shift is not None:
+            raise LoopError("`split` would change a mean over each batch's own tokens. Pass rebatch=True instead.")
         self.loader = loader
         self.backend = backend
         self.options = options
         self.state = state
-        self.clock = StepClock(backend.find_device())
+        self.clock = StepClock(backend.find_device(), times_all_reduce=options.rebatch and backend.overlaps_all_reduce)
         self.index = options.start_step
         self.totals = StepTotals()
         self.planned: list[Batch] = []
@@ -103,6 +111,18 @@ class StepSource(ABC):
         """True if the script gets its means over the ranks from Ripieno."""
         return self.totals.has_terms
 
+    @property
+    def label_shift(self) -> int | None:
+        """That of the loss, if the step's passes are parts of batches that are weighted by their labels."""
+        found = self.state.findings.rebatching
+        if found is None or found.label_shift is None:
+            return None
+        return found.label_shift if any(batch.share for part in self.division.parts for batch in part) else None
+
+    def gather_labels(self, own: dict[Hashable, int]) -> dict[Hashable, int]:
+        """Return the label counts of this rank's parts, and those that the other ranks can send."""
+        return own
+
     def create_order_check(self) -> LayerOrder | None:
         """Return the check for a sharded model."""
         return None
@@ -151,8 +171,13 @@ class StepSource(ABC):
             return
         if state.findings.rebatching is None:
             own = probe_rebatching(self.loader, self.backend.model, self.options, state.layout, batches)
+            if len(state.layout.replicas) == 1 or not self.backend.overlaps_all_reduce:
+                own.all_reduce.cost = 0.0
             state.findings.rebatching = reduce(own, combine_findings)
-        state.begin_rebatching(self.options)
+        state.begin_rebatching(self.options, may_spread=not self.may_take_over)
+        is_checked = self.options.check_loss is not None or find_checked_loss(self.backend.model) is not None
+        if not (is_checked or state.findings.rebatching.whole_because):
+            state.say(UNCHECKED)
 
     def _start_reading(self, reader: BatchReader) -> None:
         self._read = reader.start(self._requests.__getitem__)

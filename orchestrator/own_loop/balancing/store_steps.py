@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
@@ -132,6 +132,13 @@ class StoreSteps(StepSource):
         self._send_totals()
         if self.totals.has_terms and not self.options.last_pass_ends_step:
             self.totals.read()  # while the store has them
+
+    def gather_labels(self, own: dict[Hashable, int]) -> dict[Hashable, int]:
+        origins = [{(batch.home, batch.row) for batch in part} for part in self.division.parts]
+        if sum(map(len, origins)) == len(set().union(*origins)):  # each batch is on one rank
+            return own
+        messages = self._exchange.gather_team(own, "labels").values()
+        return {key: count for counts in messages for key, count in counts.items()}
 
     def match_call(self, ranks: Sequence[int], number: int, call: str) -> bool:
         return super().match_call(ranks, number, call) or self._exchange.agree(f"call {number}", ranks, call)

@@ -56,7 +56,10 @@ def divert_logging(
             return
         key = SHARED + json.dumps([name, options])
         if reduction in MEANS:
-            totals.add_mean(key, number, len(batch.indices) if size in (None, usual_size) else size)
+            weight: float = len(batch.indices) if size in (None, usual_size) else size
+            if "loss" in name or getattr(value, "requires_grad", False):  # a part may be weighted by its labels
+                weight *= batch.mass / sum(mass for _, mass in batch.samples)
+            totals.add_mean(key, number, weight)
         elif reduction in SIGNS:
             totals.add_maximum(key, float(number) * SIGNS[reduction])
         else:

@@ -20,7 +20,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
 from ripieno.accelerate import BalancedAccelerator
-from ripieno.distributed import init_process_group
+from ripieno.distributed import check_rebatch, init_process_group
 from ripieno.huggingface import BalancedTrainer
 from tests.support.own_loops import get_rank
 from tests.support.own_loops.balanced import average, gather_weights
@@ -42,21 +42,58 @@ def compute_loss(model, batch, kind):
     counts = batch["attention_mask"][:, 1:].sum(1)
     if kind == "negatives":
         return cross_entropy(logits[:, 0] @ logits[:, 1].T, torch.arange(len(logits)))
-    return losses.sum() / counts.sum() if kind == "batch tokens" else (losses.sum(1) / counts).mean()
+    return losses.sum() / counts.sum() if kind.endswith("tokens") else (losses.sum(1) / counts).mean()
+
+
+def make_tagger():
+    config = transformers.BertConfig(
+        vocab_size=WORDS, num_labels=WORDS, hidden_size=8, intermediate_size=8, num_hidden_layers=1,
+        num_attention_heads=2, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0, initializer_range=0.3,
+    )  # fmt: skip
+    return transformers.BertForTokenClassification(config)
+
+
+def make_t5():
+    config = transformers.T5Config(
+        vocab_size=WORDS, d_model=8, d_kv=4, d_ff=8, num_layers=1, num_heads=2, dropout_rate=0.0,
+        decoder_start_token_id=0,
+    )  # fmt: skip
+    return transformers.T5ForConditionalGeneration(config)
+
+
+def make_whisper():
+    sizes = {"layers": 1, "attention_heads": 2, "ffn_dim": 8}
+    config = transformers.WhisperConfig(
+        vocab_size=WORDS, d_model=8, num_mel_bins=2, max_source_positions=2, init_std=0.3, pad_token_id=0,
+        bos_token_id=1, eos_token_id=1, decoder_start_token_id=1,
+        **{f"{half}_{name}": size for half in ("encoder", "decoder") for name, size in sizes.items()},
+    )  # fmt: skip
+    return transformers.WhisperForConditionalGeneration(config)
+
+
+def pad_speech(rows):
+    labels = pad([{"input_ids": row["labels"]} for row in rows])["labels"]
+    return {"input_features": torch.stack([row["input_features"] for row in rows]), "labels": labels}
+
+
+TOKEN_MEAN_MODELS = {"tagging": make_tagger, "t5": make_t5, "whisper": make_whisper}
 
 
 def make_model(shapes=None, stall=0, library=""):
     torch.manual_seed(0)
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 2, "num_attention_heads": 2}
     kind = transformers.LlamaForSequenceClassification if library == "reward" else transformers.LlamaForCausalLM
-    model = kind(transformers.LlamaConfig(num_labels=1, vocab_size=WORDS, initializer_range=0.3, **sizes))
+    if library in TOKEN_MEAN_MODELS:
+        model = TOKEN_MEAN_MODELS[library]()
+    else:
+        model = kind(transformers.LlamaConfig(num_labels=1, vocab_size=WORDS, initializer_range=0.3, **sizes))
 
     def record(module, inputs):
         shapes.append(inputs[0].numel())
         time.sleep(2 * (get_rank() == 1 and len(shapes) == stall))
 
     if shapes is not None:
-        model.model.embed_tokens.register_forward_pre_hook(record)
+        (model.encoder if library == "t5" else model).get_input_embeddings().register_forward_pre_hook(record)
     return model
 
 
@@ -87,12 +124,15 @@ def train_trainer(balancing, wrapper, accumulate, model, loss="", library=""):
         settings |= {"fsdp": True, "fsdp_config": {"version": 2}}
     if wrapper.startswith("zero"):
         settings["deepspeed"] = configure_zero(wrapper, accumulate)
-    if library:
+    if library and library not in TOKEN_MEAN_MODELS:
         base, inputs = prepare_trl(library, settings)
     else:
         base = Custom if loss else transformers.Trainer
         inputs = {"args": transformers.TrainingArguments("out", **settings), "data_collator": pad}
         inputs["train_dataset"] = [{"input_ids": row} for row in ROWS]
+    if library == "whisper":
+        inputs["train_dataset"] = [{"input_features": torch.full((2, 4), row[0] / 9), "labels": row} for row in ROWS]
+        inputs["data_collator"] = pad_speech
     trainer = (type("Balanced", (BalancedTrainer, base), {}) if balancing else base)(model, **inputs, **balancing)
     trainer.train()
     steps = [entry for entry in trainer.state.log_history if "loss" in entry]
@@ -130,6 +170,8 @@ def train_accelerate(balancing, wrapper, accumulate, model, loss="", clips_alway
     accelerator = (BalancedAccelerator if balancing else accelerate.Accelerator)(**settings)
     loader = DataLoader([{"input_ids": row} for row in ROWS], STEP_SAMPLES // accumulate, collate_fn=pad)
     model, optimizer, batches = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+    if balancing and loss == "batch tokens":
+        check_rebatch(batches, model, lambda model, batch: compute_loss(model, batch, loss), cost=LENGTHS)
     if balancing:
         batches = accelerator.balance(batches, model, cost=LENGTHS, tokens=None if loss else lambda _: 1, **balancing)
     losses = []
