@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.evaluation.batch_coverage import map_batches
 from ripieno.orchestrator.own_loop.kept_loop.deferred_outputs import copy_value, is_deferred
 from ripieno.orchestrator.own_loop.kept_loop.missed_iterations import KeptLoop
 from ripieno.orchestrator.own_loop.kept_loop.shared_loader import SharedLoader
@@ -333,6 +334,24 @@ class BackupWorkers(nn.Module):
         pairs = map(msgspec.msgpack.decode, self._replica.rank.collectives.gather("average", own).values())
         total, weights = map(sum, zip(*pairs, strict=True))
         return float(total / weights) if weights else torch.nan
+
+    def map_batches(self, function: Callable[[Any], Any], loader: DataLoader[Any]) -> list[Any]:
+        """Evaluate every batch once, divided among the ranks that are present. Call it on all ranks.
+
+        The batches of a rank that is lost meanwhile are repeated by the others.
+
+        Args:
+            function: Returns a batch's result, which is pickled. It runs without gradients, and must not call a
+                collective.
+            loader: A loader of all rows, in the same order on all ranks, and so without a `DistributedSampler`.
+
+        Returns:
+            On every rank, the results of all batches in the loader's order, with their tensors on the CPU.
+
+        Raises:
+            LoopError: The loader is not a plain `DataLoader` of a map-style data set, or differs between ranks.
+        """
+        return map_batches(function, loader)
 
     def _apply(self, *args: Any, **kwargs: Any) -> Any:
         refuse_calling_wrapper()

@@ -13,6 +13,7 @@ import transformers
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG
 from ripieno.orchestrator.own_loop.balancing.loop_options import warn_without_accumulation
+from ripieno.orchestrator.own_loop.frameworks.trainer_evaluation import evaluate_all_rows
 from ripieno.orchestrator.own_loop.frameworks.trainer_replica import TrainerReplica
 from ripieno.orchestrator.own_loop.frameworks.trainer_steps import (
     MovedBatches,
@@ -90,6 +91,11 @@ class BalancedTrainer(transformers.Trainer):
         """Run the inherited method on a batch, or at a step's last placeholder on each of this rank's batches."""
         batches = self._step_batches or TrainerBatches(self, super())
         return batches.training_step(model, inputs, num_items_in_batch, *args, **kwargs)
+
+    def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+        """Run the inherited loop of `evaluate` and `predict`, also on the rows of absent ranks."""
+        run_loop = super().evaluation_loop
+        return evaluate_all_rows(self, dataloader, lambda batches: run_loop(batches, *args, **kwargs))
 
     def _choose_batches(self, inherited: Any, backups: TrainerReplica | None) -> TrainerBatches:
         if self.args.auto_find_batch_size:

@@ -18,6 +18,7 @@ from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG, BackupWorkers
 from ripieno.orchestrator.own_loop.balancing.as_is_steps import AsIsLoop
 from ripieno.orchestrator.own_loop.frameworks.accelerate_batches import BalancedBatches, balance
+from ripieno.orchestrator.own_loop.frameworks.accelerate_evaluation import guard_collectives
 from ripieno.orchestrator.own_loop.frameworks.accelerate_loader import (
     PreparedLoader,
     RemainingBatches,
@@ -332,6 +333,7 @@ class BalancedAccelerator(Accelerator):  # type: ignore[misc]
         self._rank = connect_rank()
         self._options: dict[str, Any] = {}
         self._require_supported()
+        guard_collectives(self, lambda: self._training.replica)
         if self._rank is not None and self.init_handler is not None:
             self._rank.state.timeout_s = self.init_handler.timeout.total_seconds()
         for name in ("prepare_scheduler", "register_for_checkpointing"):

@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.balancing.as_is_steps import AsIsLoop
+from ripieno.orchestrator.own_loop.frameworks.accelerate_evaluation import LoaderEvaluation, is_evaluating
 from ripieno.orchestrator.own_loop.kept_loop.shared_loader import SharedLoader
 from ripieno.orchestrator.own_loop.loading.batch_loading import OPTIONS
 from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
@@ -59,7 +60,7 @@ def can_share(loader: Any) -> bool:
 
 
 class PreparedLoader(DataLoaderShard):  # type: ignore[misc]
-    """Takes the place of a `DataLoaderShard`, and differs only in the passes that train.
+    """Takes the place of a `DataLoaderShard`, and differs in the passes that train, and while a rank is absent.
 
     Args:
         number: Its place among the accelerator's loaders. The first is taken for the training loader, while the model
@@ -72,6 +73,7 @@ class PreparedLoader(DataLoaderShard):  # type: ignore[misc]
 
     def __init__(self, loader: DataLoaderShard, training: Training, number: int) -> None:
         self.__dict__.update(vars(loader))
+        self._evaluation: LoaderEvaluation | None = None
         options = {name: getattr(loader, name) for name in (*OPTIONS, "collate_fn")}
         self.plain = DataLoader(loader.dataset, batch_sampler=_RepeatableBatches(self, training), **options)
         self.is_in_pass = False
@@ -89,15 +91,27 @@ class PreparedLoader(DataLoaderShard):  # type: ignore[misc]
         self._catch_up = catch_up
         self._shared = None
 
+    def __len__(self) -> int:
+        evaluation = self._evaluation
+        if evaluation is None or evaluation.length is None or evaluation.is_over():
+            return int(super().__len__())
+        return evaluation.length
+
     def __iter__(self) -> Iterator[Any]:
         yield from self.iterate(0)
 
     def iterate(self, skipped: int) -> Iterator[Any]:
         """Yield the batches of one pass, after the first `skipped`."""
+        self._evaluation = None
         replica = self._training.replica
         if replica is None or isinstance(replica.loop, AsIsLoop) or not self._is_training(replica):
             self.skip_batches = skipped
-            yield from super().__iter__()
+            shard = super().__iter__()
+            may_train = skipped or (self.number == 0 and torch.is_grad_enabled())  # even in evaluation mode
+            if replica is not None and is_evaluating(replica) and not (may_train or replica.state.is_joining):
+                self._evaluation = LoaderEvaluation(self, replica)
+                shard = self._evaluation.iterate(shard)
+            yield from shard
             return
         dealer = replica.dealer
         position = dealer.used if replica.position.resumes_pass else skipped
@@ -116,6 +130,8 @@ class PreparedLoader(DataLoaderShard):  # type: ignore[misc]
         training = self._training
         replica = training.replica
         assert replica is not None
+        self._evaluation = None
+        replica.rank.collectives.guard.evaluation = None
         generator = self.synchronized_generator
         if not replica.position.resumes_pass:
             is_first = self.number not in training.orders  # the generators then stay equal by themselves
@@ -143,9 +159,7 @@ class PreparedLoader(DataLoaderShard):  # type: ignore[misc]
         return send_to_device(batch, self.device, non_blocking=get_private(self, "_non_blocking"))
 
     def _is_training(self, replica: LoopReplica) -> bool:
-        layers = (part for part in replica.tensors.module.modules() if list(part.parameters(recurse=False)))
-        is_trained = any(layer.training for layer in layers)
-        return self._is_chosen or (self.number == 0 and is_trained and torch.is_grad_enabled())
+        return self._is_chosen or (self.number == 0 and not is_evaluating(replica))
 
     def _share(self, replica: LoopReplica) -> SharedLoader:
         if self._shared is None or self._shared._replica is not replica:
@@ -191,7 +205,7 @@ class _RepeatableBatches:
         self._loader.set_epoch(epoch)
 
     def __len__(self) -> int:
-        return len(self._loader)
+        return len(self._loader.batch_sampler)
 
     def __iter__(self) -> Iterator[Any]:
         if (generator := self._loader.synchronized_generator) is not None:

@@ -15,6 +15,8 @@ import torch
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG, BackupWorkers
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
+from ripieno.orchestrator.own_loop.evaluation.batch_coverage import allow_copies, is_replicated
+from ripieno.orchestrator.own_loop.frameworks.lightning_evaluation import LightningEvaluation, choose_reduction
 from ripieno.orchestrator.own_loop.frameworks.lightning_steps import (
     LightningBatches,
     MovedBatches,
@@ -76,6 +78,7 @@ class BalancedStrategy(DDPStrategy):
         self._has_backups = backup
         self._wait_limit = kwargs.get("timeout") or TIMEOUT
         self._worker_options: dict[str, Any] = {}
+        self._evaluation = LightningEvaluation()
         self._workers: BackupWorkers | None = None
         self._batches: LightningBatches = MovedBatches(
             self, Options(1, cost, rebatch=rebatch, max_tokens=max_tokens, max_rows=max_rows, multiple=multiple)
@@ -85,6 +88,10 @@ class BalancedStrategy(DDPStrategy):
     def _trainer(self) -> Any:
         assert self.lightning_module is not None
         return self.lightning_module.trainer
+
+    def setup(self, trainer: Any) -> None:
+        with allow_copies():  # an evaluation begins with a broadcast of the weights, whose source may be absent
+            super().setup(trainer)
 
     def setup_distributed(self) -> None:
         if self._has_backups:
@@ -106,6 +113,8 @@ class BalancedStrategy(DDPStrategy):
             super().configure_ddp()
 
     def process_dataloader(self, dataloader: Any) -> object:
+        if self._trainer.predicting:
+            self._evaluation.divide_prediction(dataloader)
         return self._batches.wrap_loader(dataloader) if self._trainer.training else dataloader
 
     def on_train_start(self) -> None:
@@ -138,7 +147,36 @@ class BalancedStrategy(DDPStrategy):
         messages = rank.collectives.gather("broadcast", pickle.dumps(obj))
         return pickle.loads(messages.get(src, messages[min(messages)]))
 
+    def reduce(self, tensor: torch.Tensor, group: Any = None, reduce_op: Any = "mean") -> torch.Tensor:
+        with allow_copies(is_replicated()):
+            return super().reduce(tensor, group, choose_reduction(reduce_op))
+
+    def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
+        with allow_copies(is_replicated()):
+            parts = super().all_gather(tensor, group, sync_grads)
+        return parts[:1] if is_replicated() else parts
+
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002
+        with self._evaluation.suspend():
+            return super().reduce_boolean_decision(decision, all)
+
+    def on_validation_start(self) -> None:
+        self._evaluation.begin(self._trainer)
+
+    def on_validation_end(self) -> None:
+        self._evaluation.end()
+
+    on_test_start = on_validation_start
+    on_test_end = on_validation_end
+
+    def on_predict_start(self) -> None:
+        self._evaluation.begin_prediction()
+
+    def on_predict_end(self) -> None:
+        self._evaluation.end_prediction()
+
     def on_exception(self, exception: BaseException) -> None:
+        self._evaluation.end()
         self._batches.end_epoch()
         super().on_exception(exception)
 

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.collective_calls import announce
+from ripieno.orchestrator.own_loop.ranks.evaluation_guard import EvaluationGuard
 from ripieno.orchestrator.own_loop.ranks.rank_state import RankState, format_ranks
 from ripieno.orchestrator.own_loop.script_lines import describe_caller
 from ripieno.trainers.errors import ExchangeAborted
@@ -56,6 +57,7 @@ class Collectives:
         self._state = state
         self._list_skipping = list_skipping
         self.connection: Connection | None = None
+        self.guard = EvaluationGuard()
         self.done = 0
         self._recorded_bytes = 0
         self.start_up: list[tuple[str, dict[int, bytes]]] = []

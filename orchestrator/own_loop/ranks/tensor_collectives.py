@@ -56,13 +56,16 @@ class TensorCollectives:
         """Return the source's tensor."""
         state = self._state
         is_source = source == state.rank
+        has_stand_in = self._collectives.guard.allows_copies
         # Copied here, because only this thread's stream follows the kernels that write the tensor.
-        sent = _copy_to_host(tensor) if is_source else None
+        sent = _copy_to_host(tensor) if is_source or has_stand_in else None
 
         def receive(group: Group, ranks: Sequence[int]) -> Tensor | None:
             if source not in ranks:
-                return None
-            buffer = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu") if sent is None else sent
+                return None if sent is None else group.broadcast_tensor(sent.clone(), 0)
+            buffer = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+            if is_source and sent is not None:
+                buffer = sent
             return group.broadcast_tensor(buffer, ranks.index(source))
 
         if not tensor.numel():
@@ -140,10 +143,12 @@ class TensorCollectives:
         absent = set(range(state.world_size)) - set(present)
         if absent and self._sharding:
             raise LoopError(f"{self._sharding}, so {name} needs {format_ranks(absent)} too. All ranks must restart.")
-        if absent and state.rank == present[0] and not state.is_joining:
+        guard = self._collectives.guard
+        guard.check(name, absent)
+        if absent and state.rank == present[0] and not (state.is_joining or guard.allows_copies):
             state.warn(
                 f"{name} repeats other ranks' values for the absent {format_ranks(absent)}, so a metric over "
-                "sharded data covers only part of it"
+                "sharded data covers only part of it. Evaluate with `model.map_batches`"
             )
         return [present[rank % len(present)] if rank in absent else rank for rank in range(state.world_size)]
 

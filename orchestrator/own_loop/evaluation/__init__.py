@@ -1,0 +1,1 @@
+"""Evaluations that cover every row, whichever ranks are present."""
