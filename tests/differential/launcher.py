@@ -18,6 +18,7 @@ from tests.support.forked_command import Command, start_command
 
 SCRIPTS = "tests.differential.scripts"
 ENTRY = f"{SCRIPTS}.script:run_rank"
+EVALUATIONS = f"{SCRIPTS}.evaluations:run_rank"
 HERE = Path(__file__).parent
 HANG_S = 120.0
 VARIABLES = {"OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu", "HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo"}
@@ -66,6 +67,20 @@ class Launcher:
             (folder / "done").touch()
         return starts
 
+    def run_evaluations(self, framework, *, is_plain):
+        """Return the only start of a script of `scripts/evaluations.py`."""
+        folder = self._folder / f"evaluations-{framework}-{is_plain}"
+        folder.mkdir()
+        output = folder / "output"
+        argument = json.dumps([framework, is_plain])
+        if is_plain:
+            store = _prepare_store(None)
+            commands = self._start_ranks(output, argument, 3, store.port, 0, EVALUATIONS)
+        else:
+            commands = [self._start_engine(output, argument, 3, EVALUATIONS)]
+        error = self._wait(commands, output)
+        return Start(read_records(folder, 0), error)
+
     def _run_starts(self, folder, combination, ranks, *, is_plain):
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
@@ -86,7 +101,7 @@ class Launcher:
                 break
         return starts
 
-    def _start_ranks(self, output, argument, ranks, port, restarts):
+    def _start_ranks(self, output, argument, ranks, port, restarts, entry=ENTRY):
         """Yield ranks with torchrun's variables. Only rank 0 counts restarts, as if the others' node were new."""
         for rank in range(ranks):
             variables = {
@@ -101,13 +116,13 @@ class Launcher:
                 "TORCHELASTIC_RESTART_COUNT": str(0 if rank else restarts),
             }
             yield Command(
-                ENTRY, argument, output=output, folder=output.parent, environment=variables, fork_server=self._server
+                entry, argument, output=output, folder=output.parent, environment=variables, fork_server=self._server
             )
 
-    def _start_engine(self, output, argument, ranks):
+    def _start_engine(self, output, argument, ranks, entry=ENTRY):
         options = ("--cpus", "1", "--nproc-per-node", str(ranks), "--set", "tracking.enabled=false")
         python = ("env", f"PYTHONPATH={HERE.parents[1]}", sys.executable)
-        program = (*python, "-m", "tests.differential.forked_rank", self._server.name, ENTRY, argument)
+        program = (*python, "-m", "tests.differential.forked_rank", self._server.name, entry, argument)
         return start_command(
             "run", *options, "--", *program, output=output, folder=output.parent, environment=VARIABLES
         )
@@ -118,6 +133,8 @@ class Launcher:
             running = [stack.enter_context(command) for command in commands]
             ends_s = time.monotonic() + self._hang_s
             while time.monotonic() < ends_s:
+                if output.with_name("finished").exists():  # the engine would wait for ranks that never join
+                    return ""
                 codes = [command.poll() for command in running]
                 if any(codes):
                     errors = re.findall(r"\w*(?:Error|Exception): .*", output.read_text())

@@ -35,6 +35,24 @@ def test_a_script_gives_the_plain_scripts_results(launcher, name):
     assert verdict.has_moved or combination.event != "uneven" or combination.model == "heads"
 
 
+@pytest.mark.parametrize(
+    "framework",
+    [
+        "trainer",
+        *(pytest.param(name, marks=pytest.mark.soak) for name in ("seq2seq", "lightning", "accelerate", "own")),
+    ],
+)
+def test_an_evaluation_with_absent_ranks_gives_the_plain_scripts_results(launcher, framework):
+    oracle = launcher.run_evaluations(framework, is_plain=True)
+    assert not oracle.error
+    start = launcher.run_evaluations(framework, is_plain=False)
+    assert not start.error
+    evaluations = {0: 3, 1: 100, 2: 1}  # that each rank lives to see
+    expected = [record for record in oracle.records if record.step < evaluations[record.rank]]
+    assert expected
+    assert start.records == [record._replace(value=pytest.approx(record.value, rel=1e-4)) for record in expected]
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("combination", cover_pairs(list_refusals), ids=str)
 def test_each_pair_of_values_agrees_or_is_refused(launcher, combination):
