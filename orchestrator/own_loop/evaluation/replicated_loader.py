@@ -39,7 +39,7 @@ class ReplicatedLoader:
         self.simultaneous: list[Any] = []
         self._loader = loader
         self._is_extra = is_extra
-        with rank.collectives.guard.allow_copies():
+        with rank.collectives.guard.allow_any_source():
             synchronize_rng_states(loader.rng_types or (), loader.synchronized_generator)
         loader.set_epoch(loader.iteration)
         undivided = list(loader.batch_sampler.batch_sampler)

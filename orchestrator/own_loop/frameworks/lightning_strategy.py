@@ -6,7 +6,7 @@ import os
 import pickle
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +15,7 @@ import torch
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG, BackupWorkers
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
-from ripieno.orchestrator.own_loop.evaluation.batch_coverage import allow_copies, is_replicated
+from ripieno.orchestrator.own_loop.evaluation.batch_coverage import allow_copies, find_member, is_replicated
 from ripieno.orchestrator.own_loop.frameworks.lightning_evaluation import LightningEvaluation, choose_reduction
 from ripieno.orchestrator.own_loop.frameworks.lightning_steps import (
     LightningBatches,
@@ -90,7 +90,8 @@ class BalancedStrategy(DDPStrategy):
         return self.lightning_module.trainer
 
     def setup(self, trainer: Any) -> None:
-        with allow_copies():  # an evaluation begins with a broadcast of the weights, whose source may be absent
+        rank = find_member()  # an evaluation begins with a broadcast of the weights, whose source may be absent
+        with nullcontext() if rank is None else rank.collectives.guard.allow_any_source():
             super().setup(trainer)
 
     def setup_distributed(self) -> None:

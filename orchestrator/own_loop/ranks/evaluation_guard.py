@@ -17,7 +17,7 @@ class MissingRowsError(LoopError):
     def __init__(self, absent: Collection[int]) -> None:
         super().__init__(
             f"the evaluation in {describe_caller()} lacks the rows of the absent {format_ranks(absent)}. All ranks "
-            "must restart."
+            "must restart. The manual's page on evaluation with absent ranks lists the loops that need no restart."
         )
         self.absent = absent
 
@@ -41,6 +41,7 @@ class EvaluationGuard:
     def __init__(self) -> None:
         self.evaluation: Evaluation | None = None
         self.allows_copies = False
+        self.allows_any_source = False
 
     @property
     def is_active(self) -> bool:
@@ -62,13 +63,22 @@ class EvaluationGuard:
 
     @contextmanager
     def allow_copies(self, is_allowed: bool = True) -> Iterator[None]:
-        """Enclose collectives for which any rank's value is as good as another's, even as the source of a broadcast."""
+        """Enclose collectives for which any rank's value is as good as another's."""
         before = self.allows_copies
         self.allows_copies = before or is_allowed
         try:
             yield
         finally:
             self.allows_copies = before
+
+    @contextmanager
+    def allow_any_source(self) -> Iterator[None]:
+        """Enclose broadcasts of tensors that every rank has, so that the lowest stands in for an absent source."""
+        self.allows_any_source = True
+        try:
+            yield
+        finally:
+            self.allows_any_source = False
 
     def check(self, name: str, absent: Collection[int]) -> None:
         """Raise LoopError if a collective that combines all ranks' values would give a wrong metric."""

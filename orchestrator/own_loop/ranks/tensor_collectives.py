@@ -56,7 +56,7 @@ class TensorCollectives:
         """Return the source's tensor."""
         state = self._state
         is_source = source == state.rank
-        has_stand_in = self._collectives.guard.allows_copies
+        has_stand_in = self._collectives.guard.allows_any_source
         # Copied here, because only this thread's stream follows the kernels that write the tensor.
         sent = _copy_to_host(tensor) if is_source or has_stand_in else None
 
