@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 import transformers
+from transformers.integrations import MLflowCallback
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG
@@ -22,6 +23,7 @@ from ripieno.orchestrator.own_loop.frameworks.trainer_steps import (
     TrainerBatches,
 )
 from ripieno.orchestrator.own_loop.ranks.default_process_group import connect_rank
+from ripieno.orchestrator.own_loop.ranks.metric_names import reserve_for_script
 
 
 class BalancedTrainer(transformers.Trainer):
@@ -69,6 +71,9 @@ class BalancedTrainer(transformers.Trainer):
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Train like `transformers.Trainer.train`. Raises LoopError for what is not supported."""
+        has_mlflow = any(isinstance(callback, MLflowCallback) for callback in self.callback_handler.callbacks)
+        if has_mlflow and self.args.logging_strategy != "no":
+            reserve_for_script("loss")
         backups = TrainerReplica(self) if self._has_backups and connect_rank() is not None else None
         self._step_batches = self._choose_batches(super(), backups)
         try:

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from ripieno.orchestrator.core.event_and_action_types import Actions, ClosedRound, Counts, EventBatch, Result, Row
+from ripieno.orchestrator.strategies.training.script_messages import MOVED_METRIC
 from ripieno.orchestrator.summary.late_worker_results import ResultClassifier, Verdict, compute_quantiles
 from ripieno.orchestrator.summary.run_outcome_types import MAX_WORKERS_SHOWN
 from ripieno.orchestrator.tracking.name_sanitizing import sanitize_name
@@ -182,6 +183,8 @@ def make_points(entry: Entry, started_ms: int) -> Iterator[Point]:
     by_step = {closed.round: started_ms + round(closed.closed_s * 1000) for closed in entry.closed}  # differ in a lease
     for row in entry.rows:
         for name, value in row.metrics.items():
+            if MOVED_METRIC + name in row.metrics:
+                continue
             yield Point(sanitize_name(name), float(value), by_step.get(row.step, timestamp_ms), row.step)
     for name, value, step in _iter_round_metrics(entry):
         yield Point(name, value, by_step[step], step)

@@ -29,6 +29,7 @@ from ripieno.orchestrator.journal import record_serialization
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.storage.code_copies import CodeDamaged
 from ripieno.orchestrator.storage.uris import redact_credentials
+from ripieno.orchestrator.strategies.training.script_messages import MOVED_METRIC
 from ripieno.orchestrator.tracking.access_problems import Problem, find_refusal, summarize_error
 from ripieno.orchestrator.tracking.failure_tags import CAUSE, FAILURE_TAGS, make_failure_tags
 from ripieno.orchestrator.tracking.final_results_payload import FinalRecord, ModelFiles, ParentRun
@@ -205,7 +206,8 @@ class Writer:
         last = max(measured.values(), default=self._get_last_point(), key=lambda point: point[1])
 
         def to_points(metrics: Mapping[str, float]) -> list[Point]:
-            return [Point(sanitize_name(name), value, *measured.get(name, last)) for name, value in metrics.items()]
+            names = [name for name in metrics if sanitize_name(MOVED_METRIC + name) not in {*measured, *self._latest}]
+            return [Point(sanitize_name(name), metrics[name], *measured.get(name, last)) for name in names]
 
         model_points = to_points(final.metrics)
         points = model_points + to_points(final.figures)

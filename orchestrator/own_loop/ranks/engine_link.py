@@ -20,6 +20,7 @@ from ripieno.cluster.worker_connections.in_flight_request_tracking import Receiv
 from ripieno.orchestrator.core.event_and_action_types import HOST, JOIN, RANK, TERMINATE, Cause, Failure, Result, Row
 from ripieno.orchestrator.external_programs.environment import ENGINE_FILE, PROCESS_TOKEN
 from ripieno.orchestrator.external_programs.replacements import is_replacement, mark_trained
+from ripieno.orchestrator.own_loop.ranks.metric_names import add_moved_metrics
 from ripieno.orchestrator.own_loop.ranks.rank_connections import Generation, Rank
 from ripieno.orchestrator.own_loop.ranks.step_exchange import average_logged
 from ripieno.orchestrator.strategies.training.lease_messages import (
@@ -222,7 +223,8 @@ class EngineLink:
             step = record.closed.round
             metrics = [gradient.metrics for _, gradient in record.counted]
             totals = {"waited_for": float(len(metrics)), "samples": sum(own["samples"] for own in metrics)}
-            report.rows.append(Row(step, average_logged(metrics) | totals | {"step": float(step)}))
+            means = add_moved_metrics(average_logged(metrics), metrics)
+            report.rows.append(Row(step, means | totals | {"step": float(step)}))
             reporter.add(record)
         reporter.flush()
         if report.rows:

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from ripieno.ballots import OVERLAP_BYTES, Part
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.ranks.metric_names import claim_names
 from ripieno.orchestrator.own_loop.ranks.rank_connections import Rank
 from ripieno.orchestrator.own_loop.ranks.replica_comparison import project
 from ripieno.orchestrator.own_loop.ranks.step_averaging import ExchangedModel, StepResult
@@ -31,6 +32,7 @@ from ripieno.orchestrator.own_loop.replica.module_state import ModuleState
 from ripieno.orchestrator.own_loop.replica.replica_state import Progress, ReplicaState
 from ripieno.orchestrator.own_loop.replica.skip_status import SkipStatus
 from ripieno.orchestrator.own_loop.script_lines import find_line
+from ripieno.orchestrator.own_loop.unregistered_copies import CopyFinder
 from ripieno.orchestrator.quorum import Full
 from ripieno.orchestrator.strategies.training.batch_coverage import ExtraWork
 from ripieno.trainers.devices import Stopwatch, wait_for_event
@@ -98,6 +100,7 @@ class LoopReplica(BackwardHooks):
         self._overlaps = False
         self._has_repeated_hooks = False
         self._has_rehearsed_copy = False
+        self._copies = CopyFinder()
         self._pause = 0
         self._samples = 0
         rank.steps.attach(self._make_model(), None if self.state.is_joining else rank.steps.buffers, is_new=True)
@@ -185,6 +188,7 @@ class LoopReplica(BackwardHooks):
         state.is_training = True
         self._must_prepare = False
         registered.forget_updates()
+        self._warn_of_copies()
         self._admit_new_ranks()
         if self.step >= registered.check_at:
             registered.schedule_check(self.step)
@@ -306,7 +310,8 @@ class LoopReplica(BackwardHooks):
         metrics = {LOGGED + name: value for name, value in self._read_logged().items()}
         metrics |= {"weight": 1.0, "samples": self._samples}
         metrics |= {"passes": self.dealer.passes, "iterations": self.dealer.iterations}
-        return {**metrics, **self.loop.describe_part(is_streamed=is_streamed)}
+        metrics |= self.loop.describe_part(is_streamed=is_streamed)
+        return metrics | claim_names(metrics) if self.rank.may_be_replaced else metrics  # only an engine logs them
 
     def _wait_for_device(self) -> None:
         if self.tensors.device.type != "cpu":
@@ -455,6 +460,17 @@ class LoopReplica(BackwardHooks):
             self.tensors, self.state.position.applied, batches, is_mixed=is_mixed
         )
         steps.publish_checksum(checksum._replace(ends_epoch=ends_epoch))
+
+    def _warn_of_copies(self) -> None:
+        if not self.rank.may_be_replaced or self.state.rank != self.dealer.ranks[0]:
+            return
+        objects = (*self.registered.shared.objects, *self.registered.local.objects)
+        others = (item for item in objects if not isinstance(item, ModuleState))
+        for name in self._copies.find_if_due(self.tensors.module, others):
+            self.state.warn(
+                f"`{name}` is a copy of the model that changes, but it is not registered, so a new rank would start "
+                "it again. Pass it to `model.register`, or make it part of the state that your framework saves"
+            )
 
     def _rehearse_copy(self) -> None:
         """Warn of what would make a replacement fail, long before one is needed."""

@@ -1,8 +1,9 @@
 """Adaptation of MLflow to a script whose starts all share one MLflow run.
 
-MLflow has no setting for either change, so three of its public methods are wrapped:
+MLflow has no setting for these changes, so four of its public methods are wrapped:
 
 - It refuses a second value of a parameter, which a restarted script often has. That value gets a numbered name.
+- It mixes a script's metric with one that Ripieno already logs under that name. The script's gets a prefix.
 - It ignores MLFLOW_RUN_ID for a model that is logged without an active run. That model is linked to the run.
 """
 
@@ -22,7 +23,10 @@ TRACKING_URI = os.environ.get("MLFLOW_TRACKING_URI", "")
 NAME_CHARS = 240  # leaves room for the number within MLflow's limit
 VALUE_CHARS = 6000  # MLflow cuts longer values
 PAUSE_S = 0.05  # per lost race, so that many ranks spread out
+SCRIPT_METRIC = "script/"
 
+is_script_metric: dict[str, bool] = {}  # by name: whether the script used it before Ripieno, which also writes here
+_moved: set[str] = set()
 _known: dict[str, str] = {}  # the run's parameters, as far as this process has seen them
 
 
@@ -32,6 +36,7 @@ def install() -> None:
     with suppress(AttributeError):
         client = mlflow.MlflowClient
         client.log_param = _wrap_log_param(client.log_param)
+        client.log_metric = _wrap_log_metric(client.log_metric)
         client.log_batch = _wrap_log_batch(client.log_batch)
         mlflow.models.Model.log = classmethod(_wrap_log_model(mlflow.models.Model.log.__func__))
 
@@ -47,9 +52,34 @@ def _wrap_log_param(original: Callable[..., Any]) -> Callable[..., Any]:
     return log_param
 
 
+def _wrap_log_metric(original: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(original)
+    def log_metric(self: Any, run_id: str, key: str, *arguments: Any, **keywords: Any) -> Any:
+        return original(self, run_id, _name_metric(key) if run_id == RUN_ID else key, *arguments, **keywords)
+
+    return log_metric
+
+
+def _name_metric(key: str) -> str:
+    if is_script_metric.setdefault(key, True):
+        return key
+    name = SCRIPT_METRIC + key
+    if key not in _moved:
+        _moved.add(key)
+        print(f"warning: Ripieno logs the MLflow metric {key}, so the script's is logged as {name}", file=sys.stderr)
+    return name
+
+
+def _rename_metric(metric: Any) -> Any:
+    name = _name_metric(metric.key)
+    return metric if name == metric.key else type(metric)(**{**dict(metric), "key": name})
+
+
 def _wrap_log_batch(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     def log_batch(self: Any, run_id: str, metrics: Any = (), params: Any = (), *arguments: Any, **keywords: Any) -> Any:
+        if run_id == RUN_ID and metrics:
+            metrics = list(map(_rename_metric, metrics))
         if run_id != RUN_ID or not params:
             return original(self, run_id, metrics, params, *arguments, **keywords)
 
