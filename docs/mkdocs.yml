@@ -26,6 +26,7 @@ nav:
       - rebatch.md
       - own-loop.md
       - frameworks.md
+      - script-evaluation.md
       - porting.md
       - migrating.md
   - Concepts:
