@@ -35,11 +35,13 @@ class LightningEvaluation:
     """The state of a strategy's current evaluation. Methods raise LoopError where rows would be missing."""
 
     def __init__(self) -> None:
+        self.is_counting_batches = False  # Lightning adds up the loaders' lengths, which are no metric
         self._stack = ExitStack()
         self._absent: list[int] | None = None  # when the rows of a prediction were divided
 
     def begin(self, trainer: Any) -> None:
         """Begin a validation or a test."""
+        self.is_counting_batches = False
         rank = find_member()
         if rank is None:
             return
@@ -70,6 +72,7 @@ class LightningEvaluation:
         sampler.num_samples = len(range(sampler.rank, sampler.total_size, sampler.num_replicas))
 
     def begin_prediction(self) -> None:
+        self.is_counting_batches = False
         if self._absent is not None and (rank := find_member()) is not None:
             self._stack.enter_context(rank.collectives.guard.watch(Evaluation(is_replicated=False)))
 
@@ -90,6 +93,7 @@ class LightningEvaluation:
             yield
 
     def end(self) -> None:
+        self.is_counting_batches = False
         self._absent = None
         self._stack.close()
 

@@ -114,11 +114,13 @@ class BalancedStrategy(DDPStrategy):
             super().configure_ddp()
 
     def process_dataloader(self, dataloader: Any) -> object:
+        self._evaluation.is_counting_batches = not self._trainer.training
         if self._trainer.predicting:
             self._evaluation.divide_prediction(dataloader)
         return self._batches.wrap_loader(dataloader) if self._trainer.training else dataloader
 
     def on_train_start(self) -> None:
+        self._evaluation.end()
         if self._workers is not None:
             trainer = self._trainer
             self._workers.register(*self.optimizers, *(config.scheduler for config in self.lr_scheduler_configs))
@@ -149,7 +151,7 @@ class BalancedStrategy(DDPStrategy):
         return pickle.loads(messages.get(src, messages[min(messages)]))
 
     def reduce(self, tensor: torch.Tensor, group: Any = None, reduce_op: Any = "mean") -> torch.Tensor:
-        with allow_copies(is_replicated()):
+        with allow_copies(is_replicated() or self._evaluation.is_counting_batches):
             return super().reduce(tensor, group, choose_reduction(reduce_op))
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
