@@ -52,7 +52,7 @@ BalancedTrainer(Line(1, 1), args, train_dataset=[{"x": torch.ones(1)}] * 128, ba
 
 
 def run_script(folder, source):
-    """Return the output, and each metric's points in the order of their steps."""
+    """Return the output, and each metric's steps and values. The run's summary repeats the last point."""
     (folder / "train.py").write_text(source)
     uri = sqlite_uri(folder)
     options = (
@@ -71,20 +71,19 @@ def run_script(folder, source):
     client = MlflowClient(uri)
     run = only_run(client, "names")
     histories = {name: client.get_metric_history(run.info.run_id, name) for name in run.data.metrics}
-    return output.read_text(), {
-        name: sorted(points, key=lambda point: point.step) for name, points in histories.items()
-    }
+    curves = {name: sorted({(point.step, point.value) for point in points}) for name, points in histories.items()}
+    return output.read_text(), curves
 
 
 def test_a_name_belongs_to_its_first_user_and_an_unregistered_average_is_warned_of(tmp_path):
     output, metrics = run_script(tmp_path, OWN_LOOP)
     expected = {"loss": [1] * 4, "script/loss": [5, 6] * 4, "early": [7], "ripieno/early": [2] * 4, "alone": [3] * 4}
-    assert {name: [point.value for point in metrics[name]] for name in expected} == expected
+    assert {name: [value for _, value in metrics[name]] for name in expected} == expected
     assert [output.count(f"`{name}`") for name in ("ema", "teacher", "kept")] == [1, 0, 0]
 
 
 def test_a_trainer_that_reports_to_mlflow_keeps_its_loss(tmp_path):
     output, metrics = run_script(tmp_path, TRAINER)
-    assert [point.step for point in metrics["loss"]] == [2, 4]
-    assert [point.step for point in metrics["ripieno/loss"]] == [1, 2, 3, 4]
+    assert [step for step, _ in metrics["loss"]] == [2, 4]
+    assert [step for step, _ in metrics["ripieno/loss"]] == [1, 2, 3, 4]
     assert "not registered" not in output
