@@ -18,6 +18,7 @@ MAX_SIZE_ERROR = 0.05
 PASSES = 96
 MIN_PASSES = 12
 MIN_SPREAD = 1.5
+SPREAD_PASSES = 3  # at each end. Plans make most passes equally large, so the few others must suffice for a fit.
 MIN_CHANGE = 1.25
 FIXED_RANGE = (0.03, 30.0)  # over the median pass's tokens
 MIN_INDEPENDENCE = 0.01  # the share of a term that the others do not explain, below which it cannot be fitted
@@ -123,8 +124,7 @@ class PassCost:
         if len(self.passes) < MIN_PASSES:
             return
         sizes = sorted(timed.tokens for timed in self.passes)
-        sixth = len(sizes) // 6
-        if not 0 < sizes[sixth] * MIN_SPREAD <= sizes[-1 - sixth]:
+        if not 0 < sizes[SPREAD_PASSES - 1] * MIN_SPREAD <= sizes[-SPREAD_PASSES]:
             return
         fixed_s, token_s, attention_s = _fit_times(self.passes)
         fixed = fixed_s / token_s if token_s > 0 else inf

@@ -16,7 +16,7 @@ ENTRY = "library_loaders:run_cases"
 def assert_as_is(results, case, plain):
     trained, output = results[case]
     torch.testing.assert_close(trained, plain, rtol=1e-5, atol=1e-6, msg=lambda text: f"{case}: {text}")
-    can_move = case[1] == "reshuffling" and case[2] != "backup"
+    can_move = case[1] in ("reshuffling", "generator") and case[2] != "backup"
     assert output.count("used as it is") == (0 if can_move else 1), case
     assert "no straggler" not in output
 
@@ -32,6 +32,7 @@ def test_a_resumed_loop_trains_on_each_ranks_own_batches(tmp_path, form):
 @pytest.mark.soak
 def test_the_frameworks_give_the_plain_scripts_weights_and_losses(tmp_path):
     scripts = list(product(("trainer", "accelerate", "lightning"), ("subclass", "stream", "reshuffling")))
+    scripts.append(("lightning", "generator"))
     results = {}
     for forms in (["plain", "ddp"], ["backup"]):
         results |= train(tmp_path, ENTRY, cases=[(*script, form) for script in scripts for form in forms])[0]

@@ -102,3 +102,15 @@ def test_a_loop_that_clips_in_every_pass_is_refused(tmp_path):
     cases = {"clips": {"framework": "accelerate", "accumulate": 1, "clips_always": True}}
     results = train(tmp_path, ENTRY, 1, cases=cases, balancing={"rebatch": True})
     assert "sync_gradients" in results[0]["clips"]
+
+
+@pytest.mark.soak
+def test_trls_grpo_keeps_its_sampler_and_its_weights(tmp_path):
+    pytest.importorskip("trl")
+    cases = {"grpo": {"framework": "trainer", "library": "grpo"}}
+    settings = ({}, {"rebatch": True}, {"backup": True})
+    plain, *others = (train(tmp_path, ENTRY, cases=cases, balancing=given)[0]["grpo"] for given in settings)
+    for ours in others:
+        assert isinstance(ours, dict), ours
+        torch.testing.assert_close(ours["weights"], plain["weights"], rtol=1e-4, atol=1e-5)
+        assert ours["output"].count("used as it is") == 1

@@ -38,3 +38,18 @@ def test_waiting_for_other_ranks_is_not_computation(monkeypatch, waits_in, passe
     clock.end_step()
     (timing,) = clock.take_timings()
     assert timing.compute_s == pytest.approx(9 * sum(sizes))
+
+
+def test_the_wait_in_ddps_final_callback_is_the_all_reduces_tail(monkeypatch):
+    times_s = [0.0]
+    monkeypatch.setattr(step_clock, "perf_counter", lambda: sum(times_s))
+    layer = nn.Linear(1, 1, bias=False)
+    queue = torch.autograd.Variable._execution_engine.queue_callback
+    clock = step_clock.StepClock(torch.device("cpu"), times_all_reduce=True)
+    with clock.watch_gradients([layer.weight], lambda: None), clock.time_pass():
+        layer.weight.register_post_accumulate_grad_hook(lambda _: queue(lambda: times_s.append(5)))
+        times_s.append(1)
+        layer(torch.ones(1)).backward()
+        times_s.append(100)  # the optimizer's step
+    clock.end_step()
+    assert clock.take_timings()[0].tail_s == pytest.approx(5)

@@ -140,7 +140,7 @@ def judge_mean(outcomes: DivisionOutcomes, masses: Sequence[float], batches: Seq
         rivals = [errors[shift] for shift in errors if counts[shift] != counts[best]]
         if error > 1 and best not in unfit and all(errors[best] < rival / 2 for rival in rivals):
             return LossKind(label_shift=best, unfit_shifts=unfit)
-        return LossKind(DEPENDS if errors[best] > 1 else UNKNOWN_TOKENS)
+        return LossKind(DEPENDS if errors[best] > 1 else UNKNOWN_TOKENS, unfit_shifts=unfit)
     if error > 1:
         return LossKind(DEPENDS)
     return LossKind("" if outcomes.is_conclusive else UNDECIDED, unfit_shifts=unfit)

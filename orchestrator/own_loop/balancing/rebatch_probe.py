@@ -163,8 +163,10 @@ def _check_loss(
 def merge_kinds(kinds: Sequence[LossKind]) -> LossKind:
     """Return the verdict of several checks. One that has decided outweighs one that has not."""
     decided = [kind for kind in kinds if kind.obstacle != UNDECIDED] or kinds
+    if any(kind.label_shift is not None for kind in kinds):  # samples of similar length may fit several weights
+        decided = [kind for kind in decided if kind.obstacle != UNKNOWN_TOKENS]
     verdict = max(decided, key=lambda kind: (bool(kind.obstacle), kind.label_shift is not None))
-    if any(verdict.label_shift in kind.unfit_shifts for kind in decided):
+    if any(verdict.label_shift in kind.unfit_shifts for kind in kinds):
         return LossKind(UNKNOWN_TOKENS)
     return verdict
 

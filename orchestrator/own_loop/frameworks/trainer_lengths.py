@@ -41,7 +41,7 @@ class _Ruler(NamedTuple):
                 return columns
         if not self.may_guess:
             return ()
-        sequences = [name for name in row if isinstance(row[name], Sized) and getattr(row[name], "ndim", 1)]
+        sequences = [name for name in row if isinstance(row[name], Sized) and getattr(row[name], "ndim", 1) > 0]
         tokens = tuple(name for name in sequences if "input_ids" in str(name) or name in PAIR)
         is_speech = "input_features" in row and "labels" in sequences
         return ("labels",) if is_speech and not tokens else tokens

@@ -78,6 +78,6 @@ def _copy_sampler(sampler: Any) -> Any:
             attributes[name] = deepcopy(value)
         elif type(value) in (list, np.ndarray):
             attributes[name] = copy(value)
-        elif name.endswith("sampler"):
+        elif name.endswith("sampler") or "Sampler" in type(value).__name__:  # Lightning wraps one as a data set
             attributes[name] = _copy_sampler(value)
     return copied

@@ -151,6 +151,12 @@ def prepare_trl(library, settings):
     inputs = {"processing_class": tokenizer, "train_dataset": datasets.Dataset.from_dict({"text": texts})}
     if library == "sft":
         return trl.SFTTrainer, inputs | {"args": trl.SFTConfig("out", **settings)}
+    if library == "grpo":
+        del settings["include_num_input_tokens_seen"]
+        inputs["train_dataset"] = datasets.Dataset.from_dict({"prompt": texts[:24]})
+        inputs["reward_funcs"] = lambda completions, **_: list(map(len, completions))
+        args = trl.GRPOConfig("out", num_generations=2, max_completion_length=4, **settings)
+        return trl.GRPOTrainer, inputs | {"args": args}
     pairs = [{"prompt": text, "chosen": " <2> <3>", "rejected": " <4>" * (1 + len(text) % 3)} for text in texts]
     inputs["train_dataset"] = datasets.Dataset.from_list(pairs)
     if library == "reward":

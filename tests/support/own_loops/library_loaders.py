@@ -8,7 +8,7 @@ from contextlib import redirect_stderr
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, SubsetRandomSampler
 
 from ripieno.distributed import BackupWorkers, balance, init_process_group
 from tests.support.own_loops import get_rank
@@ -61,6 +61,8 @@ def make_loader(kind, rank, ranks=2):
             return DataLoader(Stream(uneven), 2)
         case "shards":
             return DataLoader(uneven, 2)
+        case "generator":
+            return DataLoader(ROWS, 2, sampler=SubsetRandomSampler(range(24), torch.Generator().manual_seed(0)))
         case "reshuffling":
             return DataLoader(ROWS, 2, sampler=Reshuffling(ROWS, ranks, rank))
 

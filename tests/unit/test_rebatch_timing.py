@@ -1,0 +1,69 @@
+"""The plans of `rebatch` for DDP ranks, with computed times in place of a GPU's. The unit is a mean plain pass."""
+
+from random import Random
+from statistics import fmean
+
+import pytest
+from torch.utils.data import DataLoader
+
+from ripieno.orchestrator.own_loop.balancing.loop_options import Options
+from ripieno.orchestrator.own_loop.balancing.model_state import ModelState
+from ripieno.orchestrator.own_loop.balancing.rank_layout import Layout
+from ripieno.orchestrator.own_loop.balancing.step_clock import Timing
+from ripieno.orchestrator.own_loop.balancing.step_division import describe_batch
+from ripieno.pass_planning.pass_estimation import Collation, Padding, PassCost, Rebatching
+
+pytestmark = pytest.mark.slow
+
+RANKS = 8
+ROWS = 16
+STEPS = 70
+WARM_UP = 30
+SPEECH = [max(20, int(350 - Random(seed).expovariate(1 / 80))) for seed in range(2000)]
+TEXT = [int(Random(seed).lognormvariate(5, 0.35)) for seed in range(2000)]
+
+
+def simulate(lengths, launch=0.1, all_reduce=0.0, is_measured=True, label_shift=None, slowdown=1):
+    """Return the speed over the plain script's. A pass takes at least `launch`, and its last two thirds may overlap."""
+    random = Random(0)
+    unit = fmean(ROWS * max(random.sample(lengths, ROWS)) for _ in range(200))
+    options = Options(1, lengths, rebatch=True)
+    layout = Layout([[rank] for rank in range(RANKS)], 1)
+    state = ModelState(1, RANKS)
+    state.adopt(layout, layout, options, DataLoader(lengths, ROWS))
+    cost = PassCost(0.1 * ROWS * fmean(lengths))
+    state.findings.rebatching = Rebatching(Collation(Padding.LONGEST), max(lengths), cost, label_shift=label_shift)
+    state.begin_rebatching(options)
+
+    def time_pass(batch, rank):
+        tokens = len(batch.indices) * max(lengths[index] for index in batch.indices)
+        return max(launch, tokens / unit) * (1 if rank else slowdown)
+
+    def time_step(parts):
+        times = [[time_pass(batch, rank) for batch in part] for rank, part in enumerate(parts)]
+        return max(sum(own) + max(0, all_reduce - own[-1] * 2 / 3) for own in times), times
+
+    plain = []
+    ours = []
+    for step in range(STEPS):
+        dealt = [[describe_batch(random.sample(range(len(lengths)), ROWS), options, rank)] for rank in range(RANKS)]
+        division = state.divide(dealt, options)
+        end, times = time_step(division.parts)
+        timings = [Timing(step, sum(own), 0.0, own, end - sum(own) if is_measured else None) for own in times]
+        state.observe(division, dict(enumerate(timings)))
+        plain.append(time_step(dealt)[0])
+        ours.append(end)
+    return sum(plain[WARM_UP:]) / sum(ours[WARM_UP:])
+
+
+@pytest.mark.parametrize(("all_reduce", "is_measured"), [(0.7, True), (2.0, True), (0.7, False)])
+def test_a_long_all_reduce_does_not_make_the_plans_lose(all_reduce, is_measured):
+    assert simulate(SPEECH, all_reduce=all_reduce, is_measured=is_measured) >= 0.97
+
+
+def test_passes_that_take_equally_long_whatever_their_size_are_not_divided():
+    assert simulate(TEXT, launch=2.0) >= 0.97
+
+
+def test_a_slow_rank_passes_on_parts_of_a_batch_with_a_token_mean():
+    assert simulate([100] * 200, label_shift=0, slowdown=3) >= 1.3
