@@ -206,7 +206,8 @@ def run(
     from ripieno.orchestrator.workers.ray_prestart import Prestart
 
     derived, show = build_default_spec(spec) if spec else None, _select_output_mode(json, quiet)
-    add_import_paths(*([derived.folder] if derived else []), Path.cwd(), *([spec.absolute().parent] if spec else []))
+    beside = [spec.absolute().parent] if spec and not spec.is_dir() else []  # a project's siblings are not its code
+    add_import_paths(*([derived.folder] if derived else []), Path.cwd(), *beside)
     call = Call(RUN_SPEC if spec else RUN_COMMAND, debug=debug)
     overrides += _make_flag_overrides(serve, state)
     source, location = locate_spec(call, derived.spec if derived else _read_spec_argument(spec, overrides), overrides)

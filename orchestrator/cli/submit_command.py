@@ -128,7 +128,7 @@ def submit(
     from ripieno.orchestrator.client.controller_client import Client
     from ripieno.orchestrator.client.submission import draft_runs, label_files
 
-    folders = {file.absolute().parent for file in files}
+    folders = {file.resolve() if file.is_dir() else file.absolute().parent for file in files}
     add_import_paths(Path.cwd(), *(folders if len(folders) == 1 else ()))
     specs = label_files(files) or {"": {}}
     drafts = draft_runs(specs, name or "r", overrides, after or ())

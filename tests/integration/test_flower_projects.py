@@ -8,6 +8,7 @@ import sys
 from dataclasses import asdict
 from importlib.util import find_spec
 from pathlib import Path
+from zipfile import ZipFile
 
 import numpy as np
 import pyarrow as pa
@@ -26,6 +27,7 @@ from ripieno.orchestrator.workers import isolated_process
 from ripieno.trainers.tasks.flower import app_project
 from tests.e2e.test_manual_commands import follow_tutorial
 from tests.support.digits_runs import StopAfter, open_inline_pool
+from tests.support.forked_command import start_command
 
 pytestmark = [pytest.mark.soak, pytest.mark.skipif(find_spec("flwr") is None, reason="needs Flower")]
 
@@ -284,3 +286,18 @@ def test_trials_that_write_to_one_absolute_path_are_reported(tmp_path):
     outcome = run_clients({"state-folder": str(tmp_path / "state")}, aggregation=["flower", "fedavg"])
     assert str(tmp_path / "state" / "0.txt") in join_warnings(outcome)
     assert "0.txt" in (outcome.folder / "results" / "table.md").read_text()
+
+
+def test_the_code_copy_of_a_project_leaves_out_its_siblings(project, tmp_path):
+    (tmp_path / "sibling").mkdir()
+    (tmp_path / "sibling" / "unrelated.py").write_text("NAME = 1\n")
+    output = tmp_path / "output"
+    options = ("--set", "tracking.enabled=false", "--set", "flower.workers=1")
+    with start_command("run", ".", *options, output=output, folder=project) as command:
+        assert command.wait(200) == 0, output.read_text()
+    copied = set()
+    for file in project.glob("runs/*/code/*/*.zip"):
+        with ZipFile(file) as archive:
+            copied.update(Path(name).name for name in archive.namelist())
+    assert "means_client.py" in copied
+    assert "unrelated.py" not in copied
