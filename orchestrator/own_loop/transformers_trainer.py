@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 import transformers
-from transformers.integrations import MLflowCallback
+from transformers.integrations.integration_utils import MLflowCallback
 
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG

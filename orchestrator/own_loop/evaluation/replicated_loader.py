@@ -82,7 +82,7 @@ class ReplicatedLoader:
 def keep_first_part(own: Any, gathered: Any) -> Any:
     """Cut the result of Accelerate's gather down to the first rank's part, which has the form of this rank's."""
     if isinstance(gathered, Tensor):
-        return gathered[: len(torch.atleast_1d(own))] if gathered.ndim else gathered  # type: ignore[no-untyped-call]
+        return gathered[: len(torch.atleast_1d(own))] if gathered.ndim else gathered
     if not _holds_only_tensors(gathered):  # Accelerate has concatenated lists of objects
         return gathered[: len(own)]
     if isinstance(gathered, Mapping):

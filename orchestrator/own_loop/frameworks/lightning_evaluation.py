@@ -190,5 +190,5 @@ def _can_replicate(loader: Any) -> bool:
     """Return whether any rank's batches can be read, and all ranks have equally many."""
     if not can_read_batches(loader) or type(loader.batch_sampler) is not BatchSampler:
         return False
-    kind = type(loader.batch_sampler.sampler)
+    kind: type = type(loader.batch_sampler.sampler)
     return kind is DistributedSampler or kind.__name__ == "DistributedSamplerWrapper"
