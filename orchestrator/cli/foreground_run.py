@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 OutputMode: TypeAlias = Literal["people", "json", "quiet"]
 """Output mode: human-readable, JSON lines, or only the run's name."""
 
-STOPPING = "stopping: saving a snapshot so that the run can be resumed. Interrupt again to exit immediately."
-
 
 def run_in_foreground(spec: Spec, runner: Runner, *, show: OutputMode, live: bool = True) -> Outcome:
     """Execute a run while showing its progress, then print its summary.
@@ -41,13 +39,13 @@ def run_in_foreground(spec: Spec, runner: Runner, *, show: OutputMode, live: boo
         return _run_with_json_view(spec, runner)
     if show == "quiet":
         log_to_stderr("warning")
-        with _announce_interrupts() as stop:
+        with _announce_interrupts(spec) as stop:
             return runner([], stop)
     if live and console.is_terminal:
         outcome = _run_with_terminal_view(spec, runner, console)
     else:
         print_blocks("", summarize_spec(spec).partition(" · ")[0])  # in a chain, a new stage and its clock start here
-        with _announce_interrupts() as stop, open_plain_view(sys.stdout, get_verb(spec).goal(spec)) as view:
+        with _announce_interrupts(spec) as stop, open_plain_view(sys.stdout, get_verb(spec).goal(spec)) as view:
             log_to_stderr("info", view.read_clock)
             outcome = runner([view], stop)
     print_outcome(outcome, show)
@@ -70,7 +68,9 @@ def _run_with_terminal_view(spec: Spec, runner: Runner, console: Console) -> Out
     name = summarize_spec(spec)
     with (
         Interrupts() as stop,
-        open_terminal_view(console, lambda: STOPPING if stop() else name, get_verb(spec).goal(spec)) as view,
+        open_terminal_view(
+            console, lambda: _describe_stop(spec) if stop() else name, get_verb(spec).goal(spec)
+        ) as view,
     ):
         log_to_stderr("warning", view.read_clock)
         return runner([view], stop)
@@ -78,7 +78,7 @@ def _run_with_terminal_view(spec: Spec, runner: Runner, console: Console) -> Out
 
 def _run_with_json_view(spec: Spec, runner: Runner) -> Outcome:
     with _reserve_stdout() as out:
-        with _announce_interrupts() as stop, open_json_view(out, get_verb(spec).goal(spec)) as view:
+        with _announce_interrupts(spec) as stop, open_json_view(out, get_verb(spec).goal(spec)) as view:
             log_to_stderr("info", view.read_clock, structured=True)
             outcome = runner([view], stop)
         print(text_and_json_output.encode_event("ended", msgspec.to_builtins(outcome, enc_hook=str)), file=out)
@@ -101,12 +101,22 @@ def _reserve_stdout() -> Iterator[TextIO]:
 
 
 @contextmanager
-def _announce_interrupts() -> Iterator[Interrupts]:
+def _announce_interrupts(spec: Spec) -> Iterator[Interrupts]:
     """Yield an `Interrupts` that acknowledges the first signal on stderr."""
+    line = f"{_describe_stop(spec)}\n".encode()
+
+    def announce() -> None:
+        os.write(2, line)  # not print(): it is not reentrant in a signal handler
+
     with Interrupts() as stop:
-        stop.notify(_print_stopping)
+        stop.notify(announce)
         yield stop
 
 
-def _print_stopping() -> None:
-    os.write(2, f"{STOPPING}\n".encode())  # not print(): it is not reentrant in a signal handler
+def _describe_stop(spec: Spec) -> str:
+    action = "saving a snapshot so that the run can be resumed"
+    if spec.command is not None:
+        action = "waiting for the command to exit; only its checkpoints are kept"
+    elif spec.flower is not None:
+        action = "a resume repeats the finished rounds"
+    return f"stopping: {action}. Interrupt again to exit immediately."

@@ -23,8 +23,6 @@ from ripieno.orchestrator.client.run_status import FINISHED_STATUSES, Status
 from ripieno.orchestrator.progress import terminal_display, text_and_json_output
 from ripieno.orchestrator.text_formatting import format_count, format_duration, format_headline, format_progress
 
-SNAPSHOT = "saving a snapshot to resume from"
-
 
 def format_title(run: SubmittedRun) -> str:
     """Return the run's name and a short description of its spec."""
@@ -38,7 +36,7 @@ def render_live_block(title: str, run: SubmittedRun, now_s: float) -> Renderable
     waits = run.status is Status.RUNNING and run.why
     if run.frame is None or waits or run.status not in (Status.RUNNING, Status.STOPPING):
         return terminal_display.render_titled(title, _list_status_rows(run, now_s))
-    stops = f"{run.run} {run.why or 'is stopping'}: {SNAPSHOT}"
+    stops = f"{run.run} {run.why or 'is stopping'}: waiting for its processes to exit"
     return terminal_display.render_frame(stops if run.status is Status.STOPPING else title, run.frame)
 
 

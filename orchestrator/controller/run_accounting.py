@@ -58,6 +58,8 @@ def estimate_stop_cost(entry: Entry, profile: RunProfile, heartbeat: HeartbeatSt
     loss = ledger.start_cost + profile.load_s * smallest
     held = gain = worker_loss = 0.0
     if entry.status is not Status.WAITING:
+        if heartbeat.latest is not None and heartbeat.latest.HasField("save_s"):
+            profile = profile._replace(saves_on_stop=True, stop_s=heartbeat.latest.save_s)
         held = used - ledger.settled
         mean_s, longest_s = _read_unsaved_s(profile, heartbeat)
         if not (ledger.is_starting and profile.uses_workers):

@@ -101,6 +101,12 @@ REJECT_EXIT = "reject_exit"
 ADDRESS = "address"
 """The label of a command's worker with the address at which the other nodes reach it."""
 
+AUTOSAVES = "autosaves"
+AUTOSAVE_AGE = "autosave_age_s"
+AUTOSAVE_DURATION = "autosave_duration_s"
+"""The metrics of a node whose ranks have automatic checkpoints: a mark, the age of the latest one if there is any, and
+the time that a stop needs for another if it would write one."""
+
 GRACE = "grace_s"
 """A parameter of work that saves its own state when canceled. An engine that stops cancels it and awaits its result."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -11,7 +12,7 @@ from threading import Event, Thread
 
 from ripieno.orchestrator.storage.file_store import OUTAGE_S, Storage, retry_storage
 from ripieno.orchestrator.storage.folder_mirror import FolderMirror, list_files
-from ripieno.orchestrator.storage.run_folder import LEASES
+from ripieno.orchestrator.storage.run_folder import AUTOSAVE_PART, LEASES
 from ripieno.orchestrator.storage.storage_lease import read_fence
 
 QUIET_S = 5.0
@@ -19,15 +20,21 @@ QUIET_S = 5.0
 
 
 @contextmanager
-def mirror_checkpoints(uri: str, folder: Path, stopped: Callable[[], bool]) -> Iterator[None]:
+def mirror_checkpoints(
+    uri: str, folder: Path, stopped: Callable[[], bool], on_uploaded: Callable[[float], object] = bool
+) -> Iterator[None]:
     """Download the checkpoints into `folder`, upload its changes until the block ends, and then delete it.
+
+    Args:
+        on_uploaded: Gets the Unix time up to which the bucket has all files of the subfolders, whenever that grows.
 
     Raises:
         StorageUnavailable: The first download or the last upload kept failing. The folder is kept.
     """
     path, mark, options = uri.partition("?")
+    part = f"/{AUTOSAVE_PART}" if path.endswith(f"/{AUTOSAVE_PART}") else "/checkpoints"
     leases = retry_storage(
-        uri, lambda: Storage(f"{path.rpartition('/checkpoints')[0]}/{LEASES}{mark}{options}"), OUTAGE_S, stopped
+        uri, lambda: Storage(f"{path.rpartition(part)[0]}/{LEASES}{mark}{options}"), OUTAGE_S, stopped
     )
     fence = retry_storage(uri, lambda: read_fence(leases), OUTAGE_S, stopped)
 
@@ -43,8 +50,11 @@ def mirror_checkpoints(uri: str, folder: Path, stopped: Callable[[], bool]) -> I
         return {name: mirror.read_version(name) for name in list_files(folder)}
 
     def upload(before: dict[str, tuple[int, int]]) -> None:
+        listed_at = time.time()
         now = read_versions()
         mirror.upload((name for name in now if now[name] == before.get(name)), may_change=not ended.is_set())
+        if all(mirror.copied.get(name) == version for name, version in now.items() if "/" in name):
+            on_uploaded(listed_at)
         if now.keys() <= mirror.copied.keys() and (now or ended.is_set()):  # a successor is in the bucket
             mirror.remove(mirror.copied.keys() - now.keys())
 

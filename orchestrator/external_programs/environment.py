@@ -19,8 +19,9 @@ from ripieno.cluster.runtime_environment import ENVIRONMENT_ENV, SCRIPT_VARIABLE
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.code_importer import is_copy
 from ripieno.orchestrator.external_programs.arguments import build_arguments
+from ripieno.orchestrator.external_programs.autosave_channel import AUTOSAVE, AutosaveSettings
 from ripieno.orchestrator.external_programs.script_hooks import HOOKS
-from ripieno.orchestrator.storage.run_folder import RunFolder, locate_command_checkpoints
+from ripieno.orchestrator.storage.run_folder import AUTOSAVE_PART, RunFolder, locate_command_checkpoints
 from ripieno.orchestrator.user_code import import_path
 
 ENGINE_FILE, PROCESS_TOKEN = "RIPIENO_ENGINE_FILE", "RIPIENO_PROCESS"
@@ -35,6 +36,7 @@ REPLACEMENT = "RIPIENO_REPLACEMENT"
 INTERNAL_VARIABLES = (
     ENGINE_FILE,
     SAVED_FILE,
+    AUTOSAVE,
     REPLACEMENT,
     HOOKS,
     FORK_SERVER_ENV,
@@ -87,12 +89,19 @@ class CommandSettings(msgspec.Struct, frozen=True):
     argument_style: str = "options"
     variables: Mapping[str, str] = {}
     is_elastic: bool = False
+    autosave: AutosaveSettings | None = None
 
 
 def locate_checkpoints(storage: str | None, files: RunFolder) -> str:
     """Return the URI or the absolute path of a run's checkpoint folder."""
     checkpoints = locate_command_checkpoints(storage, files).removeprefix("file://")
     return checkpoints if "://" in checkpoints else str(Path(checkpoints).absolute())
+
+
+def locate_autosaves(storage: str | None, files: RunFolder) -> str:
+    """Return the same for the automatic checkpoints. They lie apart, since scripts list their own folder."""
+    path, mark, options = locate_checkpoints(storage, files).partition("?")
+    return f"{path.rpartition('/')[0]}/{AUTOSAVE_PART}{mark}{options}"
 
 
 def prepare_node(settings: CommandSettings) -> CommandSettings:

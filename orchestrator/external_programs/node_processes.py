@@ -11,6 +11,7 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from pathlib import Path
 from secrets import token_hex
 from tempfile import mkdtemp
@@ -24,6 +25,7 @@ from ripieno.cluster.subprocess_supervision import CommandExit, SupervisedComman
 from ripieno.cluster.text_sanitizing import sanitize_text
 from ripieno.orchestrator.core.event_and_action_types import GRACE, KILLED, Cause, Failure
 from ripieno.orchestrator.errors import StorageUnavailable
+from ripieno.orchestrator.external_programs.autosave_channel import NodeChannel
 from ripieno.orchestrator.external_programs.environment import (
     ENGINE_FILE,
     PROCESS_TOKEN,
@@ -67,6 +69,7 @@ class NodeProcesses:
         rejected: By PROCESS_TOKEN, why it is an error if that rank exits with 0. Another thread adds to it.
         running: The ranks that have not exited. Another thread may copy it.
         any_rank_saves: Returns True if the script can do without rank 0.
+        autosave: Lets the ranks save before a preemption's SIGTERM.
     """
 
     settings: CommandSettings
@@ -80,20 +83,44 @@ class NodeProcesses:
     rejected: Mapping[str, str] = field(default_factory=dict)
     running: dict[int, SupervisedCommand] = field(default_factory=dict)
     any_rank_saves: Callable[[], bool] = bool
+    autosave: NodeChannel | None = None
 
     def run(self) -> End:
         """Run the ranks, with a local copy of their checkpoints if those are in an object store."""
-        if "://" not in (uri := self.settings.checkpoints):
-            return self._run_ranks(self.settings)
+        settings = self.settings
+        copies: list[str] = []
+        try:
+            with ExitStack() as stack:
+                if "://" in (uri := settings.checkpoints):
+                    folder = self._mirror(stack, uri, copies)
+                    settings = msgspec.structs.replace(settings, checkpoints=folder, checkpoint_uri=uri)
+                if (autosave := self.autosave) is not None:
+                    folder = autosave.settings.folder
+                    if copies:
+                        folder = self._mirror(stack, folder, copies, autosave.note_upload)
+                    autosave.use_folder(folder, is_mirrored=bool(copies))
+                    stack.callback(autosave.publish_step, is_final=True)
+                    settings = msgspec.structs.replace(
+                        settings, variables={**settings.variables, **autosave.make_variables()}
+                    )
+                return self._run_ranks(settings)
+        except StorageUnavailable as error:
+            kept = " and ".join(folder for folder in copies if Path(folder).exists())
+            message = f"{error} The node's checkpoints are in {kept} on {socket.gethostname()}"
+            return {"exit_code": 1}, Failure(Cause.UNFIT, message)
+
+    def _mirror(
+        self, stack: ExitStack, uri: str, copies: list[str], on_uploaded: Callable[[float], object] = bool
+    ) -> str:
+        """Return a new folder that mirrors a bucket's, and add it to `copies`."""
         from ripieno.orchestrator.external_programs.checkpoints import mirror_checkpoints
 
         folder = mkdtemp(prefix="ripieno-checkpoints-")
-        try:
-            with mirror_checkpoints(uri, Path(folder), lambda: self.find_stop(True) is not None):
-                return self._run_ranks(msgspec.structs.replace(self.settings, checkpoints=folder, checkpoint_uri=uri))
-        except StorageUnavailable as error:
-            message = f"{error} The node's checkpoints are in {folder} on {socket.gethostname()}"
-            return {"exit_code": 1}, Failure(Cause.UNFIT, message)
+        copies.append(folder)
+        stack.enter_context(
+            mirror_checkpoints(uri, Path(folder), lambda: self.find_stop(True) is not None, on_uploaded)
+        )
+        return folder
 
     def _run_ranks(self, settings: CommandSettings) -> End:
         with ExitStack() as stack:
@@ -104,11 +131,14 @@ class NodeProcesses:
             except OSError as error:
                 return _describe_start_error(starts.arguments[0], error)
             metrics, failure = self._wait(starts)
+        if self.autosave is not None:
+            metrics = {**metrics, **self.autosave.measure()}
         return {**metrics, **{GIVEN_UP + name_rank(rank): 1 for rank in starts.given_up}}, failure
 
     def _wait(self, starts: _RankStarts) -> End:
         running = self.running
         end: End | None = None
+        terminate_s = inf
         while running and not self.is_abandoned():
             next(iter(running.values())).wait(POLL_S)
             exits = {rank: found for rank, command in running.items() if (found := command.wait(0)) is not None}
@@ -123,15 +153,40 @@ class NodeProcesses:
                     end = {**end[0], KILLED: 1}, end[1]
             exited = [token for rank, token in starts.tokens.items() if rank not in running]
             if end is None and (end := self._find_end(exits, exited, bool(running))) is not None:
+                terminate_s = monotonic() + self._request_save(end)
+            if terminate_s < inf and not self._awaits_save(terminate_s, exits):
+                terminate_s = inf
                 for command in running.values():
                     command.terminate()
+            if self.autosave is not None:
+                self.autosave.publish_step(is_final=False)
             for rank, found in exits.items():
                 if found.device_error and _may_be_consequence(end):
                     end = self._describe_exit(rank, found)
         return end or ({}, Failure(Cause.PREEMPTED, "the engine disconnected") if running else None)
 
+    def _request_save(self, end: End) -> float:
+        """Ask the ranks to save if they are preempted, and return the time that they get for it."""
+        failure = end[1]
+        if self.autosave is None or failure is None or failure.cause is not Cause.PREEMPTED:
+            return -inf
+        self.autosave.request_stop()
+        return self.autosave.settings.grace_s
+
+    def _awaits_save(self, until_s: float, exits: Mapping[int, CommandExit]) -> bool:
+        has_failed = any(found.code for found in exits.values())
+        if until_s == -inf or has_failed or self.autosave is None or not self.autosave.is_training:
+            return False
+        if monotonic() < until_s:
+            return True
+        message = f"the script did not reach its next step and save within {self.start[GRACE]:g} s"
+        self.on_line(min(self.running, default=0), "stderr", f"warning: {message}; raise command.grace_s")
+        return False
+
     def _find_end(self, exits: Mapping[int, CommandExit], exited: Sequence[str], is_running: bool) -> End | None:
         """`exits` are the new ones, and `exited` the tokens of all ranks that have exited so far."""
+        if exits and self.autosave is not None and self.autosave.needs_restart:
+            return {}, Failure(Cause.PREEMPTED, "the script could not continue from its checkpoint")
         stop = self.find_stop(is_running)
         if stop is None or stop.cause is not Cause.PREEMPTED:
             for rank, found in exits.items():

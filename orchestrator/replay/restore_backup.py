@@ -20,7 +20,7 @@ from ripieno.orchestrator.spec import Spec
 from ripieno.orchestrator.spec.multi_stage_specs import list_stage_names
 from ripieno.orchestrator.storage.file_store import Storage, retry_storage
 from ripieno.orchestrator.storage.folder_mirror import FolderMirror
-from ripieno.orchestrator.storage.run_folder import LEASES, PARTS, RunFolder
+from ripieno.orchestrator.storage.run_folder import AUTOSAVE_PART, LEASES, PARTS, RunFolder
 from ripieno.orchestrator.storage.safe_file_writes import private_files, sync_folder, write_durably
 from ripieno.orchestrator.storage.storage_lease import StorageLease
 from ripieno.orchestrator.storage.uris import is_object_store, join_uri, redact_credentials
@@ -71,7 +71,7 @@ def fetch_run(storage: str, run: str, state: Path, *, whole: bool = True) -> tup
     with TemporaryDirectory(prefix=".restoring-", dir=folder.parent) as temporary:
         files = RunFolder(Path(temporary) / run)
         journal, source = _open_journal_backup(storage, files), Storage(join_uri(storage, run))
-        skipped = {"journal", LEASES, *(() if is_object_store(storage) else PARTS)}
+        skipped = {"journal", LEASES, AUTOSAVE_PART, *(() if is_object_store(storage) else PARTS)}
         names = source.list_sizes()  # before the journal, which must not be older than the outcome
         if lost := journal.restore():
             skipped.add(files.outcome.name)

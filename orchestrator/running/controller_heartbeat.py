@@ -20,7 +20,7 @@ from ripieno.orchestrator.client.controller_client import Client
 from ripieno.orchestrator.client.credentials_file import ControllerUnreachable
 from ripieno.orchestrator.client.errors import Refused
 from ripieno.orchestrator.core.engine_interfaces import Observer
-from ripieno.orchestrator.core.event_and_action_types import GPUS, HOST, Actions, EventBatch, Joined, Left
+from ripieno.orchestrator.core.event_and_action_types import GPUS, HOST, Actions, EventBatch, Joined, Left, Result
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.progress import Frame, View
 from ripieno.orchestrator.progress.live_view import ProgressUpdate
@@ -32,6 +32,7 @@ from ripieno.orchestrator.tracking.params_and_tags import usage_tags
 from ripieno.orchestrator.tracking.run_id_file import load_recorded_s
 from ripieno.orchestrator.verbs.common.unsaved_work import UnsavedWork
 from ripieno.orchestrator.verbs.registry import get_verb
+from ripieno.orchestrator.worker_pools.command_hang_detection import UNSAVED
 from ripieno.orchestrator.worker_pools.remote_pool import RemotePool
 from ripieno.orchestrator.workers.worker_scaling import Resize, Scaling, request_workers
 from ripieno.protos import controller_pb2 as pb
@@ -93,7 +94,7 @@ class _Heartbeat:
             self._has_started = True
             release_freed_memory()  # such as the packed code; many engines share the controller's host
             if self._pool is not None and self._pool.hang_detector is not None:
-                self._pool.hang_detector.note_save = self._unsaved.note_save
+                self._pool.hang_detector.on_answer = self._note_checkpoints
         self._unsaved.observe(batch, actions)
         if actions.rows or actions.closed:
             self._metrics_s = batch.now_s
@@ -102,6 +103,11 @@ class _Heartbeat:
                 self._gpus[event.worker] = event.labels.get(HOST, ""), event.labels[GPUS]
             elif isinstance(event, Left):
                 self._gpus.pop(event.worker, None)
+
+    def _note_checkpoints(self, answer: Result) -> None:
+        if UNSAVED in answer.metrics:
+            self._unsaved.note_save(answer.received_s - answer.metrics[UNSAVED])
+        self._unsaved.note_autosave(answer)
 
     def scaling(self, started: Started, spec: Spec, resize: Resize, pool: RemotePool | None = None) -> None:
         """Start with the minimum number of workers; the controller decides from then on."""
@@ -165,6 +171,8 @@ class _Heartbeat:
             unsaved_s = self._unsaved.list_unsaved_s(self._pool.clock.read(), workers)
             progress.unsaved_s = sum(unsaved_s) / max(workers, len(unsaved_s))
             progress.longest_unsaved_s = max(unsaved_s, default=0.0)
+            if (save_s := self._unsaved.save_s) is not None:
+                progress.save_s = save_s
         order = self._client.beat(progress)
         usage_tags[self._run].update(order.tags)
         self._unsent.Clear()

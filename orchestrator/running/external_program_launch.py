@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from shutil import rmtree
 
 import msgspec
 import structlog
@@ -15,15 +16,18 @@ from ripieno.cluster.launchers import Member
 from ripieno.cluster.worker_connections import SessionCredentials
 from ripieno.orchestrator.client.script_access import make_script_variables
 from ripieno.orchestrator.core.event_and_action_types import WORKER
+from ripieno.orchestrator.external_programs.autosave_channel import AutosaveSettings
 from ripieno.orchestrator.external_programs.environment import (
     MLFLOW_VARIABLES,
     CommandSettings,
+    locate_autosaves,
     locate_checkpoints,
 )
 from ripieno.orchestrator.journal.records import Started
 from ripieno.orchestrator.location.mlflow_settings import ENCLOSING_RUN_VARIABLE
 from ripieno.orchestrator.replay.parent_runs import make_parent_variables
 from ripieno.orchestrator.spec import Spec
+from ripieno.orchestrator.storage.file_store import Storage
 from ripieno.orchestrator.storage.mlflow_uris import REGISTRY_VARIABLE, make_absolute
 from ripieno.orchestrator.storage.run_folder import RunFolder
 from ripieno.orchestrator.storage.uris import redact_credentials
@@ -54,6 +58,7 @@ def describe_command_members(
     if "://" not in checkpoints:
         with suppress(OSError):  # the workers report this error
             Path(checkpoints).mkdir(parents=True, exist_ok=True)
+    autosave = AutosaveSettings(locate_autosaves(spec.storage, files), command.grace_s, command.autosave_s)
     settings = CommandSettings(
         endpoint=endpoint,
         name="",
@@ -70,6 +75,7 @@ def describe_command_members(
         tracking=_make_tracking_variables(spec, files, stopped),
         rank_variables=command.rank_variables,
         variables={**parents, **make_script_variables(started.parent or started.run)},
+        autosave=autosave if command.autosave and not command.resumes else None,
     )
     nodes = [msgspec.structs.replace(settings, name=f"{WORKER}-{number}") for number in range(settings.nodes)]
     return [
@@ -83,6 +89,18 @@ def describe_command_members(
         )
         for number, node in enumerate(nodes)
     ]
+
+
+def remove_autosaves(spec: Spec, files: RunFolder) -> None:
+    """Delete the automatic checkpoints of a command that is done. Those that cannot be deleted only take space."""
+    location = locate_autosaves(spec.storage, files)
+    if "://" not in location:
+        rmtree(location, ignore_errors=True)
+        return
+    with suppress(OSError):
+        storage = Storage(location)
+        for name in storage.list_sizes():
+            storage.remove(name)
 
 
 def _make_tracking_variables(spec: Spec, files: RunFolder, stopped: Callable[[], bool]) -> Mapping[str, str]:

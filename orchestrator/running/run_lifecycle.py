@@ -31,6 +31,7 @@ from ripieno.orchestrator.running.client_state_spill import ClientStateSpill
 from ripieno.orchestrator.running.command_code_watch import CommandCodeWatch
 from ripieno.orchestrator.running.engine_event_loop import Engine, freeze_gc, reconcile, run_now
 from ripieno.orchestrator.running.existing_run_detection import clean_up_failed_start
+from ripieno.orchestrator.running.external_program_launch import remove_autosaves
 from ripieno.orchestrator.running.final_artifacts import (
     finish_failed_run,
     write_model,
@@ -307,6 +308,8 @@ def _run_to_outcome(run: OpenRun, core: Core | None, hooks: RunHooks) -> Outcome
                 end_journal(run.journal, _build_end_record(run, ending, core))
                 run.backup.is_ending = True
                 run.backup.request()
+                if run.spec.command is not None:
+                    remove_autosaves(run.spec, run.files)
                 # a later run may continue from these
                 run.values.retain({*core.strategy.list_live_refs()} if run.spec.train else ())
         except StartAbandoned:

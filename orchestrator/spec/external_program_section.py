@@ -74,12 +74,27 @@ class Command(VerbSection):
         "silent program is never stopped",
     )
     grace_s: float = Field(
-        default=30.0, ge=0, le=540, description="seconds from SIGTERM to SIGKILL when the program is stopped"
+        default=30.0,
+        ge=0,
+        le=540,
+        description="seconds from SIGTERM to SIGKILL when the program is stopped. Before SIGTERM, a script with "
+        "automatic checkpoints gets as long to finish its step and save",
     )
     resumes: bool = Field(
         default=False,
         description="declares that the program saves a checkpoint on SIGTERM, and continues from it when it starts "
         "again. The controller may then preempt it for runs of its own priority, and lets it use reserved nodes",
+    )
+    autosave: bool = Field(
+        default=True,
+        description="a script that uses Ripieno's training classes saves checkpoints by itself, and continues from "
+        "them after a stop. resumes: true leaves that to the script",
+    )
+    autosave_s: float | None = Field(
+        default=None,
+        gt=0,
+        le=1e9,
+        description="seconds between automatic checkpoints. Default: 60 times the duration of a save, and at least 60",
     )
     load_s: float = Field(
         default=120.0,

@@ -21,7 +21,8 @@ STAGE_NAME_PATTERN = re.compile(r"(?P<chain>.+)\.[0-9]+-[a-z]+")
 RESERVED_NAMES = ("last", "controller")
 """The alias of the newest run, and the controller's folder."""
 
-PARTS = ("values", "kept", "checkpoints")
+AUTOSAVE_PART = "autosave"
+PARTS = ("values", "kept", "checkpoints", AUTOSAVE_PART)
 """The subfolders that may be in the run's storage only; see `locate_part`."""
 
 SCRIPT_TASKS = "_tasks"

@@ -309,13 +309,13 @@ def _list_actions(run: SubmittedRun | None) -> Iterator[RunAction]:
     if run.status in (Status.PAUSED, Status.FAILED, Status.CANCELLED):
         yield RunAction("resume", "Resume", "The run will resume when resources are free.")
     elif run.status is not Status.STOPPING:
-        yield RunAction("pause", "Pause", "The run saves a snapshot and frees its resources until you resume it.")
+        yield RunAction("pause", "Pause", "The run stops and frees its resources until you resume it.")
     if run.status not in FINISHED_STATUSES:
         hint = (
             "The priority ranges from -1000 to 1000. A run with a higher priority starts sooner and can preempt others."
         )
         yield RunAction("priority", "Priority", hint, run.priority)
-        yield RunAction("cancel", "Cancel", "The run saves a snapshot and ends. It can still be resumed.")
+        yield RunAction("cancel", "Cancel", "The run ends. It can still be resumed.")
 
 
 def _build_progress(frame: Frame) -> Figures:

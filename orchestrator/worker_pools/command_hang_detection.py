@@ -67,7 +67,7 @@ class HangDetector:
         alert: Called with a message once for each hang, and with "" when it is over.
 
     Attributes:
-        note_save: If it is set, it is called with the time of each checkpoint that the command reports.
+        on_answer: If it is set, the nodes are asked regularly, and it gets each answer.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class HangDetector:
         self._probe: _Probe | None = None
         self._attempts = set[int]()  # of unanswered work items
         self.next_check_s = 0.0
-        self.note_save: Callable[[float], None] | None = None
+        self.on_answer: Callable[[Result], None] | None = None
 
     def note_result(self, work: Work, result: Result) -> None:
         """Count the steps that a rank reports as a sign of life."""
@@ -100,8 +100,8 @@ class HangDetector:
             silence_s = event.metrics.get(SILENCE, 0.0)
             if silence_s < self._limit_s:
                 self._note_life(event.received_s - silence_s)
-            if self.note_save is not None and UNSAVED in event.metrics:
-                self.note_save(event.received_s - event.metrics[UNSAVED])
+            if self.on_answer is not None:
+                self.on_answer(event)
             if event.report:
                 self._probe.processes[event.worker] = msgspec.msgpack.decode(event.report, type=list[ProcessStack])
         return True
@@ -132,7 +132,7 @@ class HangDetector:
         is_requested = self._is_requested()
         has_stacks = is_requested or is_confirmed
         due_s = self._probed_s + min(RECHECK_S, self._limit_s / 4) if self._is_hung else self._alive_s + self._limit_s
-        if self.note_save is not None:
+        if self.on_answer is not None:
             due_s = min(due_s, self._probed_s + RECHECK_S)
         if not has_stacks and now_s < due_s:
             return []

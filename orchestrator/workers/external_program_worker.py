@@ -30,6 +30,7 @@ from ripieno.orchestrator.core.event_and_action_types import (
     Failure,
     Result,
 )
+from ripieno.orchestrator.external_programs.autosave_channel import NodeChannel
 from ripieno.orchestrator.external_programs.environment import (
     ENGINE_FILE,
     SAVED_FILE,
@@ -84,6 +85,7 @@ class _Node:
         self._hangs: dict[int, str] = {}  # by start: why it must end
         self._running: dict[int, SupervisedCommand] = {}
         self._saved_file: Path | None = None
+        self._autosave: NodeChannel | None = None
 
     def serve(self) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the engine handles Ctrl-C
@@ -128,6 +130,8 @@ class _Node:
         if self._saved_file is not None:
             with suppress(OSError):
                 metrics[UNSAVED] = max(0.0, time.time() - self._saved_file.stat().st_mtime)
+        if self._autosave is not None:
+            metrics |= self._autosave.measure()
         self._answer(received, (metrics, None), 0.0, msgspec.msgpack.encode(stacks))
 
     def _answer(self, received: ReceivedWork, end: End, duration_s: float, report: bytes = b"") -> None:
@@ -150,6 +154,8 @@ class _Node:
             TemporaryDirectory(prefix="ripieno-saved-", ignore_cleanup_errors=True) as folder,
         ):
             self._saved_file = Path(folder, "saved")
+            if self._settings.autosave is not None:
+                self._autosave = NodeChannel(msgspec.structs.replace(self._settings.autosave, channel=folder))
             labels = {NODE: self._settings.name, "start": str(start["start"])}
             file.write(msgspec.json.encode((self._settings.endpoint, labels)))
             hooks = json.dumps({"stacks": {"folder": gettempdir()}})
@@ -166,6 +172,7 @@ class _Node:
                 self._rejected,
                 self._running,
                 lambda: self._saving_start == start["start"],
+                self._autosave,
             ).run()
 
     def _print_line(self, rank: int, stream: str, line: str) -> None:

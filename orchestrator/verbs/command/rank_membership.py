@@ -259,7 +259,7 @@ class RankMembership:
             ranks.step = report.rows[-1].step
             ranks.exchange.failures = 0
             add_rounds(actions, report, result.received_s, result.received_s, ranks.first_step)
-        return [row._replace(step=ranks.first_step + row.step) for row in report.rows]
+        return [row._replace(step=_number_step(row, ranks.first_step)) for row in report.rows]
 
     def _take_failure(self, name: str, failure: Failure, is_current: bool) -> None:
         ranks = self._ranks
@@ -330,3 +330,9 @@ class RankMembership:
         members.waiting = {}
         members.joining = {}
         yield from ((TERMINATE, name, {}) for name in names)
+
+
+def _number_step(row: Row, earlier_steps: int) -> int:
+    """A script that has resumed knows its step. Any other start is appended to the earlier ones."""
+    own = int(row.metrics.get("step", row.step))
+    return earlier_steps + own if own == row.step else own

@@ -46,6 +46,10 @@ def validate_command(spec: Spec) -> Iterator[Violation]:
     if command.hang_restarts and command.silence_s is None:
         why = f"is {command.hang_restarts}, but with command.silence_s: null no hang is noticed. Set it to 0."
         yield reject(("command", "hang_restarts"), why, ("command", "silence_s"))
+    if command.autosave_s is not None and (command.resumes or not command.autosave):
+        other = "resumes" if command.resumes else "autosave"
+        why = f"is {command.autosave_s:g}, but command.{other} turns the automatic checkpoints off. Remove one of them."
+        yield reject(("command", "autosave_s"), why, ("command", other))
     if not command.args[0].strip():
         yield reject(ARGS, "starts with an empty program name. Start it with a program, such as python.")
     if any("\0" in argument for argument in command.args):

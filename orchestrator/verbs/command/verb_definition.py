@@ -25,8 +25,8 @@ from ripieno.orchestrator.verbs.common.verb_interface import Verb
 
 NO_REPLAY = "the quorum's decisions are recorded, but the weights of a script cannot be replayed"
 HOW_TO_RESUME = (
-    "Let it load its latest checkpoint from {checkpoint_dir}. Then pass --resumes if it saves on SIGTERM, or let it "
-    "touch $RIPIENO_SAVED_FILE after each save"
+    "Ripieno's training classes do so by themselves. Let another script load its latest checkpoint from "
+    "{checkpoint_dir}. Then pass --resumes if it saves on SIGTERM, or let it touch $RIPIENO_SAVED_FILE after each save"
 )
 
 

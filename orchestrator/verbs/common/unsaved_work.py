@@ -6,6 +6,9 @@ from collections.abc import Sequence
 from math import inf
 
 from ripieno.orchestrator.core.event_and_action_types import (
+    AUTOSAVE_AGE,
+    AUTOSAVE_DURATION,
+    AUTOSAVES,
     CHECKPOINT,
     COMMAND,
     KILLED,
@@ -18,13 +21,22 @@ from ripieno.orchestrator.core.objective_function_trial_requests import RUN_TRIA
 
 
 class UnsavedWork:
-    """The measure of a run that loses everything. The engine's thread updates it, and another may read it."""
+    """The measure of a run that loses everything. The engine's thread updates it, and another may read it.
+
+    Attributes:
+        save_s: The time that a script's automatic checkpoint would take at a stop, if it would write one.
+    """
+
+    save_s: float | None = None
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
         """Follow the run's events."""
 
     def note_save(self, saved_s: float) -> None:
         """Note that a command has reported a checkpoint."""
+
+    def note_autosave(self, result: Result) -> None:
+        """Note what a command's node says of its automatic checkpoints, if anything."""
 
     def list_unsaved_s(self, now_s: float, workers: int) -> Sequence[float]:
         """Return the seconds that each busy worker would lose. Infinity stands for all since the engine started."""
@@ -82,16 +94,28 @@ class UnsavedCommand(UnsavedWork):
     def __init__(self, *, saves_on_stop: bool) -> None:
         self._saves_on_stop = saves_on_stop
         self._saved_s = -inf
+        self._autosaved_s = -inf
         self._was_killed = False
 
     def observe(self, batch: EventBatch, actions: Actions) -> None:
+        for event in batch.events:
+            if isinstance(event, Result):
+                self.note_autosave(event)
         if any(isinstance(event, Result) and KILLED in event.metrics for event in batch.events):
             self._was_killed = True
         if any(assignment.work.kind == COMMAND for assignment in actions.submit):
             self._was_killed = False
+            self.save_s = None
 
     def note_save(self, saved_s: float) -> None:
         self._saved_s = max(self._saved_s, saved_s)
 
+    def note_autosave(self, result: Result) -> None:
+        if AUTOSAVES in result.metrics:
+            self._autosaved_s = result.received_s - result.metrics.get(AUTOSAVE_AGE, inf)
+            self.save_s = result.metrics.get(AUTOSAVE_DURATION)
+
     def list_unsaved_s(self, now_s: float, workers: int) -> Sequence[float]:
-        return [] if self._saves_on_stop and not self._was_killed else [now_s - self._saved_s] * workers
+        if self.save_s is not None or (self._saves_on_stop and not self._was_killed):
+            return []
+        return [now_s - max(self._saved_s, self._autosaved_s)] * workers
