@@ -151,6 +151,15 @@ class Part(NamedTuple):
     origin: tuple[int, int] = (0, 0)
 
 
+class Wish(IntEnum):
+    """What a script's rank wants all to do for their automatic checkpoints before the next step. The greatest holds."""
+
+    NOTHING = 0
+    CHECK = 1  # find out whether the loop could be resumed
+    SAVE = 2
+    STOP = 3
+
+
 class Position(Struct, array_like=True, gc=False):
     """The progress of a script's thread, which may lag behind its rank's exchange thread."""
 
@@ -171,6 +180,7 @@ class Position(Struct, array_like=True, gc=False):
     max_lag: int = 0  # the most steps whose means it has the memory for
     is_counting: bool = False  # it holds back the start of its step, until it has the other ranks' counts
     count: tuple[int, float] = (0, 0.0)  # a step, and the labels in its batches for that step
+    wish: Wish = Wish.NOTHING
 
 
 class Ballot(Struct, array_like=True, gc=False):

@@ -5,6 +5,7 @@ from ripieno.orchestrator.own_loop.backup_workers import BackupWorkers
 from ripieno.orchestrator.own_loop.balancing.balanced_loader import BalancedLoader, balance
 from ripieno.orchestrator.own_loop.balancing.balanced_step import Step
 from ripieno.orchestrator.own_loop.balancing.loss_check import check_rebatch
+from ripieno.orchestrator.own_loop.checkpointing.named_state import register_state
 from ripieno.orchestrator.own_loop.kept_loop.shared_loader import SharedLoader
 from ripieno.orchestrator.own_loop.ranks.default_process_group import init_process_group
 
@@ -17,4 +18,5 @@ __all__ = [
     "check_rebatch",
     "init_process_group",
     "is_replacement",
+    "register_state",
 ]

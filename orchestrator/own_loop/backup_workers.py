@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.checkpointing.autosave import Autosave
 from ripieno.orchestrator.own_loop.evaluation.batch_coverage import map_batches
 from ripieno.orchestrator.own_loop.kept_loop.deferred_outputs import copy_value, is_deferred
 from ripieno.orchestrator.own_loop.kept_loop.missed_iterations import KeptLoop
@@ -33,6 +34,7 @@ from ripieno.orchestrator.own_loop.replica.outer_wrappers import (
     refuse_wrapper,
     watch_wrappers,
 )
+from ripieno.orchestrator.own_loop.replica.replica_checkpoints import WorkersState, open_workers_autosave
 from ripieno.orchestrator.own_loop.replica.uneven_inputs import wait_for_longer_inputs
 from ripieno.orchestrator.quorum import Dynamic, Full, Static
 from ripieno.orchestrator.strategies.progress_bar_goal import SCRIPT_EPOCHS, SCRIPT_TOTAL_EPOCHS
@@ -86,6 +88,8 @@ class BackupWorkers(nn.Module):
         ```
     """
 
+    _autosave: Autosave | None = None
+
     def __init__(self, module: nn.Module, *state: Any, quorum: str | int = "dynamic", max_lag: int = MAX_LAG) -> None:
         super().__init__()
         module = unwrap_prepared_model(module)
@@ -100,6 +104,8 @@ class BackupWorkers(nn.Module):
         self._replica = _find_replica(module, policy, max_lag)
         self._hooks = self._replica or BackwardHooks(module)
         self._model = len(self._hooks.wrappers) - 1
+        if not _is_called_by_adapter():
+            self._open_autosave()
         self.register(*state)
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
@@ -120,7 +126,7 @@ class BackupWorkers(nn.Module):
         return self._hooks.call(self.module, args, kwargs, is_training=self.module.training, model=self._model)
 
     def register(self, *state: Any) -> None:
-        """Add to the state that a new rank copies from a peer. Call it on all ranks, before the loop.
+        """Add to the state that is saved, and that a new rank copies. Call it on all ranks, before the loop.
 
         Args:
             *state: Dicts, or objects with `state_dict` and `load_state_dict`, such as schedulers and `GradScaler`.
@@ -131,6 +137,8 @@ class BackupWorkers(nn.Module):
         for item in state:
             if self._replica is not None and item is not None:
                 self._replica.registered.register(item)
+            else:
+                self._register_alone(item)
 
     def register_local(self, *state: Any) -> None:
         """Add state that is this rank's own, such as its position in a stream. Call it before the loop.
@@ -146,6 +154,8 @@ class BackupWorkers(nn.Module):
         for item in state:
             if self._replica is not None and item is not None:
                 self._replica.registered.register_local(item)
+            else:
+                self._register_alone(item)
 
     def share(
         self, loader: DataLoader[Any], *, whole_epochs: bool = True, catch_up: Callable[[], object] | None = None
@@ -175,7 +185,7 @@ class BackupWorkers(nn.Module):
         return shared
 
     def epochs(self, *bounds: int) -> Iterator[int]:
-        """Count epochs like `range`. A rank that joins later begins at the current one.
+        """Count epochs like `range`. A rank that joins later, or a script that resumes, begins at the current one.
 
         Args:
             *bounds: The arguments of `range`.
@@ -186,12 +196,20 @@ class BackupWorkers(nn.Module):
         hooks, epochs = self._hooks, range(*bounds)
         if self._replica is not None and self._replica.state.is_joining and hooks.epoch is not None:
             epochs = range(hooks.epoch, epochs.stop, epochs.step)
-        for epoch in epochs:
+        for epoch in epochs if self._autosave is None else self._autosave.follow_epochs(epochs):
             hooks.enter_epoch(epoch)
             self._report_epochs(epoch, range(*bounds))
             yield epoch
         hooks.enter_epoch(None)
         self._report_epochs(epochs.stop, range(*bounds))
+
+    def _open_autosave(self) -> Autosave | None:
+        self._autosave = self._autosave or open_workers_autosave(self.module, self._hooks)
+        return self._autosave
+
+    def _register_alone(self, item: Any) -> None:
+        if item is not None and self._autosave is not None and isinstance(self._autosave.state, WorkersState):
+            self._autosave.state.register_alone(item)
 
     def _report_epochs(self, current: int, planned: range) -> None:
         if self._replica is not None:
@@ -359,7 +377,7 @@ class BackupWorkers(nn.Module):
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy, such as a moving average, takes no part in the all-reduce."""
-        return self.__dict__ | {"_replica": None, "_hooks": None}
+        return self.__dict__ | {"_replica": None, "_hooks": None, "_autosave": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state | {"_hooks": BackwardHooks(nn.Module()), "_model": 0})  # type: ignore[no-untyped-call]

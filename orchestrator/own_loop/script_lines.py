@@ -7,9 +7,11 @@ import sysconfig
 import traceback
 from collections.abc import Iterator
 from functools import cache
+from inspect import CO_OPTIMIZED
 from itertools import takewhile
 from pathlib import Path
 from types import FrameType
+from typing import Any
 
 LIBRARIES = {
     *("ripieno", "torch", "accelerate", "transformers", "lightning", "pytorch_lightning", "deepspeed", "ray"),
@@ -55,11 +57,22 @@ def _get_package(frame: FrameType) -> str:
 
 
 def _is_library(frame: FrameType) -> bool:
-    return _get_package(frame) in LIBRARIES or _is_installed(frame.f_code.co_filename)
+    return _get_package(frame) in LIBRARIES or is_installed(frame.f_code.co_filename)
 
 
 @cache
-def _is_installed(file: str) -> bool:
+def is_installed(file: str) -> bool:
     path = Path(file)
     is_standard = file.startswith("<frozen") or path.is_relative_to(sysconfig.get_path("stdlib"))
     return is_standard or not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+
+
+def read_locals(frame: FrameType) -> dict[str, Any]:
+    """Return a copy of a frame's local variables."""
+    local = frame.f_locals
+    variables = dict(local)
+    # Before Python 3.13, a function's frame keeps this snapshot, which would keep a step's tensors alive.
+    is_snapshot = frame.f_code.co_flags & CO_OPTIMIZED and type(local) is dict and sys.gettrace() is None
+    if is_snapshot and sys.getrefcount(local) <= 3:  # otherwise the script has it too, from `locals()`
+        local.clear()
+    return variables

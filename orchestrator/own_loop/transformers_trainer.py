@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import update_wrapper
 from typing import Any
@@ -14,6 +15,7 @@ from transformers.integrations.integration_utils import MLflowCallback
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG
 from ripieno.orchestrator.own_loop.balancing.loop_options import warn_without_accumulation
+from ripieno.orchestrator.own_loop.frameworks.trainer_checkpoints import TrainerCheckpoints
 from ripieno.orchestrator.own_loop.frameworks.trainer_evaluation import evaluate_all_rows
 from ripieno.orchestrator.own_loop.frameworks.trainer_replica import TrainerReplica
 from ripieno.orchestrator.own_loop.frameworks.trainer_steps import (
@@ -47,6 +49,7 @@ class BalancedTrainer(transformers.Trainer):
     """
 
     _step_batches: TrainerBatches | None = None  # while it trains
+    _checkpoints: TrainerCheckpoints | None = None  # likewise
 
     def __init__(
         self,
@@ -76,18 +79,26 @@ class BalancedTrainer(transformers.Trainer):
             reserve_for_script("loss")
         backups = TrainerReplica(self) if self._has_backups and connect_rank() is not None else None
         self._step_batches = self._choose_batches(super(), backups)
+        self._checkpoints = TrainerCheckpoints(self, backups)
         try:
-            if backups is None:
-                return super().train(resume_from_checkpoint, *args, **kwargs)
-            with backups.replace_ddp(resume_from_checkpoint) as checkpoint, self._step_batches.run_training():
+            with ExitStack() as stack:
+                checkpoint = resume_from_checkpoint
+                if self.hp_search_backend is None:
+                    checkpoint = stack.enter_context(self._checkpoints.run_training(checkpoint))
+                if backups is not None:
+                    checkpoint = stack.enter_context(backups.replace_ddp(checkpoint))
+                    stack.enter_context(self._step_batches.run_training())
                 return super().train(checkpoint, *args, **kwargs)
         finally:
             self._step_batches.end_epoch()
             self._step_batches = None
+            self._checkpoints = None
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any = None, *args: Any) -> Any:
         """Return a step's batches or their placeholders, and the number of its labels on all ranks."""
         batches = self._step_batches or TrainerBatches(self, super())
+        if self._checkpoints is not None:
+            epoch_iterator = self._checkpoints.follow(epoch_iterator)
         return batches.get_batch_samples(epoch_iterator, num_batches, device, *args)
 
     def training_step(
@@ -95,7 +106,8 @@ class BalancedTrainer(transformers.Trainer):
     ) -> torch.Tensor:
         """Run the inherited method on a batch, or at a step's last placeholder on each of this rank's batches."""
         batches = self._step_batches or TrainerBatches(self, super())
-        return batches.training_step(model, inputs, num_items_in_batch, *args, **kwargs)
+        loss = batches.training_step(model, inputs, num_items_in_batch, *args, **kwargs)
+        return loss if self._checkpoints is None else self._checkpoints.count_loss(loss)
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         """Run the inherited loop of `evaluate` and `predict`, also on the rows of absent ranks."""

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
-from inspect import CO_OPTIMIZED
-from types import FrameType, FunctionType, ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from ripieno.orchestrator.own_loop.script_lines import list_script_frames
+from ripieno.orchestrator.own_loop.script_lines import list_script_frames, read_locals
 
 MAX_DEPTH = 6
 MAX_OBJECTS = 20_000
@@ -66,7 +64,7 @@ def _list_copies(model: nn.Module) -> Iterator[tuple[str, list[Tensor]]]:
     shapes = Counter(parameter.shape for parameter in model.parameters() if parameter.requires_grad)
     elements = sum(shape.numel() for shape in shapes.elements())
     known = _list_addresses(model)
-    variables = [item for frame in list_script_frames() for item in _read_variables(frame).items()]
+    variables = [item for frame in list_script_frames() for item in (frame.f_globals | read_locals(frame)).items()]
     for name, held in _walk(variables):
         tensors = [tensor for tensor in held if tensor.shape in shapes and _get_address(tensor) not in known]
         if not tensors:
@@ -76,16 +74,6 @@ def _list_copies(model: nn.Module) -> Iterator[tuple[str, list[Tensor]]]:
         if is_large and common.total() >= min(2, shapes.total()):
             known.update(map(_get_address, tensors))
             yield name, tensors[:: max(1, len(tensors) // SAMPLED_TENSORS)]
-
-
-def _read_variables(frame: FrameType) -> dict[str, Any]:
-    local = frame.f_locals
-    variables = {**frame.f_globals, **local}
-    # Before Python 3.13, a function's frame keeps this snapshot, which would keep a step's tensors alive.
-    is_snapshot = frame.f_code.co_flags & CO_OPTIMIZED and type(local) is dict
-    if is_snapshot and sys.getrefcount(local) <= 3:  # otherwise the script has it too, from `locals()`
-        local.clear()
-    return variables
 
 
 def _walk(roots: Sequence[tuple[str, Any]]) -> Iterator[tuple[str, list[Tensor]]]:

@@ -40,6 +40,23 @@ def judge(launcher, combination):
     return Verdict(AGREES, has_moved=_place_passes(last.records) != _place_passes(oracles[-1].records))
 
 
+def judge_stopped(launcher, combination, generator):
+    """Stop a script at a random moment before its last two steps, and compare it with the uninterrupted oracle."""
+    (oracle,) = launcher.run_oracle(combination)
+    rank = generator.randrange(combination.ranks)
+    moments = sum(record.rank == rank for record in oracle.records)
+    is_uneven = combination.event == "uneven" or combination.level == "rebatch"  # a rank may have far fewer records
+    start = launcher.run_stopped(combination, rank, generator.randint(1, int(moments * (0.45 if is_uneven else 0.7))))
+    differences = list(filter(None, _compare(combination, start, oracle.records)))
+    if _count_updates(start.records) != _count_updates(oracle.records):
+        differences.append("steps were repeated")
+    return Verdict(FAILS if differences else AGREES, "; ".join(differences))
+
+
+def _count_updates(records):
+    return sum(record.kind == "weights" for record in records)
+
+
 def _find_cause(combination, error):
     refusals = list_refusals(combination)
     return next((refusal.cause for refusal in refusals if re.search(f"LoopError: .*({refusal.pattern})", error)), "")

@@ -13,7 +13,8 @@ from typing import NamedTuple
 import torch.distributed as dist
 
 from ripieno.cluster.forkserver import ForkServer
-from tests.differential.records import Record, read_records
+from tests.differential.records import STOP_AT, Record, read_records
+from tests.support.autosave_node import open_channel, supervise
 from tests.support.forked_command import Command, start_command
 
 SCRIPTS = "tests.differential.scripts"
@@ -58,6 +59,22 @@ class Launcher:
         """Return the starts with Ripieno, up to the first that fails."""
         return self._run_starts(self._folder / str(combination), combination, combination.ranks, is_plain=False)
 
+    def run_stopped(self, combination, rank, record):
+        """Preempt a script at one of a rank's records, and start it again. Return both starts as one."""
+        folder = self._folder / f"{combination}-stopped-{rank}-{record}"
+        folder.mkdir()
+        output = folder / "output"
+        argument = json.dumps([combination, False, 0])
+        for moment in (f"{rank} {record}", "never"):
+            store = _prepare_store(None)
+            channel = open_channel(folder)
+            more = {STOP_AT: moment, **channel.make_variables()}
+            ranks = self._start_ranks(output, argument, combination.ranks, store.port, 0, more=more)
+            codes = supervise(ranks, channel, self._hang_s)
+            assert list(folder.glob("autosave/*/manifest.json")), output.read_text()
+        assert set(codes) == {0}, output.read_text()
+        return Start(read_records(folder, 0))
+
     def run_oracle(self, combination):
         folder = self._oracles / f"{combination.oracle}-{combination.ranks}"
         if (folder / "done").exists():
@@ -101,11 +118,12 @@ class Launcher:
                 break
         return starts
 
-    def _start_ranks(self, output, argument, ranks, port, restarts, entry=ENTRY):
+    def _start_ranks(self, output, argument, ranks, port, restarts, entry=ENTRY, more=None):
         """Yield ranks with torchrun's variables. Only rank 0 counts restarts, as if the others' node were new."""
         for rank in range(ranks):
             variables = {
                 **VARIABLES,
+                **(more or {}),
                 **dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank)),
                 **dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(ranks)),
                 "GROUP_RANK": "0",

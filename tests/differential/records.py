@@ -7,6 +7,9 @@ from typing import Any, NamedTuple
 VICTIM = 1
 """The rank that stalls or is killed."""
 
+STOP_AT = "TEST_STOP_AT"
+"""A variable with a rank, and the number of its record at which the run is preempted."""
+
 
 class Record(NamedTuple):
     """One observation.

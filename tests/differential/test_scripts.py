@@ -1,9 +1,11 @@
 """Scripts train with Ripieno what they train without it."""
 
+import random
+
 import pytest
 
 from tests.differential.combinations import cover_pairs, parse_combination
-from tests.differential.comparison import AGREES, FAILS, judge
+from tests.differential.comparison import AGREES, FAILS, judge, judge_stopped
 from tests.differential.launcher import open_launcher
 from tests.differential.refusals import list_refusals
 
@@ -18,6 +20,23 @@ MAIN_PATHS = (
     "custom-share-trainer",
     "unused-backup-lightning-uneven",
     "tied-backup-accelerate-uneven",
+)
+STOPPED_PATHS = ("dropout-tokens-ddp-trainer", "dropout-ddp-lightning", "dropout-ddp-accelerate")
+STOPPED_VARIATIONS = (
+    *("dropout-ddp-own", "buffers-fsdp-own-uneven", "tied-hsdp-own", "zero-own", "unused-workers-ddp-own-rebatch"),
+    *(
+        "tokens-backup-trainer-uneven",
+        "buffers-backup-lightning-uneven",
+        "tied-backup-accelerate",
+        "buffers-backup-own",
+    ),
+    *("custom-share-trainer", "share-lightning", "share-accelerate", "tokens-ddp-trainer-rebatch"),
+    *(
+        "dropout-subclass-backup-trainer",
+        "dropout-subclass-ddp-trainer",
+        "subclass-ddp-own",
+        "tied-ddp-accelerate-uneven",
+    ),
 )
 
 
@@ -51,6 +70,17 @@ def test_an_evaluation_with_absent_ranks_gives_the_plain_scripts_results(launche
     expected = [record for record in oracle.records if record.step < evaluations[record.rank]]
     assert expected
     assert start.records == [record._replace(value=pytest.approx(record.value, rel=1e-4)) for record in expected]
+
+
+@pytest.mark.parametrize(
+    "name", [*STOPPED_PATHS, *(pytest.param(name, marks=pytest.mark.soak) for name in STOPPED_VARIATIONS)]
+)
+def test_a_stopped_script_gives_the_uninterrupted_plain_scripts_results(launcher, name):
+    combination = parse_combination(name.removeprefix("dropout-"))
+    if name.startswith("dropout"):
+        combination = combination._replace(model="dropout")
+    verdict = judge_stopped(launcher, combination, random.Random(name))
+    assert verdict.outcome == AGREES, verdict.detail
 
 
 @pytest.mark.soak

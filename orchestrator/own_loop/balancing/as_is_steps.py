@@ -15,10 +15,14 @@ from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.balancing.argument_comparison import describe_arguments, require_same_arguments
 from ripieno.orchestrator.own_loop.balancing.backup_steps import FixedSteps
 from ripieno.orchestrator.own_loop.balancing.step_division import Batch, keep_step
+from ripieno.orchestrator.own_loop.balancing.store_peers import StorePeers
 from ripieno.orchestrator.own_loop.balancing.store_steps import StoreSteps
+from ripieno.orchestrator.own_loop.checkpointing.autosave import find_autosave
+from ripieno.orchestrator.own_loop.checkpointing.loader_replay import LoaderReplay
 from ripieno.orchestrator.own_loop.ranks.step_averaging import StepResult
 from ripieno.orchestrator.own_loop.replica.loop_interface import Loop
 from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
+from ripieno.orchestrator.own_loop.replica.replica_checkpoints import ReplicaPeers
 from ripieno.orchestrator.strategies.training.batch_coverage import ExtraWork
 
 LOST_RANK = (
@@ -46,16 +50,25 @@ class AsIsStoreSteps(StoreSteps):
         return False
 
     def plan_steps(self) -> Iterator[None]:
-        self._own = _OwnBatches(self.loader, self.options.accumulate, self._row)
+        autosave = self._autosave
+        replay = None
+        if autosave is not None:
+            replay = LoaderReplay(autosave, StorePeers(self._exchange), self.loader, self._row)
+        self._own = _OwnBatches(self.loader, self.options.accumulate, self._row, replay)
+        self.index = self._own.position // self.options.accumulate
         try:
             while division := self._plan(*self._gather_step(self._own.take_step())):
                 self._queue(division)
                 yield from super().plan_steps()
+            self._own.end()
         finally:
             del self._own  # ends the loader's workers
 
     def load(self, batch: Batch) -> Any:
         return self._own.get(batch)
+
+    def _reach_step(self) -> None:
+        """`_OwnBatches` has done that, before reading the step's batches."""
 
     def _start(self) -> None:
         self._agree(0)
@@ -77,7 +90,11 @@ class AsIsBackupSteps(FixedSteps):
             return
         dealer = self._replica.dealer
         accumulate = self.options.accumulate
-        self._own = _OwnBatches(self.loader, accumulate, dealer.iterations)
+        autosave = find_autosave(self.backend.model)
+        replay = None
+        if autosave is not None:
+            replay = LoaderReplay(autosave, ReplicaPeers(self._replica, autosave), self.loader, dealer.iterations)
+        self._own = _OwnBatches(self.loader, accumulate, dealer.iterations, replay)
         if self._replica.state.is_joining:  # until then, it takes no part in collectives
             self._replica.prepare_step()
         try:
@@ -121,7 +138,13 @@ class AsIsBackupSteps(FixedSteps):
 class _OwnBatches:
     """One iteration over a loader. It never reads beyond the current step, so the loader's state can be saved."""
 
-    def __init__(self, loader: Iterable[Any], accumulate: int, skipped: int) -> None:
+    def __init__(self, loader: Iterable[Any], accumulate: int, skipped: int, replay: LoaderReplay | None) -> None:
+        self.position = skipped
+        self._replay = replay
+        if replay is not None:
+            self.position = replay.position
+            skipped = replay.skipped
+            loader = replay
         self._iterator = (batch for batch in loader)  # some iterators would begin again after their end
         self._accumulate = accumulate
         self._latest: list[Any] = []
@@ -129,10 +152,17 @@ class _OwnBatches:
             self._latest = [batch]
 
     def take_step(self) -> list[Batch]:
+        if self._replay is not None:
+            self._replay.reach_step(self.position)
+        self.position += self._accumulate
         del self._latest[1:]
         taken = list(islice(self._iterator, self._accumulate))
         self._latest = taken or self._latest
         return [UNINDEXED._replace(row=row) for row in range(len(taken))]
+
+    def end(self) -> None:
+        if self._replay is not None:
+            self._replay.end()
 
     def get(self, batch: Batch) -> Any:
         """Return a batch of the step. A pass without weight repeats one."""

@@ -131,7 +131,8 @@ class BackupSteps(StepSource, Loop):
 
     def _begin_epoch(self) -> bool:
         """Return False for an epoch that this new rank's peers have finished."""
-        self._shards = self._epochs.begin_pass(None, self.options.start_step * self.options.accumulate) or ()
+        accumulate = self.options.accumulate
+        self._shards = self._epochs.begin_pass(None, self.options.start_step * accumulate, accumulate) or ()
         return bool(self._shards)
 
     @property
@@ -183,6 +184,7 @@ class FixedSteps(BackupSteps):
             self._start_rebatching(self._deal(dealer.iterations), self._reduce)
         dealt = self._deal(dealer.iterations)
         while dealt:
+            self._epochs.reach_step(self._shards)
             division = self._plan(dealt)
             self.index = (dealer.iterations + self.options.first_batch) // self.options.accumulate
             self._adopt(division, [] if self._replica.has_result else division.parts[self.state.rank])

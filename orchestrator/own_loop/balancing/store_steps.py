@@ -42,6 +42,8 @@ from ripieno.orchestrator.own_loop.balancing.step_division import (
 from ripieno.orchestrator.own_loop.balancing.step_source import StepSource
 from ripieno.orchestrator.own_loop.balancing.step_summary import Sampled, Summary, merge_sampled, merge_summaries
 from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
+from ripieno.orchestrator.own_loop.balancing.store_peers import StorePeers
+from ripieno.orchestrator.own_loop.checkpointing.autosave import find_autosave
 from ripieno.orchestrator.own_loop.loading import data_comparison
 from ripieno.orchestrator.own_loop.loading.batch_loading import BatchReader, find_distributed_sampler
 
@@ -60,6 +62,7 @@ class StoreSteps(StepSource):
     ) -> None:
         super().__init__(loader, backend, options, state)
         self._exchange = exchange
+        self._autosave = find_autosave(backend.model)
         self._pid = os.getpid()
         self._row = options.start_step * options.accumulate
         self._following = deque[Division]()
@@ -106,6 +109,7 @@ class StoreSteps(StepSource):
 
     def plan_steps(self) -> Iterator[None]:
         while self._following:
+            self._reach_step()
             self._choose(self._following.popleft())
             self.totals = StepTotals()
             self._planning = None
@@ -148,6 +152,11 @@ class StoreSteps(StepSource):
         if work.is_last and self.options.last_pass_ends_step:
             self._send_totals()
 
+    def _reach_step(self) -> None:
+        if self._autosave is not None:
+            dealt = self._following[0].dealt[self.state.replica]
+            self._autosave.reach_step(self.index * self.options.accumulate, lambda: [batch.indices for batch in dealt])
+
     def _send_totals(self) -> None:
         if not self.totals.is_sent:
             self.totals.complete(self._exchange.publish(self.totals.encode()))
@@ -173,6 +182,10 @@ class StoreSteps(StepSource):
         reader = state.readers.get(loader) or BatchReader(loader)
         steps_ahead = self._agree(1 + ceil(reader.prefetch / self.options.accumulate))
         self._start_reading(reader)  # before the sampler draws its seed, as in DataLoader
+        if self._autosave is not None:
+            accumulate = self.options.accumulate
+            self._row = self._autosave.begin_epoch(StorePeers(self._exchange), loader, self._row, accumulate)
+            self.index = self._row // accumulate
         assert loader.batch_sampler is not None
         self._sampled: Iterator[Any] = islice(loader.batch_sampler, self._row, None)
         first = [self._gather_step(self._sample_step()) for _ in range(steps_ahead)]

@@ -17,7 +17,9 @@ from torch.utils.data import DataLoader
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG, BackupWorkers
 from ripieno.orchestrator.own_loop.balancing.as_is_steps import AsIsLoop
+from ripieno.orchestrator.own_loop.checkpointing.autosave import OWN_CHECKPOINT, Autosave, open_autosave
 from ripieno.orchestrator.own_loop.frameworks.accelerate_batches import BalancedBatches, balance
+from ripieno.orchestrator.own_loop.frameworks.accelerate_checkpoints import AccelerateCheckpoints
 from ripieno.orchestrator.own_loop.frameworks.accelerate_evaluation import guard_collectives
 from ripieno.orchestrator.own_loop.frameworks.accelerate_loader import (
     PreparedLoader,
@@ -53,6 +55,7 @@ class BalancedAccelerator(Accelerator):  # type: ignore[misc]
     _rank: Rank | None = None
     _workers: BackupWorkers | None = None  # the latest
     _training: Training
+    _autosave: Autosave | None = None
     _synchronizations = 0  # counted without backup workers
     _awaits_update = False  # the gradients are averaged, and no optimizer has stepped since
     _deliver_mean: Callable[[], None] | None = None
@@ -133,6 +136,26 @@ class BalancedAccelerator(Accelerator):  # type: ignore[misc]
         if not self._is_joining:
             self._training.earlier_steps = value - self._count_steps()
 
+    def prepare(self, *args: Any, **kwargs: Any) -> Any:
+        """Prepare objects like `Accelerator`. Under `ripieno run`, they are saved and restored automatically.
+
+        Args:
+            *args: As for `Accelerator`.
+            **kwargs: As for `Accelerator`.
+
+        Returns:
+            The objects to use.
+        """
+        prepared = super().prepare(*args, **kwargs)
+        is_new = self._autosave is None or (
+            self._autosave.has_stepped and any(hasattr(a, "param_groups") for a in args)
+        )
+        if is_new and not self._has_backups and get_private(self, "_models"):
+            self._autosave = open_autosave(AccelerateCheckpoints(self), self.device)
+        if self._autosave is not None:
+            self._autosave.loaders = get_private(self, "_dataloaders")
+        return prepared
+
     def prepare_model(
         self, model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False
     ) -> Any:
@@ -167,6 +190,7 @@ class BalancedAccelerator(Accelerator):  # type: ignore[misc]
         self._workers.module = module
         self._workers._is_accelerate_prepared = True  # type: ignore[assignment]
         self._training.replica = self._workers._replica
+        self._autosave = self._workers._open_autosave()
         self._register_state()
         return self._workers
 
@@ -281,6 +305,8 @@ class BalancedAccelerator(Accelerator):  # type: ignore[misc]
             **kwargs: As for `Accelerator`.
         """
         if not self._is_joining:
+            if self._autosave is not None and not self._autosave.has_stepped:
+                self._autosave.give_up(OWN_CHECKPOINT)
             super().load_state(*args, **kwargs)
 
     @contextmanager

@@ -25,6 +25,9 @@ from ripieno.orchestrator.own_loop.balancing.balanced_loader import BalancedLoad
 from ripieno.orchestrator.own_loop.balancing.balanced_step import Step
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options, warn_without_accumulation
 from ripieno.orchestrator.own_loop.balancing.step_totals import StepTotals
+from ripieno.orchestrator.own_loop.balancing.store_peers import connect_peers
+from ripieno.orchestrator.own_loop.checkpointing.autosave import find_autosave
+from ripieno.orchestrator.own_loop.checkpointing.loader_replay import LoaderReplay
 from ripieno.orchestrator.own_loop.frameworks.accelerate_loader import PreparedLoader, RemainingBatches
 from ripieno.orchestrator.own_loop.frameworks.attribute_replacement import replace_attribute
 from ripieno.orchestrator.own_loop.loading.loader_inspection import find_as_is_reason
@@ -286,12 +289,20 @@ class _AsIsBatches(BalancedBatches):
     def __iter__(self) -> Iterator[Any]:
         accelerator = self._accelerator
         with nullcontext() if self._replica is None else self._replica.driven_by(AsIsLoop(self._replica)):
-            for batch in self._loader:
+            for batch in self._follow_loader():
                 if accelerator.sync_gradients:
                     self._totals = StepTotals()
                 self._totals.begin_pass(1.0)
                 with replace_attribute(accelerator, "backward", partial(self._gather_after, accelerator.backward)):
                     yield batch
+
+    def _follow_loader(self) -> Any:
+        accelerator = self._accelerator
+        autosave = find_autosave(nn.ModuleList(get_private(accelerator, "_models")))
+        if autosave is None:
+            return self._loader
+        replay = LoaderReplay(autosave, connect_peers(autosave, self._replica), self._loader)
+        return replay.iterate_steps(lambda _: accelerator.step % accelerator.gradient_accumulation_steps == 0)
 
     def _gather_after(self, backward: Callable[..., None], loss: Tensor, **options: Any) -> None:
         backward(loss, **options)

@@ -15,7 +15,9 @@ import torch
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.backup_workers import MAX_LAG, BackupWorkers
 from ripieno.orchestrator.own_loop.balancing.loop_options import Options
+from ripieno.orchestrator.own_loop.checkpointing.autosave import Autosave
 from ripieno.orchestrator.own_loop.evaluation.batch_coverage import allow_copies, find_member, is_replicated
+from ripieno.orchestrator.own_loop.frameworks.lightning_checkpoints import open_lightning_autosave
 from ripieno.orchestrator.own_loop.frameworks.lightning_evaluation import LightningEvaluation, choose_reduction
 from ripieno.orchestrator.own_loop.frameworks.lightning_steps import (
     LightningBatches,
@@ -79,6 +81,7 @@ class BalancedStrategy(DDPStrategy):
         self._wait_limit = kwargs.get("timeout") or TIMEOUT
         self._worker_options: dict[str, Any] = {}
         self._evaluation = LightningEvaluation()
+        self._autosave: Autosave | None = None
         self._workers: BackupWorkers | None = None
         self._batches: LightningBatches = MovedBatches(
             self, Options(1, cost, rebatch=rebatch, max_tokens=max_tokens, max_rows=max_rows, multiple=multiple)
@@ -120,6 +123,7 @@ class BalancedStrategy(DDPStrategy):
         return self._batches.wrap_loader(dataloader) if self._trainer.training else dataloader
 
     def on_train_start(self) -> None:
+        self._autosave = open_lightning_autosave(self._trainer, self._batches)
         self._evaluation.end()
         if self._workers is not None:
             trainer = self._trainer
@@ -180,12 +184,18 @@ class BalancedStrategy(DDPStrategy):
 
     def on_exception(self, exception: BaseException) -> None:
         self._evaluation.end()
-        self._batches.end_epoch()
+        self._end_training()
         super().on_exception(exception)
 
     def on_train_end(self) -> None:
-        self._batches.end_epoch()
+        self._end_training()
         super().on_train_end()
+
+    def _end_training(self) -> None:
+        self._batches.end_epoch()
+        if self._autosave is not None:
+            self._autosave.close()
+        self._autosave = None
 
     def _run_forward(self, *args: Any, **kwargs: Any) -> Any:
         if self._workers is None:

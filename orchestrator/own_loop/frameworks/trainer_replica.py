@@ -93,6 +93,15 @@ class Progress(transformers.TrainerCallback):
         self._inherited = 0.0  # the part of it that a new rank's `Trainer` has yet to add
         self._own_excess = 0.0  # this rank's losses since then, minus the means
 
+    @property
+    def sums(self) -> tuple[float, float]:
+        """The sums since the latest log, for a checkpoint."""
+        return self._unlogged, self._own_excess
+
+    @sums.setter
+    def sums(self, values: tuple[float, float]) -> None:
+        self._unlogged, self._own_excess = values
+
     def count_loss(self, mean: float, own: float) -> torch.Tensor:
         """Return the loss that the `Trainer` is to add for a step."""
         added = mean

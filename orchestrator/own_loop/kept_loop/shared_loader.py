@@ -72,6 +72,8 @@ class SharedLoader:
         if not dealer.unshared_because:
             yield from map(self._load, self._epochs.draw_batches(shards, self._skip_body))
             position = dealer.iterations
+        if dealer.unshared_because:
+            self._epochs.stop_saving()
         if has_own_iteration(self._loader):
             yield from islice(self._loader, position, None)
         elif dealer.unshared_because:

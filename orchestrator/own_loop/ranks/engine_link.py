@@ -11,7 +11,7 @@ from math import inf
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from threading import Event, Thread, main_thread
-from time import perf_counter
+from time import perf_counter, sleep
 
 import msgspec
 
@@ -44,6 +44,7 @@ from ripieno.trainers.gradient_exchange.rendezvous import Mailbox, find_own_addr
 POLL_S = 0.05
 CROSSING_S = 0.5
 LEAVE_S = 10.0
+FLUSH_S = 3.0
 CONNECT_S = 60.0
 TRIAL_STEPS = 2
 """A replacement has trained once it is this far beyond the first step that it began, which may have had no batch."""
@@ -96,6 +97,7 @@ class EngineLink:
         self._session = WorkerSession(endpoint, name, role=RANK, labels=labels, on_control=self._inbox.put)
         self._session.on_relay = self._take_relay
         rank.on_leave = self._leave
+        rank.flush_reports = self._flush
         self._thread = Thread(target=self._serve, name="control", daemon=True)
         self._thread.start()
         self._invited.wait(1.0)
@@ -224,7 +226,8 @@ class EngineLink:
             metrics = [gradient.metrics for _, gradient in record.counted]
             totals = {"waited_for": float(len(metrics)), "samples": sum(own["samples"] for own in metrics)}
             means = add_moved_metrics(average_logged(metrics), metrics)
-            report.rows.append(Row(step, means | totals | {"step": float(step)}))
+            totals["step"] = float(self._rank.state.resumed_step + step)
+            report.rows.append(Row(step, means | totals))
             reporter.add(record)
         reporter.flush()
         if report.rows:
@@ -246,6 +249,12 @@ class EngineLink:
         elif not self._invited.is_set():
             self._rank.collectives.start_up = msgspec.msgpack.decode(value)
             self._invited.set()
+
+    def _flush(self) -> None:
+        ends_s = perf_counter() + FLUSH_S
+        while self._terms.reports and self._rank.steps.records and perf_counter() < ends_s:
+            self._due_s = 0.0
+            sleep(POLL_S)
 
     def _leave(self, failed: bool) -> None:
         state = self._rank.state

@@ -70,6 +70,7 @@ class Rank:
     Attributes:
         received: The serialized state from a peer, until the script's thread takes it.
         serialize: Returns that of this rank. It is set only while the script's thread pauses.
+        flush_reports: Waits until the engine has this rank's steps.
     """
 
     def __init__(self, state: RankState) -> None:
@@ -81,6 +82,7 @@ class Rank:
         self.received: Tensors | None = None
         self.serialize: Callable[[], Tensors] | None = None
         self.on_leave: Callable[[bool], None] = lambda failed: None
+        self.flush_reports: Callable[[], None] = lambda: None
         self._is_donor = True
         self._generation: Generation | None = None
         self._groups: list[Group] = []

@@ -32,6 +32,7 @@ class RankState:
         collective_line: The caller of the script's latest collective; see `describe_caller`.
         ranks_on_host: The members that share this host's memory. The exchange thread writes it.
         epoch_progress: The metrics of `BackupWorkers.epochs`. Each epoch replaces the dict.
+        resumed_step: The steps that the automatic checkpoint of this start had behind it.
     """
 
     def __init__(self, rank: int, world_size: int, timeout_s: float) -> None:
@@ -47,6 +48,7 @@ class RankState:
         self.collective_line = "the script"
         self.ranks_on_host = 1
         self.epoch_progress: dict[str, float] = {}
+        self.resumed_step = 0
         self.threads: list[Thread] = []
         self._warned: set[str] = set()
 

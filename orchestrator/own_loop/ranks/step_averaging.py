@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ripieno.ballots import Counted, Position
+from ripieno.ballots import Counted, Position, Wish
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.own_loop.ranks.missed_gradients import QueuedMean
 from ripieno.trainers.gradient_exchange.backward_overlap import LocalGradient
@@ -41,6 +41,7 @@ class StepResult(NamedTuple):
         begun: The ranks that were not still catching up.
         pause: The number of the latest admission of new ranks that the engine has asked for.
         local_states: The state of each rank's own objects.
+        wish: What the ranks do for their automatic checkpoints before the next step.
     """
 
     mean: QueuedMean
@@ -51,6 +52,7 @@ class StepResult(NamedTuple):
     begun: Sequence[int]
     pause: int
     local_states: Mapping[int, bytes]
+    wish: Wish = Wish.NOTHING
 
 
 class OpenStep(NamedTuple):
@@ -122,6 +124,7 @@ class StepAveraging:
             begun=[rank for rank, position in positions.items() if position.begun == step.number],
             pause=max(position.pause for position in positions.values()),
             local_states=self._gather_local_states(step),
+            wish=_combine_wishes(step),
         )
 
     @cached_property
@@ -144,6 +147,14 @@ class StepAveraging:
         array = memory.numpy()
         weakref.finalize(array, self._spare.append, memory).atexit = False
         return torch.from_numpy(array)
+
+
+def _combine_wishes(step: OpenStep) -> Wish:
+    """Only a stop waits for a rank that is behind. One that sits in `BackupWorkers.join` cannot save."""
+    positions = step.positions.values()
+    wish = max(position.wish for position in positions)
+    is_timely = wish == Wish.STOP or all(position.begun == step.number for position in positions)
+    return wish if is_timely and len({position.joins for position in positions}) == 1 else Wish.NOTHING
 
 
 def _compute_share(counted: Counted, index: int) -> float:

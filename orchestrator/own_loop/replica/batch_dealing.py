@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
 
 from ripieno.orchestrator.strategies.balancing.planning_findings import Findings
 from ripieno.orchestrator.strategies.batch_assignment import Blocks, update_lateness
@@ -62,6 +65,20 @@ class Dealer:
         self.used = skipped
         self.drawn = []
         self.scheduled = {}
+
+    def describe_position(self) -> dict[str, Any]:
+        """Return the state between two steps as plain data, without what was measured on the current ranks."""
+        measured = ("ranks", "lateness", "in_time", "findings", "unshared_because", "drawn")
+        fields = {name: value for name, value in vars(self).items() if name not in measured}
+        return fields | {"blocks": msgspec.json.encode(self.blocks)}
+
+    def restore_position(self, saved: dict[str, Any]) -> None:
+        """Continue from `describe_position`. With another world size, the caller must begin the pass again."""
+        if saved["world_size"] != self.world_size:
+            vars(self).update({name: saved[name] for name in ("seed", "passes", "sampler_epoch", "accumulation")})
+            return
+        vars(self).update(saved, blocks=msgspec.json.decode(saved["blocks"], type=Blocks))
+        self.blocks.release_queues([name for name in self.blocks.queues if int(name) not in self.ranks])
 
     @property
     def dealt(self) -> int:

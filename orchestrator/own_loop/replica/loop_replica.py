@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ripieno.ballots import OVERLAP_BYTES, Part
+from ripieno.ballots import OVERLAP_BYTES, Part, Wish
 from ripieno.orchestrator.core.engine_interfaces import Quorum
 from ripieno.orchestrator.errors import LoopError
 from ripieno.orchestrator.own_loop.ranks.metric_names import claim_names
@@ -63,6 +63,7 @@ class Standing(NamedTuple):
     progress: Progress
     enumerating: list[str]
     is_mixed: bool
+    resumed_step: int
 
 
 class LoopReplica(BackwardHooks):
@@ -73,6 +74,7 @@ class LoopReplica(BackwardHooks):
     Attributes:
         loop: The one that drives it; see `set_loop` and `driven_by`.
         anchor: Stands for the parameters in the backward pass of a model that has not run.
+        read_wish: Returns what this rank wants for the automatic checkpoints.
     """
 
     def __init__(self, rank: Rank, module: nn.Module, quorum: Quorum, max_lag: int) -> None:
@@ -101,6 +103,8 @@ class LoopReplica(BackwardHooks):
         self._has_repeated_hooks = False
         self._has_rehearsed_copy = False
         self._copies = CopyFinder()
+        self.read_wish: Callable[[], Wish] = lambda: Wish.NOTHING
+        self._wish = Wish.NOTHING  # of all ranks
         self._pause = 0
         self._samples = 0
         rank.steps.attach(self._make_model(), None if self.state.is_joining else rank.steps.buffers, is_new=True)
@@ -161,8 +165,11 @@ class LoopReplica(BackwardHooks):
 
     # -- between iterations -----------------------------------------------------------------------------------------
 
-    def prepare_step(self, *, is_new_iteration: bool = False) -> None:
-        """Do what needs the state between an iteration's updates and the next batch: copy it, and compare it."""
+    def prepare_step(self, *, is_new_iteration: bool = False) -> bool:
+        """Do what needs the state between an iteration's updates and the next batch: copy it, and compare it.
+
+        Returns False if the script is not at such a point.
+        """
         state = self.state
         registered = self.registered
         if self._number != self.rank.steps.models:
@@ -171,7 +178,7 @@ class LoopReplica(BackwardHooks):
                 "one device, and with the same `quorum` and `max_lag`."
             )
         if self._is_open or not (self._must_prepare or registered.is_updated(is_new_iteration=is_new_iteration)):
-            return
+            return False
         if not registered.optimizers:
             raise LoopError(
                 "BackupWorkers has no optimizer. Pass it after the model, or call model.register(optimizer)."
@@ -194,6 +201,20 @@ class LoopReplica(BackwardHooks):
             registered.schedule_check(self.step)
             if self.step or self._number == 1:  # the previous model may have used this step's number
                 self._compare_replicas(ends_epoch=False)
+        return True
+
+    def take_wish(self) -> Wish:
+        """Return the wish that the ranks have sent with the latest step, once."""
+        wish = self._wish
+        self._wish = Wish.NOTHING
+        return wish
+
+    def continue_after(self, step: int) -> None:
+        """Count on from a checkpoint that all ranks have loaded."""
+        self.step = step
+        self.state.resumed_step = step
+        self._attach_buffers()
+        self.resume()
 
     def end_epoch(self) -> None:
         """Compare the replicas, since the script may be about to save and exit. Raises LoopError."""
@@ -272,6 +293,7 @@ class LoopReplica(BackwardHooks):
             self.skipping.begin_step()
             self.loop.note_open_step()
             self._gradient = LocalGradient(len(self.tensors.parameters))
+            self.state.position.wish = self.read_wish()
             self.state.position.passes = self.dealer.passes
             self._pass = self.rank.steps.begin(self._gradient, batch, is_retry, part)
 
@@ -302,11 +324,13 @@ class LoopReplica(BackwardHooks):
         self._has_batch = None
         self._gradient = LocalGradient(0)
         self._pause = result.pause
+        self._wish = result.wish
         self._is_open = False
         self._samples = 0
         self.loop.take_result(result)
 
     def _describe_pass(self, *, is_streamed: bool) -> dict[str, float]:
+        self.state.position.wish = self.read_wish()
         metrics = {LOGGED + name: value for name, value in self._read_logged().items()}
         metrics |= {"weight": 1.0, "samples": self._samples}
         metrics |= {"passes": self.dealer.passes, "iterations": self.dealer.iterations}
@@ -425,6 +449,7 @@ class LoopReplica(BackwardHooks):
         rank.steps.comparison.is_mixed = peer.is_mixed
         self.state.position.joins = peer.joins
         self.registered.set_progress(peer.progress, self.state.rank)
+        self.state.resumed_step = peer.resumed_step
         self.step = peer.step
         self.epoch = peer.epoch
         self.dealer = peer.dealer
@@ -437,6 +462,7 @@ class LoopReplica(BackwardHooks):
     def _admit_new_ranks(self) -> None:
         if self._pause <= self.rank.admissions:
             return
+        self._wish = Wish.NOTHING  # as on the new ranks; the next step brings it again
         self._wait_for_device()
         standing = Standing(
             description=self._describe(),
@@ -449,6 +475,7 @@ class LoopReplica(BackwardHooks):
             progress=self.registered.get_progress(),
             enumerating=self._enumerating or [],
             is_mixed=self.rank.steps.comparison.is_mixed,
+            resumed_step=self.state.resumed_step,
         )
         self.rank.pause(self._pause, partial(self.registered.shared.serialize, standing))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 from collections.abc import MutableMapping
 from io import BytesIO
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -62,6 +63,20 @@ class RegisteredState:
             self._load(index)
         self._received = []
 
+    def write(self, folder: Path) -> None:
+        """Save each object to a file, without a copy in memory."""
+        for item, name in zip(self.objects, self._name_files(), strict=True):
+            with (folder / name).open("wb") as file:
+                torch.save(_read_state(item), file, pickle_protocol=4)
+
+    def read(self, folder: Path) -> None:
+        """Load the files of `write`. Raises LoopError if they are of other objects."""
+        names = self._name_files()
+        if (saved := sorted(file.name for file in folder.glob("state-*"))) != sorted(names):
+            raise LoopError(f"the script's registered objects need the files {names}, but there are {saved}")
+        for item, name in zip(self.objects, names, strict=True):
+            self._load_from(item, folder / name)
+
     def find_uncopyable(self) -> str:
         """Return why an object's state could not be copied to a new rank, or "". No tensor is copied."""
         for item in self.objects:
@@ -73,9 +88,13 @@ class RegisteredState:
                 return f"the state of the registered {type(item).__name__} cannot be pickled ({error})"
         return ""
 
+    def _name_files(self) -> list[str]:
+        return [f"state-{index}-{type(item).__name__}.pt" for index, item in enumerate(self.objects)]
+
     def _load(self, index: int) -> None:
-        item = self.objects[index]
-        data = BytesIO(self._received[index][1].numpy().data)
+        self._load_from(self.objects[index], BytesIO(self._received[index][1].numpy().data))
+
+    def _load_from(self, item: Any, data: BytesIO | Path) -> None:
         places = {f"{self._device.type}:{number}": str(self._device) for number in range(64)}
         moves_tensors = isinstance(item, ModuleState | torch.nn.Module | torch.optim.Optimizer)
         state = torch.load(data, map_location="cpu" if moves_tensors else places, weights_only=False)

@@ -12,9 +12,11 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
 from ripieno.orchestrator.errors import LoopError
+from ripieno.orchestrator.own_loop.checkpointing.autosave import Autosave, find_autosave
 from ripieno.orchestrator.own_loop.loading.batch_loading import BatchLoader, Shards, has_own_iteration
 from ripieno.orchestrator.own_loop.loading.data_comparison import find_data_difference
 from ripieno.orchestrator.own_loop.replica.loop_replica import LoopReplica
+from ripieno.orchestrator.own_loop.replica.replica_checkpoints import ReplicaPeers
 from ripieno.orchestrator.own_loop.script_lines import find_line
 
 
@@ -39,13 +41,14 @@ class SharedEpochs:
         self._replica = replica
         self._loader = loader
         self._is_whole = is_whole
+        self._autosave: Autosave | None = None
 
     def find_difference(self) -> str:
         """Return how the ranks' data sets or orders differ, or "". All ranks must call it."""
         shards = self.batches.list_shards(self.batches.sampler_epoch, self._replica.dealer.seed)
         return find_data_difference(self._loader, shards, self._replica.rank.collectives.gather)
 
-    def begin_pass(self, epoch: int | None, skipped: int) -> Shards | None:
+    def begin_pass(self, epoch: int | None, skipped: int, accumulate: int = 1) -> Shards | None:
         """Return every rank's batches under DDP. None: this new rank's peers have finished that pass."""
         position = self._replica.position
         dealer = self._replica.dealer
@@ -55,6 +58,7 @@ class SharedEpochs:
             dealer.begin_pass(len(self._loader), epoch, skipped, is_whole=self._is_whole)
         elif not position.reach_peers(dealer, epoch, knows_epoch=self._replica.epoch is not None):
             return None
+        self._resume(skipped, accumulate)
         seed = dealer.seed + (dealer.sampler_epoch or dealer.passes - 1)
         shards = self.batches.list_shards(dealer.sampler_epoch, seed)
         if self._replica.state.is_joining and not has_own_iteration(self._loader):
@@ -80,7 +84,9 @@ class SharedEpochs:
         while dealer.has_next(is_whole=self._is_whole) and not dealer.unshared_because:
             if dealer.passes != number:
                 raise LoopError("two shared loaders are in use at once. Share only the training loader.")
-            replica.prepare_step(is_new_iteration=True)
+            follows_look = replica.is_open and not dealer.drawn  # the script has only looked at a batch
+            if replica.prepare_step(is_new_iteration=True) or follows_look:
+                self.reach_step(shards)
             with self._pace_schedulers():
                 if skip_body():
                     continue
@@ -93,6 +99,30 @@ class SharedEpochs:
                 yield Drawn(block, indices, partial(load_block, block))
         if not dealer.unshared_because:
             replica.end_epoch()
+
+    def reach_step(self, shards: Shards) -> None:
+        """Let the automatic checkpoints act between two steps."""
+        if self._autosave is not None:
+            self._autosave.reach_step(self._replica.dealer.iterations, lambda: [shards[0][0], shards[-1][-1]])
+
+    def stop_saving(self) -> None:
+        """Leave the automatic checkpoints, because the batches are not shared."""
+        if self._autosave is not None:
+            self._autosave.abandon(self._replica.dealer.unshared_because)
+
+    def _resume(self, skipped: int, accumulate: int) -> None:
+        """Move the pass to the position of the automatic checkpoint, if the script is resuming."""
+        replica = self._replica
+        dealer = replica.dealer
+        autosave = find_autosave(replica.tensors.module)
+        self._autosave = autosave
+        if autosave is None or dealer.unshared_because:
+            return
+        batches = autosave.begin_epoch(ReplicaPeers(replica, autosave), self._loader, skipped, accumulate)
+        if autosave.is_resuming and batches != dealer.iterations:
+            dealer.passes -= 1
+            batches -= batches % dealer.accumulation
+            dealer.begin_pass(len(self._loader), dealer.sampler_epoch, batches, is_whole=True)
 
     @contextmanager
     def _pace_schedulers(self) -> Iterator[None]:

@@ -51,4 +51,4 @@ def make_accelerator(script):
         return ripieno.accelerate.BackupWorkersAccelerator(quorum="full", **options)
     if script.form == "backup":
         return ripieno.accelerate.BalancedAccelerator(backup=True, **options)
-    return Accelerator(**options)
+    return (ripieno.accelerate.BalancedAccelerator if script.is_stopped else Accelerator)(**options)

@@ -18,6 +18,8 @@ class Net(nn.Module):
         self.embedding = nn.Embedding(VOCABULARY, WIDTH)
         self.trunk = nn.Linear(WIDTH, WIDTH)
         self.norm = nn.BatchNorm1d(LENGTH) if kind == "buffers" else nn.Identity()
+        if kind == "dropout":  # not in the dimension, since a batch that moves gets other random numbers
+            self.norm = nn.Dropout(0.3)
         self.gates = Gates(nn.Linear(WIDTH, WIDTH) for _ in range(2))
         self.heads = nn.ModuleList(nn.Linear(WIDTH, VOCABULARY) for _ in range(1 + self.has_unused))
         self.register_buffer("offset", torch.rand(WIDTH) if kind in ("buffers", "two_calls") else None)

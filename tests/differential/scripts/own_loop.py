@@ -9,7 +9,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from ripieno.distributed import BackupWorkers, balance, init_process_group
+from ripieno.distributed import BackupWorkers, balance, init_process_group, register_state
 from tests.differential.scripts.data import ACCUMULATE, BATCH_SIZE, EPOCH_STEPS, EPOCHS
 from tests.differential.scripts.events import CHECKPOINT_STEP
 from tests.differential.scripts.models import make_optimizer
@@ -56,6 +56,8 @@ class Loop:
         script = self.script
         if script.resumes:
             self.load()
+        if script.form == "balanced":
+            register_state(self.model, self.optimizer, self.scheduler)
         run_epoch = self.run_plain_epoch if script.form in ("plain", "share") else self.run_balanced_epoch
         for epoch in self.model.epochs(EPOCHS) if script.combination.has_backups else range(EPOCHS):
             if hasattr(self.loader.sampler, "set_epoch"):

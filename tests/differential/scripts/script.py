@@ -12,10 +12,11 @@ from torch.nn.functional import cross_entropy
 
 from ripieno.errors import LoopError
 from tests.differential.combinations import Combination
-from tests.differential.records import Record, write_record
+from tests.differential.records import STOP_AT, Record, write_record
 from tests.differential.scripts.data import PADDING, Data, count_tokens
 from tests.differential.scripts.events import Events
 from tests.differential.scripts.models import Net
+from tests.support.autosave_node import request_stop
 
 LATER_STEPS = (3, 6)
 
@@ -52,7 +53,9 @@ class Script:
         self.net = Net(combination.model)
         self.balancing = {"cost": self.data.cost, "rebatch": combination.level == "rebatch"}
         self.get_step = None
+        self.is_stopped = STOP_AT in os.environ
         self._start = start
+        self._records = 0
         self._events = Events(combination.event, self.rank, self.ranks)
 
     def compute_loss(self, model, batch, *, tokens=None, batch_idx=None):
@@ -83,6 +86,9 @@ class Script:
     def record(self, kind, name, value=None):
         if self.net.dropout:
             write_record(self._start, Record(kind, name, self.get_step(), self.rank, value))
+            self._records += 1
+            if os.environ.get(STOP_AT) == f"{self.rank} {self._records}":
+                request_stop()
 
     def _reduce_losses(self, losses, batch, tokens):
         kind = self.combination.loss

@@ -1,0 +1,271 @@
+"""Loops as people write them, which are stopped and started again. None has a line that saves or loads."""
+
+import copy
+import json
+import os
+import random
+import resource
+import signal
+import sys
+import time
+from itertools import count, islice
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset, random_split
+
+from ripieno.distributed import BackupWorkers, balance, init_process_group, register_state
+from tests.support.autosave_node import request_stop
+
+EPOCHS = 3
+STEPS = 4  # in an epoch
+SAMPLES = 32
+best = float("inf")
+
+
+class Meter:
+    def __init__(self):
+        self.values = []
+
+
+class Stream(IterableDataset):
+    def __init__(self, data, generator):
+        self.data = data
+        self.generator = generator
+
+    def __iter__(self):
+        return (self.data[index] for index in self.generator.sample(range(SAMPLES), SAMPLES))
+
+
+class Training:
+    """`events` names a function of this module for some steps, each of which is called once, within that step."""
+
+    def __init__(self, wrapper="plain", data="shuffled", events=None, dropout=0.3, accumulate=2, slow_rank=None):
+        self.events = events or {}
+        self.rank = int(os.environ["RANK"])
+        self.ranks = int(os.environ["WORLD_SIZE"])
+        self.accumulate = accumulate
+        self.pause_s = 0.2 * (slow_rank == self.rank)
+        if self.ranks > 1:
+            init_process_group() if wrapper == "backup" else dist.init_process_group("gloo")
+        torch.manual_seed(0)
+        random.seed(0)
+        self.loader = self.make_loader(data)
+        self.net = nn.Sequential(nn.Linear(4, 8), nn.Dropout(dropout), nn.Linear(8, 2))
+        self.model = self.net
+        if wrapper == "fsdp":
+            from torch.distributed.fsdp import fully_shard
+
+            fully_shard(self.net, mesh=dist.init_device_mesh("cpu", (self.ranks,)))
+        self.optimizer = torch.optim.Adam(self.net.parameters(), 0.05)
+        if wrapper == "backup":
+            self.model = BackupWorkers(self.net, self.optimizer, quorum="full" if slow_rank is None else 1)
+            return
+        if wrapper == "ddp":
+            self.model = nn.parallel.DistributedDataParallel(self.net)
+        register_state(self.model, self.optimizer)
+
+    def make_loader(self, kind):
+        data = TensorDataset(torch.randn(SAMPLES, 4), torch.randn(SAMPLES, 2), torch.arange(SAMPLES))
+        size = SAMPLES // STEPS // self.accumulate // self.ranks
+        if kind.endswith("stream"):
+            return DataLoader(Stream(data, random if kind == "stream" else random.SystemRandom()), size)
+        if kind == "unseeded split":
+            (data,) = random_split(data, [SAMPLES], torch.Generator().manual_seed(os.getpid()))
+        if self.ranks > 1 or kind == "distributed":
+            return DataLoader(data, size, sampler=DistributedSampler(data, self.ranks, self.rank))
+        workers = int(kind == "workers")
+        return DataLoader(data, size, shuffle=True, num_workers=workers, persistent_workers=bool(workers))
+
+    def steps(self, epoch=0):
+        getattr(self.loader.sampler, "set_epoch", bool)(epoch)
+        return balance(self.loader, self.model, accumulate=self.accumulate)
+
+    def compute_loss(self, batch):
+        time.sleep(self.pause_s)
+        return (self.model(batch[0]) - batch[1]).square().mean()
+
+    def take_step(self, step, *shown):
+        self.strike()
+        for batch in step:
+            loss = self.compute_loss(batch)
+            step.log(loss=loss)
+            (loss * step.weight).backward()
+        self.update(step.metrics["loss"], *shown)
+        return step.metrics["loss"]
+
+    def update(self, *shown):
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        self.note(self.count_steps(), *shown)
+
+    def count_steps(self):
+        return max((int(state["step"]) for state in self.optimizer.state.values()), default=0)
+
+    def strike(self):
+        number = str(self.count_steps() + 1)
+        if number in self.events and self.rank == 0 and not Path(f"struck-{number}").exists():
+            Path(f"struck-{number}").touch()
+            globals()[self.events[number]]()
+
+    def note(self, *values):
+        if self.rank == 0:
+            with Path("notes").open("a") as file:
+                print(json.dumps(values), file=file)
+
+
+def stop():
+    request_stop()
+
+
+def kill():
+    signal.raise_signal(signal.SIGKILL)
+
+
+def kill_within_save():
+    """The kernel ends the process once a file grows too large."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+    fill_disk()
+
+
+def fill_disk():
+    resource.setrlimit(resource.RLIMIT_FSIZE, (4000, 4000))
+
+
+def with_counters(training):
+    global best
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(training.optimizer, 0.9)  # not registered
+    noise = random.Random(0)
+    done = 0
+    for epoch in range(1, EPOCHS + 2):
+        training.optimizer.param_groups[0]["lr"] *= 0.8
+        meter = Meter()
+        total = torch.zeros(())
+        for number, step in enumerate(training.steps(epoch), 1):
+            loss = training.take_step(step, epoch, number, done, noise.random())
+            scheduler.step()
+            meter.values.append(loss)
+            total += loss
+            done += 1
+        best = min(best, float(total))
+        training.note(epoch, best, float(total), *meter.values)
+        if done >= EPOCHS * STEPS:
+            break
+
+
+def with_epochs(training):
+    for epoch in training.model.epochs(EPOCHS):
+        for step in training.steps(epoch):
+            training.take_step(step, epoch, step.index, training.model.step)
+
+
+def with_while(training):
+    epoch = 0
+    while epoch < EPOCHS:
+        for step in training.steps(epoch):
+            training.take_step(step, epoch, step.index)
+        epoch += 1
+
+
+def with_generator(training):
+    def repeat():
+        epoch = 0
+        while True:
+            yield from training.steps(epoch)
+            epoch += 1
+
+    steps = repeat()
+    for number in range(EPOCHS * STEPS):
+        training.take_step(next(steps), number)
+
+
+def with_shared_loader(training):
+    loader = training.model.share(training.loader)
+    next(iter(loader))
+    for epoch in training.model.epochs(EPOCHS):
+        loader.sampler.set_epoch(epoch)
+        for number, batch in enumerate(loader):
+            training.strike()
+            loss = training.compute_loss(batch)
+            training.model.log(loss=loss)
+            loss.backward()
+            if number % 2:
+                training.update(epoch, number, training.model.metrics["loss"])
+
+
+def with_skipped_rank(training):
+    for epoch in training.model.epochs(2):
+        for step in training.steps(epoch):
+            training.strike()
+            for batch in step:
+                step.log(**{str(number): 1.0 for number in batch[2].tolist()})
+                training.compute_loss(batch).backward()
+            training.update(epoch, *map(int, step.metrics))
+
+
+def with_handler(training):
+    def leave(*_):
+        Path("handled").touch()
+        sys.exit(3)
+
+    signal.signal(signal.SIGTERM, leave)
+    with_while(training)
+
+
+def with_own_checkpoint(training):
+    first = 0
+    if Path("own.pt").exists():
+        first, weights, moments = torch.load("own.pt")
+        training.net.load_state_dict(weights)
+        training.optimizer.load_state_dict(moments)
+    for epoch in range(first, EPOCHS):
+        for step in training.steps(epoch):
+            training.take_step(step)
+        torch.save((epoch + 1, training.net.state_dict(), training.optimizer.state_dict()), "own.pt")
+
+
+def with_endless_count(training):
+    for epoch in count():
+        for step in training.steps(epoch):
+            training.take_step(step, epoch)
+        if epoch + 1 == EPOCHS:
+            break
+
+
+def with_islice(training):
+    for epoch in range(EPOCHS):
+        for step in islice(training.steps(epoch), 3):
+            training.take_step(step)
+
+
+def with_moving_average(training):
+    average = copy.deepcopy(training.net)
+    for epoch in range(EPOCHS):
+        for step in training.steps(epoch):
+            training.take_step(step, average[0].bias[0].item())
+            average[0].bias.data.lerp_(training.net[0].bias.data, 0.5)
+
+
+def with_freezing(training):
+    for epoch in range(EPOCHS):
+        for step in training.steps(epoch):
+            training.take_step(step)
+        training.net[0].requires_grad_(False)
+
+
+def with_two_trainings(training):
+    events = training.events
+    training.events = {}
+    with_while(training)
+    with_while(Training(events=events, dropout=0.1))
+
+
+def run(argument):
+    options = json.loads(argument)
+    globals()[f"with_{options.pop('loop')}"](Training(**options))
+    if dist.is_initialized():
+        dist.barrier()
+        dist.destroy_process_group()
