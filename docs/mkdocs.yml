@@ -27,6 +27,8 @@ nav:
       - own-loop.md
       - frameworks.md
       - script-evaluation.md
+      - resuming.md
+      - resume-recipes.md
       - porting.md
       - migrating.md
   - Concepts:
