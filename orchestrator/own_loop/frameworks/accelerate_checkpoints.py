@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
 from accelerate import Accelerator
 
 from ripieno.orchestrator.own_loop.checkpointing.interfaces import TrainingState
@@ -12,10 +15,16 @@ from ripieno.orchestrator.own_loop.frameworks.attribute_replacement import repla
 from ripieno.private_names import get_private
 
 SUBFOLDER = "accelerate"
+SHARED_BYTES = 16 << 20
+"""A registered object with more, such as a moving average, is taken to be equal on all ranks that have it."""
 
 
 class AccelerateCheckpoints(TrainingState):
-    """The objects that an accelerator has prepared or registered. The script's hooks for its checkpoints run too."""
+    """The objects that an accelerator has prepared or registered. The script's hooks for its checkpoints run too.
+
+    `load_state` would give all ranks the objects that rank 0 has registered. They may have others, or a loader or meter
+    with a state of their own, so those are saved here.
+    """
 
     registration = "Pass it to `accelerator.register_for_checkpointing`"
 
@@ -33,10 +42,42 @@ class AccelerateCheckpoints(TrainingState):
         with (
             replace_attribute(project, "automatic_checkpoint_naming", False),
             replace_attribute(project, "iteration", project.iteration),
+            replace_attribute(self._accelerator, "_custom_objects", []),
         ):
             self._accelerator.save_state(str(folder / SUBFOLDER), safe_serialization=False)  # keeps tied weights
-        return {"checkpoints": project.iteration}
+        rank = self._accelerator.process_index
+        files = {}
+        for name, item in self._name_registered().items():
+            state = item.state_dict()
+            is_shared = _count_bytes(state) > SHARED_BYTES
+            files[name] = f"{name}.pt" if is_shared else f"{name}-rank-{rank}.pt"
+            if is_lead or not is_shared:
+                with (folder / files[name]).open("wb") as file:
+                    torch.save(state, file)
+        return {"checkpoints": project.iteration, "rank": rank, "files": files}
 
     def load(self, folder: Path, own: Any) -> None:
-        Accelerator.load_state(self._accelerator, str(folder / SUBFOLDER))  # ours would count it as the script's
+        with replace_attribute(self._accelerator, "_custom_objects", []):
+            Accelerator.load_state(self._accelerator, str(folder / SUBFOLDER))  # ours would count it as the script's
         self._accelerator.project_configuration.iteration = own["checkpoints"]
+        registered = self._name_registered()
+        if own["rank"] == self._accelerator.process_index and registered.keys() != own["files"].keys():
+            raise ValueError(f"it has the objects {list(own['files'])}, but the script registers {list(registered)}")
+        for name, item in registered.items():
+            item.load_state_dict(torch.load(folder / own["files"][name], map_location="cpu", weights_only=False))
+
+    def _name_registered(self) -> dict[str, Any]:
+        counts = Counter[str]()
+        named = {}
+        for item in get_private(self._accelerator, "_custom_objects"):
+            kind = type(item).__name__
+            counts[kind] += 1
+            named[f"{kind}-{counts[kind]}"] = item
+        return named
+
+
+def _count_bytes(state: Any) -> int:
+    """Return the size of the tensors that are not sharded."""
+    if isinstance(state, Mapping | list | tuple):
+        return sum(map(_count_bytes, state.values() if isinstance(state, Mapping) else state))
+    return state.numel() * state.element_size() if type(state) in (torch.Tensor, torch.nn.Parameter) else 0
